@@ -80,6 +80,19 @@ pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
+/// Removes a file. It is no fault if that is done already: people make room by hand.
+pub(super) fn remove(path: impl AsRef<Path>) -> io::Result<()> {
+    unless_gone(fs::remove_file(path)).map(|_| ())
+}
+
+/// Whether the file was there that this was to be done with.
+fn unless_gone(done: io::Result<()>) -> io::Result<bool> {
+    match done {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        done => done.map(|()| true),
+    }
+}
+
 /// From now on a start finds nothing in the journal.
 pub(super) fn mark_incomplete(directory: &Path) -> io::Result<()> {
     File::create(directory.join(INCOMPLETE))?;
@@ -108,10 +121,7 @@ pub(super) fn mark_unsynced(directory: &Path, boot: &str) -> io::Result<()> {
 
 /// Everything is synced.
 pub(super) fn mark_synced(directory: &Path) -> io::Result<()> {
-    match fs::remove_file(directory.join(UNSYNCED)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| sync_directory(directory)),
-    }
+    if unless_gone(fs::remove_file(directory.join(UNSYNCED)))? { sync_directory(directory) } else { Ok(()) }
 }
 
 /// In which run of the machine something was acknowledged that may not have been synced.
@@ -187,8 +197,9 @@ impl Files {
             let path = log_path(&self.directory, number);
             if self.spare.len() < self.spare_max {
                 let spare = self.directory.join(format!("{SPARE}-{number}"));
-                fs::rename(path, &spare)?;
-                self.spare.push(spare);
+                if unless_gone(fs::rename(path, &spare))? {
+                    self.spare.push(spare);
+                }
             } else {
                 unneeded.push(path);
             }
@@ -198,10 +209,12 @@ impl Files {
 
     /// Has the next part of the log written over a file that is kept for that, if there is one.
     pub(super) fn use_spare(&mut self) -> io::Result<()> {
-        match self.spare.pop() {
-            Some(spare) => fs::rename(spare, new_log_path(&self.directory, self.current + 1)),
-            None => Ok(()),
+        while let Some(spare) = self.spare.pop() {
+            if unless_gone(fs::rename(spare, new_log_path(&self.directory, self.current + 1)))? {
+                break;
+            }
         }
+        Ok(())
     }
 
     /// Gives these files up, because there is little room. Returns what is to be removed.
@@ -262,5 +275,27 @@ mod tests {
         let spare = files.free_spare();
         assert!(spare.len() == 2 && spare.iter().all(|path| path.exists() && Kind::of(path) == Some(Kind::Leftover)));
         files.use_spare().expect("none is needed");
+    }
+
+    #[test]
+    fn files_that_are_not_needed_may_be_removed_by_hand() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let options =
+            JournalOptions { segment_bytes: 10, slack_bytes: 30, ..JournalOptions::new(directory.path().to_owned()) };
+        let mut files = Files::new(&options, 1, VecDeque::new(), 1);
+        for number in 1..=5 {
+            fs::write(log_path(directory.path(), number), [number as u8]).expect("a file");
+            files.seal(10);
+        }
+        fs::remove_file(log_path(directory.path(), 1)).expect("it is there");
+        files.has_snapshot(StarId(0), 6, 1, BTreeSet::new());
+        let unneeded = files.free().expect("the others are renamed");
+        assert_eq!(unneeded, [log_path(directory.path(), 5)]);
+        fs::remove_file(directory.path().join("spare-4")).expect("it is there");
+        files.use_spare().expect("another is there");
+        assert_eq!(fs::read(new_log_path(directory.path(), 7)).expect("it has another name"), [3]);
+        unneeded.iter().chain(&unneeded).try_for_each(remove).expect("the second time nothing is to be done");
+        fs::remove_file(directory.path().join("spare-2")).expect("it is there");
+        files.use_spare().expect("a new file is written");
     }
 }

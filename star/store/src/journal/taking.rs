@@ -1,7 +1,7 @@
 //! The thread that writes snapshots, and removes what the log has from before them.
 
 use std::{
-    fs, io,
+    io,
     sync::{Arc, atomic::Ordering, mpsc::Receiver},
     time::Duration,
 };
@@ -9,7 +9,7 @@ use std::{
 use tracing::{info, warn};
 
 use super::{
-    files::{INCOMPLETE, sync_directory},
+    files::{INCOMPLETE, remove, sync_directory},
     snapshot::Writing,
     threads::{Piece, Shared},
 };
@@ -72,7 +72,7 @@ impl Taking {
                 let mut files = self.shared.files.lock();
                 files.has_snapshot(star, needed_from, bytes, named);
                 if self.shared.is_incomplete.load(Ordering::Acquire) && files.without_snapshot().is_none() {
-                    fs::remove_file(directory.join(INCOMPLETE))?;
+                    remove(directory.join(INCOMPLETE))?;
                     sync_directory(directory)?;
                     self.shared.is_incomplete.store(false, Ordering::Release);
                     info!(directory = %directory.display(), "everything that the store held is in the journal now");
@@ -80,7 +80,7 @@ impl Taking {
                 let unneeded = files.free()?;
                 // Writes go on meanwhile.
                 drop(files);
-                unneeded.iter().try_for_each(fs::remove_file)?;
+                unneeded.iter().try_for_each(remove)?;
             }
         }
         Ok(())

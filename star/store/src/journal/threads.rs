@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    fs::{self, File},
+    fs::File,
     io,
     sync::{
         Arc,
@@ -21,7 +21,7 @@ use super::{
     Journal, JournalOptions,
     appending::{Appending, mark},
     error::JournalError,
-    files::{Files, mark_incomplete},
+    files::{Files, mark_incomplete, remove},
     log::{self, Log},
     porter::Porter,
     taking::Taking,
@@ -115,7 +115,7 @@ impl Shared {
     /// Gives the room back that files of the log have which are kept to be written over. False if there are none.
     pub(super) fn remove_spare(&self) -> io::Result<bool> {
         let spare = self.files.lock().free_spare();
-        spare.iter().try_for_each(fs::remove_file)?;
+        spare.iter().try_for_each(remove)?;
         Ok(!spare.is_empty())
     }
 

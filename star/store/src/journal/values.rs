@@ -18,7 +18,7 @@ use star_core::{
     store::{Encoding, Object},
 };
 
-use super::files::{sync_directory, values_path};
+use super::files::{remove, sync_directory, values_path};
 
 /// Shorter ones stay in memory, and in snapshots.
 pub(crate) const VALUE_BYTES_MIN: usize = 1024;
@@ -233,7 +233,7 @@ impl ValueFiles {
             return Ok(());
         }
         drop(state);
-        fs::remove_file(values_path(&self.directory, number))
+        remove(values_path(&self.directory, number))
     }
 }
 
