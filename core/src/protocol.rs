@@ -71,6 +71,12 @@ pub trait Protocol {
     /// These inputs come next, together: whatever makes their steps faster may be done. Changes nothing.
     fn expect(&self, _inputs: &[Input<Self::Message, Self::Control>]) {}
 
+    /// Whether the turn may stay open, so that later inputs share its messages. A driver that leaves it open sends the effects so
+    /// far, asks again after the next inputs, and ends the turn within some milliseconds in any case.
+    fn may_linger(&self) -> bool {
+        false
+    }
+
     /// Called once after each batch of inputs, before anything is sent: the place for what many inputs can share.
     fn end_turn<E: Effects<Self::Message>>(&mut self, now: Time, effects: &mut E);
 }

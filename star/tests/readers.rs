@@ -3,10 +3,12 @@
 use std::{
     io::{Read, Write},
     net::{Shutdown, TcpStream},
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
+use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
 use star::{StarServer, StartError};
 use star_core::{
     Clock, Key, RequestId, Version,
@@ -25,6 +27,7 @@ const LATE: Duration = Duration::from_mins(2);
 /// A cluster of one server, whose reader threads wait in this way.
 struct Place {
     server: StarServer,
+    threads: usize,
     _directory: tempfile::TempDir,
 }
 
@@ -35,6 +38,11 @@ impl Place {
 
     /// A request that is not whole after `patience` is given up.
     fn start(io: ReaderIo, patience: Duration) -> Result<Self, StartError> {
+        Self::with_readers(2, io, patience)
+    }
+
+    /// With 0 readers the caller has one processor, so that there is one thread.
+    fn with_readers(readers: usize, io: ReaderIo, patience: Duration) -> Result<Self, StartError> {
         let directory = tempfile::tempdir().expect("a directory");
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
         let addr = listener.local_addr().expect("an address").to_string();
@@ -49,8 +57,8 @@ impl Place {
         config.service.directory = directory.path().join("service");
         // On a busy machine a short lease may lapse, and then every read is refused.
         config.control.lease_ttl_ms = 3_000;
-        (config.server.readers, config.server.reader_io) = (2, io);
-        Ok(Self { server: StarServer::start(&config, "a")?, _directory: directory })
+        (config.server.readers, config.server.reader_io) = (readers, io);
+        Ok(Self { server: StarServer::start(&config, "a")?, threads: readers.max(1), _directory: directory })
     }
 
     fn connect(&self) -> Client {
@@ -66,7 +74,7 @@ impl Place {
         let ResponseBody::Status(text) = answer.body else { panic!("{answer:?}") };
         let status: ServerStatus = serde_json::from_str(&text).expect("a status");
         let readers = status.readers.expect("there are such threads");
-        assert!(status.counters.reads() >= readers.reads && readers.threads == 2);
+        assert!(status.counters.reads() >= readers.reads && readers.threads == self.threads);
         (readers.reads, readers.io)
     }
 }
@@ -129,6 +137,16 @@ impl Client {
             assert!(Clock.now() < end, "{answer:?}");
             pause(20);
         }
+    }
+
+    /// Writes the same value many times, with all writes in flight at once.
+    fn set_often(&mut self, key: &str, value: &[u8]) {
+        let (encoding, condition, request_id) = (Encoding::Raw, Condition::Always, RequestId::Unnamed);
+        let body = RequestBody::Set { key: Key::new(key), encoding, condition, request_id };
+        let request = Request { body, value: Bytes::copy_from_slice(value) };
+        let frames: Vec<u8> = (0..1000).flat_map(|_| self.frame(&request)).collect();
+        self.stream.write_all(&frames).expect("the server reads");
+        (0..1000).for_each(|_| assert!(matches!(self.next().1.body, ResponseBody::Written { .. })));
     }
 
     fn read(&mut self, key: &str) -> Bytes {
@@ -276,4 +294,43 @@ fn io_uring_is_taken_where_the_system_allows_it() {
         Err(error) => panic!("{error}"),
     };
     assert_eq!(Place::new(ReaderIo::Auto).readers().1, wanted);
+}
+
+#[test]
+fn reads_leave_the_reader_threads_while_writes_crowd_the_processor() {
+    if !std::fs::read_to_string("/proc/thread-self/schedstat").is_ok_and(|text| text.trim() != "0 0 0") {
+        return; // This system does not tell how long threads wait, so reads always stay with the reader threads.
+    }
+    // Threads that start from here on share this one's processor.
+    let mut one = CpuSet::new();
+    one.set(sched_getcpu());
+    sched_setaffinity(None, &one).expect("the processor that it runs on");
+    for io in [ReaderIo::Auto, ReaderIo::Epoll] {
+        let place = Place::with_readers(0, io, LATE).expect("a server");
+        let (mut writer, mut reader) = (place.connect(), place.connect());
+        let mut by_reader_thread = |number: usize| {
+            let before = place.readers().0;
+            (0..20).for_each(|_| assert_eq!(reader.read("k"), value(number, 9)));
+            place.readers().0 > before
+        };
+        let (mut number, end) = (0, Clock.now() + LATE);
+        writer.set("k", &value(number, 9));
+        assert!(by_reader_thread(number));
+
+        let crowd = Arc::new(());
+        for alive in [Arc::downgrade(&crowd), Arc::downgrade(&crowd)] {
+            std::thread::spawn(move || while alive.strong_count() > 0 {});
+        }
+        while by_reader_thread(number) {
+            assert!(Clock.now() < end, "the server never took the reads back");
+            number += 1;
+            writer.set_often("k", &value(number, 9));
+        }
+
+        drop(crowd);
+        while !by_reader_thread(number) {
+            assert!(Clock.now() < end, "the server kept the reads");
+            pause(20);
+        }
+    }
 }

@@ -88,7 +88,7 @@ pub(super) fn came_back<P: Protocol + 'static>(shared: &Rc<Shared<P>>, moving: M
         id
     });
     serve(shared, id, async move |mut connection: Connection<'_, P>| {
-        (connection.from, connection.buffer, connection.habit) = (from, input, pass.habit.after_return());
+        (connection.from, connection.buffer, connection.habit) = (from, input, pass.habit_on_return());
         connection.run(reader).await;
     });
 }
@@ -258,6 +258,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     fn may_move(&self, decoder: &Decoder) -> bool {
         self.shared.reader_door.is_some()
             && self.habit.only_reads()
+            && !self.shared.state.borrow().io.away.is_recalled()
             && self.inputs.is_empty()
             && !decoder.is_in_a_frame()
             && matches!(frame::next_read(&self.buffer), NextRead::Whole(_))
@@ -266,7 +267,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
 
     /// Hands the connection to the threads that answer reads.
     fn move_on(&mut self, reader: OwnedReadHalf) {
-        let pass = Pass { habit: self.habit, _open: self.shared.with_io(|io| io.leave_open()) };
+        let pass = Pass { habit: self.habit, away: self.shared.with_io(|io| io.leave_open()) };
         if let (Some(stream), Some(door)) = (self.let_go(reader), &self.shared.reader_door) {
             let input = std::mem::take(&mut self.buffer);
             door(Moving { stream, input, output: Vec::new(), pass });

@@ -8,7 +8,7 @@ use rustix::net::{Shutdown, shutdown};
 use tokio::{net::tcp::OwnedWriteHalf, sync::Notify};
 use tracing::info;
 
-use super::Limits;
+use super::{Limits, moving::Away};
 use crate::outbox::Outbox;
 use crate::{
     collections::{Map, Set},
@@ -85,7 +85,7 @@ pub(crate) struct Io {
     free: Vec<u32>,
     pub(super) open: usize,
     /// One more reference to it for each connection that another thread has (see [`super::Moving`]).
-    away: Arc<()>,
+    pub(super) away: Arc<Away>,
     /// How many were opened since the start.
     opened: u64,
     /// The connections that this server's messages to others go out on.
@@ -210,7 +210,7 @@ impl Io {
     }
 
     /// What another thread holds while it has a connection.
-    pub(super) fn leave_open(&self) -> Arc<()> {
+    pub(super) fn leave_open(&self) -> Arc<Away> {
         Arc::clone(&self.away)
     }
 

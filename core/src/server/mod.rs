@@ -13,8 +13,10 @@ mod links;
 pub(crate) mod listen;
 mod local;
 mod moving;
+mod pressure;
 mod reach;
 mod read_size;
+mod timers;
 mod turn;
 mod unread;
 
@@ -31,17 +33,18 @@ use io::{ConnectionId, Io};
 pub use listen::{BindError, bind, bind_for};
 pub use local::{LocalOutcome, LocalService};
 pub use moving::{Moving, Pass, ReaderDoor};
+use pressure::Pressure;
 use reach::Reach;
 use tokio::{
     net::TcpListener,
     sync::{Notify, mpsc, watch},
     task::{JoinHandle, spawn_local},
 };
-use tracing::{debug, info};
+use tracing::debug;
 
 use crate::{
     ids::{Incarnation, ServerId},
-    protocol::{Input, Protocol, TICK_MS},
+    protocol::{Input, Protocol},
     time::{Clock, Time},
 };
 
@@ -196,6 +199,7 @@ pub struct Server<P: Protocol> {
     local: Option<Box<dyn LocalService<P>>>,
     reporter: Option<watch::Sender<BTreeMap<ServerId, Time>>>,
     allows_faults: bool,
+    recalls_reads: bool,
     queue: mpsc::UnboundedReceiver<Command<P>>,
     handle: Handle<P>,
 }
@@ -219,7 +223,10 @@ pub(crate) struct State<P> {
     io: Io,
     faults: Faults,
     reach: Reach,
+    pressure: Pressure,
     turn_is_due: bool,
+    /// Whether the turn has a cause that the protocol may not know of, so that it must not linger.
+    turn_must_end: bool,
     /// Whether what may wait a little will be sent.
     later_is_due: bool,
 }
@@ -243,6 +250,7 @@ impl<P: Protocol + 'static> Server<P> {
             local: None,
             reporter: None,
             allows_faults: false,
+            recalls_reads: false,
             queue,
             handle,
         })
@@ -261,6 +269,11 @@ impl<P: Protocol + 'static> Server<P> {
     /// Has the server hand on the connections of clients that only read. They come back by [`Handle::take_back`].
     pub fn hand_reads_to(&mut self, door: ReaderDoor) {
         self.reader_door = Some(door);
+    }
+
+    /// Has the server answer reads itself while many writes come and processors are short.
+    pub fn recall_reads_when_crowded(&mut self) {
+        self.recalls_reads = true;
     }
 
     /// Has `observer` look at the protocol after every tick.
@@ -292,7 +305,9 @@ impl<P: Protocol + 'static> Server<P> {
             io: Io::new(self.limits),
             faults: Faults::new(self.allows_faults),
             reach: Reach::default(),
+            pressure: Pressure::default(),
             turn_is_due: false,
+            turn_must_end: false,
             later_is_due: false,
         };
         let shared = Rc::new(Shared {
@@ -308,8 +323,8 @@ impl<P: Protocol + 'static> Server<P> {
         let tasks = [
             spawn_local(accept(Rc::clone(&shared), self.listener)),
             spawn_local(turn::end_turns(Rc::clone(&shared))),
-            spawn_local(tick(Rc::clone(&shared), self.observer, self.reporter)),
-            spawn_local(look_after_connections(Rc::clone(&shared))),
+            spawn_local(timers::tick(Rc::clone(&shared), self.observer, self.reporter, self.recalls_reads)),
+            spawn_local(timers::look_after_connections(Rc::clone(&shared))),
         ];
         drain_queue(&shared, self.queue).await;
         tasks.iter().for_each(JoinHandle::abort);
@@ -365,11 +380,17 @@ impl<P: Protocol> Shared<P> {
             }
         }
         inputs.drain(..stepped);
-        self.turn_due(&mut state);
+        self.wake_turn(&mut state);
     }
 
     /// Has the turn ended soon.
     pub(crate) fn turn_due(&self, state: &mut State<P>) {
+        state.turn_must_end = true;
+        self.wake_turn(state);
+    }
+
+    /// Has the turn ended soon, unless the protocol lets it linger.
+    fn wake_turn(&self, state: &mut State<P>) {
         if !std::mem::replace(&mut state.turn_is_due, true) {
             self.turn.notify_one();
         }
@@ -420,26 +441,6 @@ async fn drain_queue<P: Protocol + 'static>(shared: &Rc<Shared<P>>, mut queue: m
     }
 }
 
-async fn tick<P: Protocol + 'static>(
-    shared: Rc<Shared<P>>,
-    mut observer: Option<Observer<P>>,
-    reporter: Option<watch::Sender<BTreeMap<ServerId, Time>>>,
-) {
-    let mut timer = tokio::time::interval(Duration::from_millis(TICK_MS));
-    timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        timer.tick().await;
-        shared.step(Input::Tick);
-        if let Some(observe) = &mut observer {
-            observe(&shared.state.borrow().protocol);
-        }
-        if let Some(reporter) = &reporter {
-            let cut = shared.state.borrow().reach.cut(shared.clock.now());
-            reporter.send_if_modified(|known| std::mem::replace(known, cut) != *known);
-        }
-    }
-}
-
 async fn accept<P: Protocol + 'static>(shared: Rc<Shared<P>>, listener: TcpListener) {
     let mut refusals = files::Refusals::default();
     loop {
@@ -456,26 +457,6 @@ async fn accept<P: Protocol + 'static>(shared: Rc<Shared<P>>, listener: TcpListe
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
-    }
-}
-
-/// Once a second: closes connections whose frame does not become whole.
-async fn look_after_connections<P: Protocol + 'static>(shared: Rc<Shared<P>>) {
-    let mut timer = tokio::time::interval(Duration::from_secs(1));
-    loop {
-        timer.tick().await;
-        let age_max_s = shared.limits.partial_age_max.as_secs() as u32;
-        shared.with_io(|io| {
-            io.look_after_unread();
-            for id in io.ids() {
-                let Some(connection) = io.get(id).filter(|connection| connection.partial_bytes > 0) else { continue };
-                connection.partial_age_s += 1;
-                if connection.partial_age_s > age_max_s {
-                    info!("closing a connection that began a frame and did not end it within {age_max_s} s");
-                    io.close(id);
-                }
-            }
-        });
     }
 }
 

@@ -15,20 +15,33 @@ const SENT_LATER_AFTER: Duration = Duration::from_millis(1);
 pub(super) async fn end_turns<P: Protocol + 'static>(shared: Rc<Shared<P>>) {
     loop {
         shared.turn.notified().await;
-        end_turn(&shared);
+        let lingers = {
+            let state = shared.state.borrow();
+            state.pressure.is_busy && !state.turn_must_end && state.protocol.may_linger()
+        };
+        if lingers { flush(&shared, true) } else { end_turn(&shared) }
     }
 }
 
 pub(super) fn end_turn<P: Protocol + 'static>(shared: &Rc<Shared<P>>) {
     let mut state = shared.state.borrow_mut();
-    let State { protocol, local, io, turn_is_due, later_is_due, .. } = &mut *state;
-    *turn_is_due = false;
+    let State { protocol, local, io, turn_must_end, .. } = &mut *state;
+    *turn_must_end = false;
     let now = shared.clock.now();
     protocol.end_turn(now, io);
     if let Some(local) = local {
         local.end_turn(now, protocol, &mut |token, body| Effects::<P::Message>::reply(io, token, body, &[]));
     }
-    if io.has_waiting() && !std::mem::replace(later_is_due, true) {
+    drop(state);
+    flush(shared, false);
+}
+
+/// Writes to the sockets. One timer sends the messages that may wait, and ends a turn that `lingers`.
+fn flush<P: Protocol + 'static>(shared: &Rc<Shared<P>>, lingers: bool) {
+    let mut state = shared.state.borrow_mut();
+    let State { io, turn_is_due, later_is_due, .. } = &mut *state;
+    *turn_is_due = false;
+    if (lingers || io.has_waiting()) && !std::mem::replace(later_is_due, true) {
         let shared = Rc::downgrade(shared);
         spawn_local(async move {
             tokio::time::sleep(SENT_LATER_AFTER).await;

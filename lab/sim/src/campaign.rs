@@ -30,6 +30,8 @@ pub struct Campaign {
     pub soon: bool,
     /// Whether now and then a server finds an older journal than it left.
     pub backups: bool,
+    /// Whether servers are short of CPU time, so that they let turns linger.
+    pub busy: bool,
     /// A mistake put in on purpose.
     pub bug: Option<Bug>,
 }
@@ -118,6 +120,7 @@ impl Campaign {
                 settings.with_churn(&mut random).with_slow_links(&mut random)
             }
         };
+        settings.busy = self.busy;
         if self.journals {
             settings = settings.with_journals(&mut random);
             (settings.backups, settings.syncs_soon, subject.is_durable) = (self.backups, self.soon, true);
@@ -162,7 +165,12 @@ impl Campaign {
             option("mode", Some(self.mode.name().to_owned())),
             option("bug", self.bug.map(Bug::name)),
         ];
-        let flags = [(self.journals, " --journals"), (self.soon, " --soon"), (self.backups, " --backups")];
+        let flags = [
+            (self.journals, " --journals"),
+            (self.soon, " --soon"),
+            (self.backups, " --backups"),
+            (self.busy, " --busy"),
+        ];
         let flags = flags.into_iter().filter(|(is_on, _)| *is_on).map(|(_, flag)| flag.to_owned());
         options.into_iter().flatten().chain(flags).collect()
     }

@@ -132,6 +132,8 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         repair_after: settings.repair_after,
         part_bytes: settings.part_bytes,
         part_entries: settings.part_entries,
+        // A world has few clients.
+        linger_from: 1,
         sessions_max: settings.sessions_max,
         is_durable: settings.is_durable,
         journal_bug: settings.journal_bug,

@@ -11,7 +11,7 @@ use star_sim::{
 };
 
 /// Runs the seeds; says how to run the first that fails again.
-fn run_all(campaign: Campaign, seeds: std::ops::Range<u64>) -> Summary {
+fn run_seeds(campaign: Campaign, seeds: std::ops::Range<u64>) -> Summary {
     let mut total = Summary::default();
     for seed in seeds {
         match campaign.run(seed) {
@@ -19,6 +19,12 @@ fn run_all(campaign: Campaign, seeds: std::ops::Range<u64>) -> Summary {
             Err(failure) => panic!("seed {seed} fails {failure}\nrun it again: {}", campaign.replay(seed)),
         }
     }
+    total
+}
+
+/// Runs the seeds, which must have many faults of each kind that the campaign knows.
+fn run_all(campaign: Campaign, seeds: std::ops::Range<u64>) -> Summary {
+    let total = run_seeds(campaign, seeds);
     assert_eq!((total.undecided, total.by_versions_alone), (0, 0), "both checkers judge every key: {total:?}");
     // A world in which nothing breaks proves nothing.
     for (kind, count) in FaultKind::ALL.into_iter().zip(total.faults_by_kind) {
@@ -78,6 +84,14 @@ fn all_servers_are_killed_while_some_are_paused_and_nothing_is_lost() {
 fn links_are_slow_and_values_go_around_them() {
     let total = run_all(Campaign { mode: Mode::Slow, ..Campaign::default() }, 0..800);
     assert!(total.went_around > 5_000 && total.views > 10_000, "{total:?}");
+}
+
+#[test]
+fn busy_servers_keep_writes_for_their_next_letter() {
+    for journals in [false, true] {
+        let total = run_seeds(Campaign { mode: Mode::Churn, busy: true, journals, ..Campaign::default() }, 0..100);
+        assert!(total.lingered > 1_000 && total.faults > 200, "{total:?}");
+    }
 }
 
 #[test]

@@ -170,6 +170,7 @@ impl Replica {
         if seq <= self.committed {
             return;
         }
+        cx.shared.linger.note_commit();
         let mut expected = 0_u32;
         while self.committed < seq {
             // The objects that these writes replace were looked at long ago.
@@ -216,6 +217,7 @@ impl Replica {
         }
         if write.is_own {
             cx.shared.own_bytes -= charged_bytes(value_bytes);
+            cx.shared.linger.finish_write();
         }
         self.buffer.forget(&stamp.write);
         self.note_settled(cx, value_bytes, stamp);

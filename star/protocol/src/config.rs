@@ -45,6 +45,8 @@ pub struct NodeConfig {
     pub part_bytes: usize,
     /// The most keys or requests in such an answer.
     pub part_entries: usize,
+    /// With so many earlier writes of its clients in flight, a busy server keeps new ones for its next message.
+    pub linger_from: usize,
     /// How many bytes of values a second a server takes over at most of stars that it comes into, all together; 0 for no limit.
     pub copy_bytes_per_second: u64,
     /// How long nothing must have moved before a server says again what may have been lost.
@@ -78,6 +80,7 @@ impl NodeConfig {
             session_age_max: Duration::from_secs(300),
             part_bytes: 256 << 10,
             part_entries: 1024,
+            linger_from: 8,
             copy_bytes_per_second: 128 << 20,
             repair_after: Duration::from_millis(100),
             is_durable: false,

@@ -17,8 +17,8 @@ use star_core::{
 };
 
 use super::{
-    config::NodeConfig, journal::Journal, letter::Letters, message::Message, pace::CopyPace, slow::SlowLinks,
-    status::Counters, together::Placed,
+    config::NodeConfig, journal::Journal, letter::Letters, linger::Linger, message::Message, pace::CopyPace,
+    slow::SlowLinks, status::Counters, together::Placed,
 };
 
 /// The server around a replica, for one step.
@@ -41,6 +41,8 @@ pub(crate) struct Shared {
     pub(crate) touched: Vec<StarId>,
     /// What the stars say at the end of this turn.
     pub(crate) letters: Letters,
+    /// Whether this turn may stay open for more writes.
+    pub(crate) linger: Linger,
     /// Room for writes that come together, empty between messages.
     pub(crate) placed: Vec<Placed>,
     /// The number of this server's latest write.

@@ -123,11 +123,15 @@ impl Replica {
 impl<S: Store> StarNode<S> {
     /// What is wrong with this server, if anything.
     pub fn check(&self) -> Result<(), String> {
-        let own = self.replicas.iter().flat_map(|one| one.buffer.values()).filter(|write| write.is_own);
+        let own = || self.replicas.iter().flat_map(|one| one.buffer.values()).filter(|write| write.is_own);
         let (held, counted): (u64, _) =
-            (own.map(|write| charged_bytes(write.head.value_bytes)).sum(), self.shared.own_bytes);
+            (own().map(|write| charged_bytes(write.head.value_bytes)).sum(), self.shared.own_bytes);
         if held != counted {
             return Err(format!("the buffer's room: writes of {held} bytes are under way, and {counted} are counted"));
+        }
+        let (held, counted) = (own().count(), self.shared.linger.unfinished);
+        if held != counted {
+            return Err(format!("{held} writes of this server are in flight, and {counted} are counted"));
         }
         self.replicas.iter().try_for_each(|replica| replica.check(&self.store))
     }

@@ -15,6 +15,7 @@ mod journal;
 mod kept;
 mod leader;
 mod letter;
+mod linger;
 mod list;
 pub mod message;
 mod node;

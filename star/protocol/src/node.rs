@@ -276,6 +276,7 @@ impl<S: Store> Protocol for StarNode<S> {
 
     fn step<E: Effects<Message>>(&mut self, now: Time, input: Input<Message, Control>, effects: &mut E) {
         self.shared.now = now;
+        self.shared.linger.note_input(matches!(input, Input::Request { .. }));
         match input {
             Input::Request { token, request } => self.on_request(effects, token, request),
             Input::Message { from, message } => self.on_peer(effects, from, message),
@@ -295,7 +296,12 @@ impl<S: Store> Protocol for StarNode<S> {
         self.store.expect(inputs.iter().filter_map(key_of));
     }
 
+    fn may_linger(&self) -> bool {
+        self.shared.linger.is_allowed(self.config.linger_from)
+    }
+
     fn end_turn<E: Effects<Message>>(&mut self, now: Time, effects: &mut E) {
+        self.shared.linger.end_turn();
         self.shared.now = now;
         // Written down first: a journal in memory keeps it at once, and then it is acknowledged with all else that is said.
         self.end_batch(effects);

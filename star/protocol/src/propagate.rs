@@ -46,6 +46,7 @@ impl Replica {
         };
         cx.shared.last_write += 1;
         cx.shared.own_bytes += charged_bytes(value_bytes);
+        cx.shared.linger.begin_write();
         let number = cx.shared.last_write;
         let head = WriteHead {
             id: WriteId { origin: cx.me(), number },
@@ -371,6 +372,7 @@ impl Replica {
         }
         if write.is_own {
             cx.shared.own_bytes -= charged_bytes(write.head.value_bytes);
+            cx.shared.linger.finish_write();
         }
         if let Some(asker) = write.asker {
             let text = "the star went on without this server before the write was acknowledged; \

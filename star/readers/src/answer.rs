@@ -13,7 +13,7 @@ use star_core::{
 use star_objstore::{Answer, Reader, Reads};
 
 /// So many reads are looked at together: the store can fetch what they need at the same time.
-const AHEAD: usize = star_objstore::AHEAD;
+pub(crate) const AHEAD: usize = star_objstore::AHEAD;
 
 /// The server's thread sends longer values from where they are, without a copy.
 const VALUE_BYTES_MAX: usize = 16 << 10;
@@ -34,6 +34,8 @@ pub(crate) struct Answers {
 pub(crate) struct Progress {
     /// Bytes of the input that are done with.
     pub(crate) used: usize,
+    /// Reads that were answered.
+    pub(crate) answered: u32,
     /// Whether the server's thread must go on with the rest.
     pub(crate) wants_more: bool,
 }
@@ -41,6 +43,18 @@ pub(crate) struct Progress {
 impl Answers {
     pub(crate) fn new(reader: Arc<Reader>, reads: Arc<Reads>, key_bytes_max: usize) -> Self {
         Self { reader, reads, key_bytes_max, value: Vec::new() }
+    }
+
+    /// Prefetches the first read of each of these inputs, so that clients with one request each wait for memory together.
+    pub(crate) fn expect<'a>(&self, inputs: impl Iterator<Item = &'a [u8]>) {
+        let (mut keys, mut count) = ([KeyRef::new(""); AHEAD], 0);
+        for input in inputs.take(AHEAD) {
+            if let NextRead::Whole(read) = next_read(input) {
+                keys[count] = KeyRef::new(read.key);
+                count += 1;
+            }
+        }
+        self.reader.prefetch(&keys[..count]);
     }
 
     /// Answers the reads at the front of `input`, which begins with a frame, into `output`.
@@ -75,8 +89,8 @@ impl Answers {
                 NextRead::Other => break true,
             }
         };
-        self.reads.note(answered as u64);
-        Progress { used, wants_more }
+        self.reads.note(u64::from(answered));
+        Progress { used, answered, wants_more }
     }
 
     /// False, and nothing is written, where it takes more than a look at the store.

@@ -7,7 +7,7 @@ use star_core::server::{Moving, Pass};
 
 use crate::{
     Back,
-    answer::{Answers, Progress},
+    answer::{AHEAD, Answers, Progress},
     sockets::{Event, KEPT_BYTES_MAX, Sockets},
 };
 
@@ -17,12 +17,12 @@ pub(crate) struct Clients {
     back: Back,
     places: Vec<Option<Client>>,
     free: Vec<usize>,
-    /// Those with answers to be sent, or that leave.
+    /// Those with new input, or that leave.
     due: Vec<usize>,
 }
 
 struct Client {
-    /// What has come in and is not handled: the beginning of a frame, unless the client leaves.
+    /// What has come in and is not handled. After [`Clients::serve`] that is the beginning of a frame, unless the client leaves.
     input: BytesMut,
     /// Answers that were not handed to the system yet.
     output: Vec<u8>,
@@ -33,6 +33,26 @@ struct Client {
     is_due: bool,
     /// Whether the beginning of a frame was there at the last look, and nothing has come since.
     is_stuck: bool,
+}
+
+impl Client {
+    /// Answers its whole requests, up to the first one that needs the server's thread.
+    fn answer(&mut self, answers: &mut Answers) {
+        self.leaves |= self.pass.is_recalled();
+        if self.leaves {
+            return;
+        }
+        let Progress { used, answered, wants_more } = answers.answer(&self.input, &mut self.output);
+        if used > KEPT_BYTES_MAX {
+            self.input = BytesMut::from(&self.input[used..]);
+        } else if used == self.input.len() {
+            self.input.clear();
+        } else {
+            self.input.advance(used);
+        }
+        self.pass.note_reads(answered);
+        self.leaves = wants_more;
+    }
 }
 
 impl Clients {
@@ -73,21 +93,8 @@ impl Clients {
     fn came(&mut self, place: usize, bytes: &[u8]) {
         let Some(client) = &mut self.places[place] else { return };
         client.is_stuck = false;
-        if client.leaves {
-            return client.input.extend_from_slice(bytes);
-        }
-        let Progress { used, wants_more } = if client.input.is_empty() {
-            let progress = self.answers.answer(bytes, &mut client.output);
-            client.input.extend_from_slice(&bytes[progress.used..]);
-            progress
-        } else {
-            client.input.extend_from_slice(bytes);
-            let progress = self.answers.answer(&client.input, &mut client.output);
-            client.input.advance(progress.used);
-            progress
-        };
-        client.leaves = wants_more;
-        if used > 0 || wants_more {
+        client.input.extend_from_slice(bytes);
+        if !client.leaves {
             self.note_due(place);
         }
     }
@@ -100,8 +107,18 @@ impl Clients {
         }
     }
 
-    /// Sends the answers, and has those leave who are to.
-    pub(crate) fn send(&mut self, sockets: &mut impl Sockets) {
+    /// Answers what has come in, sends the answers, and has those leave who are to.
+    pub(crate) fn serve(&mut self, sockets: &mut impl Sockets) {
+        for group in self.due.chunks(AHEAD) {
+            if group.len() > 1 {
+                self.answers.expect(group.iter().filter_map(|place| Some(&*self.places[*place].as_ref()?.input)));
+            }
+            for place in group {
+                if let Some(client) = &mut self.places[*place] {
+                    client.answer(&mut self.answers);
+                }
+            }
+        }
         for place in self.due.drain(..) {
             let Some(client) = &mut self.places[place] else { continue };
             client.is_due = false;
@@ -117,10 +134,12 @@ impl Clients {
     }
 
     fn over(&mut self, place: usize, stream: TcpStream, has_gone: bool) {
-        let Some(Client { input, output, pass, .. }) = self.places[place].take() else { return };
+        let Some(mut client) = self.places[place].take() else { return };
+        client.answer(&mut self.answers);
+        let Client { input, output, pass, .. } = client;
         self.free.push(place);
         // Who only says that no more requests come still waits for answers.
-        if !has_gone || !output.is_empty() {
+        if !has_gone || !output.is_empty() || !input.is_empty() {
             (self.back)(Moving { stream, input, output, pass });
         }
     }

@@ -8,9 +8,10 @@
 mod answer;
 mod clients;
 mod epoll;
-mod sockets;
+mod slice;
+pub mod sockets;
 mod thread;
-mod uring;
+pub mod uring;
 
 use std::{
     cell::Cell,

@@ -6,7 +6,7 @@ use std::{io, net::TcpStream, time::Duration};
 pub(crate) const KEPT_BYTES_MAX: usize = 64 << 10;
 
 /// Sockets, each at a place of its own.
-pub(crate) trait Sockets {
+pub trait Sockets {
     /// From now on what comes in on a socket is told of. Gives it back where there is no room for it.
     fn add(&mut self, place: usize, stream: TcpStream) -> Result<(), TcpStream>;
 
@@ -23,7 +23,7 @@ pub(crate) trait Sockets {
 
 /// News of a socket.
 #[derive(Debug)]
-pub(crate) enum Event<'a> {
+pub enum Event<'a> {
     /// These bytes have come in.
     Came(usize, &'a [u8]),
     /// The socket did not take these bytes, the last ones of what was to be sent. Comes before anything else of the socket.

@@ -10,7 +10,7 @@ use rustix::fd::OwnedFd;
 use star_core::{Clock, server::Moving, store::ReaderIo};
 use tracing::{error, info};
 
-use crate::{Options, clients::Clients, epoll::Epoll, sockets::Sockets, uring::Uring};
+use crate::{Options, clients::Clients, epoll::Epoll, slice, sockets::Sockets, uring::Uring};
 
 /// How often it is looked for requests that do not become whole.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -23,6 +23,7 @@ pub(crate) fn begin(
     arrivals: &mpsc::Receiver<Moving>,
     begun: &mpsc::SyncSender<io::Result<ReaderIo>>,
 ) {
+    slice::shorten();
     let tell = |begins| drop(begun.send(begins));
     if options.io != ReaderIo::Epoll {
         match Uring::new(options.connections_max, Arc::clone(&bell)) {
@@ -61,6 +62,6 @@ fn run(mut sockets: impl Sockets, mut clients: Clients, arrivals: &mpsc::Receive
             looked = now;
             clients.look();
         }
-        clients.send(&mut sockets);
+        clients.serve(&mut sockets);
     }
 }

@@ -4,7 +4,7 @@
 //! A socket is read from until somebody says otherwise: the system puts what comes into the next free buffer. Whatever is sent is sent,
 //! or not, before the call that hands it over returns. The system tells only of what was not.
 
-use std::{io, net::TcpStream, os::fd::AsRawFd, rc::Rc, sync::Arc, time::Duration};
+use std::{fmt, io, net::TcpStream, os::fd::AsRawFd, rc::Rc, sync::Arc, time::Duration};
 
 use io_uring::{
     IoUring, cqueue, opcode,
@@ -36,13 +36,16 @@ const SEND: u64 = 1 << 32;
 const CANCEL: u64 = 1 << 33;
 const BELL: u64 = 1 << 34;
 
-pub(crate) struct Uring {
+/// Sockets that one thread serves through a ring.
+pub struct Uring {
     ring: IoUring,
     buffers: Buffers,
     places: Vec<Place>,
     connections_max: usize,
     bell: Arc<OwnedFd>,
     done: Vec<(u64, i32, u32)>,
+    /// Places whose receiving begins again once the buffers are given back. Earlier, the same ones would find none each time.
+    again: Vec<usize>,
     /// Places from which much was sent: there may be thousands, so that memory is given back.
     large: Vec<usize>,
     /// Requests that wait for something to happen: the bell's, and one for each socket.
@@ -60,7 +63,8 @@ struct Place {
 }
 
 impl Uring {
-    pub(crate) fn new(connections_max: usize, bell: Arc<OwnedFd>) -> io::Result<Self> {
+    /// A ring for the current thread. A write to the event file `bell` ends a wait. Fails where the system forbids `io_uring`.
+    pub fn new(connections_max: usize, bell: Arc<OwnedFd>) -> io::Result<Self> {
         let connections_max = connections_max.min(CONNECTIONS_MAX);
         let ring =
             IoUring::builder().setup_cqsize(COMPLETIONS).setup_single_issuer().setup_defer_taskrun().build(REQUESTS)?;
@@ -73,6 +77,7 @@ impl Uring {
             connections_max,
             bell,
             done: Vec::new(),
+            again: Vec::new(),
             large: Vec::new(),
             waiting: 0,
             is_over: false,
@@ -133,7 +138,7 @@ impl Uring {
         let leaves = self.places[place].leaves;
         if result > 0 || is_short_of_buffers || was_asked_to {
             if !leaves && !self.is_over {
-                return self.receive(place);
+                return self.again.push(place);
             }
             if let Some(stream) = self.take(place) {
                 tell(Event::Over(place, stream, false));
@@ -205,7 +210,16 @@ impl Sockets for Uring {
             self.places[place].sending = Vec::new();
         }
         self.buffers.publish();
+        for place in std::mem::take(&mut self.again) {
+            self.receive(place);
+        }
         Ok(())
+    }
+}
+
+impl fmt::Debug for Uring {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Uring").field("waiting", &self.waiting).finish_non_exhaustive()
     }
 }
 

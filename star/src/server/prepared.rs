@@ -17,6 +17,8 @@ pub(super) struct Prepared {
     node: Node,
     waker: journal::Waker,
     readers: Option<Readers>,
+    /// Whether the configuration leaves the use of reader threads to the server.
+    chooses_readers: bool,
 }
 
 impl Prepared {
@@ -93,18 +95,21 @@ impl Prepared {
             allows_faults: options.allows_faults,
             company,
         };
-        Ok(Self { listener, host, node, waker, readers })
+        Ok(Self { listener, host, node, waker, readers, chooses_readers: options.readers == 0 })
     }
 
     /// Starts it: when this returns it listens, and joins its cluster by itself.
     pub(super) fn start(self) -> Result<Host<Node>, HostError> {
-        let Self { listener, host, node, waker, readers } = self;
+        let Self { listener, host, node, waker, readers, chooses_readers } = self;
         let (plane, retiring) = (host.plane.clone(), Retiring::of(&host));
         let companions = move |server: &mut Server<Node>| {
             // Nobody else sets it.
             let _ = waker.set(server.handle());
             if let Some(readers) = readers {
                 server.hand_reads_to(Box::new(move |connection| readers.take(connection)));
+            }
+            if chooses_readers {
+                server.recall_reads_when_crowded();
             }
             companions(server, plane, retiring)
         };

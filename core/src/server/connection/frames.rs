@@ -17,11 +17,18 @@ use crate::{
 
 impl<P: Protocol + 'static> Connection<'_, P> {
     pub(super) fn on_frame(&mut self, frame: Frame) -> Next {
-        self.habit.note(frame.is_read());
+        let is_read = frame.is_read();
+        self.habit.note(is_read);
         match frame {
             Frame::Compact { kind: FrameKind::Peer, header, tail, .. } => self.on_peer(&header, tail),
             Frame::Compact { kind: FrameKind::Request, id, header, tail } => {
                 self.on_request(id, &header, tail);
+                let pressure = &mut self.shared.state.borrow_mut().pressure;
+                if is_read {
+                    pressure.reads += 1;
+                } else {
+                    pressure.writes += 1;
+                }
                 Next::Read
             }
             other => {

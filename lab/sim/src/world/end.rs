@@ -57,6 +57,9 @@ pub struct Summary {
     /// Writes that went around slow links, as far as the servers' last lives know.
     #[serde(default)]
     pub went_around: u64,
+    /// How often a turn stayed open for more writes.
+    #[serde(default)]
+    pub lingered: u64,
     /// Messages between servers.
     pub messages: u64,
     /// Messages that were lost.
@@ -105,6 +108,7 @@ impl Summary {
         self.resumed += other.resumed;
         self.over += other.over;
         self.went_around += other.went_around;
+        self.lingered += other.lingered;
         self.messages += other.messages;
         self.lost += other.lost;
         self.keys += other.keys;
@@ -148,6 +152,7 @@ impl<S: Subject> World<S> {
             founded_again: self.foundations.again(),
             over: self.is_over.into(),
             resumed: self.resumed,
+            lingered: self.lingered,
             went_around: self.servers.iter().filter_map(|server| server.node.as_ref()).map(S::went_around).sum(),
             messages: self.network.sent,
             lost: self.network.lost,

@@ -92,6 +92,8 @@ pub struct World<S: Subject> {
     views: u64,
     /// How often a star went on with what a store held.
     resumed: u64,
+    /// How often a turn stayed open.
+    lingered: u64,
     /// A star has gone on with a store that may lack writes that clients were told of. What comes after cannot be judged.
     is_over: bool,
 }
@@ -199,6 +201,7 @@ impl<S: Subject> World<S> {
             forgotten: 0,
             views: 0,
             resumed: 0,
+            lingered: 0,
             is_over: false,
             settings,
             subject,

@@ -295,7 +295,10 @@ impl<S: Subject> World<S> {
         let stars = u64::from(self.settings.stars);
         let has_journal = self.settings.sync.is_some();
         let server = &mut self.servers[at];
-        if let Some(node) = &mut server.node {
+        // A real server ends such a turn after a millisecond. Here it may last until the next tick.
+        if self.settings.busy && server.node.as_ref().is_some_and(S::may_linger) {
+            self.lingered += 1;
+        } else if let Some(node) = &mut server.node {
             if has_journal && server.turn_random.chance(SNAPSHOT_CHANCE) {
                 node.want_snapshot(StarId(server.turn_random.below(stars) as u16));
             }

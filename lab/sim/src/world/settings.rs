@@ -59,6 +59,8 @@ pub struct Settings {
     pub syncs_soon: bool,
     /// Whether a server may find an older journal than it left: somebody has restored a backup.
     pub backups: bool,
+    /// Whether servers are short of CPU time, so that they let turns linger.
+    pub busy: bool,
     /// A mistake of the disks' keepers, put in on purpose.
     pub disk_bug: Option<DiskBug>,
     /// A mistake of the agents, put in on purpose.
@@ -171,6 +173,7 @@ impl Settings {
             sync: None,
             syncs_soon: false,
             backups: false,
+            busy: false,
             disk_bug: None,
             control_bug: None,
             workload: Workload::random(random, delay_max),
