@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// How long after the load's end its last answers are waited for.
-const PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 /// How late what was due before the load's end may be begun after it: as late as a thread may wake up.
 const GRACE: Duration = Duration::from_millis(5);
 
@@ -24,7 +24,7 @@ const GRACE: Duration = Duration::from_millis(5);
 pub(crate) struct Client {
     shared: Rc<Shared>,
     number: usize,
-    connections: Connections,
+    pub(crate) connections: Connections,
     reader: Option<Reader>,
     /// In an open loop.
     schedule: Option<Schedule>,
@@ -104,7 +104,7 @@ impl Client {
         let mut answers = Vec::new();
         loop {
             let next_due = self.begin_what_is_due().await;
-            if self.free.len() == self.window.len() && next_due.is_none() {
+            if self.is_idle() && next_due.is_none() {
                 break;
             }
             let patience = (self.shared.end + PATIENCE).since(self.shared.clock.now());
@@ -125,12 +125,27 @@ impl Client {
                 rung = ring(&mut self.schedule, next_due) => rung.map_err(BenchError::Timer)?,
                 () = tokio::time::sleep(patience) => break,
             }
+            let now = self.shared.clock.now();
             for answer in answers.drain(..) {
-                self.finish(&answer);
+                self.finish(&answer, now);
             }
         }
         self.leave();
         Ok(())
+    }
+
+    /// Whether no request waits for its answer.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.free.len() == self.window.len()
+    }
+
+    /// Fills the window of a closed loop without a mapped store, until the load ends.
+    pub(crate) fn fill_window(&mut self, now: Time) {
+        while now < self.shared.end
+            && let Some(slot) = self.free.pop()
+        {
+            self.begin(slot, now, now);
+        }
     }
 
     /// Begins what is due and has room, and says when the next operation is due that the load will begin.
@@ -209,28 +224,28 @@ impl Client {
             star_objstore::Answer::Ask(_) => return false,
         };
         let value = std::mem::take(&mut self.mapped_value);
-        self.count(read, &outcome, &value);
+        self.count(read, &outcome, &value, self.shared.clock.now());
         self.mapped_value = value;
         self.shared.tally.borrow_mut().mapped_reads += u64::from(read.due >= self.shared.count_from);
         true
     }
 
-    fn finish(&mut self, answer: &Answer) {
+    /// Counts an answer that had come by `now`.
+    pub(crate) fn finish(&mut self, answer: &Answer, now: Time) {
         let slot = answer.id as usize;
         if let Some(under_way) = self.window.get_mut(slot).and_then(Option::take) {
             if self.free.is_empty() {
-                self.room_since = self.shared.clock.now();
+                self.room_since = now;
             }
             self.free.push(slot);
             if let Some(number) = under_way.number {
                 self.numbers.finish(number, 1);
             }
-            self.count(&under_way, &answer.outcome, &answer.value);
+            self.count(&under_way, &answer.outcome, &answer.value, now);
         }
     }
 
-    fn count(&self, under_way: &UnderWay, outcome: &Outcome, value: &[u8]) {
-        let now = self.shared.clock.now();
+    fn count(&self, under_way: &UnderWay, outcome: &Outcome, value: &[u8], now: Time) {
         let mut tally = self.shared.tally.borrow_mut();
         let (failed, unknown, version) = match outcome {
             Outcome::Refused { code, unknown } => (Some(code), *unknown, None),
@@ -264,10 +279,10 @@ impl Client {
     }
 
     /// The load is over. Of what was not answered the outcome is unknown; what was due and not begun is not done.
-    fn leave(&mut self) {
+    pub(crate) fn leave(&mut self) {
         for under_way in std::mem::take(&mut self.window).into_iter().flatten() {
             let outcome = Outcome::Refused { code: ErrorCode::Unfinished.name().to_owned(), unknown: true };
-            self.count(&under_way, &outcome, &[]);
+            self.count(&under_way, &outcome, &[], self.shared.clock.now());
             if self.schedule.is_some() && under_way.due >= self.shared.count_from {
                 let waited = self.shared.clock.now().since(under_way.due);
                 self.shared.tally.borrow_mut().kind(under_way.is_read).waited(waited);

@@ -17,10 +17,9 @@ use crate::{
     workload::{Options, Target},
 };
 
-/// A raw connection to a server of the system that is measured.
+/// What is said on a connection to a server of the system that is measured. Its socket is kept beside it.
 pub(crate) struct Connection {
     addr: String,
-    stream: TcpStream,
     dialect: Box<dyn Dialect>,
     out: Vec<u8>,
     buffer: BytesMut,
@@ -33,14 +32,20 @@ impl fmt::Debug for Connection {
 }
 
 impl Connection {
-    pub(crate) async fn dial(system: &System, target: &Target) -> Result<Self, BenchError> {
+    pub(crate) async fn dial(system: &System, target: &Target) -> Result<(Self, TcpStream), BenchError> {
         let addr = &target.addr;
         let failed = |source| BenchError::Connection { addr: addr.clone(), source };
         let stream = TcpStream::connect(addr).await.map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
         let (dialect, mut out) = (system.dialect(), Vec::new());
         dialect.greeting(&mut out);
-        Ok(Self { addr: addr.clone(), stream, dialect, out, buffer: BytesMut::with_capacity(64 << 10) })
+        Ok((Self { addr: addr.clone(), dialect, out, buffer: BytesMut::new() }, stream))
+    }
+
+    /// The bytes that are to be sent now. The caller removes what it sends.
+    pub(crate) fn outgoing(&mut self) -> &mut Vec<u8> {
+        self.dialect.before_flush(&mut self.out);
+        &mut self.out
     }
 
     pub(crate) fn queue_get(&mut self, id: u64, key: &Key) {
@@ -53,15 +58,15 @@ impl Connection {
 
     /// Writes what is queued, and says whether that had to wait until the system took more. If it is given up, the
     /// connection is of no use any more.
-    pub(crate) async fn flush(&mut self) -> Result<bool, BenchError> {
+    pub(crate) async fn flush(&mut self, stream: &TcpStream) -> Result<bool, BenchError> {
         self.dialect.before_flush(&mut self.out);
         let (mut written, mut has_waited) = (0, false);
         while written < self.out.len() {
-            match self.stream.try_write(&self.out[written..]) {
+            match stream.try_write(&self.out[written..]) {
                 Ok(count) => written += count,
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
                     has_waited = true;
-                    self.stream.writable().await.map_err(|source| self.failed(source))?;
+                    stream.writable().await.map_err(|source| self.failed(source))?;
                 }
                 Err(source) => return Err(self.failed(source)),
             }
@@ -71,12 +76,18 @@ impl Connection {
     }
 
     /// Waits for bytes and hands each whole answer to `take`.
-    pub(crate) async fn receive(&mut self, mut take: impl FnMut(Answer)) -> Result<(), BenchError> {
+    pub(crate) async fn receive(&mut self, stream: &mut TcpStream, take: impl FnMut(Answer)) -> Result<(), BenchError> {
         self.buffer.reserve(64 << 10);
-        let read = self.stream.read_buf(&mut self.buffer).await.map_err(|source| self.failed(source))?;
+        let read = stream.read_buf(&mut self.buffer).await.map_err(|source| self.failed(source))?;
         if read == 0 {
             return Err(self.failed(std::io::ErrorKind::UnexpectedEof.into()));
         }
+        self.came(&[], take)
+    }
+
+    /// Adds bytes to what has come in, and hands each whole answer to `take`.
+    pub(crate) fn came(&mut self, bytes: &[u8], mut take: impl FnMut(Answer)) -> Result<(), BenchError> {
+        self.buffer.extend_from_slice(bytes);
         loop {
             match self.dialect.answer(&mut self.buffer, &mut self.out) {
                 Ok(Some(answer)) => take(answer),
@@ -86,12 +97,7 @@ impl Connection {
         }
     }
 
-    fn poll_answer(&self, cx: &mut Context<'_>) -> Poll<()> {
-        // An error shows when it is read.
-        self.stream.poll_read_ready(cx).map(|_| ())
-    }
-
-    fn failed(&self, source: std::io::Error) -> BenchError {
+    pub(crate) fn failed(&self, source: std::io::Error) -> BenchError {
         BenchError::Connection { addr: self.addr.clone(), source }
     }
 }
@@ -100,7 +106,9 @@ impl Connection {
 /// and writes has one more, as our clients do.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    all: Vec<Connection>,
+    pub(crate) all: Vec<Connection>,
+    /// Their sockets, unless a ring has taken them.
+    pub(crate) streams: Vec<TcpStream>,
     /// What reads take.
     reads: usize,
     /// What a write without a server of its own takes.
@@ -122,7 +130,8 @@ impl Connections {
             writes = connections.len();
             connections.push(fill::dial(options, &targets[own]).await?);
         }
-        Ok(Self { all: connections, reads, writes })
+        let (all, streams) = connections.into_iter().unzip();
+        Ok(Self { all, streams, reads, writes })
     }
 
     /// The connection for reads.
@@ -139,8 +148,8 @@ impl Connections {
     /// Writes what is queued, as [`Connection::flush`] does.
     pub(crate) async fn flush(&mut self) -> Result<bool, BenchError> {
         let mut has_waited = false;
-        for connection in &mut self.all {
-            has_waited |= connection.flush().await?;
+        for (connection, stream) in self.all.iter_mut().zip(&self.streams) {
+            has_waited |= connection.flush(stream).await?;
         }
         Ok(has_waited)
     }
@@ -151,11 +160,12 @@ impl Connections {
             1 => 0,
             _ => poll_fn(|cx| self.poll_first(cx)).await,
         };
-        self.all[first].receive(take).await
+        self.all[first].receive(&mut self.streams[first], take).await
     }
 
     fn poll_first(&self, cx: &mut Context<'_>) -> Poll<usize> {
-        match self.all.iter().position(|connection| connection.poll_answer(cx).is_ready()) {
+        // An error shows when it is read.
+        match self.streams.iter().position(|stream| stream.poll_read_ready(cx).is_ready()) {
             Some(first) => Poll::Ready(first),
             None => Poll::Pending,
         }

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use star_core::{ClientId, Clock, Key, RequestId, Time, session::Numbers};
+use tokio::net::TcpStream;
 
 use crate::{
     BenchError,
@@ -16,7 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// A connection to a server that may have been started just now: tried again for a while.
-pub(crate) async fn dial(options: &Options, target: &Target) -> Result<Connection, BenchError> {
+pub(crate) async fn dial(options: &Options, target: &Target) -> Result<(Connection, TcpStream), BenchError> {
     let ends = Clock.now() + PATIENCE;
     loop {
         match Connection::dial(&options.system, target).await {
@@ -46,12 +47,12 @@ async fn fill_at(options: &Options, target: usize) -> Result<(), BenchError> {
         under_way: BTreeSet::new(),
         moved: Clock.now(),
     };
-    let mut connection = dial(options, &options.targets[target]).await?;
+    let (mut connection, mut stream) = dial(options, &options.targets[target]).await?;
     loop {
-        match filling.go_on(options, &mut connection).await {
+        match filling.go_on(options, &mut connection, &mut stream).await {
             Err(BenchError::Connection { .. }) if Clock.now().since(filling.moved) < PATIENCE => {
                 tokio::time::sleep(PAUSE).await;
-                connection = dial(options, &options.targets[target]).await?;
+                (connection, stream) = dial(options, &options.targets[target]).await?;
                 filling.queue_again(&mut connection, filling.under_way.iter().copied().collect());
             }
             outcome => return outcome,
@@ -74,7 +75,12 @@ struct Filling {
 }
 
 impl Filling {
-    async fn go_on(&mut self, options: &Options, connection: &mut Connection) -> Result<(), BenchError> {
+    async fn go_on(
+        &mut self,
+        options: &Options,
+        connection: &mut Connection,
+        stream: &mut TcpStream,
+    ) -> Result<(), BenchError> {
         let window = (1024 * 1024 / options.value_bytes.max(1)).clamp(1, 256);
         loop {
             while self.next < options.keys && self.under_way.len() < window {
@@ -90,7 +96,7 @@ impl Filling {
             if self.under_way.is_empty() {
                 return Ok(());
             }
-            connection.flush().await?;
+            connection.flush(stream).await?;
             let (mut again, mut refusal) = (Vec::new(), None);
             let take = |Answer { id, outcome, .. }| match outcome {
                 Outcome::Written(_) if self.under_way.remove(&id) => {
@@ -104,7 +110,7 @@ impl Filling {
                     refusal = Some(other);
                 }
             };
-            connection.receive(take).await?;
+            connection.receive(stream, take).await?;
             if let Some(refusal) = refusal {
                 if Clock.now().since(self.moved) >= PATIENCE {
                     let why = format!("the keys cannot be written before the load: {refusal:?}");

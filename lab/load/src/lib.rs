@@ -12,6 +12,7 @@ mod network;
 mod pace;
 mod record;
 mod report;
+mod ring;
 mod run;
 mod tally;
 mod usage;
@@ -45,6 +46,9 @@ pub enum BenchError {
     /// The system has no timer for the open loop.
     #[error("operations cannot be timed: {0}")]
     Timer(std::io::Error),
+    /// The system does not tell the load of its sockets.
+    #[error("the load cannot wait for its connections by io_uring: {0}")]
+    Ring(std::io::Error),
     /// The options make no sense.
     #[error("{0}")]
     Options(String),

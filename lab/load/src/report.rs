@@ -23,6 +23,8 @@ pub struct Report {
     pub write: Part,
     /// Reads answered from a mapped store, without a message (part of `read`).
     pub mapped_reads: u64,
+    /// Whether the load used `io_uring`. Without it the load is slower than a fast server, so compare only like with like.
+    pub load_by_io_uring: bool,
     /// Processor time of all servers together for each operation, in microseconds; `None` if their processes are not
     /// known.
     pub cpu_us_per_op: Option<f64>,

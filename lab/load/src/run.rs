@@ -11,6 +11,7 @@ use crate::{
     connection::Connections,
     fill::fill,
     report::Report,
+    ring,
     tally::Tally,
     usage::{PerOperation, Usage},
     workload::{Keys, Options, key_text},
@@ -77,31 +78,27 @@ async fn run_local(options: Options, watch: impl FnMut(Progress) + 'static) -> R
     });
     let counting = spawn_local(count_usage(Rc::clone(&shared)));
     let watcher = spawn_local(report_progress(Rc::clone(&shared), watch));
-    let tasks: Vec<_> = connections
-        .into_iter()
-        .enumerate()
-        .map(|(number, all)| {
-            let shared = Rc::clone(&shared);
-            spawn_local(async move { Client::new(shared, number, all)?.run().await })
-        })
-        .collect();
-    let mut failed = None;
-    for task in tasks {
-        if let Err(error) = task.await.expect("a client of the load does not panic") {
-            failed.get_or_insert(error);
-        }
-    }
+    let outcome = run_clients(&shared, connections).await;
     watcher.abort();
-    match failed {
-        Some(error) => {
-            counting.abort();
-            Err(error)
-        }
-        None => {
-            counting.await.expect("counting does not panic");
-            Ok(shared.report())
-        }
+    outcome.inspect_err(|_| counting.abort())?;
+    counting.await.expect("counting does not panic");
+    Ok(shared.report())
+}
+
+/// Runs all clients to their end: through one ring where the load suits that, else each as a task.
+async fn run_clients(shared: &Rc<Shared>, connections: Vec<Connections>) -> Result<(), BenchError> {
+    let clients = connections.into_iter().enumerate().map(|(number, all)| Client::new(Rc::clone(shared), number, all));
+    let clients: Vec<Client> = clients.collect::<Result<_, _>>()?;
+    if let Some(sockets) = ring::open(&shared.options, &clients) {
+        shared.tally.borrow_mut().by_io_uring = true;
+        return ring::run(shared, sockets, clients).await;
     }
+    let tasks: Vec<_> = clients.into_iter().map(|client| spawn_local(client.run())).collect();
+    let mut outcome = Ok(());
+    for task in tasks {
+        outcome = outcome.and(task.await.expect("a client of the load does not panic"));
+    }
+    outcome
 }
 
 async fn report_progress(shared: Rc<Shared>, mut watch: impl FnMut(Progress)) {
@@ -143,6 +140,7 @@ impl Shared {
             read,
             write,
             mapped_reads: tally.mapped_reads,
+            load_by_io_uring: tally.by_io_uring,
             cpu_us_per_op: usage.cpu_us,
             messages_per_op: usage.messages,
             bytes_per_op: usage.bytes,

@@ -16,6 +16,7 @@ pub(crate) struct Tally {
     pub(crate) read: Kind,
     pub(crate) write: Kind,
     pub(crate) mapped_reads: u64,
+    pub(crate) by_io_uring: bool,
     pub(crate) error_codes: BTreeMap<String, u64>,
     pub(crate) history: Vec<Recorded>,
     /// All that was done, the warm-up included.
@@ -34,6 +35,7 @@ impl Tally {
             read: Kind::new(),
             write: Kind::new(),
             mapped_reads: 0,
+            by_io_uring: false,
             error_codes: BTreeMap::new(),
             history: Vec::new(),
             ops: 0,

@@ -1,9 +1,12 @@
-//! The open loop, against servers that answer late, or not at all.
+//! Open and closed loops, against servers that answer late, or not at all.
 
 use std::{
     io::{Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
     thread,
     time::Duration,
 };
@@ -187,5 +190,37 @@ async fn rates_that_make_no_sense_are_refused() {
     for rate in [0.0, -1.0, f64::NAN, f64::INFINITY, 1.1e7, 0.5] {
         let error = star_bench::run(options(addr, Some(rate)), |_| {}).await.expect_err("refused");
         assert!(error.to_string().contains("--rate"), "{rate}: {error}");
+    }
+}
+
+/// Small values go through a ring where the system allows one, and large windows through tasks.
+#[tokio::test]
+async fn a_closed_loop_records_each_request_once_and_names_a_server_that_breaks() {
+    for value_bytes in [24, 20_000] {
+        let reads = |addr| Options {
+            value_bytes,
+            pipeline: 8,
+            read_share: 1.0,
+            seconds: 0.2,
+            record: true,
+            ..options(addr, None)
+        };
+        let served = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&served);
+        let report = run(reads(server(move |request| {
+            count.fetch_add(1, Ordering::Relaxed);
+            right(request)
+        })))
+        .await;
+        assert_eq!((report.history.len(), report.errors), (served.load(Ordering::Relaxed), 0));
+        assert!(!report.history.is_empty() && report.history.iter().all(|one| one.return_ns > Some(one.call_ns)));
+
+        let closing = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let broken = [(closing.local_addr().expect("an address"), "failed"), (server(|_| b"?\r\n"), "not an answer")];
+        thread::spawn(move || closing.incoming().for_each(drop));
+        for (addr, says) in broken {
+            let error = star_bench::run(reads(addr), |_| {}).await.expect_err("no answers").to_string();
+            assert!(error.contains(&addr.to_string()) && error.contains(says), "{error}");
+        }
     }
 }

@@ -24,7 +24,9 @@ const CAPACITY_BYTES: u64 = 512 << 20;
 /// What servers get first, and nobody counts. New memory takes the system long, and servers that have run for a while use theirs again:
 /// Star's journal too, once it has been written from end to end.
 const WARM_UP: Row = SET_256;
-const WARM_UP_SECONDS_MAX: f64 = 3.0;
+/// So many writes take Star's journal from end to end. A system that is too slow for them gets this many measuring times.
+const WARM_UP_WRITES: u64 = 700_000;
+const WARM_UP_RUNS_MAX: usize = 6;
 
 /// All rows on one system; `measured` takes each report as soon as it is there. Rows with writes on disk have servers of their own.
 pub(super) async fn one_round(
@@ -141,9 +143,16 @@ async fn all_rows(
     load.cores.iter().for_each(|cores| cores.begin_load());
     if load.rows.iter().any(|row| row.read_share < 1.0) && !place.targets(&WARM_UP).is_empty() {
         bar.set_message(format!("{}: getting warm", place.system.name()));
-        let options = options(load, &WARM_UP, place, place.targets(&WARM_UP));
-        let seconds = WARM_UP_SECONDS_MAX.min(4.0 * load.seconds);
-        star_bench::run(Options { seconds, ..options }, |_| {}).await?;
+        let mut writes = 0;
+        for _ in 0..WARM_UP_RUNS_MAX {
+            let options = options(load, &WARM_UP, place, place.targets(&WARM_UP));
+            let options =
+                Options { seconds: load.seconds.min(1.0), warm_up_seconds: 0.0, fill: writes == 0, ..options };
+            writes += star_bench::run(options, |_| {}).await?.write.ops;
+            if writes >= WARM_UP_WRITES {
+                break;
+            }
+        }
     }
     let mut filled = None;
     for row in load.rows {

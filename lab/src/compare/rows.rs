@@ -46,7 +46,7 @@ const GET_64: Row = Row { name: "GET, 64 clients", clients: 64, ..GET };
 const GET_256: Row = Row { name: "GET, 256 under way on 16 connections", clients: 16, pipeline: 16, ..GET };
 
 /// The loads, in the order of the table.
-pub(super) const ROWS: [Row; 21] = [
+pub(super) const ROWS: [Row; 22] = [
     SET,
     Row { name: "SET, 16 clients", clients: 16, ..SET },
     SET_64,
@@ -67,6 +67,7 @@ pub(super) const ROWS: [Row; 21] = [
     Row { name: "50 % GET, 64 clients, one key", read_share: 0.5, keys: 1, ..SET_64 },
     Row { name: "SET to disk, 64 clients", synced: true, ..SET_64 },
     Row { name: "SET, 2,000 a second", rate: Some(2_000.0), ..SET_64 },
+    Row { name: "GET, 20,000 a second", rate: Some(20_000.0), ..GET_64 },
     Row { name: "95 % GET, 20,000 a second", read_share: 0.95, rate: Some(20_000.0), ..SET_64 },
 ];
 
