@@ -2,7 +2,7 @@
 
 use std::{
     io::{Read, Write},
-    net::{TcpListener, TcpStream},
+    net::{Shutdown, TcpListener, TcpStream},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -39,7 +39,7 @@ const VALUE_BYTES: usize = 64 << 10;
 /// What the slow link carries, in bytes a second.
 const SLOW: f64 = 2e6;
 
-/// Carries what is sent to the returned address on to `to`, slowly. Its threads end with the connections.
+/// Carries what is sent to the returned address on to `to`, slowly, and back at full speed. Its threads end with the connections.
 fn slow_proxy(to: String) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("an address");
     let addr = listener.local_addr().expect("an address").to_string();
@@ -55,11 +55,14 @@ fn slow_proxy(to: String) -> String {
 #[allow(clippy::disallowed_methods, reason = "a thread of the test, which is to be slow")]
 fn carry(mut from: TcpStream, to: &str) -> std::io::Result<()> {
     let mut to = TcpStream::connect(to)?;
+    from.set_nodelay(true)?;
+    let mut back = (to.try_clone()?, from.try_clone()?);
+    thread::spawn(move || drop(std::io::copy(&mut back.0, &mut back.1)));
     let mut some = [0; 8 << 10];
     loop {
         let bytes = from.read(&mut some)?;
         if bytes == 0 {
-            return Ok(());
+            return to.shutdown(Shutdown::Write);
         }
         to.write_all(&some[..bytes])?;
         thread::sleep(Duration::from_secs_f64(bytes as f64 / SLOW));

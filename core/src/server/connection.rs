@@ -1,4 +1,4 @@
-//! One incoming connection: how it comes, is read, moves to other threads, and ends.
+//! One connection: how it comes, is read, moves to other threads, and ends.
 
 mod frames;
 
@@ -71,6 +71,18 @@ pub(super) fn accepted<P: Protocol + 'static>(
         }
     });
     Ok(())
+}
+
+/// This server has connected to another one, which may send its messages here too.
+pub(super) fn dialed<P: Protocol + 'static>(shared: &Rc<Shared<P>>, stream: TcpStream) -> ConnectionId {
+    let from = stream.peer_addr().ok();
+    let (reader, writer) = stream.into_split();
+    let id = shared.with_io(|io| io.add(writer));
+    serve(shared, id, async move |mut connection: Connection<'_, P>| {
+        connection.from = from;
+        connection.run(reader).await;
+    });
+    id
 }
 
 /// A client that only read wants something else, or does not take its answers.
@@ -162,7 +174,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         let mut may_have_more = true;
         loop {
             if self.is_closing() {
-                return;
+                return self.close(reader).await;
             }
             if self.must_pause() {
                 self.wake.notified().await;
@@ -342,16 +354,26 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     }
 
     /// Ends the connection so that the client can still read why: a socket closed with unread bytes is reset at once.
-    async fn end(&mut self, mut reader: OwnedReadHalf) {
+    async fn end(&mut self, reader: OwnedReadHalf) {
         yield_now().await;
-        let drain = async {
-            let mut sink = [0_u8; 4096];
-            while matches!(reader.read(&mut sink).await, Ok(count) if count > 0) {}
-        };
         end_turn(self.shared);
         // Nobody else need make it end.
         self.shared.with_io(|io| io.close(self.id));
-        // The client closes when it has read the refusal; one that does not is cut off.
-        let _ = tokio::time::timeout(FAREWELL, drain).await;
+        drain(reader).await;
     }
+
+    /// Ends a connection that was closed here. Where two servers share it, a reset would drop this one's last messages.
+    async fn close(&self, reader: OwnedReadHalf) {
+        if self.shared.with_io(|io| io.get(self.id).is_some_and(|one| one.link.is_some() && one.peer.is_some())) {
+            self.shared.with_io(|io| io.remove(self.id));
+            drain(reader).await;
+        }
+    }
+}
+
+/// Drops what comes until the other end closes, which it does once it has read everything. One that does not is cut off.
+async fn drain(mut reader: OwnedReadHalf) {
+    let mut sink = vec![0_u8; 4096];
+    let all = async { while matches!(reader.read(&mut sink).await, Ok(count) if count > 0) {} };
+    let _ = tokio::time::timeout(FAREWELL, all).await;
 }

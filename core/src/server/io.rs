@@ -5,10 +5,13 @@ mod sending;
 use std::{rc::Rc, sync::Arc};
 
 use rustix::net::{Shutdown, shutdown};
-use tokio::{net::tcp::OwnedWriteHalf, sync::Notify};
+use tokio::{
+    net::{TcpStream, tcp::OwnedWriteHalf},
+    sync::Notify,
+};
 use tracing::info;
 
-use super::{Limits, moving::Away};
+use super::{Limits, links::Link, moving::Away};
 use crate::outbox::Outbox;
 use crate::{
     collections::{Map, Set},
@@ -43,7 +46,7 @@ pub(crate) struct Connection {
     pub(super) outbox: Outbox,
     /// Whether it is in [`Io::dirty`].
     is_dirty: bool,
-    /// Whether the socket takes no more for now; a task waits for it.
+    /// Whether nothing is written for now. A task ends that: one that waits for the socket, or that of a link that moves.
     is_blocked: bool,
     /// It was the so-manyeth that was opened.
     number: u64,
@@ -68,12 +71,18 @@ pub(crate) struct Connection {
     pub(crate) partial_bytes: usize,
     /// For how many seconds that frame has not been whole.
     pub(crate) partial_age_s: u32,
-    /// Whether it is a link of ours: what waits there is no client's.
-    pub(super) is_link: bool,
+    /// The link of ours that it carries: what waits there is no client's.
+    pub(super) link: Option<Rc<Link>>,
     /// What it adds to [`Io::unread_bytes`].
     pub(super) unread_bytes: usize,
     /// For how many seconds the client has taken nothing although something waits.
     pub(super) unread_age_s: u32,
+}
+
+impl Connection {
+    pub(super) fn socket(&self) -> &TcpStream {
+        self.stream.as_ref().as_ref()
+    }
 }
 
 /// All open connections of a server.
@@ -167,7 +176,7 @@ impl Io {
             frames: 0,
             partial_bytes: 0,
             partial_age_s: 0,
-            is_link: false,
+            link: None,
             unread_bytes: 0,
             unread_age_s: 0,
         });
@@ -189,8 +198,12 @@ impl Io {
             let (partial_bytes, unread_bytes, under_way) =
                 (connection.partial_bytes, connection.unread_bytes, connection.under_way);
             if connection.is_blocked {
-                // A task waits until the client takes more, and keeps the socket open for so long.
-                let _ = shutdown(connection.stream.as_ref().as_ref(), Shutdown::Both);
+                // A task waits until the client takes more, and keeps the socket open for so long. A link is still read to its end.
+                let how = if connection.link.is_some() { Shutdown::Write } else { Shutdown::Both };
+                let _ = shutdown(connection.socket(), how);
+            }
+            if let Some(link) = &connection.link {
+                link.news.notify_one();
             }
             self.partial_bytes -= partial_bytes;
             self.unread_bytes -= unread_bytes;
@@ -236,12 +249,12 @@ impl Io {
     }
 
     /// Of the clients' connections on which no whole message has come, the one that has been open for longest; one on which a part
-    /// of a message came only where there is no other. Nothing ever comes in on a link of ours, and yet it is none of them.
+    /// of a message came only where there is no other. A link of ours is none of them, even if nothing comes in there.
     pub(crate) fn longest_silent(&self) -> Option<ConnectionId> {
         let open = self.connections.iter().enumerate().filter_map(|(slot, open)| Some((slot, open.as_ref()?)));
         open.filter(|(_, one)| one.frames == 0 && one.peer.is_none() && !one.greets && !one.is_closing)
             .map(|(slot, one)| (one, ConnectionId { slot: slot as u32, use_count: self.use_counts[slot] }))
-            .filter(|(_, id)| !self.links.values().any(|link| link == id))
+            .filter(|(one, _)| one.link.is_none())
             .min_by_key(|(one, _)| (one.begun, one.number))
             .map(|(_, id)| id)
     }
@@ -254,12 +267,14 @@ impl Io {
         }
     }
 
-    /// Whether the reading side is to wait until answers have gone out.
+    /// Whether the reading side is to wait until answers have gone out. What waits on a link does not count: two servers
+    /// that both have much to send would wait for each other.
     pub(crate) fn must_pause(&mut self, id: ConnectionId) -> bool {
         let (under_way_max, outbox_bytes_max) = (self.under_way_max(), self.outbox_bytes_max());
         self.get(id).is_some_and(|connection| {
             let under_way_max = if connection.speaks_json { 1 } else { under_way_max };
-            connection.is_paused = connection.under_way >= under_way_max || connection.outbox.len() > outbox_bytes_max;
+            let has_unread = connection.link.is_none() && connection.outbox.len() > outbox_bytes_max;
+            connection.is_paused = connection.under_way >= under_way_max || has_unread;
             connection.is_paused
         })
     }
@@ -309,15 +324,31 @@ impl Io {
         gives_way == id
     }
 
-    pub(crate) fn set_link(&mut self, to: ServerId, connection: Option<ConnectionId>) {
-        match connection {
-            Some(id) => self.links.insert(to, id),
-            None => self.links.remove(&to),
-        };
-        if let Some(connection) = connection.and_then(|id| self.get(id)) {
-            connection.is_link = true;
+    /// Messages to the link's server go out on this connection from now on.
+    pub(super) fn set_link(&mut self, link: &Rc<Link>, id: ConnectionId) {
+        self.links.insert(link.to, id);
+        if let Some(connection) = self.get(id) {
+            connection.link = Some(Rc::clone(link));
         }
-        connection.into_iter().for_each(|id| self.count_unread(id));
+        self.count_unread(id);
+    }
+
+    /// Closes the connection of a link, or both of them while it moves.
+    pub(super) fn drop_link(&mut self, to: ServerId) {
+        self.links.remove(&to);
+        for id in self.ids() {
+            if self.get(id).and_then(|connection| connection.link.as_ref()).is_some_and(|link| link.to == to) {
+                self.close(id);
+            }
+        }
+    }
+
+    /// Tells the link to a server of that server's greeting.
+    pub(super) fn greeted(&mut self, by: ServerId, ticket: u64, on: ConnectionId) {
+        if let Some(link) = self.link(by).and_then(|id| self.get(id)?.link.as_ref()) {
+            link.greeting.set(Some((ticket, on)));
+            link.news.notify_one();
+        }
     }
 
     pub(crate) fn link(&self, to: ServerId) -> Option<ConnectionId> {

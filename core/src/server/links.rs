@@ -1,15 +1,22 @@
-//! The links to the other servers: one connection to each, for what this server has to say to it.
+//! The links to the other servers: the connections on which this server sends its messages.
+//!
+//! Each server dials each other one. Then the one with the higher id moves its link to the other's connection, so that TCP's
+//! acknowledgements travel with messages. It greets with a *ticket*, and moves to the connection on which that comes back: only the
+//! process that it has dialed knows the ticket. A server that returns no ticket keeps a connection for each direction.
+//!
+//! No message overtakes another. A second ticket follows the last message on the old connection, and new messages wait until that is back.
 
-use std::{collections::BTreeMap, rc::Rc, time::Duration};
+use std::{cell::Cell, collections::BTreeMap, rc::Rc, time::Duration};
 
+use rustix::net::sockopt::set_tcp_user_timeout;
 use tokio::{
-    io::AsyncReadExt,
     net::TcpStream,
+    sync::Notify,
     task::{JoinHandle, spawn_local},
 };
 use tracing::{debug, info};
 
-use super::{Hello, Peer, Shared, log_end};
+use super::{ConnectionId, Hello, Io, Peer, Shared, connection};
 use crate::{
     ids::ServerId,
     message::{frame::FrameKind, to_postcard},
@@ -26,6 +33,22 @@ const GREET_EVERY: Duration = Duration::from_secs(1);
 /// How long bytes may stay unacknowledged by the other machine until the link counts as broken. Long, because a program
 /// that reads nothing for so long breaks it too; that costs a new connection, and what was under way is said again.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
+/// How long a server that stops waits for links that move.
+const SETTLES_WITHIN: Duration = Duration::from_millis(500);
+/// The id of a greeting without a ticket.
+const NO_TICKET: u64 = 0;
+
+/// What the task of a link shares with its connections.
+#[derive(Debug)]
+pub(super) struct Link {
+    pub(super) to: ServerId,
+    /// A connection of the link has ended, or there is a greeting.
+    pub(super) news: Notify,
+    /// The other server's last greeting: its ticket, and the connection that it came on.
+    pub(super) greeting: Cell<Option<(u64, ConnectionId)>>,
+    /// While the link moves: the connection at which its messages wait.
+    moves_to: Cell<Option<ConnectionId>>,
+}
 
 /// The links of a running server.
 #[derive(Default)]
@@ -46,7 +69,7 @@ impl Links {
         for server in gone {
             if let Some((_, task)) = self.links.remove(&server) {
                 task.abort();
-                shared.with_io(|io| drop_link(io, server));
+                shared.with_io(|io| io.drop_link(server));
             }
         }
         for (server, addr) in wanted {
@@ -62,7 +85,7 @@ impl Links {
         for (server, (_, task)) in self.links {
             task.abort();
             let _ = task.await;
-            shared.with_io(|io| drop_link(io, server));
+            shared.with_io(|io| io.drop_link(server));
         }
     }
 }
@@ -101,54 +124,88 @@ async fn dial(addr: &str) -> std::io::Result<TcpStream> {
         .await
         .map_err(|_| std::io::Error::new(std::io::ErrorKind::TimedOut, "no answer to the connection request"))??;
     stream.set_nodelay(true)?;
-    rustix::net::sockopt::set_tcp_user_timeout(&stream, UNACKNOWLEDGED_MAX.as_millis() as u32)?;
+    limit_unacknowledged(&stream)?;
     Ok(stream)
+}
+
+fn limit_unacknowledged(stream: &TcpStream) -> std::io::Result<()> {
+    Ok(set_tcp_user_timeout(stream, UNACKNOWLEDGED_MAX.as_millis() as u32)?)
 }
 
 /// Uses a link until it breaks.
 async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: ServerId, stream: TcpStream) {
-    let (mut reader, writer) = stream.into_split();
+    let ours = shared.joined().await;
     let mut hello = Vec::new();
-    to_postcard(&Hello { to: server, ..shared.joined().await.clone() }, &mut hello);
-    let (id, wake) = shared.with_io(|io| {
-        let id = io.add(writer);
-        io.send_frame(id, FrameKind::Hello, 0, &hello);
-        io.set_link(server, Some(id));
-        let wake = io.get(id).map(|connection| Rc::clone(&connection.wake_reader));
-        (id, wake.expect("added above"))
-    });
+    to_postcard(&Hello { to: server, ..ours.clone() }, &mut hello);
+    let greet = |id, ticket| shared.with_io(|io| io.send_frame(id, FrameKind::Hello, ticket, &hello));
+    let link = Rc::new(Link { to: server, news: Notify::new(), greeting: Cell::new(None), moves_to: Cell::new(None) });
+    let is_mover = ours.server > server;
+    // The time differs from that of any earlier link.
+    let mut ticket = if is_mover { shared.clock.now().0 } else { NO_TICKET };
+    let mut id = connection::dialed(shared, stream);
+    shared.with_io(|io| io.set_link(&link, id));
+    greet(id, ticket);
     info!(%server, "linked");
     shared.step(Input::LinkUp(server));
-    let mut sink = [0_u8; 1024];
-    let mut greet = tokio::time::interval(GREET_EVERY);
-    greet.reset(); // The first greeting is on its way.
-    greet.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        // Nothing is said on a link in this direction but its end.
-        tokio::select! {
-            read = reader.read(&mut sink) => match read {
-                Ok(0) => break,
-                Ok(_) => {}
-                Err(error) => {
-                    log_end(format_args!("server {server}"), &error);
-                    break;
-                }
-            },
-            () = wake.notified() => {}
-            _ = greet.tick() => shared.with_io(|io| io.send_frame(id, FrameKind::Hello, 0, &hello)),
-        }
-        if shared.state.borrow_mut().io.get(id).is_none_or(|connection| connection.is_closing) {
-            break;
+    let mut timer = tokio::time::interval(GREET_EVERY);
+    timer.reset(); // The first greeting is on its way.
+    timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let is_whole = |id| is_open(shared, id) && link.moves_to.get().is_none_or(|new| is_open(shared, new));
+    while is_whole(id) {
+        let Some((heard, on)) = link.greeting.take().filter(|(_, on)| *on != id) else {
+            tokio::select! {
+                () = link.news.notified() => {}
+                _ = timer.tick() => greet(id, ticket),
+            }
+            continue;
+        };
+        if !is_mover {
+            if std::mem::replace(&mut ticket, heard) != heard {
+                greet(id, ticket);
+            }
+        } else if ticket == NO_TICKET {
+            // The link has moved.
+        } else if heard != ticket {
+            // The other server had no link yet when the ticket came.
+            greet(id, ticket);
+        } else if let Some(new) = link.moves_to.take() {
+            shared.with_io(|io| {
+                io.close(id);
+                io.unblock(new);
+            });
+            (id, ticket) = (new, NO_TICKET);
+            debug!(%server, "both directions share a connection");
+        } else if shared.with_io(|io| begin_move(io, &link, on)).is_some() {
+            ticket += 1;
+            greet(id, ticket);
+            greet(on, NO_TICKET);
         }
     }
     info!(%server, "the link is broken");
-    shared.with_io(|io| drop_link(io, server));
+    shared.with_io(|io| io.drop_link(server));
     shared.step(Input::LinkDown(server));
 }
 
-fn drop_link(io: &mut super::Io, server: ServerId) {
-    if let Some(id) = io.link(server) {
-        io.set_link(server, None);
-        io.remove(id);
+/// Has the link's messages wait at another connection; `None` if that has ended.
+fn begin_move(io: &mut Io, link: &Rc<Link>, new: ConnectionId) -> Option<()> {
+    limit_unacknowledged(io.get(new)?.socket()).ok()?;
+    io.block(new);
+    io.set_link(link, new);
+    link.moves_to.set(Some(new));
+    Some(())
+}
+
+/// Lets links that move arrive, so that a server that stops can send what waits there.
+pub(super) async fn settle<P: Protocol>(shared: &Shared<P>) {
+    let is_moving = |io: &mut Io| {
+        io.connections.iter().flatten().any(|one| one.link.as_ref().is_some_and(|link| link.moves_to.get().is_some()))
+    };
+    let deadline = shared.clock.now() + SETTLES_WITHIN;
+    while shared.with_io(is_moving) && shared.clock.now() < deadline {
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
+}
+
+fn is_open<P: Protocol>(shared: &Shared<P>, id: ConnectionId) -> bool {
+    shared.state.borrow_mut().io.get(id).is_some_and(|connection| !connection.is_closing)
 }

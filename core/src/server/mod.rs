@@ -431,6 +431,7 @@ async fn drain_queue<P: Protocol + 'static>(shared: &Rc<Shared<P>>, mut queue: m
                 Command::FailLink(to, failed) => shared.with_io(|io| io.fail_link(to, failed)),
                 Command::TakeBack(connection) => connection::came_back(shared, connection),
                 Command::Stop => {
+                    links::settle(shared).await;
                     // What was said to the other servers goes out before the links go, also what could have waited.
                     shared.with_io(Io::send_what_waits);
                     turn::end_turn(shared);

@@ -51,13 +51,13 @@ impl Io {
             return false;
         }
         let bytes_max = self.outbox_bytes_max();
-        self.get(id).is_some_and(|connection| !connection.is_link && connection.outbox.len() > bytes_max)
+        self.get(id).is_some_and(|connection| connection.link.is_none() && connection.outbox.len() > bytes_max)
     }
 
     /// Keeps count of what waits for a client.
     pub(super) fn count_unread(&mut self, id: ConnectionId) {
         if let Some(connection) = self.get(id) {
-            let now = if connection.is_link { 0 } else { connection.outbox.held_bytes() };
+            let now = if connection.link.is_some() { 0 } else { connection.outbox.held_bytes() };
             let before = std::mem::replace(&mut connection.unread_bytes, now);
             self.unread_bytes = self.unread_bytes + now - before;
         }
@@ -115,7 +115,7 @@ impl Io {
         if let Some(connection) = self.get(id) {
             connection.outbox = Outbox::default();
             // Without it the system would go on to offer the client what it does not read.
-            let _ = sockopt::set_socket_linger(connection.stream.as_ref().as_ref(), Some(Duration::ZERO));
+            let _ = sockopt::set_socket_linger(connection.socket(), Some(Duration::ZERO));
             self.count_unread(id);
             self.close(id);
         }

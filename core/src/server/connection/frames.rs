@@ -41,13 +41,16 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     fn on_rare_frame(&mut self, frame: Frame) -> Next {
         match frame {
             Frame::Json(text) => self.on_json(&text),
-            Frame::Compact { kind: FrameKind::Hello, header, .. } => return self.on_hello(&header),
+            Frame::Compact { kind: FrameKind::Hello, id, header, .. } => return self.on_hello(id, &header),
             Frame::Compact { kind: FrameKind::Control, id, .. } => return self.on_control(id),
             Frame::Compact { kind: FrameKind::Fault, id, header, tail } => match Fault::decode(&header, tail) {
                 Ok(fault) => self.on_fault(id, &fault),
                 Err(why) => self.answer(id, &ResponseBody::error(ErrorCode::BadRequest, why)),
             },
             Frame::Compact { kind: FrameKind::Local, id, header, tail } => self.on_local(id, &header, tail),
+            Frame::Compact { kind: FrameKind::Response, header, .. } if self.is_link() => {
+                warn!(from = ?self.from, why = ?from_postcard::<ResponseBody>(&header), "a server has refused a message");
+            }
             Frame::Compact { kind, .. } => {
                 self.refuse(ErrorCode::BadRequest, &format!("a server takes no frames of kind {kind:?}"));
                 return Next::End;
@@ -55,6 +58,10 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             Frame::TooLarge { id, frame_bytes } => self.on_too_large(id, frame_bytes),
         }
         Next::Read
+    }
+
+    fn is_link(&self) -> bool {
+        self.shared.state.borrow_mut().io.get(self.id).is_some_and(|connection| connection.link.is_some())
     }
 
     fn on_json(&self, text: &[u8]) {
@@ -105,7 +112,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         self.answer(frame_id, &answer);
     }
 
-    fn on_hello(&self, header: &[u8]) -> Next {
+    fn on_hello(&self, ticket: u64, header: &[u8]) -> Next {
         let Some(ours) = self.shared.hello.get() else {
             self.refuse(ErrorCode::BadRequest, "a server's connection begins with its hello");
             return Next::End;
@@ -119,6 +126,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
                 }
                 if !state.io.is_failed(hello.server) {
                     state.reach.greeted(hello.server, self.shared.clock.now());
+                    state.io.greeted(hello.server, ticket, self.id);
                 }
                 Next::Read
             }

@@ -2,6 +2,7 @@
 
 use std::{io::IoSlice, rc::Rc};
 
+use rustix::net::{Shutdown, shutdown};
 use tokio::net::tcp::OwnedWriteHalf;
 use tracing::debug;
 
@@ -13,6 +14,7 @@ use crate::{
         frame::{self, FrameKind},
         json, to_postcard,
     },
+    outbox::Outbox,
     protocol::{Effects, Token},
 };
 
@@ -86,7 +88,14 @@ impl Io {
         }
     }
 
-    /// The socket of a blocked connection takes more again.
+    /// Nothing is written to a connection until [`Io::unblock`].
+    pub(crate) fn block(&mut self, id: ConnectionId) {
+        if let Some(connection) = self.get(id) {
+            connection.is_blocked = true;
+        }
+    }
+
+    /// A blocked connection is written to again.
     pub(crate) fn unblock(&mut self, id: ConnectionId) {
         if let Some(connection) = self.get(id) {
             connection.is_blocked = false;
@@ -122,7 +131,12 @@ impl Io {
                 }
                 Err(error) => {
                     debug!(%error, "a connection broke while it was written to");
-                    return self.close(id);
+                    if connection.link.is_none() {
+                        return self.close(id);
+                    }
+                    // The reading side still takes the other server's last messages, and then finds the end.
+                    connection.outbox = Outbox::default();
+                    let _ = shutdown(connection.socket(), Shutdown::Both);
                 }
             }
         }

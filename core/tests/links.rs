@@ -1,0 +1,315 @@
+//! Links between real servers, and to a server that the test plays: two directions share a connection, and keep their order.
+
+use std::{
+    io::{ErrorKind, Read, Write},
+    net::{Shutdown, TcpListener, TcpStream},
+    ops::Range,
+    sync::mpsc::{Receiver, Sender, channel},
+    thread::JoinHandle,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use star_core::{
+    Clock, ErrorCode, Time,
+    ids::{Incarnation, ServerId},
+    message::{
+        Request, RequestBody, ResponseBody, Wire,
+        frame::{self, FrameKind},
+        from_postcard, to_postcard,
+    },
+    protocol::{Effects, Input, Protocol},
+    server::{Handle, Hello, Limits, Peer, Server, bind},
+};
+use tokio::{runtime, task::LocalSet};
+
+const LOW: ServerId = ServerId(0);
+const HIGH: ServerId = ServerId(1);
+const MIB: usize = 1 << 20;
+const PATIENCE: Duration = Duration::from_secs(20);
+
+#[derive(Clone, Debug)]
+struct Numbered(u64, Bytes);
+
+impl Wire for Numbered {
+    fn encode_header(&self, out: &mut Vec<u8>) {
+        to_postcard(&self.0, out);
+    }
+
+    fn tail(&self) -> &Bytes {
+        &self.1
+    }
+
+    fn decode(header: &[u8], tail: Bytes) -> Result<Self, String> {
+        Ok(Self(from_postcard(header)?, tail))
+    }
+}
+
+#[derive(Debug, PartialEq)]
+enum Seen {
+    Up,
+    Down,
+    Message(u64),
+}
+
+/// Sends what it is told to, and tells what it sees. A client gets more than its socket takes.
+struct Relay {
+    other: ServerId,
+    seen: Sender<Seen>,
+}
+
+impl Protocol for Relay {
+    type Message = Numbered;
+    type Control = Numbered;
+
+    fn step<E: Effects<Numbered>>(&mut self, _: Time, input: Input<Numbered, Numbered>, effects: &mut E) {
+        let seen = match input {
+            Input::Control(message) => return effects.send(self.other, &message),
+            Input::Request { token, .. } => return effects.reply(token, &ResponseBody::Done, &vec![0; 64 * MIB]),
+            Input::Tick => return,
+            Input::Message { message, .. } => Seen::Message(message.0),
+            Input::LinkUp(_) => Seen::Up,
+            Input::LinkDown(_) => Seen::Down,
+        };
+        self.seen.send(seen).unwrap();
+    }
+
+    fn end_turn<E: Effects<Numbered>>(&mut self, _: Time, _: &mut E) {}
+}
+
+fn hello(server: ServerId) -> Hello {
+    Hello { cluster: "links".to_owned(), to: ServerId(1 - server.0), server, incarnation: Incarnation(1) }
+}
+
+struct Running {
+    id: ServerId,
+    port: u16,
+    handle: Handle<Relay>,
+    seen: Receiver<Seen>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Running {
+    fn start(id: ServerId) -> Self {
+        let listener = bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let ((started, is_started), (tell, seen)) = (channel(), channel());
+        let thread = std::thread::spawn(move || {
+            let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            LocalSet::new().block_on(&runtime, async {
+                let server = Server::new(listener, Limits { unread_bytes_max: MIB, ..Limits::default() }).unwrap();
+                server.handle().join(hello(id));
+                started.send(server.handle()).unwrap();
+                server.run(Relay { other: hello(id).to, seen: tell }).await;
+            });
+        });
+        Self { id, port, handle: is_started.recv().unwrap(), seen, thread: Some(thread) }
+    }
+
+    fn link_to(&self, port: u16) {
+        let (id, name, addr) = (hello(self.id).to, "other".to_owned(), format!("127.0.0.1:{port}"));
+        self.handle.set_peers(vec![Peer { id, name, addr }]);
+        self.sees([Seen::Up]);
+    }
+
+    fn send(&self, numbers: Range<u64>, bytes: usize) {
+        let tail = Bytes::from(vec![0; bytes]);
+        numbers.for_each(|number| self.handle.input(Input::Control(Numbered(number, tail.clone()))));
+    }
+
+    #[track_caller]
+    fn sees(&self, all: impl IntoIterator<Item = Seen>) {
+        for one in all {
+            assert_eq!(self.seen.recv_timeout(PATIENCE), Ok(one));
+        }
+    }
+
+    fn connect(&self) -> Played {
+        Played::new(TcpStream::connect(("127.0.0.1", self.port)).unwrap())
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.handle.stop();
+        self.thread.take().unwrap().join().unwrap();
+    }
+}
+
+/// The test's end of a connection.
+struct Played(TcpStream);
+
+impl Played {
+    fn new(stream: TcpStream) -> Self {
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        Self(stream)
+    }
+
+    fn write(&mut self, kind: FrameKind, id: u64, header: impl FnOnce(&mut Vec<u8>)) {
+        let mut out = Vec::new();
+        frame::encode_with(kind, id, 0, &mut out, header);
+        self.0.write_all(&out).unwrap();
+    }
+
+    fn greet(&mut self, ticket: u64) {
+        self.write(FrameKind::Hello, ticket, |out| to_postcard(&hello(LOW), out));
+    }
+
+    fn send(&mut self, number: u64) {
+        self.write(FrameKind::Peer, 0, |out| to_postcard(&number, out));
+    }
+
+    /// Id and header of the next frame of this kind; `None` at the end of the connection.
+    fn next(&mut self, kind: FrameKind) -> Option<(u64, Vec<u8>)> {
+        let began = Clock.now();
+        while self.0.peek(&mut [0]).unwrap() > 0 {
+            assert!(Clock.now().since(began) < PATIENCE, "only other frames come");
+            let mut fixed = [0; frame::FIXED_BYTES];
+            self.0.read_exact(&mut fixed).unwrap();
+            let length = |at: usize| u32::from_le_bytes(fixed[at..at + 4].try_into().unwrap()) as usize;
+            let mut rest = vec![0; length(4) + length(8)];
+            self.0.read_exact(&mut rest).unwrap();
+            if fixed[1] == kind as u8 {
+                return Some((u64::from_le_bytes(fixed[12..].try_into().unwrap()), rest[..length(4)].to_vec()));
+            }
+        }
+        None
+    }
+
+    fn message(&mut self) -> Option<u64> {
+        self.next(FrameKind::Peer).map(|(_, header)| from_postcard(&header).unwrap())
+    }
+
+    fn is_silent(&self) -> bool {
+        self.0.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+        let looked = self.0.peek(&mut [0]);
+        self.0.set_read_timeout(Some(PATIENCE)).unwrap();
+        looked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    }
+}
+
+/// A server that has dialed the test: with the test's listener, that connection, and the ticket.
+fn dialed() -> (Running, TcpListener, Played, u64) {
+    let (server, listener) = (Running::start(HIGH), TcpListener::bind("127.0.0.1:0").unwrap());
+    server.link_to(listener.local_addr().unwrap().port());
+    let mut link = Played::new(listener.accept().unwrap().0);
+    let (ticket, _) = link.next(FrameKind::Hello).unwrap();
+    (server, listener, link, ticket)
+}
+
+/// A server whose link moves: with the test's listener, the old and the new connection, and the second ticket.
+fn moving() -> (Running, TcpListener, [Played; 2], u64) {
+    let (server, listener, mut old, first) = dialed();
+    let mut new = server.connect();
+    new.greet(first);
+    let (second, _) = std::iter::from_fn(|| old.next(FrameKind::Hello)).take(20).find(|(id, _)| *id != first).unwrap();
+    (server, listener, [old, new], second)
+}
+
+/// A server that shares a connection with the test.
+fn sharing() -> (Running, Played) {
+    let (server, _, [mut old, mut shared], ticket) = moving();
+    shared.greet(ticket);
+    assert_eq!(old.message(), None);
+    (server, shared)
+}
+
+/// How many connections to a server are open.
+fn connections_to(server: &Running) -> usize {
+    let established = format!(":{:04X} 01 ", server.port);
+    std::fs::read_to_string("/proc/net/tcp").unwrap().matches(&established).count()
+}
+
+#[test]
+fn two_servers_come_to_share_a_connection_without_loss_and_again_after_a_break() {
+    let (low, high) = (Running::start(LOW), Running::start(HIGH));
+    high.link_to(low.port);
+    low.link_to(high.port);
+    for breaks in [&low, &high, &low] {
+        let (began, mut is_shared) = (Clock.now(), false);
+        while !is_shared {
+            assert!(Clock.now().since(began) < PATIENCE, "each keeps its own connection");
+            is_shared = (connections_to(&low), connections_to(&high)) == (0, 1);
+            low.send(0..500, 10_000);
+            high.send(0..500, 10_000);
+            low.sees((0..500).map(Seen::Message));
+            high.sees((0..500).map(Seen::Message));
+        }
+        breaks.handle.fail_link(hello(breaks.id).to);
+        breaks.handle.fix_link(hello(breaks.id).to);
+        low.sees([Seen::Down, Seen::Up]);
+        high.sees([Seen::Down, Seen::Up]);
+    }
+}
+
+#[test]
+fn messages_wait_until_the_old_connection_was_read_to_its_end_also_at_a_server_that_stops() {
+    let (server, _listener, [mut old, mut new], ticket) = moving();
+    server.send(0..1, 0);
+    assert!(new.is_silent());
+    server.handle.stop();
+    assert!(server.seen.recv_timeout(Duration::from_millis(10)).is_err(), "the protocol hears nothing of a move");
+    new.greet(ticket);
+    assert_eq!((old.message(), new.message()), (None, Some(0)));
+}
+
+#[test]
+fn a_link_stays_where_it_is_for_an_older_server_and_for_another_process_of_the_same_id() {
+    let (server, _listener, mut link, ticket) = dialed();
+    for wrong in [0, ticket - 1] {
+        let mut other = server.connect();
+        other.greet(wrong);
+        other.send(7);
+        server.sees([Seen::Message(7)]);
+        assert!(other.is_silent());
+        server.send(0..1, 0);
+        assert_eq!(link.message(), Some(0));
+    }
+}
+
+#[test]
+fn either_connection_of_a_move_breaks_the_link_and_it_is_made_again() {
+    for broken in 0..2 {
+        let (server, listener, mut both, _) = moving();
+        server.send(0..1, 0);
+        assert!(both[1].is_silent());
+        both[broken].0.shutdown(Shutdown::Both).unwrap();
+        server.sees([Seen::Down, Seen::Up]);
+        assert_eq!(both[1 - broken].message(), None);
+        server.send(1..2, 0);
+        assert_eq!(Played::new(listener.accept().unwrap().0).message(), Some(1));
+    }
+}
+
+#[test]
+fn the_refusal_of_a_message_does_not_break_the_link() {
+    let (server, mut shared) = sharing();
+    shared.write(FrameKind::Response, 0, |out| to_postcard(&ResponseBody::error(ErrorCode::TooLarge, "too long"), out));
+    shared.send(0);
+    server.sees([Seen::Message(0)]);
+}
+
+#[test]
+fn a_shared_connection_is_read_while_much_waits_there_and_clients_have_taken_all_room() {
+    let (server, mut shared) = sharing();
+    let mut client = server.connect();
+    client.write(FrameKind::Request, 1, |out| Request::from(RequestBody::Status).encode_header(out));
+    client.0.peek(&mut [0]).unwrap();
+    server.send(0..64, MIB);
+    assert_eq!(shared.message(), Some(0));
+    for number in 0..10 {
+        shared.send(number);
+        server.sees([Seen::Message(number)]);
+    }
+}
+
+#[test]
+fn the_last_messages_of_a_server_that_stops_arrive_although_the_other_talks_on() {
+    let (server, mut shared) = sharing();
+    // More than the test's socket takes unread, and less than both sockets do.
+    server.send(0..4, 64 << 10);
+    server.handle.stop();
+    assert!(server.seen.recv_timeout(Duration::from_millis(30)).is_err());
+    shared.send(0);
+    assert_eq!(std::iter::from_fn(|| shared.message()).collect::<Vec<_>>(), [0, 1, 2, 3]);
+}
