@@ -8,7 +8,8 @@ Starts one server without a journal, and clients that only write, or only read. 
 seconds, and the processor time that each thread took for them. The busiest thread is what stops a server that has
 processors enough. So the capacity of a server is operations per second of processor time of that thread, and the
 load's own time does not count. Each write thread has 256 writes in flight, and reader threads share 64 clients. The
-numbers of threads take turns. The median is printed, with the lowest and the highest figure.
+numbers of threads take turns. The median is printed, with the lowest and the highest figure, and the median of the
+rounds' ratios to the first number of threads.
 """
 
 from __future__ import annotations
@@ -120,6 +121,10 @@ def main() -> None:
     for threads, rates in found.items():
         median, least, most = (round(rate, -2) for rate in (statistics.median(rates), min(rates), max(rates)))
         print(f"{options.kind} = {threads}: {median:,.0f} per second of the busiest one ({least:,.0f} to {most:,.0f})")
+    first, *others = found
+    for threads in others:
+        ratio = statistics.median(rate / base for rate, base in zip(found[threads], found[first], strict=True))
+        print(f"{threads} beside {first}, round by round: {ratio:.2f}")
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ fn star_stands_beside_others_on_redis_too_and_nothing_is_left() {
         assert!(report["bytes_per_op"].as_f64() > Some(300.0), "{cell}");
     }
     let table = report(&place, "table.md");
-    assert_eq!(table.matches("| SET, 16 clients |").count(), 2, "how fast, and what it takes: {table}");
+    assert_eq!(table.matches("| SET, 16 clients |").count(), 3, "how fast, what it takes, and the ratio: {table}");
     let plot = report(&place, "throughput.svg");
     assert!(plot.contains("SET, 16 clients") && plot.contains("redis") && plot.ends_with("</svg>\n"), "{plot}");
     let left = place.left_behind();

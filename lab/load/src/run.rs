@@ -109,9 +109,11 @@ async fn report_progress(shared: Rc<Shared>, mut watch: impl FnMut(Progress)) {
     }
 }
 
-/// Notes what servers and network have done at the beginning and at the end of what is counted.
+/// Notes what servers and network have done at the beginning and at the end of what is counted. In an open loop the warm-up counts
+/// too: reading the figures stalls the load, the longer the more threads a system has, and that would be in the latencies.
 async fn count_usage(shared: Rc<Shared>) {
-    for end in [shared.count_from, shared.end] {
+    let from = if shared.options.rate.is_some() { shared.begin } else { shared.count_from };
+    for end in [from, shared.end] {
         tokio::time::sleep(end.since(shared.clock.now())).await;
         let usage = Usage::now(&shared.options.pids);
         shared.tally.borrow_mut().usage.push(usage);
@@ -127,8 +129,9 @@ impl Shared {
         let mut tally = self.tally.borrow_mut();
         let seconds = self.options.seconds;
         let (read, write) = (tally.read.part(seconds), tally.write.part(seconds));
+        let ops = if self.options.rate.is_some() { tally.ops } else { read.ops + write.ops };
         let usage = match *tally.usage.as_slice() {
-            [before, after] if !self.options.pids.is_empty() => after.per_operation(before, read.ops + write.ops),
+            [before, after] if !self.options.pids.is_empty() => after.per_operation(before, ops),
             _ => PerOperation::default(),
         };
         Report {

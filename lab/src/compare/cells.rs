@@ -50,13 +50,13 @@ impl Cell {
 
     /// The median over the rounds.
     pub(super) fn median(&self, figure: impl Fn(&Report) -> f64) -> f64 {
-        let mut figures: Vec<f64> = self.reports.iter().map(figure).collect();
-        figures.sort_by(f64::total_cmp);
-        match (figures.len() / 2, figures.len() % 2) {
-            (0, 0) => 0.0,
-            (half, 0) => f64::midpoint(figures[half - 1], figures[half]),
-            (half, _) => figures[half],
-        }
+        quartiles(self.reports.iter().map(figure).collect()).map_or(0.0, |[_, median, _]| median)
+    }
+
+    /// Quartiles of this system's figure divided by another's, round by round: a machine's speed changes between rounds.
+    pub(super) fn ratios(&self, other: &Self, figure: impl Fn(&Report) -> Option<f64>) -> Option<[f64; 3]> {
+        let ratios = self.reports.iter().zip(&other.reports).filter_map(|(own, its)| Some(figure(own)? / figure(its)?));
+        quartiles(ratios.filter(|ratio| ratio.is_finite()).collect())
     }
 
     /// The same of something that is not always counted.
@@ -72,7 +72,7 @@ impl Cell {
 
     /// A latency of the more frequent kind, in microseconds.
     pub(super) fn latency_us(&self, of: impl Fn(&Part) -> f64) -> f64 {
-        self.median(|report| of(if report.read.ops > report.write.ops { &report.read } else { &report.write }))
+        self.median(|report| of(more_frequent(report)))
     }
 
     /// Whether it did as many a second as were due, in most rounds; `None` where as many were due as were answered.
@@ -87,4 +87,16 @@ impl Cell {
     pub(super) fn errors(&self) -> u64 {
         self.reports.iter().map(|report| report.errors).sum()
     }
+}
+
+/// Reads or writes, whichever there were more of.
+pub(super) fn more_frequent(report: &Report) -> &Part {
+    if report.read.ops > report.write.ops { &report.read } else { &report.write }
+}
+
+/// The lower quartile, the median and the upper quartile; `None` without figures.
+fn quartiles(mut figures: Vec<f64>) -> Option<[f64; 3]> {
+    figures.sort_by(f64::total_cmp);
+    let last = figures.len().checked_sub(1)?;
+    Some([1, 2, 3].map(|quarter| f64::midpoint(figures[last * quarter / 4], figures[(last * quarter).div_ceil(4)])))
 }

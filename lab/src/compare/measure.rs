@@ -1,6 +1,6 @@
 //! Runs the loads of a round on one system.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use indicatif::ProgressBar;
 use star_bench::{Options, Report, System, Target};
@@ -24,9 +24,10 @@ const CAPACITY_BYTES: u64 = 512 << 20;
 /// What servers get first, and nobody counts. New memory takes the system long, and servers that have run for a while use theirs again:
 /// Star's journal too, once it has been written from end to end.
 const WARM_UP: Row = SET_256;
-/// So many writes take Star's journal from end to end. A system that is too slow for them gets this many measuring times.
-const WARM_UP_WRITES: u64 = 700_000;
-const WARM_UP_RUNS_MAX: usize = 6;
+/// So many writes take Star's journal from end to end, with a margin.
+const WARM_UP_WRITES: u64 = 1_000_000;
+/// A system that would need more measuring times for them gets only the least number.
+const WARM_UP_RUNS: RangeInclusive<u64> = 3..=30;
 
 /// All rows on one system; `measured` takes each report as soon as it is there. Rows with writes on disk have servers of their own.
 pub(super) async fn one_round(
@@ -141,19 +142,8 @@ async fn all_rows(
     mut measured: impl FnMut(&Row, Report),
 ) -> Result<(), CliError> {
     load.cores.iter().for_each(|cores| cores.begin_load());
-    if load.rows.iter().any(|row| row.read_share < 1.0) && !place.targets(&WARM_UP).is_empty() {
-        bar.set_message(format!("{}: getting warm", place.system.name()));
-        let mut writes = 0;
-        for _ in 0..WARM_UP_RUNS_MAX {
-            let options = options(load, &WARM_UP, place, place.targets(&WARM_UP));
-            let options =
-                Options { seconds: load.seconds.min(1.0), warm_up_seconds: 0.0, fill: writes == 0, ..options };
-            writes += star_bench::run(options, |_| {}).await?.write.ops;
-            if writes >= WARM_UP_WRITES {
-                break;
-            }
-        }
-    }
+    bar.set_message(format!("{}: getting warm", place.system.name()));
+    warm_up(load, place).await?;
     let mut filled = None;
     for row in load.rows {
         let targets = place.targets(row);
@@ -167,6 +157,21 @@ async fn all_rows(
             measured(row, star_bench::run(options, |_| {}).await?);
         }
         bar.inc(1);
+    }
+    Ok(())
+}
+
+/// Also before reads: a virtual machine may stall in the seconds after the last system's servers have ended.
+async fn warm_up(load: &Load<'_>, place: &Place<'_>) -> Result<(), CliError> {
+    let mut writes = 0;
+    for runs in 1..=*WARM_UP_RUNS.end() {
+        let options = options(load, &WARM_UP, place, place.tcp);
+        let options = Options { seconds: load.seconds.min(1.0), warm_up_seconds: 0.0, fill: runs == 1, ..options };
+        writes += star_bench::run(options, |_| {}).await?.write.ops;
+        let is_too_slow = writes / runs * WARM_UP_RUNS.end() < WARM_UP_WRITES;
+        if runs >= *WARM_UP_RUNS.start() && (writes >= WARM_UP_WRITES || is_too_slow) {
+            break;
+        }
     }
     Ok(())
 }

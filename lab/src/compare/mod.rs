@@ -42,7 +42,7 @@ out, and a note says so. Messages and bytes are of the whole machine, so nothing
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct CompareArgs {
-    /// The systems to measure, in the order of the table
+    /// The systems to measure, in the order of the table; ratios compare the first with the others
     #[arg(long, value_delimiter = ',', default_value = "star,craq,raft,etcd,redis,nats,memcached")]
     systems: Vec<SystemArg>,
     /// Servers of each system; with several numbers each is measured
@@ -127,7 +127,9 @@ fn planned(args: &CompareArgs, rows: Vec<Row>) -> Comparison {
     servers.sort_unstable();
     servers.dedup();
     let (rounds, seconds) = (args.rounds, args.seconds);
-    Comparison { rows, systems, servers, rounds, seconds, cells: Cells::default(), is_finished: false }
+    let flags = [(args.synced, " --synced"), (args.apart, " --apart")];
+    let flags = flags.into_iter().filter_map(|(is_given, flag)| is_given.then_some(flag)).collect();
+    Comparison { rows, systems, servers, rounds, seconds, flags, cells: Cells::default(), is_finished: false }
 }
 
 /// All rounds. A system that is another's, and cannot be started or measured, is left out from then on. What is there is

@@ -22,31 +22,45 @@ pub(super) struct Comparison {
     pub(super) rounds: u16,
     /// How long each row was measured in each round.
     pub(super) seconds: f64,
+    /// The flags that change how servers run, each behind a space.
+    pub(super) flags: String,
     pub(super) cells: Cells,
     /// Whether all rounds were measured to their end.
     pub(super) is_finished: bool,
 }
 
-/// What the tables show, and what it says above each.
-const TABLES: [(&str, Figure); 2] = [
-    ("operations per second and median latency; at a fixed rate p50, p99, p99.9", table::speed),
-    ("an operation: processor time of the servers, messages, bytes sent", table::cost),
-];
+/// What it says above a table.
+fn title(figure: Figure) -> String {
+    match figure {
+        Figure::Speed => "operations per second and median latency; at a fixed rate p50, p99, p99.9".to_owned(),
+        Figure::Cost => "an operation: processor time of the servers, messages, bytes sent".to_owned(),
+        Figure::Beside(first) => format!(
+            "processor time of {} divided by the other's; at a fixed rate p99. Median and middle half of the rounds",
+            first.name()
+        ),
+    }
+}
 
 impl Comparison {
     /// All tables, for a terminal.
     pub(super) fn text(&self) -> String {
-        self.tables(|title, servers, figure| {
-            format!("{title}\n{}", table::text(servers, &self.rows, &self.systems, &self.cells, figure))
+        self.tables(|title, servers, systems, figure| {
+            format!("{title}\n{}", table::text(servers, &self.rows, systems, &self.cells, figure))
         })
     }
 
-    fn tables(&self, show: impl Fn(&str, u16, Figure) -> String) -> String {
-        let of_count = |servers: &u16| {
-            let servers = *servers;
-            TABLES.map(|(title, figure)| show(&format!("{}: {title}", of(servers)), servers, figure))
-        };
-        self.servers.iter().flat_map(of_count).collect::<Vec<String>>().join("\n\n")
+    fn tables(&self, show: impl Fn(&str, u16, &[SystemArg], Figure) -> String) -> String {
+        let mut tables = vec![(Figure::Speed, &self.systems[..]), (Figure::Cost, &self.systems[..])];
+        if let [first, _, ..] = self.systems[..] {
+            tables.push((Figure::Beside(first), &self.systems[1..]));
+        }
+        let mut shown = Vec::new();
+        for &servers in &self.servers {
+            for &(figure, systems) in &tables {
+                shown.push(show(&format!("{}: {}", of(servers), title(figure)), servers, systems, figure));
+            }
+        }
+        shown.join("\n\n")
     }
 
     /// Writes `table.md`, `figures.json`, and a plot of each kind that the figures are enough for.
@@ -69,19 +83,17 @@ impl Comparison {
         let systems: Vec<&str> = self.systems.iter().map(|system| system.name()).collect();
         let servers: Vec<String> = self.servers.iter().map(u16::to_string).collect();
         let mut text = format!(
-            "`star compare --systems {} --servers {} --rounds {} --seconds {}` on {}; medians{}.\n\n",
+            "`star compare --systems {} --servers {} --rounds {} --seconds {}{}` on {}; medians{}.\n\n",
             systems.join(","),
             servers.join(","),
             self.rounds,
             self.seconds,
+            self.flags,
             machine(),
             if self.is_finished { "" } else { " of what was measured until it was ended" },
         );
-        text.push_str(&self.tables(|title, servers, figure| {
-            format!(
-                "## {title}\n\n{}",
-                table::markdown(servers, &self.rows, &self.systems, &self.cells, figure).trim_end()
-            )
+        text.push_str(&self.tables(|title, servers, systems, figure| {
+            format!("## {title}\n\n{}", table::markdown(servers, &self.rows, systems, &self.cells, figure).trim_end())
         }));
         let _ = writeln!(text);
         text

@@ -44,9 +44,10 @@ const GET: Row = Row { name: "GET, 1 client", read_share: 1.0, ..SET };
 const SET_64: Row = Row { name: "SET, 64 clients", clients: 64, ..SET };
 const GET_64: Row = Row { name: "GET, 64 clients", clients: 64, ..GET };
 const GET_256: Row = Row { name: "GET, 256 under way on 16 connections", clients: 16, pipeline: 16, ..GET };
+const AT_A_RATE: Row = Row { name: "95 % GET, 20,000 a second", read_share: 0.95, rate: Some(20_000.0), ..SET_64 };
 
 /// The loads, in the order of the table.
-pub(super) const ROWS: [Row; 22] = [
+pub(super) const ROWS: [Row; 23] = [
     SET,
     Row { name: "SET, 16 clients", clients: 16, ..SET },
     SET_64,
@@ -68,7 +69,8 @@ pub(super) const ROWS: [Row; 22] = [
     Row { name: "SET to disk, 64 clients", synced: true, ..SET_64 },
     Row { name: "SET, 2,000 a second", rate: Some(2_000.0), ..SET_64 },
     Row { name: "GET, 20,000 a second", rate: Some(20_000.0), ..GET_64 },
-    Row { name: "95 % GET, 20,000 a second", read_share: 0.95, rate: Some(20_000.0), ..SET_64 },
+    AT_A_RATE,
+    Row { name: "95 % GET at one server, 20,000 a second", at_one_server: true, ..AT_A_RATE },
 ];
 
 impl Row {
@@ -97,7 +99,7 @@ mod tests {
     #[test]
     fn rows_at_one_server_differ_from_those_at_all_by_nothing_else() {
         let at_one: Vec<Row> = ROWS.into_iter().filter(|row| row.at_one_server).collect();
-        assert_eq!(at_one.len(), 2);
+        assert_eq!(at_one.len(), 3);
         for row in at_one {
             let name = row.name.replace(" at one server", "");
             let spread = ROWS.into_iter().find(|other| other.name == name).expect("the row at all servers");

@@ -7,12 +7,18 @@ use star_cli::output;
 
 use super::{
     Row,
-    cells::{Cell, Cells},
+    cells::{Cell, Cells, more_frequent},
 };
 use crate::bench::SystemArg;
 
 /// What a table shows of a cell.
-pub(super) type Figure = fn(&Cell) -> String;
+#[derive(Clone, Copy)]
+pub(super) enum Figure {
+    Speed,
+    Cost,
+    /// This system's figures divided by the cell's.
+    Beside(SystemArg),
+}
 
 /// What was not measured.
 const NONE: &str = "-";
@@ -40,13 +46,20 @@ pub(super) fn markdown(servers: u16, rows: &[Row], systems: &[SystemArg], cells:
 }
 
 fn line(servers: u16, row: &Row, systems: &[SystemArg], cells: &Cells, figure: Figure) -> Vec<String> {
-    let cell = |system: &SystemArg| cells.find(servers, row, *system).map(figure);
+    let cell = |system: &SystemArg| {
+        let cell = cells.find(servers, row, *system)?;
+        match figure {
+            Figure::Speed => Some(speed(cell)),
+            Figure::Cost => Some(cost(cell)),
+            Figure::Beside(first) => ratio(cells.find(servers, row, first)?, cell),
+        }
+    };
     let figures = systems.iter().map(|system| cell(system).unwrap_or_else(|| NONE.to_owned()));
     std::iter::once(row.name.to_owned()).chain(figures).collect()
 }
 
 /// Operations per second and their median latency; where so many a second were due, how late they were.
-pub(super) fn speed(cell: &Cell) -> String {
+fn speed(cell: &Cell) -> String {
     let rate = output::count(cell.per_second().round() as u64);
     let [p50, p99, p999] = [
         cell.latency_us(|part| part.p50_us),
@@ -66,12 +79,22 @@ pub(super) fn speed(cell: &Cell) -> String {
 }
 
 /// What an operation takes other than time: processor time of the servers, messages, bytes.
-pub(super) fn cost(cell: &Cell) -> String {
+fn cost(cell: &Cell) -> String {
     let cpu = cell.median_of_counted(|report| report.cpu_us_per_op).map(output::micros);
     let messages = cell.median_of_counted(|report| report.messages_per_op).map(|count| format!("{count:.2} messages"));
     let bytes = cell.median_of_counted(|report| report.bytes_per_op).map(|count| format!("{count:.0} B"));
     let all: Vec<String> = [cpu, messages, bytes].into_iter().flatten().collect();
     if all.is_empty() { NONE.to_owned() } else { all.join(", ") }
+}
+
+/// The ratio of CPU times, or at a fixed rate that of the 99th percentiles. What did not keep up has none.
+fn ratio(first: &Cell, other: &Cell) -> Option<String> {
+    let [low, median, high] = match first.kept_up().zip(other.kept_up()) {
+        None => first.ratios(other, |report| report.cpu_us_per_op)?,
+        Some((true, true)) => first.ratios(other, |report| Some(more_frequent(report).p99_us))?,
+        Some(_) => return None,
+    };
+    Some(format!("{median:.2} ({low:.2} to {high:.2})"))
 }
 
 #[cfg(test)]
@@ -87,6 +110,22 @@ mod tests {
     }
 
     #[test]
+    fn ratios_are_taken_round_by_round() {
+        let mut cells = Cells::default();
+        // The run was ended in its sixth round.
+        for (system, times) in [
+            (SystemArg::Star, &[1.0, 8.0, 9.0, 3.0, 20.0, 99.0][..]),
+            (SystemArg::Redis, &[2.0, 10.0, 3.0, 5.0, 100.0]),
+        ] {
+            for time in times {
+                cells.add(3, &ROWS[0], system, Report { cpu_us_per_op: Some(*time), ..report(1.0) });
+            }
+        }
+        let line = line(3, &ROWS[0], &[SystemArg::Redis, SystemArg::Etcd], &cells, Figure::Beside(SystemArg::Star));
+        assert_eq!(line[1..], ["0.60 (0.50 to 0.80)", "-"]);
+    }
+
+    #[test]
     fn cells_hold_medians_and_what_was_not_measured_a_dash() {
         let mut cells = Cells::default();
         for ops_per_s in [9000.0, 1000.0, 2000.4] {
@@ -96,8 +135,8 @@ mod tests {
             let text = markdown(servers, &ROWS[..1], &[SystemArg::Star, SystemArg::Redis], &cells, figure);
             text.lines().last().map(str::to_owned)
         };
-        assert_eq!(last(3, speed).as_deref(), Some("| SET, 1 client | 2,000/s, 12 µs | - |"));
-        assert_eq!(last(3, cost).as_deref(), Some("| SET, 1 client | 7.0 µs, 2.00 messages | - |"));
-        assert_eq!(last(5, speed).as_deref(), Some("| SET, 1 client | - | - |"));
+        assert_eq!(last(3, Figure::Speed).as_deref(), Some("| SET, 1 client | 2,000/s, 12 µs | - |"));
+        assert_eq!(last(3, Figure::Cost).as_deref(), Some("| SET, 1 client | 7.0 µs, 2.00 messages | - |"));
+        assert_eq!(last(5, Figure::Speed).as_deref(), Some("| SET, 1 client | - | - |"));
     }
 }
