@@ -195,6 +195,9 @@ pub trait Store {
     /// These keys are about to be looked at: whatever makes that faster may be done. Changes nothing.
     fn expect<'k>(&self, _keys: impl Iterator<Item = &'k Key> + Clone) {}
 
+    /// The same for a placed value that is about to be read.
+    fn expect_placed(&self, _place: Place) {}
+
     /// The same for placed values that are about to be published, with the hints of their keys.
     fn expect_changes(&self, _changes: impl Iterator<Item = (Hint, Option<Place>)> + Clone) {}
 

@@ -265,7 +265,7 @@ impl Replica {
                 return Since::Writes { after: last, objects_after };
             }
             while let Some((seq, key)) = changed.next_if(|(seq, _)| *seq == next) {
-                part.add_object(cx.store, *seq, key);
+                part.add_object(cx.store, seq, &key);
             }
             while let Some((_, change)) = results.next_if(|(seq, _)| *seq == next) {
                 part.remembered.push(change.to_remembered());

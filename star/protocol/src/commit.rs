@@ -19,7 +19,7 @@ use super::{
     replica::Replica,
 };
 
-/// So many committed writes are got ready for together.
+/// The store prefetches for so many writes together.
 const AHEAD: u32 = 16;
 
 impl Replica {
@@ -86,9 +86,12 @@ impl Replica {
         if !self.installed {
             return;
         }
-        let before = self.ready;
-        while let Some(stamp) = self.log.get(self.ready.next()).copied() {
-            if !self.is_held(&stamp) || !self.make_ready(cx, self.ready.next(), &stamp) {
+        let (before, mut expected) = (self.ready, self.ready);
+        while let Some(stamp) = self.log.get(self.ready.next()).copied().filter(|stamp| self.is_held(stamp)) {
+            if expected <= self.ready && self.ready.next() < self.log.last() {
+                expected = self.expect_ready(cx);
+            }
+            if !self.make_ready(cx, self.ready.next(), &stamp) {
                 break;
             }
             self.ready = self.ready.next();
@@ -98,6 +101,21 @@ impl Replica {
         if self.ready != before {
             self.hold(cx);
         }
+    }
+
+    /// Has the store prefetch for the next writes that get ready, and says up to which. They may have come many turns before their stamps.
+    fn expect_ready<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> Seq {
+        let mut keys = [None; AHEAD as usize];
+        for (key, (_, stamp)) in keys.iter_mut().zip(self.log.iter_after(self.ready)) {
+            let Some(write) = self.buffer.get(&stamp.write) else { break };
+            *key = Some(&write.head.key);
+            cx.store.expect_soon(&write.head.key);
+            if let Some(place) = write.place.filter(|_| cx.config.is_durable) {
+                cx.store.expect_placed(place);
+            }
+        }
+        cx.store.expect(keys.iter().map_while(|key| *key));
+        Seq(self.ready.0 + u64::from(AHEAD))
     }
 
     /// Whether what the stamp needs is here. What changes nothing and is not remembered needs nothing.

@@ -315,7 +315,7 @@ impl Replica {
             // Its client has gone with the run that took it.
             let (is_own, seq, hint, asker, said_at, repeats) = (false, None, Hint::default(), None, cx.now, 0);
             let write = Buffered { head, place, received_bytes, seq, hint, epoch, is_own, asker, said_at, repeats };
-            self.buffer.insert(stamp.write, write);
+            self.buffer.insert(write);
         }
         self.journaled.taken_over = self.view.epoch;
         self.add_stamp(stamp);

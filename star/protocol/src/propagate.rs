@@ -68,7 +68,7 @@ impl Replica {
         let received_bytes = value_bytes;
         let (seq, hint) = (None, Hint::default());
         let write = Buffered { head, place, received_bytes, seq, hint, epoch, is_own, asker, said_at, repeats };
-        self.buffer.insert(id, write);
+        self.buffer.insert(write);
         self.on_complete(cx, id);
         self.advance(cx);
     }
@@ -284,7 +284,7 @@ impl Replica {
         let (is_own, asker, said_at, repeats) = (false, None, cx.now, 0);
         let received_bytes = if is_whole { head.value_bytes } else { 0 };
         let write = Buffered { head, place, received_bytes, seq, hint, epoch, is_own, asker, said_at, repeats };
-        self.buffer.insert(id, write);
+        self.buffer.insert(write);
         if is_whole {
             self.on_complete(cx, id);
         } else {

@@ -17,7 +17,7 @@ use std::ops::Range;
 use bytes::BytesMut;
 use star_core::{
     ids::{ClientId, RequestId, ServerId},
-    key::Key,
+    key::KeyRef,
     message::Condition,
     protocol::Effects,
     store::{Encoding, Store},
@@ -67,8 +67,16 @@ impl Replica {
         if tail.is_empty() {
             return;
         }
-        let mut writes = std::mem::take(&mut cx.shared.placed);
         let mut at = 0;
+        if !self.leads(cx.me()) {
+            while let Some((head, value)) = read(from, tail, at) {
+                at = value.end;
+                self.take_write(cx, head, &tail[value]);
+            }
+            return;
+        }
+        // Only the leader looks at the keys at once.
+        let mut writes = std::mem::take(&mut cx.shared.placed);
         while let Some((head, value)) = read(from, tail, at) {
             at = value.end;
             cx.store.expect_soon(&head.key);
@@ -152,7 +160,7 @@ fn read(origin: ServerId, tail: &[u8], at: usize) -> Option<Placed> {
     let head = WriteHead {
         id: WriteId { origin, number: long(5) },
         request_id,
-        key: Key::new(str::from_utf8(&tail[key_at..value_at]).ok()?),
+        key: KeyRef::new(str::from_utf8(&tail[key_at..value_at]).ok()?).to_key(),
         operation,
         condition: Condition::Always,
         value_bytes: short(3).into(),
@@ -164,6 +172,8 @@ fn read(origin: ServerId, tail: &[u8], at: usize) -> Option<Placed> {
 
 #[cfg(test)]
 mod tests {
+    use star_core::Key;
+
     use super::*;
 
     fn head(number: u64, operation: Operation, request_id: RequestId, value_bytes: u32) -> WriteHead {

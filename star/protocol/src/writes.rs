@@ -1,65 +1,59 @@
 //! The writes that are not committed here, by their ids.
 //!
-//! A write is some 250 bytes long, so it stays where it is first put. A small table says where that is, and places are used again soon:
-//! so few lines of memory are touched, however many writes pass.
+//! A write is some 250 bytes long, so it stays where it is first put, and places are used again soon: few lines of memory are touched,
+//! however many writes pass. A ring by number says where a write is. Only one whose cell is taken needs a hash map.
 
-use std::{cell::Cell, ops::Index};
+use std::ops::Index;
 
-use star_core::{
-    collections::Map,
-    ids::{ServerId, WriteId},
-};
+use star_core::{collections::Map, ids::WriteId};
 
 use crate::replica::Buffered;
 
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Writes {
-    places: Map<WriteId, u32>,
-    /// The places of writes that were looked for, by the ends of their numbers: most steps look for the same ones several times.
-    known: [Cell<(WriteId, u32)>; KNOWN],
+    /// Places in `buffered`, or [`NONE`].
+    ring: [u32; CELLS],
+    /// The places of writes that found their cell taken.
+    displaced: Map<WriteId, u32>,
     buffered: Vec<Option<Buffered>>,
     free: Vec<u32>,
 }
 
-/// How many places are known without a search; a power of two.
-const KNOWN: usize = 64;
+/// Cells of the ring; a power of two.
+const CELLS: usize = 512;
 
-/// No write has this id.
-const NONE: WriteId = WriteId { origin: ServerId(u16::MAX), number: u64::MAX };
+/// No write is at this place.
+const NONE: u32 = u32::MAX;
+
+/// Origins that count alike are far apart on the ring.
+#[inline]
+fn cell_of(id: &WriteId) -> usize {
+    (id.number as usize).wrapping_add(usize::from(id.origin.0) * 197) % CELLS
+}
 
 impl Default for Writes {
     fn default() -> Self {
-        Self {
-            places: Map::default(),
-            known: [const { Cell::new((NONE, 0)) }; KNOWN],
-            buffered: Vec::new(),
-            free: Vec::new(),
-        }
+        Self { ring: [NONE; CELLS], displaced: Map::default(), buffered: Vec::new(), free: Vec::new() }
     }
 }
 
 impl Writes {
     #[inline]
     fn place(&self, id: &WriteId) -> Option<u32> {
-        let known = self.known(id);
-        if known.get().0 != *id {
-            known.set((*id, *self.places.get(id)?));
+        let place = self.ring[cell_of(id)];
+        match self.buffered.get(place as usize) {
+            Some(Some(write)) if write.head.id == *id => Some(place),
+            _ => self.displaced.get(id).copied(),
         }
-        Some(known.get().1)
-    }
-
-    #[inline]
-    fn known(&self, id: &WriteId) -> &Cell<(WriteId, u32)> {
-        &self.known[id.number as usize % KNOWN]
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.places.len()
+        self.buffered.len() - self.free.len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.len() == 0
     }
 
     pub(crate) fn contains_key(&self, id: &WriteId) -> bool {
@@ -77,16 +71,25 @@ impl Writes {
         self.buffered[place as usize].as_mut()
     }
 
-    pub(crate) fn insert(&mut self, id: WriteId, write: Buffered) {
-        let (places, buffered, free) = (&mut self.places, &mut self.buffered, &mut self.free);
-        let place = *places.entry(id).or_insert_with(|| {
-            free.pop().unwrap_or_else(|| {
-                buffered.push(None);
-                (buffered.len() - 1) as u32
-            })
+    /// Adds a write, or replaces the one with its id.
+    #[inline]
+    pub(crate) fn insert(&mut self, write: Buffered) {
+        let place = self.place(&write.head.id).unwrap_or_else(|| self.take_place(write.head.id));
+        self.buffered[place as usize] = Some(write);
+    }
+
+    fn take_place(&mut self, id: WriteId) -> u32 {
+        let place = self.free.pop().unwrap_or_else(|| {
+            self.buffered.push(None);
+            (self.buffered.len() - 1) as u32
         });
-        buffered[place as usize] = Some(write);
-        self.known(&id).set((id, place));
+        let cell = &mut self.ring[cell_of(&id)];
+        if *cell == NONE {
+            *cell = place;
+        } else {
+            self.displaced.insert(id, place);
+        }
+        place
     }
 
     pub(crate) fn remove(&mut self, id: &WriteId) -> Option<Buffered> {
@@ -101,11 +104,13 @@ impl Writes {
     }
 
     fn free_place(&mut self, id: &WriteId) -> Option<usize> {
-        let place = self.places.remove(id)?;
+        let place = self.place(id)?;
         self.free.push(place);
-        let known = self.known(id);
-        if known.get().0 == *id {
-            known.set((NONE, 0));
+        let cell = &mut self.ring[cell_of(id)];
+        if *cell == place {
+            *cell = NONE;
+        } else {
+            self.displaced.remove(id);
         }
         Some(place as usize)
     }
@@ -129,5 +134,72 @@ impl Index<&WriteId> for Writes {
 
     fn index(&self, id: &WriteId) -> &Buffered {
         self.get(id).expect("a write that is here")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use star_core::{
+        Key, RequestId, Time,
+        ids::{Epoch, ServerId},
+        message::Condition,
+        store::Hint,
+    };
+
+    use super::*;
+    use crate::message::{Operation, PassOn, WriteHead};
+
+    fn write(id: WriteId, repeats: u32) -> Buffered {
+        let head = WriteHead {
+            id,
+            request_id: RequestId::Unnamed,
+            key: Key::new("k"),
+            operation: Operation::Delete,
+            condition: Condition::Always,
+            value_bytes: 0,
+            behind: 0,
+            pass_on: PassOn::No,
+        };
+        let (hint, epoch, said_at) = (Hint::default(), Epoch(1), Time::ZERO);
+        Buffered {
+            head,
+            place: None,
+            received_bytes: 0,
+            seq: None,
+            hint,
+            epoch,
+            is_own: false,
+            asker: None,
+            said_at,
+            repeats,
+        }
+    }
+
+    #[test]
+    fn writes_that_share_a_cell_are_kept_apart_in_every_order_of_steps() {
+        let id = |origin, number| WriteId { origin: ServerId(origin), number };
+        let ids = [id(0, 7), id(0, 7 + CELLS as u64), id(CELLS as u16, 7), id(0, 8)];
+        assert_eq!(ids.map(|id| cell_of(&id)), [7, 7, 7, 8]);
+        for steps in 0..8_usize.pow(5) {
+            let (mut writes, mut model) = (Writes::default(), BTreeMap::new());
+            for turn in 0..5 {
+                let step = steps / 8_usize.pow(turn) % 8;
+                let id = ids[step % 4];
+                if step < 4 {
+                    writes.insert(write(id, turn));
+                    model.insert(id, turn);
+                } else {
+                    assert_eq!(writes.remove(&id).map(|write| write.repeats), model.remove(&id), "{steps:o}");
+                }
+                for id in &ids {
+                    assert_eq!(writes.get(id).map(|write| &write.repeats), model.get(id), "{steps:o}");
+                }
+                assert_eq!((writes.len(), writes.values().count()), (model.len(), model.len()), "{steps:o}");
+            }
+            ids.iter().for_each(|id| writes.forget(id));
+            assert!(writes.is_empty() && writes.displaced.is_empty() && writes.ring == [NONE; CELLS], "{steps:o}");
+        }
     }
 }

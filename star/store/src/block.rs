@@ -16,6 +16,8 @@ const HEAD_BYTES: usize = 3 * WORD;
 pub(crate) const LARGE_BYTES: usize = 4096;
 /// The alignment of large values.
 pub(crate) const LARGE_ALIGN: usize = 64;
+/// What is prefetched of a block whose value is wanted, before its length is known: a head, a short key and a short value.
+pub(crate) const SHORT_BLOCK_BYTES: usize = 168;
 /// The unit in which blocks are counted.
 pub(crate) const BLOCK_ALIGN: usize = 16;
 

@@ -214,11 +214,10 @@ impl Table {
         memory.prefetch(Self::at_word(self.home(memory, hash)) * WORD, BUCKET_WORDS * WORD);
     }
 
-    /// A slot of the hash's own bucket that may be the key's, of whatever moment: only good to ask for its block early.
+    /// A slot that may be the key's, of whatever moment: only good to ask for its block early.
     #[inline]
     pub(crate) fn guess(&self, memory: &Memory, hash: u64) -> Option<Slot> {
-        let row: [u64; BUCKET_SLOTS] = memory.load_row(Self::at_word(self.home(memory, hash)) + 1);
-        row.into_iter().map(Slot).find(|slot| slot.tag() == tag(hash) && *slot != Slot::EMPTY)
+        self.find(memory, hash, |_| true).map(|(_, slot)| slot)
     }
 
     /// Calls `visit` for each taken slot of a bucket and its continuation. Returns false, and ends early, where the chain

@@ -181,7 +181,9 @@ impl Memory {
             put(cell, u64::from_ne_bytes(*chunk), Ordering::Relaxed);
         }
         if !tail.is_empty() {
-            self.merge(first + chunks.len(), 0, tail);
+            let cell = &self.words()[first + chunks.len()];
+            let kept = cell.load(Ordering::Relaxed) & (u64::MAX << (8 * tail.len())).to_le();
+            put(cell, kept | last_word(rest, tail), Ordering::Relaxed);
         }
     }
 

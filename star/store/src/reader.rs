@@ -9,6 +9,7 @@ use std::{
 use star_core::{Clock, Incarnation, Key, KeyRef, Version, store::Encoding};
 
 use crate::{
+    block::SHORT_BLOCK_BYTES,
     error::OpenError,
     file::{self, failed},
     header::Header,
@@ -128,7 +129,7 @@ impl Reader {
     pub fn get_many(&self, keys: &[Key], mut each: impl FnMut(usize, Answer, &[u8])) {
         let mut buffer = Vec::new();
         for (group, first) in keys.chunks(AHEAD).zip((0..).step_by(AHEAD)) {
-            self.ask_ahead(group.iter().map(Key::hash));
+            self.ask_ahead::<SMALL_READ_BYTES>(group.iter().map(Key::hash));
             for (key, at) in group.iter().zip(first..) {
                 let answer = self.get(key, &mut buffer);
                 each(at, answer, &buffer);
@@ -140,14 +141,14 @@ impl Reader {
     /// other: for up to [`AHEAD`] keys that are read next. Says nothing, and changes nothing.
     #[inline]
     pub fn prefetch(&self, keys: &[KeyRef<'_>]) {
-        self.ask_ahead(keys.iter().map(|key| key.hash()));
+        self.ask_ahead::<SHORT_BLOCK_BYTES>(keys.iter().map(|key| key.hash()));
     }
 
     #[inline]
-    fn ask_ahead(&self, hashes: impl Iterator<Item = u64> + Clone) {
+    fn ask_ahead<const BYTES: usize>(&self, hashes: impl Iterator<Item = u64> + Clone) {
         hashes.clone().for_each(|hash| self.table.prefetch(&self.memory, hash));
         for slot in hashes.filter_map(|hash| self.table.guess(&self.memory, hash)) {
-            self.memory.prefetch(slot.block_at(), SMALL_READ_BYTES);
+            self.memory.prefetch(slot.block_at(), BYTES);
         }
     }
 

@@ -18,7 +18,7 @@ use star_core::{
 
 use crate::{
     alloc::Allocator,
-    block::{Block, LARGE_BYTES},
+    block::{Block, LARGE_BYTES, SHORT_BLOCK_BYTES},
     checksum::{self, Arriving},
     file::Locked,
     header::Header,
@@ -291,6 +291,10 @@ impl Store for MappedStore {
         for slot in keys.filter_map(|key| self.index.table.guess(&self.memory, key.hash())) {
             self.memory.prefetch(slot.block_at(), EXPECTED_BYTES);
         }
+    }
+
+    fn expect_placed(&self, place: Place) {
+        self.memory.prefetch(place.0 as usize, SHORT_BLOCK_BYTES);
     }
 
     fn expect_changes(&self, changes: impl Iterator<Item = (Hint, Option<Place>)> + Clone) {

@@ -67,7 +67,7 @@ pub(super) fn put_ready(star: StarId, stamp: &Stamp, head: Option<&WriteHead>, o
         && head.condition == Condition::Always
         && head.pass_on == PassOn::No
     {
-        let mut line = Line::default();
+        let mut line = Line::behind(out, NUMBERS_BYTES_MAX + head.key.len());
         line.put(STAR);
         line.put_number(star.0.into());
         line.put(READY);
@@ -80,10 +80,11 @@ pub(super) fn put_ready(star: StarId, stamp: &Stamp, head: Option<&WriteHead>, o
         line.put_number(head.id.origin.0.into());
         line.put_number(head.id.number);
         line.put(COUNTED);
-        [client.born, client.draw.into(), number, behind].into_iter().for_each(|number| line.put_number(number));
-        line.put_number(head.key.as_str().len() as u64);
-        line.end(out);
-        out.extend_from_slice(head.key.as_str().as_bytes());
+        line.put_number(client.born);
+        line.put_number(client.draw.into());
+        line.put_number(number);
+        line.put_number(behind);
+        line.put_text(head.key.as_str());
         match head.operation {
             Operation::Set(Encoding::Raw) => [0, 0, NO].into_iter().for_each(|byte| line.put(byte)),
             Operation::Set(Encoding::Json) => [0, 1, NO].into_iter().for_each(|byte| line.put(byte)),
@@ -92,44 +93,63 @@ pub(super) fn put_ready(star: StarId, stamp: &Stamp, head: Option<&WriteHead>, o
         line.put_number(head.value_bytes.into());
         line.put_number(head.behind);
         line.put(NO);
-        return line.end(out);
+        let unused = line.room.len() - line.end;
+        return out.truncate(out.len() - unused);
     }
     to_postcard(&Record::Star(star, Change::Ready(*stamp, head.map(Cow::Borrowed))), out);
 }
 
-/// A few numbers in a row: no more bytes than have a place here.
-struct Line {
-    bytes: [u8; 128],
-    end: u8,
+/// All of [`Change::Ready`] but the key has room in so many bytes.
+const NUMBERS_BYTES_MAX: usize = 112;
+
+/// A record, written where it stays: a copy of bytes that were just stored one by one would wait for all earlier stores.
+struct Line<'a> {
+    room: &'a mut [u8],
+    end: usize,
 }
 
-impl Default for Line {
-    fn default() -> Self {
-        Self { bytes: [0; 128], end: 0 }
+#[allow(clippy::inline_always, reason = "`end` stays in a register only if nothing is called with it")]
+impl<'a> Line<'a> {
+    #[inline(always)]
+    fn behind(out: &'a mut Vec<u8>, bytes_max: usize) -> Self {
+        let begin = out.len();
+        out.resize(begin + bytes_max, 0);
+        Self { room: &mut out[begin..], end: 0 }
     }
-}
 
-impl Line {
-    #[inline]
+    #[inline(always)]
     fn put(&mut self, byte: u8) {
-        self.bytes[usize::from(self.end % 128)] = byte;
+        self.room[self.end] = byte;
         self.end += 1;
     }
 
-    /// Seven bits a byte, the lowest first.
-    #[inline]
-    fn put_number(&mut self, mut number: u64) {
-        while number >= 0x80 {
-            self.put(number as u8 | 0x80);
-            number >>= 7;
+    /// Seven bits a byte, the lowest first. Eight bytes take one store: the processor has room for few stores that wait.
+    #[inline(always)]
+    fn put_number(&mut self, number: u64) {
+        const MORE: u64 = 0x8080_8080_8080_8080;
+        if number < 0x80 {
+            return self.put(number as u8);
         }
-        self.put(number as u8);
+        let halves = number & 0x0fff_ffff | number << 4 & 0x0fff_ffff_0000_0000;
+        let quarters = halves & 0x3fff_0000_3fff | halves << 2 & 0x3fff_0000_3fff_0000;
+        let spread = quarters & 0x007f_007f_007f_007f | quarters << 1 & 0x7f00_7f00_7f00_7f00;
+        let bytes = number.ilog2() as usize / 7 + 1;
+        let room = &mut self.room[self.end..][..10];
+        if bytes <= 8 {
+            room[..8].copy_from_slice(&(spread | MORE >> (72 - 8 * bytes)).to_le_bytes());
+        } else {
+            room[..8].copy_from_slice(&(spread | MORE).to_le_bytes());
+            // The highest bit says itself whether a tenth byte counts.
+            room[8..].copy_from_slice(&[(number >> 56) as u8, 1]);
+        }
+        self.end += bytes;
     }
 
-    /// Appends the line, and begins the next one.
-    #[inline]
-    fn end(&mut self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.bytes[..usize::from(std::mem::take(&mut self.end))]);
+    #[inline(always)]
+    fn put_text(&mut self, text: &str) {
+        self.put_number(text.len() as u64);
+        self.room[self.end..][..text.len()].copy_from_slice(text.as_bytes());
+        self.end += text.len();
     }
 }
 
@@ -174,6 +194,11 @@ mod tests {
         with(&|head| head.condition = Condition::IfVersion(Version(3)));
         with(&|head| head.pass_on = PassOn::OtherChain(1));
         with(&|head| head.key = Key::new("x".repeat(1000)));
+        for bits in 0..64 {
+            for number in [1 << bits, u64::MAX >> bits, 0xd1b5_4a32_9e37_79b9 >> bits] {
+                with(&|head| head.request_id = counted(number));
+            }
+        }
         let version = Version(u64::MAX / 2);
         let outcomes = [Outcome::Written(version), Outcome::Conflict(version), Outcome::NotFound, Outcome::NoSpace];
         for (head, outcome, repeat) in heads
@@ -189,5 +214,26 @@ mod tests {
                 assert_eq!(put, wanted, "{stamp:?} {head:?}");
             }
         }
+    }
+
+    #[test]
+    fn the_longest_numbers_have_room() {
+        let id = WriteId { origin: ServerId(u16::MAX), number: u64::MAX };
+        let client = ClientId { born: u64::MAX, draw: u32::MAX };
+        let head = WriteHead {
+            id,
+            request_id: RequestId::Counted { client, number: u64::MAX, behind: u64::MAX },
+            key: Key::new("x".repeat(u16::MAX.into())),
+            operation: Operation::Set(Encoding::Json),
+            condition: Condition::Always,
+            value_bytes: u32::MAX,
+            behind: u64::MAX,
+            pass_on: PassOn::No,
+        };
+        let stamp = Stamp { write: id, outcome: Outcome::Written(Version(u64::MAX)), repeat: false };
+        let (mut put, mut wanted) = (vec![1], vec![1]);
+        put_ready(StarId(u16::MAX), &stamp, Some(&head), &mut put);
+        to_postcard(&Record::Star(StarId(u16::MAX), Change::Ready(stamp, Some(Cow::Owned(head)))), &mut wanted);
+        assert_eq!(put, wanted);
     }
 }
