@@ -32,6 +32,8 @@ pub struct Campaign {
     pub backups: bool,
     /// Whether servers are short of CPU time, so that they let turns linger.
     pub busy: bool,
+    /// Whether some messages arrive behind later ones, as those of a broken connection may.
+    pub late: bool,
     /// A mistake put in on purpose.
     pub bug: Option<Bug>,
 }
@@ -120,7 +122,7 @@ impl Campaign {
                 settings.with_churn(&mut random).with_slow_links(&mut random)
             }
         };
-        settings.busy = self.busy;
+        (settings.busy, settings.late) = (self.busy, self.late);
         if self.journals {
             settings = settings.with_journals(&mut random);
             (settings.backups, settings.syncs_soon, subject.is_durable) = (self.backups, self.soon, true);
@@ -170,6 +172,7 @@ impl Campaign {
             (self.soon, " --soon"),
             (self.backups, " --backups"),
             (self.busy, " --busy"),
+            (self.late, " --late"),
         ];
         let flags = flags.into_iter().filter(|(is_on, _)| *is_on).map(|(_, flag)| flag.to_owned());
         options.into_iter().flatten().chain(flags).collect()

@@ -32,6 +32,7 @@ sim: runs the Star protocol in a made-up world, with faults, and checks everythi
   --soon          the same, and they acknowledge before they sync: a machine that fails loses the last writes
   --backups       with journals, and now and then a server finds an older journal than it left
   --busy          servers keep new writes for their next message, as they do when CPU time is short
+  --late          some messages arrive behind later ones, as those of a broken connection may
   --bug NAME      put a mistake in, to see that it is found
 
 Exit code 0: no seed failed; 1: a seed failed (it is named, with the command that runs it again); 2: a wrong option.";
@@ -123,6 +124,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--journals" => options.campaign.journals = true,
             "--soon" => (options.campaign.journals, options.campaign.soon) = (true, true),
             "--busy" => options.campaign.busy = true,
+            "--late" => options.campaign.late = true,
             "--backups" => (options.campaign.journals, options.campaign.backups) = (true, true),
             "--bug" => {
                 let name = value()?;

@@ -95,6 +95,14 @@ fn busy_servers_keep_writes_for_their_next_letter() {
 }
 
 #[test]
+fn messages_arrive_behind_later_ones() {
+    for journals in [false, true] {
+        let total = run_seeds(Campaign { mode: Mode::Churn, late: true, journals, ..Campaign::default() }, 0..100);
+        assert!(total.messages > 100_000 && total.faults > 200, "{total:?}");
+    }
+}
+
+#[test]
 fn servers_go_on_from_their_journals_after_power_failures() {
     let synced_first = [(Mode::Churn, 0..250), (Mode::Loss, 0..200), (Mode::Turnover, 0..100)];
     let synced_soon = [(Mode::Churn, 0..200), (Mode::Loss, 0..150), (Mode::Kills, 0..400)];

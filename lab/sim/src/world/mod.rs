@@ -172,7 +172,7 @@ impl<S: Subject> World<S> {
     /// The world of this seed, before its first event.
     pub fn new(seed: u64, settings: Settings, subject: S::Settings, trace: Trace) -> Self {
         let mut random = Random::new(seed);
-        let network = Network::new(settings.servers, settings.delay, settings.loss, random.fork());
+        let network = Network::new(&settings, random.fork());
         let servers = (0..settings.servers).map(|id| Server::new(ServerId(id), &settings, &mut random)).collect();
         let clients = (0..settings.workload.clients).map(|number| Client::new(number, random.fork())).collect();
         let lease = settings.lease.ttl.as_nanos() as u64;

@@ -1,8 +1,12 @@
-//! The links between servers: one for each direction, each in order, with delays of their own.
+//! The links between servers: one for each direction, each in order unless messages may be late, with delays of their own.
 
 use star_core::ids::ServerId;
 
+use super::settings::{MS, SECOND, Settings};
 use crate::random::Random;
+
+/// How many of a million messages are late, where any are.
+const LATE: u64 = 20_000;
 
 /// All links.
 #[derive(Debug)]
@@ -12,6 +16,7 @@ pub(crate) struct Network {
     random: Random,
     delay: (u64, u64),
     loss: u64,
+    late: bool,
     pub(crate) sent: u64,
     pub(crate) lost: u64,
 }
@@ -32,9 +37,10 @@ pub(crate) struct Link {
 }
 
 impl Network {
-    pub(crate) fn new(servers: u16, delay: (u64, u64), loss: u64, random: Random) -> Self {
-        let servers = usize::from(servers);
-        Self { servers, links: vec![Link::default(); servers * servers], random, delay, loss, sent: 0, lost: 0 }
+    pub(crate) fn new(settings: &Settings, random: Random) -> Self {
+        let (servers, Settings { delay, loss, late, .. }) = (usize::from(settings.servers), settings);
+        let links = vec![Link::default(); servers * servers];
+        Self { servers, links, random, delay: *delay, loss: *loss, late: *late, sent: 0, lost: 0 }
     }
 
     pub(crate) fn link(&mut self, from: ServerId, to: ServerId) -> &mut Link {
@@ -47,13 +53,17 @@ impl Network {
         let (low, high) = self.delay;
         let delay = self.random.between(low, high.max(low));
         let lost = self.loss > 0 && self.random.chance(self.loss);
+        let late_by = (self.late && self.random.chance(LATE)).then(|| {
+            let most = *self.random.pick(&[MS, 50 * MS, SECOND]);
+            self.random.between(1, most)
+        });
         let link = self.link(from, to);
         if !link.open || lost {
             self.lost += 1;
             return None;
         }
         link.busy_until = (now + delay + link.slow_by).max(link.busy_until);
-        Some((link.busy_until, link.generation))
+        Some((link.busy_until + late_by.unwrap_or(0), link.generation))
     }
 
     /// How long a message between a client, or the control plane, and a server is under way.
@@ -97,7 +107,7 @@ impl Network {
     }
 
     pub(crate) fn lose_nothing(&mut self) {
-        self.loss = 0;
+        (self.loss, self.late) = (0, false);
     }
 
     /// Breaks all links of a server that is gone: what is under way from or to it never arrives.
@@ -114,5 +124,21 @@ impl Network {
     /// Whether the link could carry messages once its sender knows.
     pub(crate) fn is_whole(&mut self, from: ServerId, to: ServerId) -> bool {
         self.link(from, to).cuts == 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_late_messages_are_overtaken() {
+        for late in [false, true] {
+            let settings = Settings { late, ..Settings::random(&mut Random::new(1)) };
+            let (mut network, from, to) = (Network::new(&settings, Random::new(1)), ServerId(0), ServerId(1));
+            assert!(network.open(from, to, 0));
+            let arrivals: Vec<_> = (0..1000).filter_map(|now| network.send(now, from, to)).collect();
+            assert_eq!(arrivals.is_sorted(), !late);
+        }
     }
 }

@@ -61,6 +61,8 @@ pub struct Settings {
     pub backups: bool,
     /// Whether servers are short of CPU time, so that they let turns linger.
     pub busy: bool,
+    /// Whether some messages between servers arrive behind later ones.
+    pub late: bool,
     /// A mistake of the disks' keepers, put in on purpose.
     pub disk_bug: Option<DiskBug>,
     /// A mistake of the agents, put in on purpose.
@@ -174,6 +176,7 @@ impl Settings {
             syncs_soon: false,
             backups: false,
             busy: false,
+            late: false,
             disk_bug: None,
             control_bug: None,
             workload: Workload::random(random, delay_max),
