@@ -36,6 +36,7 @@ fn star_stands_beside_others_on_redis_too_and_nothing_is_left() {
     }
     let table = report(&place, "table.md");
     assert_eq!(table.matches("| SET, 16 clients |").count(), 3, "how fast, what it takes, and the ratio: {table}");
+    assert!(table.lines().next().is_some_and(|command| command.contains(" --rows 'SET, 1'")), "{table}");
     let plot = report(&place, "throughput.svg");
     assert!(plot.contains("SET, 16 clients") && plot.contains("redis") && plot.ends_with("</svg>\n"), "{plot}");
     let left = place.left_behind();

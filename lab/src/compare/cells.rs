@@ -87,6 +87,15 @@ impl Cell {
     pub(super) fn errors(&self) -> u64 {
         self.reports.iter().map(|report| report.errors).sum()
     }
+
+    /// The codes of the errors, each once.
+    pub(super) fn error_codes(&self) -> Vec<&str> {
+        let mut codes: Vec<&str> =
+            self.reports.iter().flat_map(|report| report.error_codes.keys().map(String::as_str)).collect();
+        codes.sort_unstable();
+        codes.dedup();
+        codes
+    }
 }
 
 /// Reads or writes, whichever there were more of.

@@ -29,6 +29,9 @@ const WARM_UP_WRITES: u64 = 1_000_000;
 /// A system that would need more measuring times for them gets only the least number.
 const WARM_UP_RUNS: RangeInclusive<u64> = 3..=30;
 
+/// Servers take so long to adapt to another load: Star judges its own in periods of 100 ms, needs up to three, and then moves connections.
+const ADAPTS_SECONDS: f64 = 0.5;
+
 /// All rows on one system; `measured` takes each report as soon as it is there. Rows with writes on disk have servers of their own.
 pub(super) async fn one_round(
     global: &GlobalArgs,
@@ -186,7 +189,7 @@ fn options(load: &Load<'_>, row: &Row, place: &Place<'_>, targets: &[Target]) ->
         clients: row.clients,
         pipeline: row.pipeline,
         seconds: load.seconds,
-        warm_up_seconds: (load.seconds / 4.0).min(1.0),
+        warm_up_seconds: (load.seconds / 4.0).clamp(ADAPTS_SECONDS, 1.0).min(load.seconds),
         read_share: row.read_share,
         keys: row.keys,
         distribution: row.distribution,

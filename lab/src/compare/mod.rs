@@ -91,7 +91,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &CompareArgs) -> CliResult {
         // Now, not after a quarter of an hour.
         report::make(directory)?;
     }
-    let mut comparison = planned(args, rows);
+    let mut comparison = planned(global, args, rows);
     let outcome = connection::runtime()?.block_on(async {
         let mut signals = Signals::new()?;
         tokio::select! {
@@ -121,14 +121,26 @@ fn show(global: &GlobalArgs, args: &CompareArgs, comparison: &Comparison) -> Res
 }
 
 /// What is to be measured; no figures yet.
-fn planned(args: &CompareArgs, rows: Vec<Row>) -> Comparison {
+fn planned(global: &GlobalArgs, args: &CompareArgs, rows: Vec<Row>) -> Comparison {
     let (mut systems, mut servers) = (args.systems.clone(), args.servers.clone());
     systems.dedup();
     servers.sort_unstable();
     servers.dedup();
     let (rounds, seconds) = (args.rounds, args.seconds);
     let flags = [(args.synced, " --synced"), (args.apart, " --apart")];
-    let flags = flags.into_iter().filter_map(|(is_given, flag)| is_given.then_some(flag)).collect();
+    let flags = flags.into_iter().filter(|(is_given, _)| *is_given).map(|(_, flag)| flag.to_owned());
+    let quoted = |flag: &str, value: &str| format!(" {flag} '{}'", value.replace('\'', r"'\''"));
+    let flags = flags
+        .chain(args.rows.iter().map(|prefix| quoted("--rows", prefix)))
+        // Reports get published, and a URL may hold a password.
+        .chain(
+            global
+                .overrides
+                .iter()
+                .filter(|(key, _)| !key.contains("url"))
+                .map(|(key, value)| quoted("--set", &format!("{key}={value}"))),
+        )
+        .collect();
     Comparison { rows, systems, servers, rounds, seconds, flags, cells: Cells::default(), is_finished: false }
 }
 

@@ -22,7 +22,7 @@ pub(super) struct Comparison {
     pub(super) rounds: u16,
     /// How long each row was measured in each round.
     pub(super) seconds: f64,
-    /// The flags that change how servers run, each behind a space.
+    /// The flags that choose rows or change how servers run, each behind a space.
     pub(super) flags: String,
     pub(super) cells: Cells,
     /// Whether all rounds were measured to their end.

@@ -73,7 +73,7 @@ fn speed(cell: &Cell) -> String {
         Some(false) => format!("only {rate}/s"),
     };
     if cell.errors() > 0 {
-        let _ = write!(text, ", {} errors", output::count(cell.errors()));
+        let _ = write!(text, ", {} errors ({})", output::count(cell.errors()), cell.error_codes().join(", "));
     }
     text
 }
@@ -123,6 +123,17 @@ mod tests {
         }
         let line = line(3, &ROWS[0], &[SystemArg::Redis, SystemArg::Etcd], &cells, Figure::Beside(SystemArg::Star));
         assert_eq!(line[1..], ["0.60 (0.50 to 0.80)", "-"]);
+    }
+
+    #[test]
+    fn errors_of_all_rounds_are_counted_and_named() {
+        let mut cells = Cells::default();
+        for code in ["UNFINISHED", "NO_LEASE", "UNFINISHED"] {
+            let error_codes = [(code.to_owned(), 2)].into();
+            cells.add(3, &ROWS[0], SystemArg::Star, Report { errors: 2, error_codes, ..report(1.0) });
+        }
+        let line = line(3, &ROWS[0], &[SystemArg::Star], &cells, Figure::Speed);
+        assert_eq!(line[1], "1/s, 12 µs, 6 errors (NO_LEASE, UNFINISHED)");
     }
 
     #[test]
