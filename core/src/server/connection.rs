@@ -141,6 +141,10 @@ pub(super) fn close_a_silent_one<P: Protocol>(shared: &Shared<P>) -> bool {
 
 /// Tells all connections to end, and waits until they have (or a second has passed).
 pub(super) async fn close_all<P: Protocol + 'static>(shared: &Rc<Shared<P>>) {
+    shared.with_io(|io| {
+        io.gathers_answers = false;
+        io.send_what_waits();
+    });
     for _ in 0..100 {
         end_turn(shared);
         let open = shared.with_io(|io| {

@@ -46,6 +46,10 @@ pub(crate) struct Connection {
     pub(super) outbox: Outbox,
     /// Whether it is in [`Io::dirty`].
     is_dirty: bool,
+    /// Whether it is in [`Io::later`].
+    is_later: bool,
+    /// Answers to writes that were held back since the last send.
+    gathered: usize,
     /// Whether nothing is written for now. A task ends that: one that waits for the socket, or that of a link that moves.
     is_blocked: bool,
     /// It was the so-manyeth that was opened.
@@ -104,6 +108,8 @@ pub(crate) struct Io {
     dirty: Vec<ConnectionId>,
     /// Connections with something that may wait a little, and perhaps nothing else.
     later: Vec<ConnectionId>,
+    /// Whether answers to writes may wait for the answers to their client's other requests.
+    pub(super) gathers_answers: bool,
     /// Connections whose socket took no more in the last flush: to be waited for.
     blocked: Vec<(ConnectionId, Rc<OwnedWriteHalf>)>,
     scratch: Vec<u8>,
@@ -129,6 +135,7 @@ impl Io {
             failed_links: Set::default(),
             dirty: Vec::new(),
             later: Vec::new(),
+            gathers_answers: false,
             blocked: Vec::new(),
             scratch: Vec::new(),
             partial_bytes: 0,
@@ -163,6 +170,8 @@ impl Io {
             stream: Rc::new(stream),
             outbox: Outbox::default(),
             is_dirty: false,
+            is_later: false,
+            gathered: 0,
             is_blocked: false,
             number: self.opened,
             wake_reader: Rc::new(Notify::new()),

@@ -19,6 +19,7 @@ mod read_size;
 mod timers;
 mod turn;
 mod unread;
+mod yielding;
 
 use std::{
     cell::{OnceCell, RefCell},

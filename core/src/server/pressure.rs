@@ -31,7 +31,8 @@ impl Times {
 pub(super) struct Pressure {
     /// The thread ran, or waited for a processor, for at least half of the time. Turns may linger then.
     pub(super) is_busy: bool,
-    /// The thread often waited for a processor, and many requests were writes. Reader threads then add only context switches.
+    /// The thread often waited for a processor, and many requests were writes. Reader threads then add only context switches,
+    /// and small batches take time from whoever shares the processor.
     pub(super) is_crowded: bool,
     pub(super) reads: u64,
     /// Requests other than reads of one key.

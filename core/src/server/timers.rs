@@ -27,6 +27,7 @@ pub(super) async fn tick<P: Protocol + 'static>(
             let State { io, pressure, .. } = &mut *shared.state.borrow_mut();
             pressure.reads += io.away.take_reads();
             pressure.tick(shared.clock.now(), Times::of_this_thread);
+            io.gathers_answers = pressure.is_crowded;
             io.away.recall(recalls_reads && pressure.is_crowded);
         }
         if let Some(observe) = &mut observer {

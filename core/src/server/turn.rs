@@ -4,7 +4,7 @@ use std::{rc::Rc, time::Duration};
 
 use tokio::task::spawn_local;
 
-use super::{Shared, State, io::Io};
+use super::{Shared, State, io::Io, yielding::Yielding};
 use crate::protocol::{Effects, Protocol};
 
 /// So long waits what may wait (see [`Effects::broadcast_later`]), if nothing else goes the same way: long beside what an
@@ -13,13 +13,24 @@ const SENT_LATER_AFTER: Duration = Duration::from_millis(1);
 
 /// Ends each turn: once all tasks that were ready have run, the protocol says its last, and all is written.
 pub(super) async fn end_turns<P: Protocol + 'static>(shared: Rc<Shared<P>>) {
+    let mut yielding = Yielding::default();
     loop {
         shared.turn.notified().await;
         let lingers = {
             let state = shared.state.borrow();
             state.pressure.is_busy && !state.turn_must_end && state.protocol.may_linger()
         };
-        if lingers { flush(&shared, true) } else { end_turn(&shared) }
+        if lingers {
+            flush(&shared, true);
+        } else {
+            end_turn(&shared);
+        }
+        if shared.state.borrow().pressure.is_crowded {
+            yielding.try_yield(shared.clock.now(), || {
+                std::thread::yield_now();
+                shared.clock.now()
+            });
+        }
     }
 }
 
