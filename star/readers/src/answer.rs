@@ -10,7 +10,7 @@ use star_core::{
         to_postcard,
     },
 };
-use star_objstore::{Answer, Reader, Reads};
+use star_objstore::{Answer, Batch, Reader, Reads};
 
 /// So many reads are looked at together: the store can fetch what they need at the same time.
 pub(crate) const AHEAD: usize = star_objstore::AHEAD;
@@ -76,10 +76,7 @@ impl Answers {
             if count > 1 {
                 self.reader.prefetch(&keys[..count]);
             }
-            for (read, key) in reads[..count].iter().zip(keys) {
-                if output.len() > OUTPUT_BYTES_MAX || !self.answer_one(*read, key, output) {
-                    break;
-                }
+            for read in &reads[..self.answer_batch(&reads[..count], &keys, output)] {
                 (used, answered) = (used + read.frame_bytes, answered + 1);
             }
             match next {
@@ -93,29 +90,93 @@ impl Answers {
         Progress { used, answered, wants_more }
     }
 
-    /// False, and nothing is written, where it takes more than a look at the store.
+    /// Answers reads up to the first one that needs the server's thread, and returns how many that were.
     #[inline]
-    fn answer_one(&mut self, read: ReadFrame<'_>, key: KeyRef<'_>, output: &mut Vec<u8>) -> bool {
-        // What the server refuses, it refuses with a reason.
-        if read.key.is_empty() || read.key.len() > self.key_bytes_max {
-            return false;
-        }
-        let (value, mut is_long) = (&mut self.value, false);
-        let found = self.reader.try_get(key, |found| {
-            is_long = found.bytes() > VALUE_BYTES_MAX;
-            (!is_long && found.copy_into(value)).then_some(())
+    fn answer_batch(&mut self, reads: &[ReadFrame<'_>], keys: &[KeyRef<'_>], output: &mut Vec<u8>) -> usize {
+        let Self { reader, key_bytes_max, value, .. } = self;
+        let before = output.len();
+        let answered = reader.batch(|batch| {
+            let mut answered = 0;
+            for (read, key) in reads.iter().zip(keys) {
+                // What the server refuses, it refuses with a reason.
+                if output.len() > OUTPUT_BYTES_MAX || read.key.is_empty() || read.key.len() > *key_bytes_max {
+                    break;
+                }
+                let Some(body) = look_up(reader, batch, *key, value) else { break };
+                encode_with(FrameKind::Response, read.id, value.len(), output, |out| to_postcard(&body, out));
+                output.extend_from_slice(value);
+                answered += 1;
+            }
+            answered
         });
-        let body = match found {
-            Some(((), version, encoding)) => ResponseBody::Value { version, encoding },
-            None if is_long => return false,
-            None => match self.reader.get(key, value) {
-                Answer::Found { version, encoding } => ResponseBody::Value { version, encoding },
-                Answer::NotFound => ResponseBody::NotFound,
-                Answer::Ask(_) => return false,
-            },
+        answered.unwrap_or_else(|| {
+            // The lease has ended, so these answers may be stale.
+            output.truncate(before);
+            0
+        })
+    }
+}
+
+/// The answer to a read, with its bytes in `value`; `None` where it takes more than a look at the store.
+#[inline]
+fn look_up(reader: &Reader, batch: &mut Batch<'_>, key: KeyRef<'_>, value: &mut Vec<u8>) -> Option<ResponseBody> {
+    let mut is_long = false;
+    let found = batch.try_get(key, |found| {
+        is_long = found.bytes() > VALUE_BYTES_MAX;
+        (!is_long && found.copy_into(value)).then_some(())
+    });
+    match found {
+        Some(((), version, encoding)) => Some(ResponseBody::Value { version, encoding }),
+        None if is_long => None,
+        None => match reader.get(key, value) {
+            Answer::Found { version, encoding } => Some(ResponseBody::Value { version, encoding }),
+            Answer::NotFound => Some(ResponseBody::NotFound),
+            Answer::Ask(_) => None,
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use star_core::{
+        Incarnation, Key, StarId, Time, Version,
+        message::{Request, RequestBody, frame::encode},
+        store::{Encoding, GroupAccess, Store},
+    };
+    use star_objstore::{MappedStore, Options};
+
+    use super::*;
+
+    #[test]
+    fn no_answer_leaves_after_the_lease_has_ended() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let options = Options {
+            path: directory.path().join("store"),
+            capacity_bytes: 1 << 20,
+            entries_max: None,
+            stars: 1,
+            cluster: "test".into(),
+            incarnation: Incarnation(1),
+            group: GroupAccess::None,
+            huge_pages: false,
         };
-        encode_with(FrameKind::Response, read.id, value.len(), output, |out| to_postcard(&body, out));
-        output.extend_from_slice(value);
-        true
+        let (mut store, key) = (MappedStore::create(&options).expect("a store"), Key::new("k"));
+        let place = store.place(&key, Encoding::Raw, 1).expect("room");
+        store.fill(place, 0, b"v");
+        store.mark_dirty(&key).expect("room");
+        store.publish(&key, place, Version(1), false);
+        store.set_serving(StarId(0), true);
+        let mut answers = Answers::new(Arc::new(Reader::open(&options.path).expect("it opens")), Arc::default(), 10);
+        let (get, mut input, mut output) = (Request::from(RequestBody::Get { key }), Vec::new(), Vec::new());
+        (0..40).for_each(|id| encode(FrameKind::Request, id, &get, &[], &mut input));
+
+        store.set_lease(Time(u64::MAX));
+        let all = Progress { used: input.len(), answered: 40, wants_more: false };
+        assert_eq!(answers.answer(&input, &mut output), all);
+
+        let earlier = output.clone();
+        store.set_lease(Time(1));
+        assert_eq!(answers.answer(&input, &mut output), Progress { used: 0, answered: 0, wants_more: true });
+        assert_eq!(output, earlier);
     }
 }

@@ -58,7 +58,7 @@ pub use layout::{CLUSTER_BYTES_MAX, Options, STARS_MAX};
 pub use memory::SHORT_BYTES;
 #[cfg(feature = "writer")]
 pub use notices::Changes;
-pub use reader::{AHEAD, Answer, Candidate, Draft, Listing, Place, Reader, Reason, Ref, let_go};
+pub use reader::{AHEAD, Answer, Batch, Candidate, Draft, Listing, Place, Reader, Reason, Ref, let_go};
 #[cfg(feature = "writer")]
 pub use reads::Reads;
 #[cfg(feature = "writer")]

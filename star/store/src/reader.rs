@@ -21,12 +21,14 @@ use crate::{
     trust,
 };
 
+mod batch;
 mod candidate;
 mod draft;
 mod list;
 mod look;
 mod reference;
 
+pub use batch::Batch;
 pub use candidate::Candidate;
 pub use draft::Draft;
 pub use list::Listing;
@@ -167,9 +169,19 @@ impl Reader {
         key: impl Into<KeyRef<'k>>,
         take: impl FnOnce(Candidate<'_>) -> Option<T>,
     ) -> Option<(T, Version, Encoding)> {
+        self.take_at_once(key.into(), &mut Live(&self.clock), take)
+    }
+
+    #[inline(always)]
+    fn take_at_once<S: Surroundings, T>(
+        &self,
+        key: KeyRef<'_>,
+        surroundings: &mut S,
+        take: impl FnOnce(Candidate<'_>) -> Option<T>,
+    ) -> Option<(T, Version, Encoding)> {
         let seen = self.glance::<_, _, SMALL_READ_BYTES>(
-            key.into(),
-            &mut Live(&self.clock),
+            key,
+            surroundings,
             #[inline(always)]
             |found| {
                 let (version, encoding) = found.what()?;

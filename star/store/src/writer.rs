@@ -249,6 +249,10 @@ impl Store for MappedStore {
     }
 
     fn get(&self, key: &Key) -> Entry<'_> {
+        // The value's cache lines then arrive together with the head's.
+        if let Some(slot) = self.index.table.guess(&self.memory, key.hash()) {
+            self.memory.prefetch(slot.block_at(), SHORT_BLOCK_BYTES);
+        }
         let Some((_, slot, block)) = self.find(key) else { return Entry { object: None, dirty: false } };
         Entry { object: self.object_at(key, slot, block), dirty: is_dirty(slot, block) }
     }

@@ -246,6 +246,25 @@ fn a_lease_that_runs_out_during_the_look_is_not_enough() {
     }
 }
 
+/// The first read may be stale even though the second one finds a new lease.
+#[test]
+fn a_batch_counts_only_before_the_end_of_its_earliest_lease() {
+    for (now, counts) in [(Time(LEASE.0 - 1), true), (LEASE, false)] {
+        let (mut scene, mut clock) = (Scene::new(), Scene::new());
+        scene.set("old");
+        let reader = scene.reader();
+        let script: Script<'_> = &mut |_, clock| clock.now = now;
+        let read = reader.batch_in(&mut Scripted { scene: &mut clock, script, seen: Vec::new() }, |batch| {
+            let first = batch.try_get(KeyRef::new(KEY), |found| Some(found.bytes()));
+            scene.set("newer");
+            scene.store().set_lease(Time(LEASE.0 * 2));
+            [first, batch.try_get(KeyRef::new(KEY), |found| Some(found.bytes()))]
+        });
+        let both = [Some((3, Version(1), Encoding::Raw)), Some((5, Version(2), Encoding::Raw))];
+        assert_eq!(read, counts.then_some(both), "{now:?}");
+    }
+}
+
 #[test]
 fn a_lease_that_is_renewed_during_the_look_disturbs_nobody() {
     for mut scene in Scene::of_each_look() {
