@@ -144,9 +144,14 @@ impl Place {
 
     /// Its servers keep objects in their stores only.
     pub(crate) fn without_journals(self) -> Self {
+        self.with("[journal]\nsync = \"off\"")
+    }
+
+    /// Appends a section to the configuration.
+    pub(crate) fn with(self, section: &str) -> Self {
         let path = self.path().join("config.toml");
         let config = std::fs::read_to_string(&path).expect("the configuration");
-        std::fs::write(path, format!("{config}\n[journal]\nsync = \"off\"\n")).expect("a file");
+        std::fs::write(path, format!("{config}\n{section}\n")).expect("a file");
         self
     }
 
