@@ -10,7 +10,10 @@ target="$(cd "$target" && pwd)"
 recorded="$target/recorded"
 profile=".cargo/servers-$version.profdata"
 
+# That of the compiler's own LLVM: from rustup, or else from the system's packages.
+llvm="$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')"
 merge="$(find "$(rustc --print sysroot)" -name llvm-profdata -type f)"
+merge="${merge:-$(command -v "llvm-profdata-$llvm" || true)}"
 if [ -z "$merge" ]; then
     rustup component add llvm-tools
     merge="$(find "$(rustc --print sysroot)" -name llvm-profdata -type f)"
