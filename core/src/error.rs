@@ -32,6 +32,8 @@ pub enum ErrorCode {
     Internal,
     /// The write was done with before, or its client is forgotten: it may or may not have been done, and is not done now.
     Forgotten,
+    /// The object exists, but no server has a readable copy of its value: write it again, or delete it.
+    Damaged,
 }
 
 impl ErrorCode {
@@ -46,7 +48,8 @@ impl ErrorCode {
             | Self::TooLarge
             | Self::Disabled
             | Self::Internal
-            | Self::Forgotten => false,
+            | Self::Forgotten
+            | Self::Damaged => false,
         }
     }
 
@@ -65,6 +68,7 @@ impl ErrorCode {
             Self::Disabled => "DISABLED",
             Self::Internal => "INTERNAL",
             Self::Forgotten => "FORGOTTEN",
+            Self::Damaged => "DAMAGED",
         }
     }
 }

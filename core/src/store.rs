@@ -292,6 +292,57 @@ pub trait Store {
 
     /// Takes a snapshot: of all objects of the star as they are now, with this `state` of the server.
     fn begin_snapshot(&mut self, _star: StarId, _state: &[u8]) {}
+
+    /// Stores `records` outside the log once batch `number` is on disk. Recovery returns them in place of that batch if it is lost.
+    fn checkpoint_journal(&mut self, _number: u64, _records: &[u8]) {}
+
+    /// Keeps the journal's files of a damaged star as they are: it gets no snapshot until [`Store::request_snapshot`].
+    fn suspend_snapshots(&mut self, _star: StarId) {}
+
+    /// Has [`Store::wants_snapshot`] name this star soon, and the snapshot finish quickly even if nothing is written.
+    fn request_snapshot(&mut self, _star: StarId) {}
+
+    /// Whether a snapshot that began after the latest [`Store::request_snapshot`] of this star is on disk.
+    fn has_requested_snapshot(&self, _star: StarId) -> bool {
+        true
+    }
+
+    /// Why the bytes of a key's object cannot be read, if they cannot. [`Store::missing_bytes`] stays above 0 for such a key, and
+    /// [`Store::take_fetched`] names it when a read has failed. The mark ends when the object is repaired, replaced or removed.
+    fn value_fault(&self, _key: &Key) -> Option<ValueFault> {
+        None
+    }
+
+    /// Up to `count` keys with [`ValueFault::Damaged`] that sort after `after`, in order.
+    fn damaged_keys(&self, _after: Option<&Key>, _count: usize) -> Vec<Key> {
+        Vec::new()
+    }
+
+    /// Gives a damaged object its bytes back, if version and digest match. [`Store::take_fetched`] then names the key.
+    fn repair_value(&mut self, _key: &Key, _version: Version, _value: &[u8]) -> bool {
+        false
+    }
+
+    /// Publishes an object of which no server has readable bytes. It is [`ValueFault::Damaged`] from the start.
+    fn publish_damaged(&mut self, _key: &Key, _encoding: Encoding, summary: Summary) -> Result<(), NoSpace> {
+        Err(NoSpace { wanted_bytes: summary.value_bytes as u64, free_bytes: 0 })
+    }
+
+    /// The encoding of a key's object, also if its bytes are not in memory.
+    fn encoding_of(&self, key: &Key) -> Option<Encoding> {
+        self.get(key).object.map(|object| object.encoding)
+    }
+}
+
+/// Why a value that is only on disk cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ValueFault {
+    /// Its bytes are wrong, missing or unreadable. Only another server's copy repairs it.
+    Damaged,
+    /// Its file cannot be opened, for example without a permission or a free descriptor. The store clears this mark after a second,
+    /// so that a later read tries again. The text names the file and the cause.
+    Inaccessible(String),
 }
 
 /// How full a store is.
@@ -350,4 +401,14 @@ pub struct JournalUsage {
     pub is_tight: bool,
     /// Whether the disk takes so long that the others go on without this server where they can.
     pub is_slow: bool,
+    /// Objects whose values are damaged on this disk, and not repaired yet.
+    pub damaged_values: u64,
+    /// Files of the log and snapshots that are damaged, and not replaced yet.
+    pub damaged_files: u64,
+    /// Values and files that were repaired since the server started.
+    pub repairs: u64,
+    /// How many passes over all files the scrubber has finished since the server started.
+    pub scrub_passes: u64,
+    /// Seconds since the end of the last pass; 0 before the first.
+    pub scrub_age_s: u64,
 }

@@ -353,6 +353,7 @@ impl Threads {
             sync_us: sync_us.load(Ordering::Relaxed),
             is_tight: trouble.is_tight(),
             is_slow: !trouble.is_tight() && trouble.since(Clock.now()).is_some(),
+            ..JournalUsage::default()
         }
     }
 
