@@ -1,9 +1,12 @@
 //! What the control plane keeps: who is in the cluster, and the view of every star.
 
-use std::collections::BTreeSet;
+mod recovery;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::recovery::{Held, LogEnd, RecoveryGoal, Replayed, Returning};
 use crate::{
     ids::{Epoch, Incarnation, Seq, ServerId, StarId},
     note::Note,
@@ -70,9 +73,33 @@ pub struct ServerRecord {
     /// its members while it lived.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lacks: Option<BTreeSet<StarId>>,
+    /// Which messages it can decode: see [`Self::LEVEL`]. A released server drops this field, and those below, when it writes the
+    /// document.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub level: u32,
+    /// Whether its journal is on a disk, and not on a memory file system.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub durable: bool,
+    /// What its next incarnation has found in the journal, until that one registers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub returning: Option<Returning>,
+    /// The stars without a running holder of which it is a last holder.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub held: BTreeMap<StarId, Held>,
+    /// The stars that resumed from other servers' journals while it was down: the new epoch, and where those logs ended.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub missed: BTreeMap<StarId, (Epoch, Seq)>,
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(level: &u32) -> bool {
+    *level == 0
 }
 
 impl ServerRecord {
+    /// The feature level of this version. Level 1 repairs journals and values from other servers, and restores versions.
+    pub const LEVEL: u32 = 1;
+
     /// Names its machine: the first server there.
     pub fn machine_name(&self) -> &str {
         if self.machine.is_empty() { &self.name } else { &self.machine }
@@ -124,13 +151,16 @@ pub struct Claim {
     /// `whole` is false.
     #[serde(rename = "d", default, skip_serializing_if = "std::ops::Not::not")]
     pub damaged: bool,
+    /// Where the log ends, if the copy comes from a journal.
+    #[serde(rename = "j", default, skip_serializing_if = "Option::is_none")]
+    pub log: Option<LogEnd>,
 }
 
 impl Claim {
     /// What a note says of a star.
     pub fn new(star: StarId, note: &Note) -> Self {
         let Note { cluster, life, founded, epoch, base, ready, committed, whole, .. } = *note;
-        Self { star, cluster, life, founded, epoch, base, ready, committed, whole, damaged: false }
+        Self { star, cluster, life, founded, epoch, base, ready, committed, whole, damaged: false, log: None }
     }
 
     /// Whether the store holds what this says and nothing later or older.

@@ -370,6 +370,7 @@ impl Run {
             store: Some(options.store_path.display().to_string()),
             journals: options.journal_directory.is_some(),
             knows_letters: true,
+            level: ServerRecord::LEVEL,
             machine: options.company.machine.clone(),
             standing: if options.company.retires { Standing::Draining } else { Standing::Active },
             claims: options.claims.clone(),

@@ -52,12 +52,14 @@ pub(super) fn is_named(state: &ClusterState, id: ServerId, star: StarId) -> bool
     state.stars.get(usize::from(star.0)).is_some_and(|view| named(view).any(|one| one == id))
 }
 
-/// The state in which a server says again which machine it shares, or that it keeps a journal: a server that knew nothing of that has
-/// dropped it.
+/// Restores the fields of a server's record that a server of an older release has dropped.
 pub fn said_again(state: &ClusterState, me: &ServerRecord) -> Option<ClusterState> {
-    if state.server(me.id).is_some_and(|record| record.machine != me.machine) {
+    let is_dropped =
+        |record: &ServerRecord| (&record.machine, record.level, record.durable) != (&me.machine, me.level, me.durable);
+    if state.server(me.id).is_some_and(is_dropped) {
         let mut next = state.clone();
-        next.servers[usize::from(me.id.0)].machine.clone_from(&me.machine);
+        let record = &mut next.servers[usize::from(me.id.0)];
+        (record.machine, record.level, record.durable) = (me.machine.clone(), me.level, me.durable);
         return Some(next);
     }
     keeps_journal_again(state, me)
