@@ -211,7 +211,8 @@ impl Files {
     pub(super) fn use_spare(&mut self) -> io::Result<()> {
         while let Some(spare) = self.spare.pop() {
             if unless_gone(fs::rename(spare, new_log_path(&self.directory, self.current + 1)))? {
-                break;
+                // Otherwise a power failure could leave the new header under the file's old name.
+                return sync_directory(&self.directory);
             }
         }
         Ok(())
