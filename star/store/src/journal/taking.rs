@@ -11,7 +11,7 @@ use tracing::{info, warn};
 use super::{
     files::{INCOMPLETE, remove, sync_directory},
     snapshot::Writing,
-    threads::{Piece, Shared},
+    threads::{Event, Piece, Shared},
 };
 
 /// How long the log may take to come to where a snapshot belongs.
@@ -21,11 +21,13 @@ pub(super) struct Taking {
     shared: Arc<Shared>,
     /// The snapshot under way, the turn that it belongs to, and from where on the log is needed with it.
     writing: Option<(Writing, u64, u64)>,
+    /// A sync of values has failed, so no later snapshot may replace the log.
+    has_failed: bool,
 }
 
 impl Taking {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, writing: None }
+        Self { shared, writing: None, has_failed: false }
     }
 
     /// Works until nothing more comes.
@@ -47,6 +49,7 @@ impl Taking {
     fn take(&mut self, piece: Piece) -> io::Result<()> {
         let directory = &self.shared.options.directory;
         match piece {
+            Piece::Begin { .. } if self.has_failed => {}
             Piece::Begin { star, state, turn, needed_from } => {
                 self.writing = Some((Writing::begin(directory, star, &state)?, turn, needed_from));
             }
@@ -66,7 +69,15 @@ impl Taking {
                 if !last.is_none_or(|last| values.wait_for(last, PATIENCE)) {
                     return Err(io::Error::new(io::ErrorKind::TimedOut, "the values that it names are not written"));
                 }
-                values.sync()?;
+                if let Err(error) = values.sync() {
+                    self.has_failed = true;
+                    (self.shared.tell)(Event::Failed(format!(
+                        "a value file in {} cannot be synced: {error}. The server stops, because the kernel may have dropped \
+                         the data. Check the kernel's log for disk errors, then start the server again",
+                        directory.display()
+                    )));
+                    return Ok(());
+                }
                 let star = writing.star;
                 let bytes = writing.finish(directory, needed_from)?;
                 let mut files = self.shared.files.lock();

@@ -189,14 +189,13 @@ impl ValueFiles {
         !self.has_written.wait_while_for(&mut state, |state| spot >= state.written, patience).timed_out()
     }
 
-    /// Brings everything that was written to the disk.
+    /// Syncs all records written so far. An error is final: the kernel may have dropped the pages, and a second sync would succeed.
     pub(crate) fn sync(&self) -> io::Result<()> {
         let unsynced = std::mem::take(&mut self.state.lock().unsynced);
         for number in &unsynced {
-            if let Err(error) = self.file(*number, false).and_then(|file| file.sync_all()) {
-                self.state.lock().unsynced.extend(unsynced);
-                return Err(error);
-            }
+            // A file that was removed meanwhile needs no sync.
+            let file = self.open.lock().get(number).cloned();
+            file.map_or(Ok(()), |file| file.sync_all())?;
         }
         if unsynced.is_empty() { Ok(()) } else { sync_directory(&self.directory) }
     }
