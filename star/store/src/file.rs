@@ -159,7 +159,7 @@ fn starts_as_store(path: &Path) -> Result<bool, OpenError> {
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// What names the machine's present run, as text.
-pub(crate) fn boot_name() -> io::Result<String> {
+fn boot_name() -> io::Result<String> {
     Ok(fs::read_to_string(BOOT_ID)?.trim().to_owned())
 }
 

@@ -20,7 +20,7 @@ mod index;
 #[cfg(feature = "writer")]
 mod inspect;
 #[cfg(feature = "writer")]
-pub mod journal;
+pub use star_journal as journal;
 mod layout;
 mod lease_clock;
 mod lock;

@@ -24,7 +24,7 @@ use super::MappedStore;
 use crate::{
     block::{AWAY, Block},
     index::{Index, Position, Slot},
-    journal::{Cursor, Job, Parcel, Porter, Stored, VALUE_BYTES_MIN, ValueFiles},
+    journal::{Cursor, IoPool, Job, Stored, VALUE_BYTES_MIN, ValueLog, ValueRead},
     notes::Notes,
 };
 
@@ -39,8 +39,8 @@ enum Disk {
     /// Nowhere: all are in memory.
     None,
     /// While a server begins.
-    Files(Arc<ValueFiles>),
-    Porter(Porter),
+    Files(Arc<ValueLog>),
+    IoPool(IoPool),
 }
 
 /// See the module.
@@ -112,22 +112,22 @@ impl Cold {
         }
     }
 
-    fn files(&self) -> Option<&ValueFiles> {
+    fn files(&self) -> Option<&ValueLog> {
         match &self.disk {
             Disk::None => None,
             Disk::Files(files) => Some(files),
-            Disk::Porter(porter) => Some(porter.files()),
+            Disk::IoPool(io_pool) => Some(io_pool.files()),
         }
     }
 
     /// Whether the disk is behind with values.
     pub(super) fn is_behind(&self) -> bool {
-        matches!(&self.disk, Disk::Porter(porter) if porter.is_behind())
+        matches!(&self.disk, Disk::IoPool(io_pool) if io_pool.is_behind())
     }
 
-    fn do_next(&self, job: Job) -> bool {
+    fn submit(&self, job: Job) -> bool {
         match (&self.disk, job) {
-            (Disk::Porter(porter), job) => porter.do_next(job),
+            (Disk::IoPool(io_pool), job) => io_pool.submit(job),
             (Disk::Files(files), Job::Write(spot, record)) => return files.write(spot, &record).is_ok(),
             _ => return false,
         }
@@ -164,15 +164,15 @@ impl Cold {
 
 impl MappedStore {
     /// Values are on disk in these files.
-    pub(super) fn have_values(&mut self, files: &Arc<ValueFiles>) {
+    pub(super) fn have_values(&mut self, files: &Arc<ValueLog>) {
         self.cold.cursor = Cursor::after(files.last());
         self.cold.disk = Disk::Files(Arc::clone(files));
     }
 
     /// From now on they come and go beside the server's own work.
-    pub(super) fn employ(&mut self, porter: Porter) {
-        self.cold.cursor = Cursor::after(porter.files().last());
-        self.cold.disk = Disk::Porter(porter);
+    pub(super) fn employ(&mut self, io_pool: IoPool) {
+        self.cold.cursor = Cursor::after(io_pool.files().last());
+        self.cold.disk = Disk::IoPool(io_pool);
         self.cold.warmed = self.cold.has_any_away().then_some((0, None));
     }
 
@@ -191,7 +191,7 @@ impl MappedStore {
         match self.cold.disk {
             Disk::None => false,
             Disk::Files(_) => true,
-            Disk::Porter(_) => self.is_kept_by_journal(),
+            Disk::IoPool(_) => self.is_kept_by_journal(),
         }
     }
 
@@ -243,7 +243,7 @@ impl MappedStore {
             return 0;
         }
         let (stored, version) = (self.whereabouts(block), block.version(&self.memory));
-        let Disk::Porter(porter) = &self.cold.disk else { return 0 };
+        let Disk::IoPool(io_pool) = &self.cold.disk else { return 0 };
         if self.cold.at_hand.get(key, version).is_some() {
             return 0;
         }
@@ -253,7 +253,7 @@ impl MappedStore {
             None => {
                 let (key, encoding) = (key.clone(), block.told_encoding());
                 awaited.insert(key.clone(), by_client);
-                porter.fetch(Parcel { key, version, encoding, stored, value: Ok(Vec::new()) });
+                io_pool.fetch(ValueRead { key, version, encoding, stored, value: Ok(Vec::new()) });
             }
         }
         stored.value_bytes as usize

@@ -13,7 +13,7 @@ use star_core::{
 };
 
 use super::MappedStore;
-use crate::journal::{Body, Entry, Event, Journal, JournalError, Piece, Spot, Threads, VALUE_BYTES_MIN};
+use crate::journal::{Body, Engine, Entry, Event, Journal, JournalError, Piece, Spot, VALUE_BYTES_MIN};
 use crate::{checksum, index::Slot};
 
 /// For each byte that is written so many bytes of a snapshot are taken: so the log does not outgrow the snapshots.
@@ -40,7 +40,7 @@ const PIECE_BYTES: usize = 256 << 10;
 /// The journal of a store's server.
 #[derive(Debug)]
 pub(super) struct Keeping {
-    threads: Threads,
+    threads: Engine,
     last_turn: u64,
     /// Other servers keep no journal, so this one counts for nothing either: the store has the objects.
     is_idle: bool,
@@ -161,7 +161,7 @@ impl MappedStore {
         tell: impl Fn(Event) + Send + Sync + 'static,
     ) -> Result<(), JournalError> {
         let threads = journal.start(self.geometry.stars, std::mem::take(&mut self.named), tell)?;
-        self.employ(threads.porter());
+        self.employ(threads.io_pool());
         let is_idle = threads.is_incomplete();
         if is_idle {
             self.count_large();

@@ -27,7 +27,7 @@ impl MappedStore {
         let (record, digest) = ([key, value].concat(), object.digest());
         let (key_bytes, value_bytes) = (key.len(), value.len() as u32);
         let spot = self.cold.cursor.take(record.len());
-        if !self.cold.do_next(Job::Write(spot, record)) {
+        if !self.cold.submit(Job::Write(spot, record)) {
             return None;
         }
         let stored = Stored { spot, value_bytes, digest };
@@ -47,7 +47,7 @@ impl MappedStore {
         let key_bytes = block.key_range().1;
         let bytes = before.record_bytes(key_bytes);
         let stored = Stored { spot: self.cold.cursor.take(bytes), ..before };
-        self.cold.do_next(Job::Copy { from: before.spot, to: stored.spot, bytes });
+        self.cold.submit(Job::Copy { from: before.spot, to: stored.spot, bytes });
         self.memory.write(block.value_at(), &stored.to_bytes());
         self.cold.need(stored, key_bytes);
         self.cold.spend(before, key_bytes);
@@ -56,13 +56,13 @@ impl MappedStore {
 
     /// Removes files that nothing needs, and has others go of which little is needed.
     pub(super) fn look_at_files(&mut self) {
-        let Disk::Porter(porter) = &self.cold.disk else { return };
+        let Disk::IoPool(io_pool) = &self.cold.disk else { return };
         let (current, needed) = (self.cold.cursor.file(), &self.cold.needed);
-        let mut files = porter.files().lengths();
+        let mut files = io_pool.files().lengths();
         files.remove(&current);
         let needless = files.keys().copied().filter(|file| !needed.contains_key(file)).collect();
         let unnamed = if BTreeSet::is_empty(&needless) { Vec::new() } else { self.unnamed_values(&needless) };
-        unnamed.into_iter().for_each(|file| porter.do_next(Job::Remove(file)));
+        unnamed.into_iter().for_each(|file| io_pool.submit(Job::Remove(file)));
         let needed_of = |file: &u32| needed.get(file).copied().unwrap_or_default();
         let total: u64 = needed.values().sum();
         let allowed = NEEDLESS_BYTES + total / 8 + total.saturating_sub(self.allocator.used_bytes()) / 6;

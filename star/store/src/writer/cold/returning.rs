@@ -10,7 +10,7 @@ use crate::{
     block::{Block, Shape},
     checksum,
     index::{Index, Position, Slot},
-    journal::Parcel,
+    journal::ValueRead,
     writer::MappedStore,
 };
 
@@ -50,8 +50,8 @@ impl AtHand {
 impl MappedStore {
     /// Values that were fetched are at hand now; those that clients read are back in memory, where there is room.
     pub(in crate::writer) fn take_parcels(&mut self) -> Vec<Key> {
-        let Disk::Porter(porter) = &self.cold.disk else { return Vec::new() };
-        let parcels = porter.take_fetched();
+        let Disk::IoPool(io_pool) = &self.cold.disk else { return Vec::new() };
+        let parcels = io_pool.take_fetched();
         let keys = parcels.iter().map(|parcel| parcel.key.clone()).collect();
         for parcel in parcels {
             let by_client = self.cold.awaited.get_mut().remove(&parcel.key).unwrap_or_default();
@@ -64,8 +64,8 @@ impl MappedStore {
             let Some((position, _, away)) = found else { continue };
             match &parcel.value {
                 Err(why) => {
-                    if let Disk::Porter(porter) = &self.cold.disk {
-                        porter.give_up(why);
+                    if let Disk::IoPool(io_pool) = &self.cold.disk {
+                        io_pool.give_up(why);
                     }
                 }
                 Ok(value) if by_client && self.come_back(&parcel, value, position, away) => {}
@@ -76,8 +76,8 @@ impl MappedStore {
     }
 
     /// False if there is no room.
-    fn come_back(&mut self, parcel: &Parcel, value: &[u8], position: Position, away: Block) -> bool {
-        let Parcel { key, version, encoding, stored, .. } = parcel;
+    fn come_back(&mut self, parcel: &ValueRead, value: &[u8], position: Position, away: Block) -> bool {
+        let ValueRead { key, version, encoding, stored, .. } = parcel;
         let Some(shape) = Shape::new(key.len(), value.len()) else { return false };
         let Some(offset) = self.allocator.allocate(shape.total()) else { return false };
         let block = Block::create(&self.memory, self.geometry.area_at + offset, key, *encoding, shape);

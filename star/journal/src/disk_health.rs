@@ -12,7 +12,7 @@ use star_core::Time;
 const SLOW: Duration = Duration::from_secs(1);
 
 /// How often a disk in trouble is tried, so that it is known when that is over.
-pub(super) const TRIED_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const TRIED_EVERY: Duration = Duration::from_secs(1);
 
 /// A disk that is slow again so soon is not believed at once when it is fast again: it must stay so, first for the shortest of these
 /// times, then for twice as long each time. Else its server would leave its stars and come back all the time.
@@ -22,7 +22,7 @@ const FAST_FOR_MAX: Duration = Duration::from_mins(5);
 
 /// See the module. Times are nanoseconds, 0 for none.
 #[derive(Debug, Default)]
-pub(super) struct Trouble {
+pub(crate) struct DiskHealth {
     /// When the batch under way was begun.
     begun: AtomicU64,
     /// Since when the disk has been slow, or has not been fast for long enough.
@@ -38,14 +38,14 @@ pub(super) struct Trouble {
     is_told: AtomicBool,
 }
 
-impl Trouble {
+impl DiskHealth {
     /// A batch is being written.
-    pub(super) fn begin(&self, now: Time) {
+    pub(crate) fn begin(&self, now: Time) {
         self.begun.store(now.0, Relaxed);
     }
 
     /// It is on disk. Returns how long that took.
-    pub(super) fn end(&self, now: Time) -> Duration {
+    pub(crate) fn end(&self, now: Time) -> Duration {
         let begun = Time(self.begun.swap(0, Relaxed));
         let took = now.since(begun);
         if took >= SLOW {
@@ -73,16 +73,16 @@ impl Trouble {
         self.fast_for.store(wanted.as_nanos() as u64, Relaxed);
     }
 
-    pub(super) fn is_tight(&self) -> bool {
+    pub(crate) fn is_tight(&self) -> bool {
         self.tight_since.load(Relaxed) != 0
     }
 
-    pub(super) fn set_tight(&self, now: Option<Time>) {
+    pub(crate) fn set_tight(&self, now: Option<Time>) {
         self.tight_since.store(now.map_or(0, |now| now.0), Relaxed);
     }
 
     /// Since when there has been trouble.
-    pub(super) fn since(&self, now: Time) -> Option<Time> {
+    pub(crate) fn since(&self, now: Time) -> Option<Time> {
         let get = |time: &AtomicU64| Some(Time(time.load(Relaxed))).filter(|time| time.0 > 0);
         let is_late = |begun: &Time| now.since(*begun) >= SLOW;
         let all = [get(&self.slow_since), get(&self.tight_since), get(&self.begun).filter(is_late)];
@@ -90,7 +90,7 @@ impl Trouble {
     }
 
     /// Whether people are to hear now that the disk is slow (`true`), or that it is not any more.
-    pub(super) fn news(&self, now: Time) -> Option<bool> {
+    pub(crate) fn news(&self, now: Time) -> Option<bool> {
         let is_slow = self.since(now).is_some() && !self.is_tight();
         (self.is_told.swap(is_slow, Relaxed) != is_slow).then_some(is_slow)
     }
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_disk_is_in_trouble_from_the_first_slow_batch_to_the_next_fast_one() {
-        let (trouble, at) = (Trouble::default(), |ms: u64| Time(ms * 1_000_000));
+        let (trouble, at) = (DiskHealth::default(), |ms: u64| Time(ms * 1_000_000));
         trouble.begin(at(100));
         assert_eq!((trouble.since(at(1_099)), trouble.since(at(1_100))), (None, Some(at(100))));
         assert_eq!(trouble.end(at(2_000)), Duration::from_millis(1_900));
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn one_that_is_slow_again_and_again_must_be_fast_for_longer_each_time() {
-        let (trouble, mut now) = (Trouble::default(), Time(1));
+        let (trouble, mut now) = (DiskHealth::default(), Time(1));
         let mut batch = |took: Duration| {
             trouble.begin(now);
             now = now + took;
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn so_is_one_that_is_nearly_full() {
-        let (trouble, at) = (Trouble::default(), |ms: u64| Time(ms * 1_000_000));
+        let (trouble, at) = (DiskHealth::default(), |ms: u64| Time(ms * 1_000_000));
         trouble.set_tight(Some(at(5)));
         assert_eq!((trouble.since(at(6)), trouble.news(at(6))), (Some(at(5)), None));
         trouble.set_tight(None);

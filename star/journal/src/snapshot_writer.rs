@@ -8,16 +8,16 @@ use std::{
 
 use tracing::{info, warn};
 
-use super::{
+use crate::{
+    engine::{Event, Piece, Shared},
     files::{INCOMPLETE, remove, sync_directory},
     snapshot::Writing,
-    threads::{Event, Piece, Shared},
 };
 
 /// How long the log may take to come to where a snapshot belongs.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-pub(super) struct Taking {
+pub(crate) struct SnapshotWriter {
     shared: Arc<Shared>,
     /// The snapshot under way, the turn that it belongs to, and from where on the log is needed with it.
     writing: Option<(Writing, u64, u64)>,
@@ -25,13 +25,13 @@ pub(super) struct Taking {
     has_failed: bool,
 }
 
-impl Taking {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
+impl SnapshotWriter {
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
         Self { shared, writing: None, has_failed: false }
     }
 
     /// Works until nothing more comes.
-    pub(super) fn run(mut self, pieces: &Receiver<Piece>) {
+    pub(crate) fn run(mut self, pieces: &Receiver<Piece>) {
         for piece in pieces {
             let is_last = matches!(piece, Piece::End(..) | Piece::GivenUp);
             if let Err(error) = self.take(piece) {

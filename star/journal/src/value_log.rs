@@ -18,35 +18,35 @@ use star_core::{
     store::{Encoding, Object},
 };
 
-use super::files::{remove, sync_directory, values_path};
+use crate::files::{remove, sync_directory, values_path};
 
 /// Shorter ones stay in memory, and in snapshots.
-pub(crate) const VALUE_BYTES_MIN: usize = 1024;
+pub const VALUE_BYTES_MIN: usize = 1024;
 
 /// About how long a file is.
 const FILE_BYTES: u32 = 64 << 20;
 
 /// Where a record begins: the key, and the value. A later one is greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Spot {
+pub struct Spot {
     /// The number of its file.
-    pub(crate) file: u32,
+    pub file: u32,
     at: u32,
 }
 
 /// A value on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stored {
-    pub(crate) spot: Spot,
-    pub(crate) value_bytes: u32,
+pub struct Stored {
+    pub spot: Spot,
+    pub value_bytes: u32,
     /// See [`Object::digest`].
-    pub(crate) digest: u64,
+    pub digest: u64,
 }
 
 impl Stored {
-    pub(crate) const BYTES: usize = 24;
+    pub const BYTES: usize = 24;
 
-    pub(crate) fn to_bytes(self) -> [u8; Self::BYTES] {
+    pub fn to_bytes(self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
         for (place, word) in [self.spot.file, self.spot.at, self.value_bytes].into_iter().enumerate() {
             bytes[4 * place..][..4].copy_from_slice(&word.to_le_bytes());
@@ -55,7 +55,7 @@ impl Stored {
         bytes
     }
 
-    pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; Self::BYTES] = bytes.try_into().ok()?;
         let word = |place: usize| u32::from_le_bytes(std::array::from_fn(|byte| bytes[4 * place + byte]));
         let digest = u64::from_le_bytes(std::array::from_fn(|byte| bytes[16 + byte]));
@@ -63,33 +63,33 @@ impl Stored {
     }
 
     /// Where it ends in its file.
-    pub(super) fn end(self, key_bytes: usize) -> u64 {
+    pub(crate) fn end(self, key_bytes: usize) -> u64 {
         u64::from(self.spot.at) + self.record_bytes(key_bytes) as u64
     }
 
     /// Bytes that it takes in its file.
-    pub(crate) fn record_bytes(self, key_bytes: usize) -> usize {
+    pub fn record_bytes(self, key_bytes: usize) -> usize {
         key_bytes + self.value_bytes as usize
     }
 }
 
 /// Says where the next record goes.
 #[derive(Debug)]
-pub(crate) struct Cursor(Spot);
+pub struct Cursor(Spot);
 
 impl Cursor {
     /// Begins after all files up to this one.
-    pub(crate) fn after(last: u32) -> Self {
+    pub fn after(last: u32) -> Self {
         Self(Spot { file: last + 1, at: 0 })
     }
 
     /// The file that grows.
-    pub(crate) fn file(&self) -> u32 {
+    pub fn file(&self) -> u32 {
         self.0.file
     }
 
     /// A place for a record that is still to be written.
-    pub(crate) fn take(&mut self, bytes: usize) -> Spot {
+    pub fn take(&mut self, bytes: usize) -> Spot {
         if self.0.at > 0 && self.0.at as usize + bytes > FILE_BYTES as usize {
             self.0 = Spot { file: self.0.file + 1, at: 0 };
         }
@@ -101,7 +101,7 @@ impl Cursor {
 
 /// The files, for all threads.
 #[derive(Debug)]
-pub(crate) struct ValueFiles {
+pub struct ValueLog {
     directory: PathBuf,
     open: Mutex<BTreeMap<u32, Arc<File>>>,
     state: Mutex<State>,
@@ -117,9 +117,9 @@ struct State {
     bytes: BTreeMap<u32, u64>,
 }
 
-impl ValueFiles {
+impl ValueLog {
     /// Those of a journal's directory; `numbers` are there.
-    pub(crate) fn new(directory: &Path, numbers: &[u32]) -> io::Result<Self> {
+    pub fn new(directory: &Path, numbers: &[u32]) -> io::Result<Self> {
         let length = |number: &u32| Ok((*number, fs::metadata(values_path(directory, *number))?.len()));
         let bytes: BTreeMap<u32, u64> = numbers.iter().map(length).collect::<io::Result<_>>()?;
         let written = Spot { file: bytes.keys().last().map_or(0, |last| last + 1), at: 0 };
@@ -133,17 +133,17 @@ impl ValueFiles {
     }
 
     /// The number of the latest file; 0 if there is none.
-    pub(crate) fn last(&self) -> u32 {
+    pub fn last(&self) -> u32 {
         self.state.lock().bytes.keys().last().copied().unwrap_or_default()
     }
 
     /// Bytes of all files.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         self.state.lock().bytes.values().sum()
     }
 
     /// The files that there are, with their lengths.
-    pub(crate) fn lengths(&self) -> BTreeMap<u32, u64> {
+    pub fn lengths(&self) -> BTreeMap<u32, u64> {
         self.state.lock().bytes.clone()
     }
 
@@ -160,7 +160,7 @@ impl ValueFiles {
     }
 
     /// Writes a record to its place. Records come in the order of their places.
-    pub(crate) fn write(&self, spot: Spot, record: &[u8]) -> io::Result<()> {
+    pub fn write(&self, spot: Spot, record: &[u8]) -> io::Result<()> {
         self.file(spot.file, true)?.write_all_at(record, spot.at.into())?;
         let mut state = self.state.lock();
         let end = spot.at.saturating_add(record.len() as u32);
@@ -173,24 +173,24 @@ impl ValueFiles {
     }
 
     /// Writes a record again elsewhere.
-    pub(crate) fn copy(&self, from: Spot, to: Spot, bytes: usize) -> io::Result<()> {
+    pub fn copy(&self, from: Spot, to: Spot, bytes: usize) -> io::Result<()> {
         let mut record = vec![0; bytes];
         self.file(from.file, false)?.read_exact_at(&mut record, from.at.into())?;
         self.write(to, &record)
     }
 
-    pub(crate) fn is_written(&self, spot: Spot) -> bool {
+    pub fn is_written(&self, spot: Spot) -> bool {
         spot < self.state.lock().written
     }
 
     /// Waits until a record is written. False if that takes too long.
-    pub(crate) fn wait_for(&self, spot: Spot, patience: Duration) -> bool {
+    pub fn wait_for(&self, spot: Spot, patience: Duration) -> bool {
         let mut state = self.state.lock();
         !self.has_written.wait_while_for(&mut state, |state| spot >= state.written, patience).timed_out()
     }
 
     /// Syncs all records written so far. An error is final: the kernel may have dropped the pages, and a second sync would succeed.
-    pub(crate) fn sync(&self) -> io::Result<()> {
+    pub fn sync(&self) -> io::Result<()> {
         let unsynced = std::mem::take(&mut self.state.lock().unsynced);
         for number in &unsynced {
             // A file that was removed meanwhile needs no sync.
@@ -201,13 +201,7 @@ impl ValueFiles {
     }
 
     /// Reads a value, and makes sure that it is this one.
-    pub(crate) fn read(
-        &self,
-        key: &Key,
-        version: Version,
-        encoding: Encoding,
-        stored: Stored,
-    ) -> Result<Vec<u8>, String> {
+    pub fn read(&self, key: &Key, version: Version, encoding: Encoding, stored: Stored) -> Result<Vec<u8>, String> {
         let number = stored.spot.file;
         let failed = |what: &dyn std::fmt::Display| {
             format!("the value of {key:?} in {} cannot be read: {what}", values_path(&self.directory, number).display())
@@ -224,7 +218,7 @@ impl ValueFiles {
     }
 
     /// Removes a file that nothing needs, if it is still there.
-    pub(crate) fn remove(&self, number: u32) -> io::Result<()> {
+    pub fn remove(&self, number: u32) -> io::Result<()> {
         self.open.lock().remove(&number);
         let mut state = self.state.lock();
         state.unsynced.remove(&number);
@@ -243,7 +237,7 @@ mod tests {
     #[test]
     fn a_value_is_read_as_it_was_written_or_not_at_all() {
         let directory = tempfile::tempdir().unwrap();
-        let files = ValueFiles::new(directory.path(), &[]).unwrap();
+        let files = ValueLog::new(directory.path(), &[]).unwrap();
         let (key, mut cursor) = (Key::new("key"), Cursor::after(files.last()));
         let object = Object { value: &[7; 5_000], encoding: Encoding::Json, version: Version(3) };
         let record = [b"key", object.value].concat();

@@ -17,23 +17,23 @@ use parking_lot::{Condvar, Mutex};
 use star_core::{Clock, StarId, Time, store::JournalUsage};
 use tracing::{info, warn};
 
-use super::{
+use crate::{
     Journal, JournalOptions,
-    appending::{Appending, mark},
+    disk_health::DiskHealth,
     error::JournalError,
     files::{Files, mark_incomplete, remove},
-    log::{self, Log},
-    porter::Porter,
-    taking::Taking,
-    trouble::Trouble,
-    values::{Spot, ValueFiles},
+    io_pool::IoPool,
+    snapshot_writer::SnapshotWriter,
+    value_log::{Spot, ValueLog},
+    wal::{self, Log},
+    wal_writer::{WalWriter, mark},
 };
 
 /// Between two tries to write to a full disk.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The most bytes of a snapshot that wait for the disk, and as many of values.
-pub(super) const WAITING_BYTES_MAX: u64 = 8 << 20;
+pub(crate) const WAITING_BYTES_MAX: u64 = 8 << 20;
 
 /// What happens to a journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,24 +49,24 @@ const USED_AGAIN_MAX: usize = 4;
 
 /// What waits to be written, as the next batch.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
+pub(crate) struct Waiting {
     /// The records of each turn. A batch without any is written as well.
-    pub(super) turns: Vec<Vec<u8>>,
+    pub(crate) turns: Vec<Vec<u8>>,
     /// Memory for turns to come.
     emptied: Vec<Vec<u8>>,
     /// The last turn in it.
-    pub(super) turn: u64,
+    pub(crate) turn: u64,
     /// How many records it has.
-    pub(super) count: usize,
-    /// See [`Threads::settle`].
-    pub(super) is_settled: bool,
+    pub(crate) count: usize,
+    /// See [`Engine::settle`].
+    pub(crate) is_settled: bool,
     /// Nothing more comes.
-    pub(super) is_last: bool,
+    pub(crate) is_last: bool,
 }
 
 impl Waiting {
     /// These are written: their memory is used again.
-    pub(super) fn empty(&mut self, turns: &mut Vec<Vec<u8>>) {
+    pub(crate) fn empty(&mut self, turns: &mut Vec<Vec<u8>>) {
         turns.iter_mut().for_each(Vec::clear);
         let free = USED_AGAIN_MAX.saturating_sub(self.emptied.len());
         self.emptied.extend(turns.drain(..).take(free));
@@ -74,53 +74,53 @@ impl Waiting {
 }
 
 /// What the threads share.
-pub(super) struct Shared {
-    pub(super) options: JournalOptions,
+pub(crate) struct Shared {
+    pub(crate) options: JournalOptions,
     /// The file that is written.
-    pub(super) log: Mutex<Log>,
-    pub(super) waiting: Mutex<Waiting>,
-    pub(super) has_come: Condvar,
+    pub(crate) log: Mutex<Log>,
+    pub(crate) waiting: Mutex<Waiting>,
+    pub(crate) has_come: Condvar,
     /// The last turn that may be acknowledged.
-    pub(super) kept: AtomicU64,
+    pub(crate) kept: AtomicU64,
     /// The last turn that is on disk.
-    pub(super) synced: AtomicU64,
-    pub(super) is_synced: Condvar,
-    pub(super) log_bytes: AtomicU64,
+    pub(crate) synced: AtomicU64,
+    pub(crate) is_synced: Condvar,
+    pub(crate) log_bytes: AtomicU64,
     /// How long the log may get before snapshots make it shorter.
-    pub(super) log_bytes_max: AtomicU64,
+    pub(crate) log_bytes_max: AtomicU64,
     /// It is much longer, so writes wait for the snapshot that is being taken.
-    pub(super) holds_writes_up: AtomicBool,
+    pub(crate) holds_writes_up: AtomicBool,
     /// How long it takes to bring a batch to the disk, on average of the last ones.
-    pub(super) sync_us: AtomicU64,
-    pub(super) files: Mutex<Files>,
-    pub(super) values: Arc<ValueFiles>,
-    pub(super) trouble: Trouble,
+    pub(crate) sync_us: AtomicU64,
+    pub(crate) files: Mutex<Files>,
+    pub(crate) values: Arc<ValueLog>,
+    pub(crate) trouble: DiskHealth,
     /// Bytes of a snapshot that wait for the disk.
-    pub(super) snapshot_waits: AtomicU64,
+    pub(crate) snapshot_waits: AtomicU64,
     /// Whether a snapshot is being taken, from its first part until it is in its place.
-    pub(super) is_taking: AtomicBool,
+    pub(crate) is_taking: AtomicBool,
     /// Whether stars have no snapshot yet whose objects are only in the store.
-    pub(super) is_incomplete: AtomicBool,
+    pub(crate) is_incomplete: AtomicBool,
     /// See [`Journal::lacks_end`].
-    pub(super) lacks_end: AtomicBool,
-    pub(super) tell: Box<dyn Fn(Event) + Send + Sync>,
+    pub(crate) lacks_end: AtomicBool,
+    pub(crate) tell: Box<dyn Fn(Event) + Send + Sync>,
 }
 
 impl Shared {
     /// Whether nothing more comes.
-    pub(super) fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.waiting.lock().is_last
     }
 
     /// Gives the room back that files of the log have which are kept to be written over. False if there are none.
-    pub(super) fn remove_spare(&self) -> io::Result<bool> {
+    pub(crate) fn remove_spare(&self) -> io::Result<bool> {
         let spare = self.files.lock().free_spare();
         spare.iter().try_for_each(remove)?;
         Ok(!spare.is_empty())
     }
 
     /// Does what needs room on the disk; while that is full, again and again.
-    pub(super) fn with_room<T>(
+    pub(crate) fn with_room<T>(
         &self,
         is_over: impl Fn() -> bool,
         mut attempt: impl FnMut() -> io::Result<T>,
@@ -149,12 +149,12 @@ impl Shared {
     }
 
     /// From this length on writes wait for snapshots.
-    pub(super) fn log_bytes_allowed(&self) -> u64 {
+    pub(crate) fn log_bytes_allowed(&self) -> u64 {
         self.log_bytes_max.load(Ordering::Relaxed).saturating_mul(3) / 2
     }
 
     /// Everything up to this turn is on disk.
-    pub(super) fn note_synced(&self, turn: u64) {
+    pub(crate) fn note_synced(&self, turn: u64) {
         self.synced.fetch_max(turn, Ordering::Release);
         // Whoever has just looked begins to wait before this goes on.
         drop(self.waiting.lock());
@@ -175,7 +175,7 @@ impl Shared {
     }
 
     /// Waits until a turn is on disk. False if that takes too long.
-    pub(super) fn wait_for(&self, turn: u64, patience: Duration) -> bool {
+    pub(crate) fn wait_for(&self, turn: u64, patience: Duration) -> bool {
         let mut waiting = self.waiting.lock();
         let is_missing = |_: &mut Waiting| self.synced.load(Ordering::Acquire) < turn;
         !self.is_synced.wait_while_for(&mut waiting, is_missing, patience).timed_out()
@@ -188,7 +188,7 @@ fn is_for_want_of_room(error: &io::Error) -> bool {
 
 /// A part of a snapshot.
 #[derive(Debug)]
-pub(crate) enum Piece {
+pub enum Piece {
     /// It begins.
     Begin {
         star: StarId,
@@ -208,7 +208,7 @@ pub(crate) enum Piece {
 }
 
 /// A journal that is written. When this is dropped, all that waits comes to the disk first.
-pub(crate) struct Threads {
+pub struct Engine {
     shared: Arc<Shared>,
     pieces: Option<mpsc::Sender<Piece>>,
     running: Vec<JoinHandle<()>>,
@@ -216,14 +216,14 @@ pub(crate) struct Threads {
     _lock: File,
 }
 
-impl std::fmt::Debug for Threads {
+impl std::fmt::Debug for Engine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Threads").field("directory", &self.shared.options.directory).finish_non_exhaustive()
+        f.debug_struct("Engine").field("directory", &self.shared.options.directory).finish_non_exhaustive()
     }
 }
 
-impl Threads {
-    pub(super) fn start(
+impl Engine {
+    pub(crate) fn start(
         journal: Journal,
         stars: u16,
         mut named: Vec<BTreeSet<u32>>,
@@ -246,7 +246,7 @@ impl Threads {
             if !lacks_end {
                 mark(&options)?;
             }
-            if version.is_none_or(|version| log::version_in(&directory).is_ok_and(|here| here == version)) {
+            if version.is_none_or(|version| wal::version_in(&directory).is_ok_and(|here| here == version)) {
                 return Ok(log);
             }
             // An earlier version of the program refuses the journal from now on.
@@ -269,7 +269,7 @@ impl Threads {
             sync_us: AtomicU64::new(0),
             files: Mutex::new(files),
             values,
-            trouble: Trouble::default(),
+            trouble: DiskHealth::default(),
             snapshot_waits: AtomicU64::new(0),
             is_taking: AtomicBool::new(false),
             is_incomplete: AtomicBool::new(is_incomplete),
@@ -277,7 +277,8 @@ impl Threads {
             tell,
         });
         let (pieces, received) = mpsc::channel();
-        let (appending, taking) = (Appending::new(Arc::clone(&shared), lacks_end), Taking::new(Arc::clone(&shared)));
+        let (appending, taking) =
+            (WalWriter::new(Arc::clone(&shared), lacks_end), SnapshotWriter::new(Arc::clone(&shared)));
         let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {
             let thread = std::thread::Builder::new().name(name.into()).spawn(work);
             thread.map_err(JournalError::io("start a thread for", &directory))
@@ -290,7 +291,7 @@ impl Threads {
     }
 
     /// Takes the records of a turn, and is told how many they are.
-    pub(crate) fn write(&self, turn: u64, records: &mut Vec<u8>, count: usize) {
+    pub fn write(&self, turn: u64, records: &mut Vec<u8>, count: usize) {
         if self.shared.write_at_once(turn, records) {
             return records.clear();
         }
@@ -304,7 +305,7 @@ impl Threads {
     }
 
     /// The server has decided what comes of a journal that lacked its end. What was written up to now says so.
-    pub(crate) fn settle(&self) {
+    pub fn settle(&self) {
         let mut waiting = self.shared.waiting.lock();
         waiting.is_settled = true;
         waiting.turns.push(Vec::new());
@@ -313,22 +314,22 @@ impl Threads {
     }
 
     /// The last turn that may be acknowledged.
-    pub(crate) fn kept(&self) -> u64 {
+    pub fn kept(&self) -> u64 {
         self.shared.kept.load(Ordering::Acquire)
     }
 
     /// Waits until a turn is on disk. False if that takes too long.
-    pub(crate) fn wait_for(&self, turn: u64, patience: Duration) -> bool {
+    pub fn wait_for(&self, turn: u64, patience: Duration) -> bool {
         self.shared.wait_for(turn, patience)
     }
 
     /// Whether the disk has room for more than deletes and snapshots.
-    pub(crate) fn has_room(&self) -> bool {
+    pub fn has_room(&self) -> bool {
         !self.shared.trouble.is_tight()
     }
 
     /// Since when the disk has been too slow or too full for others to wait for it.
-    pub(crate) fn trouble(&self) -> Option<Time> {
+    pub fn trouble(&self) -> Option<Time> {
         let (now, trouble) = (Clock.now(), &self.shared.trouble);
         let directory = self.shared.options.directory.display();
         if let Some(is_slow) = trouble.news(now) {
@@ -343,7 +344,7 @@ impl Threads {
     }
 
     /// What the journal takes of the disk.
-    pub(crate) fn usage(&self) -> JournalUsage {
+    pub fn usage(&self) -> JournalUsage {
         let Shared { log_bytes, files, values, sync_us, trouble, .. } = &*self.shared;
         JournalUsage {
             counts: !self.is_incomplete(),
@@ -358,19 +359,19 @@ impl Threads {
     }
 
     /// Brings values to the disk and back.
-    pub(crate) fn porter(&self) -> Porter {
-        Porter::new(Arc::clone(&self.shared), Arc::clone(&self.shared.values))
+    pub fn io_pool(&self) -> IoPool {
+        IoPool::new(Arc::clone(&self.shared), Arc::clone(&self.shared.values))
     }
 
     /// Which of these files with values no snapshot names that is in its place.
-    pub(crate) fn unnamed(&self, numbers: impl Iterator<Item = u32>) -> Vec<u32> {
+    pub fn unnamed(&self, numbers: impl Iterator<Item = u32>) -> Vec<u32> {
         let files = self.shared.files.lock();
         numbers.filter(|number| files.names_any(&BTreeSet::from([*number])).is_none()).collect()
     }
 
     /// The star of which a snapshot is wanted: the log is too long beside so many bytes of objects, or its snapshot names values in
     /// files that are to go.
-    pub(crate) fn wants_snapshot(&self, live_bytes: u64, leaving: &BTreeSet<u32>) -> Option<StarId> {
+    pub fn wants_snapshot(&self, live_bytes: u64, leaving: &BTreeSet<u32>) -> Option<StarId> {
         let Shared { options, log_bytes, log_bytes_max, files, is_taking, .. } = &*self.shared;
         let allowed = options.slack_bytes + live_bytes / 3;
         log_bytes_max.store(allowed, Ordering::Relaxed);
@@ -389,12 +390,12 @@ impl Threads {
     }
 
     /// Whether stars have no snapshot yet whose objects are only in the store.
-    pub(crate) fn is_incomplete(&self) -> bool {
+    pub fn is_incomplete(&self) -> bool {
         self.shared.is_incomplete.load(Ordering::Acquire)
     }
 
     /// From now on the journal counts for nothing, until there are new snapshots of all stars. A snapshot under way is given up.
-    pub(crate) fn forget(&self) {
+    pub fn forget(&self) {
         let Shared { options, is_incomplete, files, is_taking, .. } = &*self.shared;
         if let Err(error) = mark_incomplete(&options.directory) {
             // A start would go on from it, though it does not have what comes now.
@@ -411,14 +412,14 @@ impl Threads {
     }
 
     /// Begins a snapshot as everything is at the end of this turn, whose records come next.
-    pub(crate) fn begin_snapshot(&self, star: StarId, state: Vec<u8>, turn: u64) {
+    pub fn begin_snapshot(&self, star: StarId, state: Vec<u8>, turn: u64) {
         self.shared.is_taking.store(true, Ordering::Release);
         let needed_from = self.shared.files.lock().current();
         self.take(Piece::Begin { star, state, turn, needed_from });
     }
 
     /// Hands a part of a snapshot over.
-    pub(crate) fn take(&self, piece: Piece) {
+    pub fn take(&self, piece: Piece) {
         let bytes = if let Piece::Objects(bytes) = &piece { bytes.len() as u64 } else { 0 };
         self.shared.snapshot_waits.fetch_add(bytes, Ordering::Relaxed);
         if let Some(pieces) = &self.pieces {
@@ -428,17 +429,17 @@ impl Threads {
     }
 
     /// Whether writes wait until a snapshot is taken.
-    pub(crate) fn holds_writes_up(&self) -> bool {
+    pub fn holds_writes_up(&self) -> bool {
         self.shared.holds_writes_up.load(Ordering::Relaxed)
     }
 
     /// Whether the disk is behind with the snapshot.
-    pub(crate) fn is_behind(&self) -> bool {
+    pub fn is_behind(&self) -> bool {
         self.shared.snapshot_waits.load(Ordering::Relaxed) > WAITING_BYTES_MAX
     }
 }
 
-impl Drop for Threads {
+impl Drop for Engine {
     fn drop(&mut self) {
         self.pieces = None;
         self.shared.waiting.lock().is_last = true;

@@ -13,7 +13,7 @@ use super::JournalOptions;
 
 /// What a file is, by its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// A part of the log, by its number.
     Log(u64),
     /// The latest snapshot of a star.
@@ -25,7 +25,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    pub(super) fn of(path: &Path) -> Option<Self> {
+    pub(crate) fn of(path: &Path) -> Option<Self> {
         let name = path.file_name()?.to_str()?;
         if name.starts_with(SPARE) || name.ends_with(NEW) {
             return Some(Self::Leftover);
@@ -43,7 +43,7 @@ impl Kind {
 const SPARE: &str = "spare";
 
 /// Where this file is, the journal does not have everything yet: the store has.
-pub(super) const INCOMPLETE: &str = "incomplete";
+pub(crate) const INCOMPLETE: &str = "incomplete";
 
 /// A journal in which this file is has lost something, as it says.
 const DAMAGED: &str = "damaged";
@@ -53,35 +53,40 @@ const UNSYNCED: &str = "unsynced";
 
 const NEW: &str = ".new";
 
-pub(super) fn log_path(directory: &Path, number: u64) -> PathBuf {
+pub(crate) fn log_path(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("log-{number}"))
 }
 
 /// The same until its first block is on disk.
-pub(super) fn new_log_path(directory: &Path, number: u64) -> PathBuf {
+pub(crate) fn new_log_path(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("log-{number}{NEW}"))
 }
 
-pub(super) fn snapshot_path(directory: &Path, star: StarId) -> PathBuf {
+pub(crate) fn snapshot_path(directory: &Path, star: StarId) -> PathBuf {
     directory.join(format!("star-{}", star.0))
 }
 
-pub(super) fn values_path(directory: &Path, number: u32) -> PathBuf {
+pub(crate) fn values_path(directory: &Path, number: u32) -> PathBuf {
     directory.join(format!("values-{number}"))
 }
 
 /// The same while it is written.
-pub(super) fn new_snapshot_path(directory: &Path, star: StarId) -> PathBuf {
+pub(crate) fn new_snapshot_path(directory: &Path, star: StarId) -> PathBuf {
     directory.join(format!("star-{}{NEW}", star.0))
 }
 
+/// Returns the kernel's boot id.
+pub(crate) fn boot_name() -> io::Result<String> {
+    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+}
+
 /// Has new names in a directory outlive a power failure.
-pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
+pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
 /// Removes a file. It is no fault if that is done already: people make room by hand.
-pub(super) fn remove(path: impl AsRef<Path>) -> io::Result<()> {
+pub(crate) fn remove(path: impl AsRef<Path>) -> io::Result<()> {
     unless_gone(fs::remove_file(path)).map(|_| ())
 }
 
@@ -94,24 +99,24 @@ fn unless_gone(done: io::Result<()>) -> io::Result<bool> {
 }
 
 /// From now on a start finds nothing in the journal.
-pub(super) fn mark_incomplete(directory: &Path) -> io::Result<()> {
+pub(crate) fn mark_incomplete(directory: &Path) -> io::Result<()> {
     File::create(directory.join(INCOMPLETE))?;
     sync_directory(directory)
 }
 
 /// No start goes on from this journal.
-pub(super) fn mark_damaged(directory: &Path, why: &str) -> io::Result<()> {
+pub(crate) fn mark_damaged(directory: &Path, why: &str) -> io::Result<()> {
     fs::write(directory.join(DAMAGED), why)?;
     sync_directory(directory)
 }
 
 /// What the journal has lost, if that is known.
-pub(super) fn damage(directory: &Path) -> Option<String> {
+pub(crate) fn damage(directory: &Path) -> Option<String> {
     fs::read_to_string(directory.join(DAMAGED)).ok()
 }
 
 /// What comes now may be acknowledged before it is synced, in this run of the machine.
-pub(super) fn mark_unsynced(directory: &Path, boot: &str) -> io::Result<()> {
+pub(crate) fn mark_unsynced(directory: &Path, boot: &str) -> io::Result<()> {
     let (path, new) = (directory.join(UNSYNCED), directory.join(format!("{UNSYNCED}{NEW}")));
     fs::write(&new, boot)?;
     File::open(&new)?.sync_all()?;
@@ -120,19 +125,19 @@ pub(super) fn mark_unsynced(directory: &Path, boot: &str) -> io::Result<()> {
 }
 
 /// Everything is synced.
-pub(super) fn mark_synced(directory: &Path) -> io::Result<()> {
+pub(crate) fn mark_synced(directory: &Path) -> io::Result<()> {
     if unless_gone(fs::remove_file(directory.join(UNSYNCED)))? { sync_directory(directory) } else { Ok(()) }
 }
 
 /// In which run of the machine something was acknowledged that may not have been synced.
-pub(super) fn unsynced(directory: &Path) -> Option<String> {
+pub(crate) fn unsynced(directory: &Path) -> Option<String> {
     // What cannot be read names no run that goes on.
     directory.join(UNSYNCED).exists().then(|| fs::read_to_string(directory.join(UNSYNCED)).unwrap_or_default())
 }
 
 /// Which files of the log are needed, and by which star's snapshot.
 #[derive(Debug)]
-pub(super) struct Files {
+pub(crate) struct Files {
     directory: PathBuf,
     /// The parts of the log before the one that is written: number and bytes.
     sealed: VecDeque<(u64, u64)>,
@@ -154,7 +159,7 @@ pub(super) struct Files {
 
 impl Files {
     /// `sealed`: the parts before the current one.
-    pub(super) fn new(options: &JournalOptions, stars: u16, sealed: VecDeque<(u64, u64)>, current: u64) -> Self {
+    pub(crate) fn new(options: &JournalOptions, stars: u16, sealed: VecDeque<(u64, u64)>, current: u64) -> Self {
         let (directory, stars) = (options.directory.clone(), usize::from(stars));
         let (spare, spare_max) = (Vec::new(), (options.slack_bytes / options.segment_bytes).max(1) as usize);
         let (needed_from, snapshot_bytes, values) = (vec![0; stars], vec![0; stars], vec![BTreeSet::new(); stars]);
@@ -162,35 +167,35 @@ impl Files {
     }
 
     /// The current part gets no more: the next one is written.
-    pub(super) fn seal(&mut self, bytes: u64) {
+    pub(crate) fn seal(&mut self, bytes: u64) {
         self.sealed.push_back((self.current, bytes));
         self.current += 1;
     }
 
     /// The part that is written.
-    pub(super) fn current(&self) -> u64 {
+    pub(crate) fn current(&self) -> u64 {
         self.current
     }
 
     /// A star has a snapshot of this size, which names values in these files, and needs the log from this part on.
-    pub(super) fn has_snapshot(&mut self, star: StarId, needed_from: u64, bytes: u64, values: BTreeSet<u32>) {
+    pub(crate) fn has_snapshot(&mut self, star: StarId, needed_from: u64, bytes: u64, values: BTreeSet<u32>) {
         let star = usize::from(star.0);
         (self.needed_from[star], self.snapshot_bytes[star], self.values[star]) = (needed_from, bytes, values);
     }
 
     /// A star whose snapshot names a value in one of these files.
-    pub(super) fn names_any(&self, files: &BTreeSet<u32>) -> Option<StarId> {
+    pub(crate) fn names_any(&self, files: &BTreeSet<u32>) -> Option<StarId> {
         let star = self.values.iter().position(|values| !values.is_disjoint(files))?;
         Some(StarId(star as u16))
     }
 
     /// All snapshots are to be taken anew.
-    pub(super) fn forget_snapshots(&mut self) {
+    pub(crate) fn forget_snapshots(&mut self) {
         self.snapshot_bytes.fill(0);
     }
 
     /// Gives up what no star needs, but for some files that are written over. Returns what is to be removed, which takes long.
-    pub(super) fn free(&mut self) -> io::Result<Vec<PathBuf>> {
+    pub(crate) fn free(&mut self) -> io::Result<Vec<PathBuf>> {
         let oldest = self.needed_from.iter().copied().min().unwrap_or_default();
         let mut unneeded = Vec::new();
         while let Some((number, _)) = self.sealed.pop_front_if(|(number, _)| *number < oldest) {
@@ -208,7 +213,7 @@ impl Files {
     }
 
     /// Has the next part of the log written over a file that is kept for that, if there is one.
-    pub(super) fn use_spare(&mut self) -> io::Result<()> {
+    pub(crate) fn use_spare(&mut self) -> io::Result<()> {
         while let Some(spare) = self.spare.pop() {
             if unless_gone(fs::rename(spare, new_log_path(&self.directory, self.current + 1)))? {
                 // Otherwise a power failure could leave the new header under the file's old name.
@@ -219,27 +224,27 @@ impl Files {
     }
 
     /// Gives these files up, because there is little room. Returns what is to be removed.
-    pub(super) fn free_spare(&mut self) -> Vec<PathBuf> {
+    pub(crate) fn free_spare(&mut self) -> Vec<PathBuf> {
         std::mem::take(&mut self.spare)
     }
 
     /// Bytes of the log that are not written any more.
-    pub(super) fn sealed_bytes(&self) -> u64 {
+    pub(crate) fn sealed_bytes(&self) -> u64 {
         self.sealed.iter().map(|(_, bytes)| bytes).sum()
     }
 
     /// Bytes of all snapshots.
-    pub(super) fn snapshot_bytes(&self) -> u64 {
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
         self.snapshot_bytes.iter().sum()
     }
 
     /// Bytes of the largest of them.
-    pub(super) fn largest_snapshot(&self) -> u64 {
+    pub(crate) fn largest_snapshot(&self) -> u64 {
         self.snapshot_bytes.iter().copied().max().unwrap_or_default()
     }
 
     /// A star that has no snapshot, each in its turn.
-    pub(super) fn without_snapshot(&mut self) -> Option<StarId> {
+    pub(crate) fn without_snapshot(&mut self) -> Option<StarId> {
         let stars = self.snapshot_bytes.len();
         let star =
             (1..=stars).map(|step| (self.asked_for + step) % stars).find(|star| self.snapshot_bytes[*star] == 0)?;
@@ -248,7 +253,7 @@ impl Files {
     }
 
     /// The star that needs the oldest part, if a snapshot of it would make the log shorter.
-    pub(super) fn in_the_way(&self) -> Option<StarId> {
+    pub(crate) fn in_the_way(&self) -> Option<StarId> {
         let (star, needed_from) = self.needed_from.iter().enumerate().min_by_key(|(_, from)| **from)?;
         (*needed_from < self.current).then_some(StarId(star as u16))
     }

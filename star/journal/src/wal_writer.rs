@@ -10,14 +10,14 @@ use rustix::fs::statvfs;
 use star_core::{Clock, Time};
 use tracing::{info, warn};
 
-use super::{
+use crate::files::boot_name;
+use crate::{
     JournalOptions,
+    disk_health::TRIED_EVERY,
+    engine::{Event, Shared},
     files::{mark_synced, mark_unsynced},
-    log::Log,
-    threads::{Event, Shared},
-    trouble::TRIED_EVERY,
+    wal::Log,
 };
-use crate::file::boot_name;
 
 /// So much of the disk is kept free for deletes.
 const KEPT_FREE_BYTES: u64 = 64 << 20;
@@ -35,7 +35,7 @@ const SLOWED_BYTES: u64 = 8 << 20;
 const SLOWED_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Notes in the journal whether something may be acknowledged from now on before it is synced. Until now everything is.
-pub(super) fn mark(options: &JournalOptions) -> io::Result<()> {
+pub(crate) fn mark(options: &JournalOptions) -> io::Result<()> {
     match options.sync_within {
         Some(_) => mark_unsynced(&options.directory, &boot_name()?),
         None => mark_synced(&options.directory),
@@ -46,7 +46,7 @@ fn bytes_of(turns: &[Vec<u8>]) -> usize {
     turns.iter().map(Vec::len).sum()
 }
 
-pub(super) struct Appending {
+pub(crate) struct WalWriter {
     shared: Arc<Shared>,
     /// The last turn that is written.
     written: u64,
@@ -67,13 +67,13 @@ enum Next {
     End,
 }
 
-impl Appending {
-    pub(super) fn new(shared: Arc<Shared>, lacks_end: bool) -> Self {
+impl WalWriter {
+    pub(crate) fn new(shared: Arc<Shared>, lacks_end: bool) -> Self {
         Self { shared, written: 0, is_shared: false, unsynced: None, is_settled: !lacks_end }
     }
 
     /// Works until nothing more comes.
-    pub(super) fn run(mut self) {
+    pub(crate) fn run(mut self) {
         let mut turns = Vec::new();
         loop {
             let done = match self.next(&mut turns) {

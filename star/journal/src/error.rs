@@ -65,7 +65,7 @@ pub enum JournalError {
 
 impl JournalError {
     /// Turns what the system said into an error that names the file.
-    pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { action, path: path.to_owned(), source }
     }
 }

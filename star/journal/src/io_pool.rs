@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 use star_core::{Key, Version, store::Encoding};
 use tracing::warn;
 
-use super::{
+use crate::{
+    engine::{Event, Shared, WAITING_BYTES_MAX},
     files::mark_damaged,
-    threads::{Event, Shared, WAITING_BYTES_MAX},
-    values::{Spot, Stored, ValueFiles},
+    value_log::{Spot, Stored, ValueLog},
 };
 
 /// So many values are read at a time.
@@ -26,7 +26,7 @@ const READERS: usize = 4;
 
 /// What is to be done with the files.
 #[derive(Debug)]
-pub(crate) enum Job {
+pub enum Job {
     /// A new record.
     Write(Spot, Vec<u8>),
     /// A record gets another place.
@@ -48,74 +48,74 @@ impl Job {
 
 /// A value that is to come from the disk, and then has.
 #[derive(Debug)]
-pub(crate) struct Parcel {
-    pub(crate) key: Key,
-    pub(crate) version: Version,
-    pub(crate) encoding: Encoding,
-    pub(crate) stored: Stored,
+pub struct ValueRead {
+    pub key: Key,
+    pub version: Version,
+    pub encoding: Encoding,
+    pub stored: Stored,
     /// Or why it cannot be read.
-    pub(crate) value: Result<Vec<u8>, String>,
+    pub value: Result<Vec<u8>, String>,
 }
 
 /// See the module. The threads begin when there is something to do.
-pub(crate) struct Porter {
+pub struct IoPool {
     work: Arc<Work>,
     writer: OnceLock<Sender<Job>>,
-    reader: OnceLock<Sender<Parcel>>,
+    reader: OnceLock<Sender<ValueRead>>,
     running: Mutex<Vec<JoinHandle<()>>>,
 }
 
 struct Work {
     journal: Arc<Shared>,
-    files: Arc<ValueFiles>,
-    fetched: Mutex<Vec<Parcel>>,
+    files: Arc<ValueLog>,
+    fetched: Mutex<Vec<ValueRead>>,
     /// Bytes that are still to be written.
     waiting_bytes: AtomicU64,
     is_over: AtomicBool,
 }
 
-impl std::fmt::Debug for Porter {
+impl std::fmt::Debug for IoPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Porter").field("files", &self.work.files).finish_non_exhaustive()
+        f.debug_struct("IoPool").field("files", &self.work.files).finish_non_exhaustive()
     }
 }
 
-impl Porter {
-    pub(super) fn new(journal: Arc<Shared>, files: Arc<ValueFiles>) -> Self {
+impl IoPool {
+    pub(crate) fn new(journal: Arc<Shared>, files: Arc<ValueLog>) -> Self {
         let (fetched, waiting_bytes, is_over) = (Mutex::default(), AtomicU64::new(0), AtomicBool::new(false));
         let work = Arc::new(Work { journal, files, fetched, waiting_bytes, is_over });
         Self { work, writer: OnceLock::new(), reader: OnceLock::new(), running: Mutex::default() }
     }
 
-    pub(crate) fn files(&self) -> &ValueFiles {
+    pub fn files(&self) -> &ValueLog {
         &self.work.files
     }
 
     /// Has something done, after all that was asked for before.
-    pub(crate) fn do_next(&self, job: Job) {
+    pub fn submit(&self, job: Job) {
         let begin = || self.begin(1, |work, jobs| while next(jobs).is_some_and(|job| work.write(&job)) {});
         self.work.waiting_bytes.fetch_add(job.bytes(), Relaxed);
         let _ = self.writer.get_or_init(begin).send(job);
     }
 
     /// Whether the disk is behind with what is to be written.
-    pub(crate) fn is_behind(&self) -> bool {
+    pub fn is_behind(&self) -> bool {
         self.work.waiting_bytes.load(Relaxed) > WAITING_BYTES_MAX
     }
 
     /// Has a value read.
-    pub(crate) fn fetch(&self, parcel: Parcel) {
+    pub fn fetch(&self, parcel: ValueRead) {
         let begin = || self.begin(READERS, |work, wanted| while next(wanted).is_some_and(|one| work.read(one)) {});
         let _ = self.reader.get_or_init(begin).send(parcel);
     }
 
     /// The values that have come since the last call.
-    pub(crate) fn take_fetched(&self) -> Vec<Parcel> {
+    pub fn take_fetched(&self) -> Vec<ValueRead> {
         if self.reader.get().is_none() { Vec::new() } else { std::mem::take(&mut self.work.fetched.lock()) }
     }
 
     /// A value that is needed cannot be read: the server cannot go on with its journal.
-    pub(crate) fn give_up(&self, why: &str) {
+    pub fn give_up(&self, why: &str) {
         self.work.give_up(why);
     }
 
@@ -184,8 +184,8 @@ impl Work {
     }
 
     /// False once nobody waits for values any more.
-    fn read(&self, mut parcel: Parcel) -> bool {
-        let Parcel { key, version, encoding, stored, .. } = &parcel;
+    fn read(&self, mut parcel: ValueRead) -> bool {
+        let ValueRead { key, version, encoding, stored, .. } = &parcel;
         // It may still be on its way there.
         while !self.files.wait_for(stored.spot, Duration::from_secs(1)) {
             if self.is_over.load(Relaxed) {
@@ -199,7 +199,7 @@ impl Work {
     }
 }
 
-impl Drop for Porter {
+impl Drop for IoPool {
     fn drop(&mut self) {
         self.work.is_over.store(true, Relaxed);
         (self.writer, self.reader) = (OnceLock::new(), OnceLock::new());

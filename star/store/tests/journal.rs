@@ -1,4 +1,11 @@
-use std::{collections::BTreeMap, time::Duration};
+//! The journal together with the mapped store, on real files.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use star_core::{
     Clock, Incarnation, Key, StarId, Version,
@@ -6,8 +13,10 @@ use star_core::{
     store::{Encoding, MemoryStore, Store},
 };
 
-use super::*;
-use crate::{MappedStore, Options};
+use star_objstore::{
+    MappedStore, Options,
+    journal::{Journal, JournalError, JournalOptions},
+};
 
 const STARS: u16 = 4;
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -15,9 +15,9 @@ use memmap2::Mmap;
 use rustix::fs::OFlags;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{
+use crate::{
     JournalOptions,
-    chain::{self, Chain, read},
+    batch::{self, Chain, read},
     error::JournalError,
     files::{log_path, new_log_path, sync_directory},
 };
@@ -50,31 +50,31 @@ const HEAD_BYTES: usize = 40;
 
 /// A file of the log as it was left.
 #[derive(Debug)]
-pub(super) struct Part {
-    pub(super) number: u64,
+pub(crate) struct Part {
+    pub(crate) number: u64,
     map: Mmap,
     batches: Vec<Range<usize>>,
     /// Where the next batch goes, and what it continues.
     end: usize,
     chain: Chain,
     /// What is written in it; see [`MAGIC`].
-    pub(super) version: u8,
+    pub(crate) version: u8,
     /// Whether something is behind the end that counts for nothing.
     has_remains: bool,
 }
 
 impl Part {
-    pub(super) fn batches(&self) -> impl Iterator<Item = &[u8]> {
+    pub(crate) fn batches(&self) -> impl Iterator<Item = &[u8]> {
         self.batches.iter().map(|range| &self.map[range.clone()])
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.map.len() as u64
     }
 }
 
 /// The files of these numbers, which are in order. `lacks_end`: of what was not synced the disk may have any part.
-pub(super) fn read_all(directory: &Path, numbers: &[u64], lacks_end: bool) -> Result<Vec<Part>, JournalError> {
+pub(crate) fn read_all(directory: &Path, numbers: &[u64], lacks_end: bool) -> Result<Vec<Part>, JournalError> {
     let mut parts: Vec<Part> = Vec::new();
     for number in numbers {
         let path = log_path(directory, *number);
@@ -106,7 +106,7 @@ pub(super) fn read_all(directory: &Path, numbers: &[u64], lacks_end: bool) -> Re
 }
 
 #[allow(unsafe_code, reason = "a mapping is only sound while nobody cuts the file")]
-pub(super) fn map(path: &Path) -> io::Result<Mmap> {
+pub(crate) fn map(path: &Path) -> io::Result<Mmap> {
     let file = File::open(path)?;
     // SAFETY: only the process that holds the journal's lock writes to its files, and it does so after all mappings are gone.
     unsafe { Mmap::map(&file) }
@@ -145,7 +145,7 @@ fn first_block(version: u8, number: u64, chain: Chain) -> Vec<u8> {
 }
 
 /// The version of files in this directory.
-pub(super) fn version_in(directory: &Path) -> io::Result<u8> {
+pub(crate) fn version_in(directory: &Path) -> io::Result<u8> {
     const TMPFS: u64 = 0x0102_1994;
     const RAMFS: u64 = 0x8584_58f6;
     let kind = rustix::fs::statfs(directory)?.f_type as u64;
@@ -164,12 +164,12 @@ fn open_direct(version: u8, path: &Path, options: &JournalOptions) -> Option<Fil
 
 /// The file that is written.
 #[derive(Debug)]
-pub(super) struct Log {
+pub(crate) struct Log {
     options: JournalOptions,
     file: File,
     /// The same file, past the system's cache.
     direct: Option<File>,
-    pub(super) number: u64,
+    pub(crate) number: u64,
     version: u8,
     /// Where the next batch goes.
     end: u64,
@@ -183,7 +183,7 @@ pub(super) struct Log {
 
 impl Log {
     /// Goes on after a file, or begins the first one.
-    pub(super) fn go_on(options: &JournalOptions, last: Option<Part>) -> io::Result<Self> {
+    pub(crate) fn go_on(options: &JournalOptions, last: Option<Part>) -> io::Result<Self> {
         let Some(Part { number, version, map, batches, end, chain, has_remains }) = last else {
             return Self::begin(options, 1, Chain::default());
         };
@@ -191,7 +191,7 @@ impl Log {
         let file = OpenOptions::new().write(true).open(&path)?;
         if let Some(batch) = batches.last() {
             // It may be in the system's memory only: also if a sync has failed, after which the system takes it for written.
-            let begin = batch.start - chain::HEAD_BYTES;
+            let begin = batch.start - batch::HEAD_BYTES;
             let bytes = map[begin..batch.end].to_vec();
             file.write_all_at(&bytes, begin as u64)?;
         }
@@ -224,25 +224,25 @@ impl Log {
     }
 
     /// The next file.
-    pub(super) fn next(&mut self) -> io::Result<Self> {
+    pub(crate) fn next(&mut self) -> io::Result<Self> {
         let next = Self::begin(&self.options, self.number + 1, self.chain)?;
         Ok(Self { batch: std::mem::take(&mut self.batch), ..next })
     }
 
     /// Whether a batch of this length belongs in the next file.
-    pub(super) fn is_full(&self, batch: usize) -> bool {
+    pub(crate) fn is_full(&self, batch: usize) -> bool {
         self.end > BLOCK as u64 && self.end + batch as u64 > self.options.segment_bytes
     }
 
     /// Bytes of the file.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.written
     }
 
     /// Writes the next batch, of the records of these turns. After an error it can be tried again.
-    pub(super) fn add(&mut self, turns: &[impl AsRef<[u8]>]) -> io::Result<()> {
+    pub(crate) fn add(&mut self, turns: &[impl AsRef<[u8]>]) -> io::Result<()> {
         let records = turns.iter().map(AsRef::as_ref);
-        let bytes = chain::HEAD_BYTES + records.clone().map(<[u8]>::len).sum::<usize>();
+        let bytes = batch::HEAD_BYTES + records.clone().map(<[u8]>::len).sum::<usize>();
         let end = self.end + bytes.next_multiple_of(block_of(self.version)) as u64;
         let mut chain = self.chain;
         let head = chain.next(records.clone());
@@ -310,9 +310,9 @@ impl Log {
 
     /// Writes the records of a turn on the server's own thread, where that takes no longer than to have another one do it: in memory.
     /// False if it is for the journal's thread, which also looks after the file's length and the room.
-    pub(super) fn write_at_once(&mut self, records: &[u8]) -> bool {
+    pub(crate) fn write_at_once(&mut self, records: &[u8]) -> bool {
         const STEP: u64 = 1 << 20;
-        let end = self.end + (chain::HEAD_BYTES + records.len()).next_multiple_of(MEMORY_BLOCK) as u64;
+        let end = self.end + (batch::HEAD_BYTES + records.len()).next_multiple_of(MEMORY_BLOCK) as u64;
         let is_fast = self.version == IN_MEMORY && records.len() <= COPIED_BYTES_MAX;
         if !is_fast || end / STEP != self.end / STEP || end > self.options.segment_bytes {
             return false;
@@ -329,7 +329,7 @@ impl Log {
     }
 
     /// Waits until everything is on disk. After an error nobody knows what is there, whatever a later sync says.
-    pub(super) fn sync(&self) -> io::Result<()> {
+    pub(crate) fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }
 }

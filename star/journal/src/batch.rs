@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 const MAGIC: [u8; 8] = *b"STARJRN1";
 
 /// Magic, number of the batch, length of its records, their checksum, and the checksum of all that.
-pub(super) const HEAD_BYTES: usize = 40;
+pub(crate) const HEAD_BYTES: usize = 40;
 
 /// Where a journal goes on: its last batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,11 +48,11 @@ impl Chain {
     }
 
     /// For who writes down where a part of a journal begins.
-    pub(super) fn words(self) -> [u64; 2] {
+    pub(crate) fn words(self) -> [u64; 2] {
         [self.number, self.sum]
     }
 
-    pub(super) fn from_words([number, sum]: [u64; 2]) -> Self {
+    pub(crate) fn from_words([number, sum]: [u64; 2]) -> Self {
         Self { number, sum }
     }
 
@@ -64,7 +64,7 @@ impl Chain {
     }
 
     /// The head of the next batch, which has these records.
-    pub(super) fn next<'r>(&mut self, records: impl Iterator<Item = &'r [u8]> + Clone) -> [u8; HEAD_BYTES] {
+    pub(crate) fn next<'r>(&mut self, records: impl Iterator<Item = &'r [u8]> + Clone) -> [u8; HEAD_BYTES] {
         let mut head = [0; HEAD_BYTES];
         let length = records.clone().map(<[u8]>::len).sum::<usize>() as u64;
         self.number += 1;

@@ -9,13 +9,13 @@ use std::{
 
 use star_core::{StarId, store::Store};
 
-use super::{
-    Body, Entry, Journal, JournalOptions, ValueFiles,
+use crate::{
+    Body, Entry, Journal, JournalOptions, ValueLog,
     error::JournalError,
     files::{self, INCOMPLETE, Kind},
     lacks_end,
-    log::{self, Part},
     snapshot::SnapshotFile,
+    wal::{self, Part},
 };
 
 impl Journal {
@@ -37,7 +37,7 @@ impl Journal {
         numbers.sort_unstable();
         snapshots.sort_unstable_by_key(|snapshot| snapshot.star);
         let lacks_end = lacks_end(directory)?;
-        let log = match log::read_all(directory, &numbers, lacks_end) {
+        let log = match wal::read_all(directory, &numbers, lacks_end) {
             Err(JournalError::Damaged { .. }) => read_sound(directory, &numbers, &mut damage)?,
             read => read?,
         };
@@ -48,7 +48,7 @@ impl Journal {
         }
         let is_incomplete = directory.join(INCOMPLETE).exists();
         let options = JournalOptions::new(directory.to_owned());
-        let values = ValueFiles::new(directory, &values).map_err(JournalError::io("read", directory))?;
+        let values = ValueLog::new(directory, &values).map_err(JournalError::io("read", directory))?;
         Ok((
             Self { options, lock, is_incomplete, lacks_end, snapshots, objects: 0, values: Arc::new(values), log },
             damage,
@@ -136,10 +136,10 @@ fn read_sound(directory: &Path, numbers: &[u64], damage: &mut Vec<JournalError>)
     let mut parts: Vec<Part> = Vec::new();
     let mut follows_damage = false;
     for number in numbers {
-        let part = sound(log::read_all(directory, &[*number], false), damage)?;
+        let part = sound(wal::read_all(directory, &[*number], false), damage)?;
         if let (Some(before), Some(_), false) = (parts.last(), &part, follows_damage) {
             // The two may be sound, and something between them missing.
-            sound(log::read_all(directory, &[before.number, *number], false), damage)?;
+            sound(wal::read_all(directory, &[before.number, *number], false), damage)?;
         }
         follows_damage = part.is_none();
         parts.extend(part.into_iter().flatten());

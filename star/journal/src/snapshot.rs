@@ -5,12 +5,12 @@ use std::{fs, fs::File, io, io::Write, ops::Range, os::unix::fs::OpenOptionsExt,
 use memmap2::Mmap;
 use star_core::{Key, StarId, Version, store::Encoding};
 
-use super::{
-    chain::{Chain, read},
+use crate::{
+    batch::{Chain, read},
     error::JournalError,
     files::{new_snapshot_path, snapshot_path, sync_directory},
-    log,
-    values::{Stored, ValueFiles},
+    value_log::{Stored, ValueLog},
+    wal,
 };
 
 const BLOCK: usize = 8;
@@ -21,23 +21,23 @@ const STORED: u8 = 2;
 
 /// An object in a snapshot.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Entry<'a> {
-    pub(crate) key: Key,
-    pub(crate) encoding: Encoding,
-    pub(crate) version: Version,
-    pub(crate) body: Body<'a>,
+pub struct Entry<'a> {
+    pub key: Key,
+    pub encoding: Encoding,
+    pub version: Version,
+    pub body: Body<'a>,
 }
 
 /// Where an object's value is.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Body<'a> {
+pub enum Body<'a> {
     Here(&'a [u8]),
     /// In a file of values.
     Stored(Stored),
 }
 
 impl<'a> Entry<'a> {
-    pub(crate) fn write(&self, out: &mut Vec<u8>) {
+    pub fn write(&self, out: &mut Vec<u8>) {
         let bytes;
         let (value, flag) = match self.body {
             Body::Here(value) => (value, 0),
@@ -71,19 +71,19 @@ impl<'a> Entry<'a> {
 
 /// The latest snapshot of a star.
 #[derive(Debug)]
-pub(super) struct SnapshotFile {
-    pub(super) star: StarId,
-    pub(super) needed_from: u64,
+pub(crate) struct SnapshotFile {
+    pub(crate) star: StarId,
+    pub(crate) needed_from: u64,
     map: Mmap,
     state: Range<usize>,
     objects: Vec<Range<usize>>,
 }
 
 impl SnapshotFile {
-    pub(super) fn open(path: &Path, star: StarId) -> Result<Self, JournalError> {
+    pub(crate) fn open(path: &Path, star: StarId) -> Result<Self, JournalError> {
         let damaged =
             || JournalError::Damaged { path: path.to_owned(), what: "it cannot be read as a whole".to_owned() };
-        let map = log::map(path).map_err(JournalError::io("read", path))?;
+        let map = wal::map(path).map_err(JournalError::io("read", path))?;
         let found = read(&map, BLOCK, Chain::default()).map_err(|_| damaged())?;
         let begin = map.as_ptr().addr();
         let range = |records: &&[u8]| {
@@ -102,16 +102,16 @@ impl SnapshotFile {
         Ok(Self { star, needed_from, map, state, objects })
     }
 
-    pub(super) fn state(&self) -> &[u8] {
+    pub(crate) fn state(&self) -> &[u8] {
         &self.map[self.state.clone()]
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.map.len() as u64
     }
 
     /// How many objects it has. `None`: a value that it names is not in its file, as far as the lengths of these say.
-    pub(super) fn count(&self, values: &ValueFiles) -> Option<u64> {
+    pub(crate) fn count(&self, values: &ValueLog) -> Option<u64> {
         let lengths = values.lengths();
         let has =
             |stored: Stored, key_bytes| lengths.get(&stored.spot.file).is_some_and(|end| stored.end(key_bytes) <= *end);
@@ -132,7 +132,7 @@ impl SnapshotFile {
         Some(count)
     }
 
-    pub(super) fn objects(&self) -> impl Iterator<Item = Result<Entry<'_>, JournalError>> {
+    pub(crate) fn objects(&self) -> impl Iterator<Item = Result<Entry<'_>, JournalError>> {
         self.objects.iter().flat_map(move |range| {
             let mut rest = &self.map[range.clone()];
             std::iter::from_fn(move || {
@@ -151,15 +151,15 @@ impl SnapshotFile {
 
 /// A snapshot that is being written.
 #[derive(Debug)]
-pub(super) struct Writing {
-    pub(super) star: StarId,
+pub(crate) struct Writing {
+    pub(crate) star: StarId,
     file: File,
     chain: Chain,
     bytes: u64,
 }
 
 impl Writing {
-    pub(super) fn begin(directory: &Path, star: StarId, state: &[u8]) -> io::Result<Self> {
+    pub(crate) fn begin(directory: &Path, star: StarId, state: &[u8]) -> io::Result<Self> {
         let path = new_snapshot_path(directory, star);
         let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
         let mut writing = Self { star, file, chain: Chain::default(), bytes: 0 };
@@ -167,7 +167,7 @@ impl Writing {
         Ok(writing)
     }
 
-    pub(super) fn add(&mut self, records: &[u8]) -> io::Result<()> {
+    pub(crate) fn add(&mut self, records: &[u8]) -> io::Result<()> {
         let mut batch = Vec::with_capacity(records.len() + 2 * HEAD_BYTES + BLOCK);
         self.chain.append(records, BLOCK, &mut batch);
         self.bytes += batch.len() as u64;
@@ -175,7 +175,7 @@ impl Writing {
     }
 
     /// Puts it in the place of the one before. Returns its bytes.
-    pub(super) fn finish(mut self, directory: &Path, needed_from: u64) -> io::Result<u64> {
+    pub(crate) fn finish(mut self, directory: &Path, needed_from: u64) -> io::Result<u64> {
         self.add(&needed_from.to_le_bytes())?;
         self.file.sync_all()?;
         fs::rename(new_snapshot_path(directory, self.star), snapshot_path(directory, self.star))?;

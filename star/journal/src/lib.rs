@@ -1,3 +1,4 @@
+#![allow(missing_docs, reason = "the interface to the store is documented with the next format")]
 //! The journal of a server, on disk: what it has acknowledged, so that a start goes on from there.
 //!
 //! A directory of the server's own holds the *log*, all batches of records in files of a bounded size, and the latest *snapshot* of
@@ -6,18 +7,18 @@
 //!
 //! Formats and their reasons stand in `DESIGN/durable.md`.
 
-mod appending;
-mod chain;
+mod batch;
+mod disk_health;
+mod engine;
 mod error;
 mod files;
-mod log;
-mod porter;
-mod reading;
+mod inspect;
+mod io_pool;
 mod snapshot;
-mod taking;
-mod threads;
-mod trouble;
-mod values;
+mod snapshot_writer;
+mod value_log;
+mod wal;
+mod wal_writer;
 
 use std::{
     collections::BTreeSet,
@@ -29,18 +30,16 @@ use std::{
     time::Duration,
 };
 
-pub use chain::{Batches, Chain, Damaged, read};
+pub use batch::{Batches, Chain, Damaged, read};
+pub use engine::Event;
+pub use engine::{Engine, Piece};
 pub use error::JournalError;
-use log::Part;
-pub(crate) use porter::{Job, Parcel, Porter};
+pub use io_pool::{IoPool, Job, ValueRead};
 use snapshot::SnapshotFile;
-pub(crate) use snapshot::{Body, Entry};
+pub use snapshot::{Body, Entry};
 use star_core::StarId;
-pub use threads::Event;
-pub(crate) use threads::{Piece, Threads};
-pub(crate) use values::{Cursor, Spot, Stored, VALUE_BYTES_MIN, ValueFiles};
-
-use crate::file;
+pub use value_log::{Cursor, Spot, Stored, VALUE_BYTES_MIN, ValueLog};
+use wal::Part;
 
 /// How a journal is kept.
 #[derive(Clone, Debug)]
@@ -72,7 +71,7 @@ pub struct Journal {
     snapshots: Vec<SnapshotFile>,
     /// How many objects these have; 0 where it is only read.
     objects: u64,
-    values: Arc<ValueFiles>,
+    values: Arc<ValueLog>,
     log: Vec<Part>,
 }
 
@@ -100,14 +99,14 @@ impl Journal {
             }
         }
         numbers.sort_unstable();
-        let log = log::read_all(directory, &numbers, lacks_end)?;
+        let log = wal::read_all(directory, &numbers, lacks_end)?;
         let oldest = log.first().map_or(0, |part| part.number);
         if let Some(early) = snapshots.iter().find(|snapshot| snapshot.needed_from < oldest) {
             let what = format!("file {} of the log is missing", early.needed_from);
             return Err(JournalError::Damaged { path: directory.to_owned(), what });
         }
         snapshots.sort_unstable_by_key(|snapshot| snapshot.star);
-        let values = ValueFiles::new(directory, &values).map_err(JournalError::io("read", directory))?;
+        let values = ValueLog::new(directory, &values).map_err(JournalError::io("read", directory))?;
         let count = |snapshot: &SnapshotFile| {
             snapshot.count(&values).ok_or_else(|| {
                 let what = format!("a value of star {} is missing", snapshot.star);
@@ -153,19 +152,17 @@ impl Journal {
     }
 
     /// How many objects the snapshots have.
-    pub(crate) fn count(&self) -> u64 {
+    pub fn count(&self) -> u64 {
         self.objects
     }
 
     /// The objects in the snapshots, star by star.
-    pub(crate) fn objects(
-        &self,
-    ) -> impl Iterator<Item = (StarId, impl Iterator<Item = Result<Entry<'_>, JournalError>>)> {
+    pub fn objects(&self) -> impl Iterator<Item = (StarId, impl Iterator<Item = Result<Entry<'_>, JournalError>>)> {
         self.snapshots.iter().map(|snapshot| (snapshot.star, snapshot.objects()))
     }
 
     /// The values that the snapshots name.
-    pub(crate) fn values(&self) -> &Arc<ValueFiles> {
+    pub fn values(&self) -> &Arc<ValueLog> {
         &self.values
     }
 
@@ -175,19 +172,19 @@ impl Journal {
     }
 
     /// What to say where a store has too little room for it.
-    pub(crate) fn no_room(&self, capacity_bytes: u64) -> JournalError {
+    pub fn no_room(&self, capacity_bytes: u64) -> JournalError {
         JournalError::NoRoom { path: self.options.directory.clone(), capacity_bytes }
     }
 
     /// Goes on with it. `named`: the files with the values that each star's snapshot names. `tell` hears of what happens, on a
     /// thread of the journal.
-    pub(crate) fn start(
+    pub fn start(
         self,
         stars: u16,
         named: Vec<BTreeSet<u32>>,
         tell: impl Fn(Event) + Send + Sync + 'static,
-    ) -> Result<Threads, JournalError> {
-        Threads::start(self, stars, named, Box::new(tell))
+    ) -> Result<Engine, JournalError> {
+        Engine::start(self, stars, named, Box::new(tell))
     }
 }
 
@@ -215,7 +212,7 @@ pub fn counts(directory: &Path) -> bool {
 
 /// Whether something was acknowledged and perhaps not synced before the machine failed.
 fn lacks_end(directory: &Path) -> Result<bool, JournalError> {
-    let boot = file::boot_name().map_err(JournalError::io("name the machine's run for", directory))?;
+    let boot = files::boot_name().map_err(JournalError::io("name the machine's run for", directory))?;
     Ok(files::unsynced(directory).is_some_and(|unsynced| unsynced != boot))
 }
 
@@ -247,6 +244,3 @@ fn lock(directory: &Path) -> Result<File, JournalError> {
         Err(TryLockError::Error(source)) => Err(JournalError::io("lock", &path)(source)),
     }
 }
-
-#[cfg(test)]
-mod tests;
