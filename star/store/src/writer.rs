@@ -358,7 +358,7 @@ impl Store for MappedStore {
     }
 
     fn noted(&self, star: StarId) -> Option<Note> {
-        Notes::new(&self.memory, &self.geometry).read(star)
+        self.read_note(star)
     }
 
     fn write_journal(&mut self, number: u64, records: &mut Vec<u8>, count: usize) {

@@ -338,11 +338,18 @@ impl MappedStore {
         Notes::new(&self.memory, &self.geometry).write(star, &Note { whole, ..*note });
     }
 
-    fn note_all(&self, is_whole: bool) {
-        let notes = Notes::new(&self.memory, &self.geometry);
-        for star in &self.cold.whole {
-            if let Some(note) = notes.read(*star) {
-                notes.write(*star, &Note { whole: is_whole, ..note });
+    /// Returns what the server recorded of a star. The file's own flag is off while values are hidden.
+    pub(super) fn read_note(&self, star: StarId) -> Option<Note> {
+        let note = Notes::new(&self.memory, &self.geometry).read(star)?;
+        Some(Note { whole: note.whole || self.cold.whole.contains(&star), ..note })
+    }
+
+    /// Sets the flag in the file for all stars that the server recorded as complete, also in an earlier run.
+    fn note_all(&mut self, is_whole: bool) {
+        for star in (0..self.geometry.stars).map(StarId) {
+            if let Some(note) = self.read_note(star).filter(|note| note.whole) {
+                self.cold.whole.insert(star);
+                Notes::new(&self.memory, &self.geometry).write(star, &Note { whole: is_whole, ..note });
             }
         }
     }
