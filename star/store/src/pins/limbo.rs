@@ -56,6 +56,21 @@ impl Limbo {
         self.table.all(memory).into_iter().map(|(_, block_at)| block_at).collect()
     }
 
+    /// Whether a reader has pinned a block. A pin that this misses ends at once, if no bucket offers the block any more.
+    pub(crate) fn is_pinned(&self, memory: &Memory, block: Block) -> bool {
+        self.table.is_pinned(memory, block.at)
+    }
+
+    /// Returns the offsets of those `blocks` that are pinned, after it has ended the pins of dead readers on them.
+    pub(crate) fn pinned_by_live_readers(&self, memory: &Memory, file: &File, blocks: &[Block]) -> BTreeSet<usize> {
+        if blocks.is_empty() {
+            return BTreeSet::new();
+        }
+        let offsets: BTreeSet<usize> = blocks.iter().map(|block| block.at).collect();
+        self.clear_dead(memory, file, |block_at| offsets.contains(&block_at));
+        &self.pinned(memory) & &offsets
+    }
+
     /// Whether enough was given back for another look at what waits; so each look costs a write little.
     pub(crate) fn is_due(&self) -> bool {
         !self.blocks.is_empty() && self.since >= LOOK_EVERY.max(self.blocks.len())

@@ -95,7 +95,10 @@ impl MappedStore {
         if dirty {
             // The block stays for its key; this cannot fail for want of room, as a block of its own for the mark could.
             Index::replace(&*self.memory, position, slot.without_object().with_dirty(true));
-            block.mark(&self.memory, 0);
+            // A block that is not hidden may be pinned, so its head is not written.
+            if block.is_hidden() {
+                block.mark(&self.memory, 0);
+            }
         } else {
             self.index.clear(&*self.memory, position);
             self.free_block(block);

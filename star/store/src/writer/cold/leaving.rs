@@ -116,8 +116,10 @@ impl MappedStore {
     }
 
     fn put_to_rest(&mut self, page: usize) -> usize {
+        let blocks = self.large_blocks(page);
+        let pinned = self.limbo.pinned_by_live_readers(&self.memory, &self.file, &blocks);
         let mut bytes = 0;
-        for block in self.large_blocks(page) {
+        for block in blocks.into_iter().filter(|block| !pinned.contains(&block.at)) {
             let Some((position, slot)) = self.slot_of(block).filter(|(_, slot)| slot.has_object() && !slot.is_dirty())
             else {
                 continue;
@@ -128,7 +130,13 @@ impl MappedStore {
             if !self.cold.hides_any() {
                 self.note_all(false);
             }
+            // A reader may pin the block until the slot changes, and then reads its head in place. The scan of the pins begins with
+            // a fence: either it finds that pin, or the reader finds the changed slot and drops the pin.
             Index::replace(&*self.memory, position, slot.without_object().with_dirty(true));
+            if self.limbo.is_pinned(&self.memory, block) {
+                Index::replace(&*self.memory, position, slot);
+                continue;
+            }
             block.mark(&self.memory, RESTING);
             self.cold.hidden.update(|hidden| hidden + 1);
             bytes += block.shape.value_bytes();
