@@ -88,11 +88,10 @@ pub(super) fn with(
     journal.begin()?;
     let lacks_end = journal.lacks_end();
     // What is left there was made from the journal, and may be of an earlier run of the machine.
-    let mut mapped = MappedStore::replace(store)?;
-    mapped.restore(&journal)?;
-    let recovered = StarNode::recover(Clock.now(), config, mapped, journal.states(), journal.batches());
-    let (mut node, recovered) =
-        recovered.map_err(|what| JournalError::Unusable { path: options.directory.clone(), what })?;
+    let (mut node, recovered) = MappedStore::rebuild(store, &journal, |mapped| {
+        StarNode::recover(Clock.now(), config.clone(), mapped, journal.states(), journal.batches())
+            .map_err(|what| StartError::from(JournalError::Unusable { path: options.directory.clone(), what }))
+    })?;
     if lacks_end {
         warn!(
             "the machine has failed, and its disk may lack the last writes: this server goes on with copies from others, and with what \

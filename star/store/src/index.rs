@@ -300,6 +300,11 @@ impl Index {
         Self { table: Table::new(geometry), entries_max: geometry.entries_max, taken, free, moves: 1 }
     }
 
+    /// Refuses new keys beyond `entries`, which is at most what the index was made for.
+    pub(crate) fn limit_to(&mut self, entries: u64) {
+        self.entries_max = self.entries_max.min(entries);
+    }
+
     /// Whether a new key may be placed, while `reserved` placed values may each still need a slot.
     pub(crate) fn has_room_for_key(&self, reserved: u64) -> bool {
         self.has_room(reserved, self.entries_max)

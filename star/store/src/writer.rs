@@ -62,6 +62,8 @@ pub struct MappedStore {
     keeping: Option<Keeping>,
     /// Until there is one: the files with the values that the snapshots of each star name.
     named: Vec<BTreeSet<u32>>,
+    /// Set while a journal is replayed into this store.
+    rebuild: Option<Arc<Rebuild>>,
     /// What was read from this store by threads of the server's process.
     reads: Arc<Reads>,
     /// Bytes that were moved to make room in one piece.
@@ -119,6 +121,9 @@ impl MappedStore {
     }
 
     fn no_space(&self, wanted_bytes: usize) -> NoSpace {
+        if let Some(rebuild) = &self.rebuild {
+            rebuild.record_shortage(self.index.has_room_for_key(self.placed), wanted_bytes);
+        }
         NoSpace { wanted_bytes: wanted_bytes as u64, free_bytes: self.allocator.free_bytes() }
     }
 
@@ -337,7 +342,7 @@ impl Store for MappedStore {
         Usage {
             objects: self.objects,
             used_bytes: self.allocator.used_bytes(),
-            capacity_bytes: self.geometry.area_bytes as u64,
+            capacity_bytes: self.allocator.limit_bytes(),
         }
     }
 
@@ -421,9 +426,11 @@ mod giving;
 mod keeping;
 mod moving;
 mod opening;
+mod rebuild;
 mod rooms;
 mod watching;
 
 use cold::Cold;
 use keeping::Keeping;
+use rebuild::Rebuild;
 pub use rooms::Sealed;

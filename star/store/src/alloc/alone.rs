@@ -15,6 +15,9 @@ pub(crate) fn pages_of(bytes: usize) -> usize {
 impl Allocator {
     /// Room for a large block that begins at a page, with the rest of its last page, which [`Self::share_end`] gives back.
     pub(crate) fn allocate_alone(&mut self, bytes: usize) -> Option<usize> {
+        if self.free_bytes() < bytes as u64 {
+            return None;
+        }
         let (wanted, slack) = (units(pages_of(bytes)), SYSTEM_PAGE_UNITS - 1);
         let taken = match self.extents.take(wanted + slack) {
             Some(taken) => taken,

@@ -40,6 +40,8 @@ pub(crate) struct Allocator {
     emptying: Vec<Emptying>,
     used_bytes: u64,
     capacity_bytes: u64,
+    /// The most bytes that may be in use. Below the capacity only in a store that had to grow for a replay.
+    limit_bytes: u64,
 }
 
 /// A page that is divided into blocks of one class.
@@ -88,6 +90,7 @@ impl Allocator {
             emptying: Vec::new(),
             used_bytes: 0,
             capacity_bytes: area_bytes as u64,
+            limit_bytes: area_bytes as u64,
         }
     }
 
@@ -98,11 +101,26 @@ impl Allocator {
 
     /// Bytes that are not in use; they may be in pieces.
     pub(crate) fn free_bytes(&self) -> u64 {
-        self.capacity_bytes - self.used_bytes
+        self.limit_bytes.saturating_sub(self.used_bytes)
+    }
+
+    /// The most bytes that may be in use.
+    pub(crate) fn limit_bytes(&self) -> u64 {
+        self.limit_bytes
+    }
+
+    /// Refuses allocations that would bring the bytes in use above `bytes`.
+    pub(crate) fn limit_to(&mut self, bytes: u64) {
+        self.limit_bytes = bytes.min(self.capacity_bytes);
     }
 
     /// Room for a block, or None where there is none in one piece.
     pub(crate) fn allocate(&mut self, bytes: usize) -> Option<usize> {
+        if self.free_bytes() < bytes as u64 { None } else { self.allocate_beyond_limit(bytes) }
+    }
+
+    /// Allocates without regard to the limit, for a block that replaces a larger one.
+    pub(crate) fn allocate_beyond_limit(&mut self, bytes: usize) -> Option<usize> {
         let offset = match self.try_allocate(bytes) {
             Some(offset) => offset,
             None if self.release_spares() => self.try_allocate(bytes)?,

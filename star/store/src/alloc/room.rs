@@ -44,7 +44,7 @@ pub(super) struct Emptying {
 impl Allocator {
     /// Whether there is so much room that blocks may be moved to have it in one piece.
     pub(crate) fn has_in_pieces(&self, bytes: usize) -> bool {
-        self.free_bytes() >= bytes as u64 + self.capacity_bytes / SPARE_PART
+        self.free_bytes() >= bytes as u64 + self.limit_bytes / SPARE_PART
     }
 
     /// Where room for a block could be made, what costs least first. The blocks that begin at `fixed` cannot be moved.

@@ -63,7 +63,7 @@ impl MappedStore {
         bytes: usize,
         allocate: impl Fn(&mut Allocator) -> Option<usize>,
     ) -> Option<usize> {
-        let enough = 4 * bytes as u64 + self.geometry.area_bytes as u64 / 16;
+        let enough = 4 * bytes as u64 + self.allocator.limit_bytes() / 16;
         if let Some(offset) = self.make_values_leave((bytes, enough), &allocate) {
             return Some(offset);
         }
@@ -99,11 +99,11 @@ impl MappedStore {
 
     /// Gives back what was pinned and is not any more, also what dead readers had pinned; false if that is nothing.
     pub fn release_pinned(&mut self) -> bool {
-        let before = self.allocator.free_bytes();
+        let before = self.allocator.used_bytes();
         self.look_after_rooms();
         let released = self.limbo.released(&self.memory, &self.file);
         released.into_iter().for_each(|block| self.give_back(block));
-        self.allocator.free_bytes() > before
+        self.allocator.used_bytes() < before
     }
 
     /// What readers hold of objects that were replaced or removed since. It is part of what is in use.

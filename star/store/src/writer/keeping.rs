@@ -160,6 +160,7 @@ impl MappedStore {
         journal: Journal,
         tell: impl Fn(Event) + Send + Sync + 'static,
     ) -> Result<(), JournalError> {
+        self.end_rebuild();
         let threads = journal.start(self.geometry.stars, std::mem::take(&mut self.named), tell)?;
         self.employ(threads.io_pool());
         let is_idle = threads.is_incomplete();

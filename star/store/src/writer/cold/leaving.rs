@@ -36,7 +36,7 @@ impl MappedStore {
     /// Does in each turn what is due.
     pub(in crate::writer) fn tend_memory(&mut self) {
         let placed_bytes = std::mem::take(&mut self.cold.placed_bytes);
-        let is_low = self.allocator.free_bytes() < self.geometry.area_bytes as u64 / FREE_PART;
+        let is_low = self.allocator.free_bytes() < self.allocator.limit_bytes() / FREE_PART;
         if is_low && self.could_leave_bytes() > 0 {
             // What is not on disk yet leaves in a later turn.
             let _ = self.sweep(SWEPT_PER_PLACED * placed_bytes + PAGE_BYTES);
@@ -157,7 +157,8 @@ impl MappedStore {
             let Ok(name) = str::from_utf8(self.key_of(block)) else { continue };
             let (key, version) = (Key::new(name), block.version(&self.memory));
             let shape = Shape::new(key.len(), Stored::BYTES).expect("a shorter value than before");
-            let in_area = self.allocator.allocate(shape.total()).map(|offset| self.geometry.area_at + offset);
+            let in_area =
+                self.allocator.allocate_beyond_limit(shape.total()).map(|offset| self.geometry.area_at + offset);
             // There may be no room at all any more: that is why it is to leave.
             let at = in_area.or_else(|| Some(self.geometry.marks_at + self.marks.allocate(shape.total())?));
             let Some(at) = at else { continue };

@@ -1,0 +1,150 @@
+//! Objects that exceed the memory are evicted, and return when they are read.
+
+use std::{
+    fs,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    thread,
+};
+
+use star_core::{
+    Incarnation, Key, StarId, Version,
+    ids::Epoch,
+    note::Note,
+    store::{Encoding, Store},
+};
+use star_objstore::{Answer, MappedStore, Reader, Reason};
+
+use crate::{
+    common,
+    server::{CAPACITY_BYTES, Server, Settings, Stopped, VALUE_BYTES, value},
+};
+
+#[test]
+fn five_times_as_much_as_there_is_memory_is_written_read_and_there_after_a_start() {
+    let mut server = Server::new();
+    for round in 1..=2_u64 {
+        for number in 0..2_000 {
+            server.set(&format!("key-{number}"), round * 10);
+            server.end_turn();
+            if number % 7 == 0 {
+                assert!(!server.read(&format!("key-{number}")), "what was just written is in memory");
+            }
+        }
+    }
+    assert!(server.store.usage().used_bytes <= CAPACITY_BYTES);
+    assert!(server.read_all() > 1_000, "most of it is on disk only");
+    for number in (0..2_000).step_by(3) {
+        server.delete(&format!("key-{number}"));
+        server.end_turn();
+    }
+    server.read_all();
+    let mut server = server.stop().start();
+    server.read_all();
+    server.read_all();
+}
+
+#[test]
+fn readers_ask_the_server_for_what_is_away_and_see_it_again_when_it_is_back() {
+    let mut server = Server::new();
+    let reader = Reader::open(server.store.path()).unwrap();
+    let (mut buffer, hot) = (Vec::new(), "hot");
+    server.set(hot, 1);
+    let mut asked = 0;
+    for number in 0..3_000 {
+        server.set(&format!("key-{number}"), 1);
+        server.end_turn();
+        // Somebody reads one key all the time, in place.
+        match reader.get(&Key::new(hot), &mut buffer) {
+            Answer::Found { .. } => assert_eq!(buffer, value(hot, 1, VALUE_BYTES)),
+            Answer::Ask(Reason::Dirty) => {
+                asked += 1;
+                assert!(!server.read(hot), "it stays in memory while it is read");
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+    assert!((1..100).contains(&asked), "{asked}");
+    assert_eq!(reader.get(&Key::new("key-1"), &mut buffer), Answer::Ask(Reason::Dirty));
+    assert!(server.read("key-1"));
+    server.end_turn();
+    assert_eq!(
+        reader.get(&Key::new("key-1"), &mut buffer),
+        Answer::Found { version: Version(1), encoding: Encoding::Raw }
+    );
+    assert_eq!(buffer, value("key-1", 1, VALUE_BYTES));
+    let listing = reader.list("").unwrap();
+    assert_eq!(listing.keys.len() + listing.dirty.len(), 3_001);
+}
+
+#[test]
+fn the_disk_has_little_that_is_not_needed_also_while_all_is_overwritten() {
+    let mut server = Server::new();
+    let live = 4_000 * VALUE_BYTES as u64;
+    for round in 1..=8_u64 {
+        server.fill(4_000, round);
+        let bytes = server.disk_bytes();
+        assert!(
+            bytes < live * 3 / 2 + (256 << 20),
+            "{live} bytes are needed, and {bytes} are there after {round} rounds"
+        );
+    }
+    server.read_all();
+}
+
+#[test]
+fn hidden_values_clear_the_whole_flag_only_for_programs_that_open_the_file() {
+    let mut server = Server::new();
+    let note = Note { life: Incarnation(1), founded: Epoch(1), epoch: Epoch(1), whole: true, ..Note::default() };
+    server.store.note(StarId(0), &note);
+    server.fill(600, 1);
+    server.store.note(StarId(1), &note);
+    server.store.note(StarId(2), &Note { whole: false, ..note });
+    let flags = |store: &MappedStore| [0, 1, 2].map(|star| store.noted(StarId(star)).unwrap().whole);
+    assert_eq!(flags(&server.store), [true, true, false]);
+
+    let copy = server.state.directory.path().join("copy");
+    fs::copy(server.store.path(), &copy).unwrap();
+    let (opened, _) = MappedStore::open(&common::options(&copy, CAPACITY_BYTES)).unwrap();
+    assert_eq!(flags(&opened), [false; 3]);
+}
+
+#[test]
+fn a_pinned_value_is_not_evicted_until_its_pin_ends() {
+    let mut server = Server::new();
+    let reader = Reader::open(server.store.path()).unwrap();
+    let key = Key::new("pinned");
+    server.set("pinned", 1);
+    let held = reader.get_ref(&key).unwrap().unwrap();
+    server.fill(1_200, 1);
+    assert_eq!((held.encoding(), held.version()), (Encoding::Raw, Version(1)));
+    assert_eq!(server.store.pinned().objects, 0, "it is still the key's object");
+    assert_eq!(reader.get_ref(&key).unwrap().unwrap().as_ptr(), held.as_ptr(), "readers share one copy");
+    drop(held);
+    server.fill(1_200, 2);
+    assert!(server.read("pinned"), "it was evicted");
+}
+
+#[test]
+fn eviction_leaves_the_head_of_a_block_that_a_reader_is_pinning() {
+    const KEYS: u64 = 300;
+    let mut server = Stopped::new(Settings { capacity_bytes: 1 << 20, ..Settings::default() }).start();
+    let reader = Reader::open(server.store.path()).unwrap();
+    let keys: Vec<Key> = (0..KEYS).map(|number| Key::new(format!("key-{number}").as_str())).collect();
+    let is_over = AtomicBool::new(false);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(Relaxed) {
+                let held: Vec<_> = keys.iter().filter_map(|key| reader.get_ref(key).ok().flatten()).take(40).collect();
+                thread::yield_now();
+                // `encoding` panics if the head has an eviction mark.
+                assert!(held.iter().all(|object| object.encoding() == Encoding::Raw));
+            }
+        });
+        for write in 1..=6_000 {
+            server.try_set(&format!("key-{}", write % KEYS), write, 4_000);
+            server.end_turn();
+        }
+        is_over.store(true, Relaxed);
+    });
+    assert!(server.read_all() > 0);
+}
