@@ -7,7 +7,7 @@
 use std::{fmt, io, net::TcpStream, os::fd::AsRawFd, rc::Rc, sync::Arc, time::Duration};
 
 use io_uring::{
-    IoUring, cqueue, opcode,
+    EnterFlags, IoUring, cqueue, opcode,
     squeue::{self, Flags},
     types::{self, CancelBuilder, Fixed, SubmitArgs, Timespec},
 };
@@ -57,7 +57,7 @@ pub struct Uring {
 #[derive(Default)]
 struct Place {
     stream: Option<TcpStream>,
-    /// What the system was last given to send. It has read that when [`Uring::submit`] returns.
+    /// What the system was last given to send. It has read that when [`Uring::submit_all`] returns.
     sending: Vec<u8>,
     leaves: bool,
 }
@@ -90,7 +90,7 @@ impl Uring {
     #[allow(unsafe_code, reason = "the system reads and writes memory that the requests name")]
     fn push(&mut self, request: &squeue::Entry) {
         // SAFETY: requests to receive name the buffers, which stay until all requests have ended (see `drop`). Requests to send
-        // name `Place::sending`, which is not touched before they have ended, in the next call of `submit`.
+        // name `Place::sending`, which is not touched before they have ended, in the next call of `submit_all`.
         while unsafe { self.ring.submission().push(request).is_err() } {
             // There is room once the system has taken what waits. If that fails, so does the next wait, and the thread ends.
             if self.submit().is_err() {
@@ -103,6 +103,28 @@ impl Uring {
         match self.ring.submit() {
             Err(error) if !is_passing(&error) => Err(error),
             _ => Ok(()),
+        }
+    }
+
+    /// Submits every queued request, waits up to `limit` for a completion, and collects the completions.
+    ///
+    /// A call that fails with `EAGAIN` or `EBUSY` leaves requests in the queue. They point into send buffers, which the caller frees
+    /// or reuses next. So this returns only when the queue is empty.
+    fn submit_all(&mut self, limit: Duration, done: &mut Vec<(u64, i32, u32)>) -> io::Result<()> {
+        let limit = Timespec::from(limit);
+        let args = SubmitArgs::new().timespec(&limit);
+        // Without the flag the kernel counts an idle reader thread as iowait.
+        let flags = if self.ring.params().is_feature_no_iowait() { EnterFlags::NO_IOWAIT } else { EnterFlags::empty() };
+        loop {
+            match self.ring.submitter().submit_with_args_and_flags(usize::from(done.is_empty()), &args, flags) {
+                Err(error) if !is_passing(&error) => return Err(error),
+                _ => {}
+            }
+            done.extend(self.ring.completion().map(|one| (one.user_data(), one.result(), one.flags())));
+            if self.ring.submission().is_empty() {
+                return Ok(());
+            }
+            std::thread::yield_now();
         }
     }
 
@@ -183,13 +205,8 @@ impl Sockets for Uring {
     }
 
     fn wait(&mut self, limit: Duration, tell: &mut dyn FnMut(Event<'_>)) -> io::Result<()> {
-        let limit = Timespec::from(limit);
-        match self.ring.submitter().submit_with_args(1, &SubmitArgs::new().timespec(&limit)) {
-            Err(error) if !is_passing(&error) => return Err(error),
-            _ => {}
-        }
         let mut done = std::mem::take(&mut self.done);
-        done.extend(self.ring.completion().map(|one| (one.user_data(), one.result(), one.flags())));
+        self.submit_all(limit, &mut done)?;
         for (about, result, flags) in done.drain(..) {
             let place = about as u32 as usize;
             if about & SEND != 0 {
