@@ -52,6 +52,8 @@ pub(super) struct Directory {
     leaders: Vec<Option<usize>>,
     /// Of all views together: grows with each change of any of them.
     epochs: u64,
+    /// The document that this was made from.
+    pub(super) cluster: Option<ClusterState>,
 }
 
 impl Directory {
@@ -121,7 +123,7 @@ impl Directory {
         let serving = views.iter().map(|view| view.serving().filter_map(place).collect()).collect();
         let leaders = views.iter().map(|view| view.exists().then(|| place(view.leader)).flatten()).collect();
         let epochs = views.iter().map(|view| view.epoch.0).sum();
-        Self { all, spare, serving, leaders, epochs }
+        Self { all, spare, serving, leaders, epochs, cluster: cluster.cloned() }
     }
 
     /// The servers that the cluster has, and then those of which nothing is known but a given address.

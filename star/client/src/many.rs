@@ -3,16 +3,53 @@
 
 use bytes::Bytes;
 use star_core::{
-    ErrorCode, Failure, Key, KeyRef, RequestId, Time, Version,
+    Clock, ErrorCode, Failure, Key, KeyRef, RequestId, Time, Version,
     admission::PARTS_MAX,
     message::{Condition, ManyEntry, Request, RequestBody, Response, ResponseBody, SetEntry},
+    network::NetworkError,
     store::Encoding,
 };
 use tokio::task::JoinSet;
 
-use super::{ClientError, Object, StarClient, mapped::ManyRead, names, object};
+use super::{
+    ClientError, Object, StarClient,
+    mapped::{ManyRead, MappedRead},
+    names, object,
+};
+
+/// [`StarClient::get_leading`] stops copying from a mapped store at this many bytes.
+const LEADING_BYTES: usize = 1 << 20;
 
 impl StarClient {
+    /// Reads the first keys of a list: at least one, and as many more as fit into a bounded amount of memory.
+    ///
+    /// The result holds one answer of a server, which `[limits] value_bytes_max` bounds, or 1 MiB and one object from a mapped store.
+    /// Call it again with the remaining keys. An error is about the first key.
+    pub async fn get_leading(&self, keys: &[&str]) -> Result<Vec<Option<Object>>, ClientError> {
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        for key in keys {
+            let MappedRead::Answer(object) = self.inner.servers.read_mapped(KeyRef::new(key)) else { break };
+            bytes += object.as_ref().map_or(0, |object| object.value.len());
+            found.push(object);
+            if bytes >= LEADING_BYTES {
+                break;
+            }
+        }
+        if found.is_empty() && keys.len() > 1 {
+            let keys = keys.iter().take(PARTS_MAX).map(|key| Key::new(*key)).collect();
+            let deadline = Clock.now() + self.inner.options.give_up_after;
+            match self.call_whole(&RequestBody::GetMany { keys }.into(), deadline).await.0 {
+                Ok(answer) => found.extend(split(answer)?.into_iter().map_while(|part| object(part).ok())),
+                Err(ClientError::Refused(_) | ClientError::Network(NetworkError::AnswerTooLarge { .. })) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if let (true, Some(first)) = (found.is_empty(), keys.first()) {
+            found.push(self.get(first).await?);
+        }
+        Ok(found)
+    }
+
     /// Several keys at once; each by itself is linearizable, together they are no snapshot. A mapped store answers
     /// what it can, much faster than key by key; a server is asked for the rest, 1024 keys at a time.
     pub async fn get_many(&self, keys: &[&str]) -> Result<Vec<Option<Object>>, ClientError> {

@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use star_core::{Clock, KeyRef, Time, Version, store::Encoding};
+use star_core::{Clock, ClusterState, KeyRef, Time, Version, store::Encoding};
 use star_objstore::{AHEAD, Answer, AtPath, Place, Reader, Reason, Ref};
 
 use super::{Object, Value, several::Several};
@@ -26,8 +26,8 @@ const REOPEN_AFTER: Duration = Duration::from_secs(1);
 pub(super) struct Mapped {
     /// Names this one among all of the process.
     id: u64,
-    /// The cluster whose stores are right; None if there is no mapped store to look for.
-    cluster: Option<String>,
+    /// Whether there is a mapped store to look for.
+    is_wanted: bool,
     /// Names what `opened` is, among all such of the process; changes with it. See [`Held`].
     reader_id: AtomicU64,
     opened: Mutex<Opened>,
@@ -181,9 +181,9 @@ thread_local! {
 }
 
 impl Mapped {
-    pub(super) fn new(cluster: Option<String>) -> Self {
+    pub(super) fn new(is_wanted: bool) -> Self {
         let (id, reader_id, reopen_at) = (next_id(), AtomicU64::new(next_id()), AtomicU64::new(0));
-        Self { id, cluster, reader_id, opened: Mutex::default(), reopen_at }
+        Self { id, is_wanted, reader_id, opened: Mutex::default(), reopen_at }
     }
 
     /// A copy of the key's object, if this store can answer at once; None says nothing.
@@ -324,7 +324,7 @@ impl Mapped {
 
     /// Whether another store may be looked for now: seldom, and by one thread.
     pub(super) fn is_due(&self) -> bool {
-        if self.cluster.is_none() {
+        if !self.is_wanted {
             return false;
         }
         let now = Clock.now();
@@ -335,15 +335,21 @@ impl Mapped {
 
     /// Opens the first of these stores that belongs to the cluster, and with it the others of its machine; each comes with the name of
     /// that. Says why not if none does.
-    pub(super) fn open<'a>(&self, stores: impl Iterator<Item = (&'a str, &'a str)>) -> Result<(), String> {
-        let Some(cluster) = &self.cluster else { return Err("the cluster has no view yet".to_owned()) };
+    pub(super) fn open<'a>(
+        &self,
+        cluster: Option<&ClusterState>,
+        stores: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> Result<(), String> {
+        let Some(cluster) = cluster.filter(|_| self.is_wanted) else {
+            return Err("the cluster has no view yet".to_owned());
+        };
         let (mut why, mut machine, mut paths, mut readers) = (None, None, Vec::new(), Vec::new());
         for (its_machine, path) in stores {
             if machine.is_some_and(|machine| machine != its_machine) {
                 continue;
             }
             match Reader::open(path) {
-                Ok(reader) if reader.cluster() == *cluster => {
+                Ok(reader) if reader.belongs_to(cluster) => {
                     machine = Some(its_machine);
                     paths.push(path.to_owned());
                     readers.push(Arc::new(reader));

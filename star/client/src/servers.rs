@@ -155,7 +155,6 @@ impl Servers {
 
     fn new(given: Vec<Given>, cluster: Option<&ClusterState>, options: &Options) -> Result<Self, ClientError> {
         let wanted = options.transport != Transport::Tcp;
-        // A store names the cluster as the configuration does, without what tells its foundations apart.
         let name = cluster.map(|one| one.name().to_owned());
         let servers = Self {
             directory: RwLock::new(Arc::new(Directory::new(&given, cluster, options, &[]))),
@@ -164,7 +163,7 @@ impl Servers {
             pace: Pace::default(),
             next: AtomicUsize::new(star_core::session::random_number() as usize),
             ask_at: AtomicU64::new(0),
-            mapped: Mapped::new(name.clone().filter(|_| wanted)),
+            mapped: Mapped::new(wanted && name.is_some()),
             cluster: name,
         };
         let why = servers.open_mapped();
@@ -375,6 +374,6 @@ impl Servers {
             .iter()
             .filter_map(|server| Some((server.machine.as_str(), server.store.as_deref()?)))
             .partition(|(machine, _)| Some(*machine) == last);
-        self.mapped.open(others.into_iter().chain(last))
+        self.mapped.open(directory.cluster.as_ref(), others.into_iter().chain(last))
     }
 }

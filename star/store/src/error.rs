@@ -24,7 +24,7 @@ pub enum OpenError {
     #[error("the object store cannot be made as asked: {0}")]
     Options(String),
     /// The operating system said no.
-    #[error("cannot {action} {}: {source}", path.display())]
+    #[error("cannot {action} {}: {source}{}", path.display(), advice(source))]
     Io {
         /// What was tried, as a verb.
         action: &'static str,
@@ -155,6 +155,16 @@ pub enum OpenError {
     },
 }
 
+/// Names the next step for an error of the operating system, where there is one.
+fn advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied => {
+            ". Run as the user who owns it, or set store.directory to a directory of your own"
+        }
+        _ => "",
+    }
+}
+
 impl OpenError {
     /// Tells a store that is there and was left alone from a file that is not there, and both from what says nothing of it.
     pub fn at_path(&self) -> AtPath {
@@ -168,5 +178,18 @@ impl OpenError {
             | Self::Mismatch { .. } => AtPath::Refused,
             _ => AtPath::Unknown,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_of_another_user_names_the_setting_to_change() {
+        let text =
+            |kind: io::ErrorKind| OpenError::Io { action: "make", path: "/x".into(), source: kind.into() }.to_string();
+        assert!(text(io::ErrorKind::PermissionDenied).contains("store.directory"));
+        assert!(!text(io::ErrorKind::NotFound).contains("store.directory"));
     }
 }

@@ -28,7 +28,7 @@ mod mapping;
 mod memory;
 #[cfg(feature = "writer")]
 mod new_file;
-#[cfg(feature = "writer")]
+#[cfg_attr(not(feature = "writer"), allow(dead_code, reason = "readers only read progress records"))]
 mod notes;
 #[cfg(feature = "writer")]
 mod notices;

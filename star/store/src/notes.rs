@@ -1,4 +1,4 @@
-//! The notes of stars ([`Note`]): how far each star's objects in this file go in its order. Only the writer reads and writes
+//! The notes of stars ([`Note`]): how far each star's objects in this file go in its order. Only the writer writes
 //! them; what is there when it is killed at any instruction is the note before or after what it was doing.
 //!
 //! Each star has two slots and a word that says which counts. A new note is written into the other slot and counts when
@@ -17,7 +17,6 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     layout::{Geometry, NOTE_WORDS, WORD},
     memory::Memory,
-    recover::Torn,
 };
 
 /// Where the two slots of a star begin, in words from the star's first; that one says which counts: 0 none, 1, 2.
@@ -239,7 +238,8 @@ impl<'a> Notes<'a> {
     }
 
     /// Damaged objects were dropped. Their stars' stores are whole but for these, and no version of theirs is given again.
-    pub(crate) fn drop_damaged(self, torn: &[Torn]) {
+    #[cfg(feature = "writer")]
+    pub(crate) fn drop_damaged(self, torn: &[crate::recover::Torn]) {
         for star in (0..self.stars).map(StarId) {
             let mut of_star = torn.iter().filter(|torn| torn.star.is_none_or(|of| of == star)).peekable();
             let (true, Some(note)) = (of_star.peek().is_some(), self.read(star)) else { continue };

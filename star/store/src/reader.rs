@@ -218,6 +218,19 @@ impl Reader {
         Header(&self.memory).cluster().unwrap_or_default()
     }
 
+    /// Checks that the file belongs to this very cluster, and not to another one of the same name.
+    ///
+    /// Either the cluster's document names the file's writer, or all progress records in the file name the cluster.
+    pub fn belongs_to(&self, cluster: &star_core::ClusterState) -> bool {
+        let (header, notes) = (Header(&self.memory), crate::notes::Notes::new(&self.memory, &self.geometry));
+        let writer = (header.incarnation(), header.pid());
+        let is_named = cluster.servers.iter().any(|server| (server.incarnation, u64::from(server.pid)) == writer);
+        let mark = star_core::note::cluster_mark(&cluster.cluster);
+        let notes = (0..self.stars()).filter_map(|star| notes.read(star_core::StarId(star)));
+        let mut marks = notes.map(|note| note.cluster).filter(|found| *found != 0).peekable();
+        self.cluster() == cluster.name() && (is_named || marks.peek().is_some() && marks.all(|found| found == mark))
+    }
+
     /// The life of the server that writes the file now, or wrote it last.
     pub fn incarnation(&self) -> Incarnation {
         Header(&self.memory).incarnation()
