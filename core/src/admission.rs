@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 
 use crate::{
     error::ErrorCode,
-    ids::{ClientId, RequestId, StarId},
+    ids::{ClientId, RequestId, StarId, Version},
     key::Key,
-    message::ResponseBody,
+    message::{Condition, ResponseBody},
 };
 
 /// The most that `[limits] key_bytes_max` may be.
@@ -43,6 +43,18 @@ pub fn refuse_value(value_bytes: usize, value_bytes_max: usize) -> Option<Respon
             "the value has {value_bytes} bytes, and at most {value_bytes_max} are taken ([limits] value_bytes_max)"
         );
         ResponseBody::error(ErrorCode::TooLarge, text)
+    })
+}
+
+/// Refuses a restore that asks for versions so high that later ones could overflow.
+pub fn refuse_condition(condition: Condition) -> Option<ResponseBody> {
+    let Condition::Restore { generation, .. } = condition else { return None };
+    (generation > Version::GENERATION_MAX).then(|| {
+        let text = format!(
+            "the restore asks for version generation {generation}, and the highest is {}",
+            Version::GENERATION_MAX
+        );
+        ResponseBody::error(ErrorCode::BadRequest, text)
     })
 }
 

@@ -58,6 +58,19 @@ impl Version {
     /// which JSON numbers are exact.
     const ROUND: u64 = 1 << 32;
 
+    /// The highest generation that a restore may ask for. Its versions stay far below 2^53.
+    pub const GENERATION_MAX: u32 = 1 << 20;
+
+    /// Returns the first version of a generation: a range of 2^32 versions.
+    pub fn of_generation(generation: u32) -> Self {
+        Self(u64::from(generation) * Self::ROUND)
+    }
+
+    /// Returns the generation of this version.
+    pub fn generation(self) -> u32 {
+        (self.0 / Self::ROUND) as u32
+    }
+
     /// Where the round of this version begins.
     #[must_use]
     pub fn round(self) -> Self {

@@ -206,7 +206,8 @@ pub trait Requests<M> {
 
 fn refuse_write(limits: RequestLimits, write: &NewWrite) -> Option<ResponseBody> {
     let refusal = refuse_key(&write.key, limits.key_bytes_max)
-        .or_else(|| refuse_value(write.value.len(), limits.value_bytes_max));
+        .or_else(|| refuse_value(write.value.len(), limits.value_bytes_max))
+        .or_else(|| crate::admission::refuse_condition(write.condition));
     // The id of a part is made from one that was looked at.
     if refusal.is_some() || write.is_admitted { refusal } else { refuse_request_id(&write.request_id) }
 }

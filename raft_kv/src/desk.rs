@@ -81,6 +81,12 @@ impl Desk {
                 }
                 self.reads.push((token, request.body));
             }
+            RequestBody::Set { condition: Condition::Restore { .. }, .. }
+            | RequestBody::Delete { condition: Condition::Restore { .. }, .. } => {
+                let text =
+                    "this store numbers versions by its log, so it cannot restore them: write without that condition";
+                return Err(ResponseBody::error(ErrorCode::BadRequest, text));
+            }
             RequestBody::Set { key, encoding, condition, request_id } => {
                 let change = Change::Put { encoding, value: request.value };
                 self.write(Write { key, change, condition, request_id })?;

@@ -97,6 +97,15 @@ pub enum Condition {
     IfAbsent,
     /// Only if the key's object has this version; version 0 stands for "no object".
     IfVersion(Version),
+    /// A compare-and-set that also moves the key's star to a later generation of versions. `star restore` sends it.
+    ///
+    /// Send it only if [`crate::ClusterState::level`] is at least 1: older servers cannot decode it.
+    Restore {
+        /// The version that the key must have; 0 stands for "no object".
+        expected: Version,
+        /// The lowest generation of the new version, at most [`Version::GENERATION_MAX`].
+        generation: u32,
+    },
 }
 
 impl Condition {
@@ -105,7 +114,16 @@ impl Condition {
         match self {
             Self::Always => true,
             Self::IfAbsent => version == Version(0),
-            Self::IfVersion(wanted) => version == wanted,
+            Self::IfVersion(expected) | Self::Restore { expected, .. } => version == expected,
+        }
+    }
+
+    /// Returns the version that the write's own version must exceed, whatever the key held before.
+    #[inline]
+    pub fn version_floor(self) -> Version {
+        match self {
+            Self::Restore { generation, .. } => Version::of_generation(generation),
+            _ => Version(0),
         }
     }
 }

@@ -125,7 +125,8 @@ impl Replica {
             }
             return Outcome::NoSpace;
         }
-        Outcome::Written(if base == Version(0) { self.version_floor.next() } else { base.next() })
+        let base = if base == Version(0) { self.version_floor } else { base };
+        Outcome::Written(base.max(head.condition.version_floor()).next())
     }
 
     /// Whether an object can be ordered, so that every node of the chain will have room for it. Heads of other chains

@@ -149,6 +149,7 @@ impl Replica {
             if head.operation == Operation::Delete {
                 self.version_floor = self.version_floor.max(version);
             }
+            self.version_floor = self.version_floor.max(head.condition.version_floor());
         }
         self.sessions.insert(cx.now, seq, head, stamp.outcome, cx.config.sessions_max);
         true

@@ -68,7 +68,7 @@ impl Replica {
             // Lost writes may have given this key later versions than it has.
             _ => self.version_floor.round(),
         };
-        Outcome::Written(base.max(floor).next())
+        Outcome::Written(base.max(floor).max(head.condition.version_floor()).next())
     }
 
     /// Whether an object can be stamped, so that every member will have room for it. Leaders of other stars give the

@@ -5,6 +5,7 @@ use star_client::ClientError;
 use star_core::{ErrorCode, Version, network::NetworkError};
 
 import_exception!(starstore.errors, ConflictError);
+import_exception!(starstore.errors, DamagedError);
 import_exception!(starstore.errors, StarError);
 import_exception!(starstore.errors, StoreFullError);
 import_exception!(starstore.errors, TooLargeError);
@@ -22,6 +23,7 @@ pub(crate) fn raise(error: &ClientError) -> PyErr {
                 StoreFullError::new_err(format!("{text}; {hint}"))
             }
             ErrorCode::TooLarge => TooLargeError::new_err(text),
+            ErrorCode::Damaged => DamagedError::new_err(text),
             code if code.retry() => UnavailableError::new_err(text),
             _ => StarError::new_err(text),
         },

@@ -13,6 +13,7 @@ from ._native import Draft, Event, Object, Room, Watch
 from .client import Client, connect
 from .errors import (
     ConflictError,
+    DamagedError,
     FormatError,
     NotInPlaceError,
     StarError,
@@ -24,6 +25,7 @@ from .errors import (
 __all__ = [
     "Client",
     "ConflictError",
+    "DamagedError",
     "Draft",
     "Event",
     "FormatError",

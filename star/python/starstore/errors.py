@@ -33,6 +33,10 @@ class ConflictError(StarError):
         return f"{self.key!r} {found}: read it again, then decide whether to write"
 
 
+class DamagedError(StarError):
+    """The object exists, but no server has a readable copy of its value. Write it again, or delete it."""
+
+
 class NotInPlaceError(StarError):
     """The object could only be had as a copy."""
 
