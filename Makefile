@@ -29,7 +29,7 @@ build: ## Build everything, optimized
 	scripts/need.sh cc
 	$(CARGO) build --release --workspace --exclude star-python
 
-run: ## Start five servers, store the files of DIR=. in them, prove every object at every server; ends by itself
+run: ## Start five servers, store the files of DIR=. in them, prove every object at every server, also after killing all; ends by itself
 	scripts/need.sh cc
 	$(CARGO) build --release --package star-cli
 	$(TARGET)/star demo $(DIR)

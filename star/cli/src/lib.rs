@@ -7,11 +7,13 @@
 pub mod args;
 mod backup_file;
 pub mod change;
+mod cluster_state;
 mod command_line;
 mod commands;
 pub mod connection;
 pub mod error;
 pub mod faults;
+mod fetch;
 mod judgement;
 mod laboratory;
 pub mod names;

@@ -31,6 +31,29 @@ pub fn line(text: impl AsRef<str>) -> io::Result<()> {
     out.flush()
 }
 
+/// Prints a line that holds keys or values. A pipe gets every byte; a terminal gets control characters escaped.
+pub fn data_line(text: impl AsRef<str>) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    if out.is_terminal() {
+        let shown = |one: char| {
+            if one.is_control() && !matches!(one, '\n' | '\t') {
+                one.escape_default().to_string()
+            } else {
+                one.to_string()
+            }
+        };
+        writeln!(out, "{}", text.as_ref().chars().map(shown).collect::<String>())?;
+    } else {
+        writeln!(out, "{}", text.as_ref())?;
+    }
+    out.flush()
+}
+
+/// Returns a key as a field of a line: unchanged, or quoted if it contains a line break.
+pub fn key_field(key: &str) -> String {
+    if key.contains('\n') { format!("{key:?}") } else { key.to_owned() }
+}
+
 /// Prints a note for people beside the output. The work goes on if nobody reads it.
 pub fn note(text: impl AsRef<str>) {
     let _ = writeln!(anstream::stderr().lock(), "{}", text.as_ref());

@@ -3,9 +3,15 @@
 use std::{
     fs::{self, File},
     io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
+    os::{
+        fd::AsFd,
+        unix::fs::{MetadataExt, OpenOptionsExt},
+    },
     path::{Path, PathBuf},
 };
+
+/// The kernel follows no longer chain of links.
+const LINKS_MAX: usize = 40;
 
 /// Until [`Self::finish`] the bytes are in `<name>.<pid>.part`, which goes away when this is dropped.
 #[derive(Debug)]
@@ -17,18 +23,21 @@ pub(crate) struct PartFile {
 }
 
 impl PartFile {
-    /// Only this user may read the file.
+    /// Begins a file that only this user may read. Symbolic links are followed, and stay links.
     pub(crate) fn create(path: &Path) -> io::Result<Self> {
-        let path = path.to_owned();
-        if path.exists() && !path.is_file() {
-            // It cannot be replaced, only written to.
-            let file = File::options().write(true).open(&path)?;
-            return Ok(Self { file, path, part: None });
-        }
+        Self::create_with_mode(path, 0o600)
+    }
+
+    /// Begins a file with these permissions, less the umask.
+    pub(crate) fn create_with_mode(path: &Path, mode: u32) -> io::Result<Self> {
+        let Some(path) = replaceable(path)? else {
+            let file = if is_stdout(path) { stdout()? } else { File::options().append(true).open(path)? };
+            return Ok(Self { file, path: path.to_owned(), part: None });
+        };
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(format!(".{}.part", std::process::id()));
         let part = path.with_file_name(name);
-        let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&part)?;
+        let file = File::options().write(true).create(true).truncate(true).mode(mode).open(&part)?;
         Ok(Self { file, path, part: Some(part) })
     }
 
@@ -41,6 +50,34 @@ impl PartFile {
         let directory = self.path.parent().filter(|directory| !directory.as_os_str().is_empty());
         File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
     }
+}
+
+/// Follows links to the name that a rename must replace. Returns `None` for a device, a pipe or an open descriptor.
+pub(crate) fn replaceable(path: &Path) -> io::Result<Option<PathBuf>> {
+    if path.exists() && !path.is_file() {
+        return Ok(None);
+    }
+    let mut path = std::path::absolute(path)?;
+    for _ in 0..LINKS_MAX {
+        let Ok(target) = fs::read_link(&path) else { return Ok(Some(path)) };
+        let directory = fs::canonicalize(path.parent().unwrap_or(Path::new("/")))?;
+        if directory.starts_with("/proc") {
+            return Ok(None);
+        }
+        path = directory.join(target);
+    }
+    Err(rustix::io::Errno::LOOP.into())
+}
+
+/// Checks whether a path is another name for this process's stdout, as `/dev/stdout` is.
+pub(crate) fn is_stdout(path: &Path) -> bool {
+    let identity = |found: fs::Metadata| (found.dev(), found.ino());
+    let own = stdout().and_then(|file| file.metadata()).map(identity).ok();
+    path.is_symlink() && own.is_some() && own == fs::metadata(path).map(identity).ok()
+}
+
+fn stdout() -> io::Result<File> {
+    Ok(io::stdout().as_fd().try_clone_to_owned()?.into())
 }
 
 impl Write for PartFile {

@@ -175,20 +175,8 @@ impl<'a> JsonObject<'a> {
 /// Writes a value to a file. An existing file stays as it was if that fails.
 pub(crate) fn write_file(path: &Path, value: &[u8]) -> Result<(), CliError> {
     let failed = |error: io::Error| CliError::from(error).context(format!("cannot write {}", path.display()));
-    if path.exists() && !path.is_file() {
-        // A device or a pipe cannot be put in place as a whole.
-        let mut file = File::options().write(true).open(path).map_err(failed)?;
-        return write_all(&mut file, value).map_err(failed);
-    }
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(format!(".{}.part", std::process::id()));
-    let part = path.with_file_name(name);
-    let written = File::create(&part).and_then(|mut file| write_all(&mut file, value));
-    written.and_then(|()| std::fs::rename(&part, path)).map_err(|error| {
-        // It may not exist; what counts is the error before.
-        let _ = std::fs::remove_file(&part);
-        failed(error)
-    })
+    let mut file = crate::part_file::PartFile::create_with_mode(path, 0o666).map_err(failed)?;
+    write_all(&mut file, value).and_then(|()| file.finish()).map_err(failed)
 }
 
 /// Writes a value to stdout as it is; text on a terminal gets an end of line.

@@ -113,3 +113,77 @@ fn a_backup_goes_through_pipes_and_leaves_no_half_file() {
     );
     assert_eq!(place.left_behind().len(), before);
 }
+
+#[test]
+fn restored_versions_exceed_the_old_ones_and_keep_rising() {
+    let (from, to) = (Place::new(1), Place::new(3));
+    let (_old, servers) = (from.up(), support::Running::serve(&to));
+    let old = client(&from);
+    for number in 0..4 {
+        old.set("account", vec![number]).expect("written");
+    }
+    from.run(&["backup", "all.bak"]).expect(0);
+    let after_backup = old.set("account", "lost").expect("written");
+    let file = from.path().join("all.bak");
+    let restore = || to.run(&["restore", file.to_str().expect("UTF-8"), "--json"]).expect(0).json();
+    let version = || client(&to).get("account").expect("read").expect("there").version;
+
+    // An equal value with a lower version is written again.
+    client(&to).set("account", vec![3]).expect("written");
+    assert_eq!(restore()["restored"], 1);
+    let restored = version();
+    assert!(restored > after_backup);
+    assert_eq!((&restore()["unchanged"], version()), (&1.into(), restored));
+
+    client(&to).delete("account", Condition::Always).expect("deleted");
+    servers.0.iter().for_each(|server| signal(server.id(), Signal::KILL));
+    drop(servers);
+    let _servers = support::Running::serve(&to);
+    assert!(client(&to).set("account", "new").expect("written") > restored);
+
+    let absurd = Condition::Restore { expected: star_core::Version(0), generation: u32::MAX };
+    let refused = client(&to).compare_and_set("other", absurd, "x").expect_err("it could overflow");
+    assert!(refused.to_string().contains("BAD_REQUEST"), "{refused}");
+}
+
+#[test]
+fn links_stay_links_and_names_for_stdout_get_only_the_data() {
+    let place = Place::new(1);
+    let _servers = place.up();
+    place.run(&["set", "key", "value"]).expect(0);
+    let at = |name: &str| place.path().join(name);
+    for (target, link) in [("/proc/self/fd/1", "stdout"), ("target", "latest")] {
+        std::os::unix::fs::symlink(target, at(link)).expect("a link");
+    }
+    place.run(&["backup", "latest"]).expect(0);
+    let backup = fs::read(at("target")).expect("the link's target");
+    assert_eq!(star(place.path(), &["backup", "stdout"]).output().expect("it runs").stdout, backup);
+    for (args, wanted) in [(&["backup", "stdout"][..], &backup[..]), (&["get", "key", "-o", "stdout"], b"value")] {
+        let file = fs::File::create(at("redirected")).expect("a file");
+        assert!(star(place.path(), args).stdout(file).status().expect("it runs").success());
+        assert_eq!(fs::read(at("redirected")).expect("the file"), wanted);
+    }
+    place.run(&["get", "key", "-o", "latest"]).expect(0);
+    assert_eq!(fs::read(at("target")).expect("the link's target"), b"value");
+    assert!(at("latest").is_symlink() && at("stdout").is_symlink());
+}
+
+#[test]
+fn reads_of_many_large_objects_are_bounded_by_bytes() {
+    let place = Place::new(1).with("[limits]\nvalue_bytes_max = \"1 MiB\"");
+    let _servers = place.up();
+    let keys: Vec<String> = (0..16).map(|number| format!("large/{number}")).collect();
+    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    let writer = client(&place);
+    for key in &keys {
+        writer.set(key, vec![7; 1 << 20]).expect("written");
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    for transport in [Transport::Tcp, Transport::Shm] {
+        let found = runtime.block_on(async {
+            let client = star::StarClient::connect(&place.addrs, Options { transport, ..Options::default() }).await?;
+            client.get_leading(&keys).await
+        });
+        assert!((1..=4).contains(&found.expect("read").iter().flatten().count()), "{transport:?}");
+    }
+}

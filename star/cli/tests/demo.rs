@@ -27,11 +27,11 @@ fn every_object_is_proved_at_every_server() {
     let report = place.run(&["demo", "tree", "--servers", "3", "--seconds", "1", "--json"]).expect(0).json();
     assert_eq!((&report["passed"], &report["objects"], &report["servers"]), (&true.into(), &13.into(), &3.into()));
     let checks = report["checks"].as_array().expect("checks");
-    assert!(checks.len() == 6 && checks.iter().all(|check| check["passed"] == true), "{report}");
+    assert!(checks.len() == 7 && checks.iter().all(|check| check["passed"] == true), "{report}");
     assert_eq!(report["changed_on_disk"], serde_json::json!([]));
-    // Each of the three byte-for-byte proofs asks every server for every object, and mostly its mapped store too.
+    // Each of the four byte-for-byte proofs asks every server for every object, and mostly its mapped store too.
     let proofs: Vec<_> = checks.iter().filter(|check| check["mapped"].as_u64() > Some(0)).collect();
-    assert_eq!(proofs.len(), 3, "{report}");
+    assert_eq!(proofs.len(), 4, "{report}");
     for proof in proofs {
         let (compared, mapped) = (proof["compared"].as_u64(), proof["mapped"].as_u64());
         assert_eq!(compared.zip(mapped).map(|(compared, mapped)| compared - mapped), Some(13 * 3), "{proof}");
@@ -49,7 +49,9 @@ fn every_object_is_proved_at_every_server() {
 fn people_get_a_table() {
     let place = Place::new(1);
     fill(&place);
-    let run = place.run(&["demo", "tree", "--servers", "2", "--seconds", "0.2", "--limit", "30KiB"]).expect(0);
+    let run = place
+        .run(&["demo", "tree", "--servers", "2", "--seconds", "0.2", "--limit", "30KiB", "--memory-only"])
+        .expect(0);
     for wanted in ["all proofs hold", "dirty reads", "mapped reads", "p99", "left out"] {
         assert!(run.stdout.contains(wanted), "{wanted} is missing: {run:#?}");
     }

@@ -1,24 +1,23 @@
 //! `star backup`: copies the objects of a running cluster to one file.
 
 use std::{
-    collections::VecDeque,
     io::{self, BufWriter, Write},
     path::{Path, PathBuf},
 };
 
 use clap::Args;
 use serde_json::json;
-use star::{ClientError, Object, StarClient};
-use tokio::task::JoinHandle;
+use star::{Object, StarClient};
 
 use super::ls::Pages;
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     backup_file::Writer,
-    connection,
+    cluster_state, connection,
     error::{CliError, CliResult, Exit},
+    fetch::{self, Fetcher},
     output,
-    part_file::PartFile,
+    part_file::{self, PartFile},
     signals::Signals,
     value,
 };
@@ -30,14 +29,12 @@ Examples:
   star backup - | gzip > objects.bak.gz      `-` is stdout
   star restore objects.bak                   writes them back
 The cluster serves meanwhile. So the file has each object as it was at some moment of the run, not all of them as they were at
-one moment. The file gets its name when it is whole and on disk, and only you may read it.";
+one moment. The file gets its name when it is whole and on disk, and only you may read it.
+It holds every key that existed throughout the run. Otherwise the command fails, and an earlier file stays as it was.";
 
-/// So many requests are under way at a time.
-const REQUESTS: usize = 4;
-/// The most keys in one. Nobody knows how large the next objects are, and all that are asked for must have room in memory.
-const KEYS_MAX: usize = 32;
-/// An answer should have about so many bytes of values.
-const ANSWER_BYTES: usize = 1 << 20;
+const BUFFER_BYTES: usize = 1 << 20;
+/// How often a key is read again that stays listed although it has no object.
+const REREADS: usize = 16;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -52,7 +49,7 @@ pub(crate) struct BackupArgs {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
-    if args.file == Path::new("-") {
+    if args.file == Path::new("-") || part_file::is_stdout(&args.file) {
         if output::stdout_is_terminal() {
             let error = CliError::usage("a backup is no text for a terminal");
             return Err(error.hint("name a file, or send it on: star backup - | gzip > FILE"));
@@ -64,6 +61,10 @@ pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
     }
     let name = args.file.display().to_string();
     connection::runtime()?.block_on(async {
+        if part_file::replaceable(&args.file).map_err(|error| unwritable(&name, &error))?.is_none() {
+            // A FIFO can block for ever, so signals keep their default action.
+            return to_file(global, args, &name).await;
+        }
         let mut signals = Signals::new()?;
         tokio::select! {
             done = to_file(global, args, &name) => done,
@@ -104,20 +105,37 @@ impl Copied {
 
 async fn copy<W: Write>(global: &GlobalArgs, args: &BackupArgs, out: W, name: &str) -> Result<(Copied, W), CliError> {
     let client = connection::client(global, &args.connect).await?;
-    let mut found = Objects::new(&client, &args.prefix);
+    // A list waits until every star has its first view.
+    client.list(&args.prefix, None, 1).await?;
+    let before = cluster_state::current(&client, args.connect.timeout).await?;
+    let (mut pages, mut fetcher) = (Pages::new(&client, &args.prefix, usize::MAX), Fetcher::new(&client));
     let failed = |error: io::Error| unwritable(name, &error);
-    let mut writer = Writer::begin(BufWriter::with_capacity(ANSWER_BYTES, out)).map_err(failed)?;
+    let mut writer = Writer::begin(BufWriter::with_capacity(BUFFER_BYTES, out)).map_err(failed)?;
     let mut copied = Copied::default();
     let progress = value::waiting("reading", None);
-    while let Some(objects) = found.next().await? {
-        for (key, Object { value, version, encoding }) in objects {
-            writer.add(&key, version, encoding, &value).map_err(failed)?;
-            copied.objects += 1;
-            copied.value_bytes += value.len() as u64;
+    while let Some(page) = pages.next().await? {
+        let page: Vec<&str> = page.iter().map(String::as_str).collect();
+        let mut keys = page.as_slice();
+        while let Some(first) = keys.first() {
+            let found = fetcher.leading(keys).await.map_err(|error| fetch::unreadable(first, error))?;
+            let (read, rest) = keys.split_at(found.len().min(keys.len()));
+            keys = rest;
+            for (key, object) in read.iter().zip(found) {
+                let object = if object.is_some() { object } else { confirm_deleted(&client, key).await? };
+                let Some(Object { value, version, encoding }) = object else { continue };
+                writer.add(key, version, encoding, &value).map_err(failed)?;
+                copied.objects += 1;
+                copied.value_bytes += value.len() as u64;
+            }
+            progress.set_message(copied.text(name));
         }
-        progress.set_message(copied.text(name));
     }
     progress.finish_and_clear();
+    let after = cluster_state::current(&client, args.connect.timeout).await?;
+    if let Some(loss) = cluster_state::loss_between(&before, &after) {
+        let error = CliError::new(format!("the backup may lack objects, because {loss} during the run"));
+        return Err(error.hint("keep your earlier backups, check `star status`, and run the backup again"));
+    }
     let out = writer.finish().and_then(|buffered| buffered.into_inner().map_err(io::IntoInnerError::into_error));
     Ok((copied, out.map_err(failed)?))
 }
@@ -127,47 +145,16 @@ fn unwritable(name: &str, error: &io::Error) -> CliError {
     CliError::new(format!("cannot write {name}: {error}"))
 }
 
-type Asked = JoinHandle<Result<Vec<(String, Object)>, ClientError>>;
-
-/// The objects of a cluster in the order of their keys, with some requests under way.
-struct Objects<'a> {
-    client: &'a StarClient,
-    pages: Pages<'a>,
-    keys: VecDeque<String>,
-    asked: VecDeque<Asked>,
-    /// How many keys the next request has.
-    keys_each: usize,
-}
-
-impl<'a> Objects<'a> {
-    fn new(client: &'a StarClient, prefix: &'a str) -> Self {
-        let pages = Pages::new(client, prefix, usize::MAX);
-        Self { client, pages, keys: VecDeque::new(), asked: VecDeque::new(), keys_each: 1 }
-    }
-
-    /// The next objects; `None` after the last. Keys that were deleted meanwhile are left out.
-    async fn next(&mut self) -> Result<Option<Vec<(String, Object)>>, ClientError> {
-        // Of large objects only the next one is read ahead.
-        while self.asked.len() < if self.keys_each == 1 { 2 } else { REQUESTS } {
-            if self.keys.is_empty() {
-                let Some(page) = self.pages.next().await? else { break };
-                self.keys.extend(page);
-                continue;
-            }
-            let keys: Vec<String> = self.keys.drain(..self.keys_each.min(self.keys.len())).collect();
-            self.asked.push_back(tokio::spawn(read(self.client.clone(), keys)));
+/// Checks that a listed key without an object was deleted. Returns its object if it was written again meanwhile.
+async fn confirm_deleted(client: &StarClient, key: &str) -> Result<Option<Object>, CliError> {
+    for _ in 0..REREADS {
+        if client.list(key, None, 1).await?.keys.first().is_none_or(|first| first != key) {
+            return Ok(None);
         }
-        let Some(asked) = self.asked.pop_front() else { return Ok(None) };
-        let objects = asked.await.expect("a read does not panic, and nobody aborts it")?;
-        let bytes: usize = objects.iter().map(|(_, object)| object.value.len()).sum();
-        let fitting = ANSWER_BYTES * objects.len() / bytes.max(1);
-        self.keys_each = fitting.clamp(1, KEYS_MAX.min(2 * self.keys_each));
-        Ok(Some(objects))
+        if let Some(object) = client.get(key).await.map_err(|error| fetch::unreadable(key, error))? {
+            return Ok(Some(object));
+        }
     }
-}
-
-async fn read(client: StarClient, keys: Vec<String>) -> Result<Vec<(String, Object)>, ClientError> {
-    let names: Vec<&str> = keys.iter().map(String::as_str).collect();
-    let found = client.get_many(&names).await?;
-    Ok(keys.into_iter().zip(found).filter_map(|(key, object)| Some((key, object?))).collect())
+    let error = CliError::new(format!("the backup would lack {key:?}: the key is listed, but reads find no object"));
+    Err(error.hint("check `star status` for damage, then write or delete that key"))
 }

@@ -1,5 +1,7 @@
 //! `star ls`: lists keys.
 
+use std::io::{self, Write};
+
 use clap::Args;
 use serde_json::json;
 use star::{ClientError, StarClient};
@@ -7,7 +9,7 @@ use star::{ClientError, StarClient};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     connection,
-    error::{CliResult, Exit},
+    error::{CliError, CliResult, Exit},
     output,
 };
 
@@ -19,6 +21,7 @@ Examples:
   star ls                     the first 1000 keys
   star ls photos/ --all       every key that begins with photos/
   star ls --limit 10 --json   {\"keys\":[…],\"more\":true}
+  star ls tmp/ --all -z | xargs -0 -n 1 star del
 Each page is read at one moment, the whole listing is not.";
 
 #[derive(Debug, Args)]
@@ -33,6 +36,9 @@ pub(crate) struct LsArgs {
     /// All keys
     #[arg(long)]
     all: bool,
+    /// End each key with a NUL byte instead of a line break, for `xargs -0`
+    #[arg(short = 'z', long)]
+    null: bool,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -48,15 +54,35 @@ pub(crate) fn run(global: &GlobalArgs, args: &LsArgs) -> CliResult {
         }
         let mut pages = Pages::new(&client, &args.prefix, limit);
         while let Some(keys) = pages.next().await? {
-            if !keys.is_empty() {
-                output::line(keys.join("\n"))?;
-            }
+            if args.null { print_with_nul(&keys)? } else { print_lines(&keys)? }
         }
         if pages.more {
             output::note(format!("there are more; --all prints them, or --limit with more than {limit}"));
         }
         Ok(Exit::Done)
     })
+}
+
+/// Prints one key a line. Fails in a pipe at a key with a line break, which the reader would take for two other keys.
+pub(super) fn print_lines(keys: &[String]) -> Result<(), CliError> {
+    if let Some(key) = keys.iter().find(|key| key.contains('\n')).filter(|_| !output::stdout_is_terminal()) {
+        let error = CliError::new(format!("cannot print the key {key:?} on one line: it contains a line break"));
+        return Err(error.hint("use `star ls --null` or `star ls --json`"));
+    }
+    if !keys.is_empty() {
+        output::data_line(keys.iter().map(|key| output::key_field(key)).collect::<Vec<_>>().join("\n"))?;
+    }
+    Ok(())
+}
+
+fn print_with_nul(keys: &[String]) -> Result<(), CliError> {
+    if let Some(key) = keys.iter().find(|key| key.contains('\0')) {
+        let error = CliError::new(format!("cannot end the key {key:?} with a NUL byte: it contains one"));
+        return Err(error.hint("use `star ls --json`"));
+    }
+    let mut out = io::stdout().lock();
+    keys.iter().try_for_each(|key| write!(out, "{key}\0"))?;
+    Ok(out.flush()?)
 }
 
 /// At most `limit` keys in order, and whether there are more.

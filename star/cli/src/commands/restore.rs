@@ -11,15 +11,16 @@ use bytes::Bytes;
 use clap::Args;
 use indicatif::ProgressBar;
 use serde_json::json;
-use star::{CasOutcome, ClientError, Object, StarClient};
-use star_core::{Version, message::Condition, store::Encoding};
+use star::{CasOutcome, ClientError, StarClient};
+use star_core::{ErrorCode, Version, message::Condition, store::Encoding};
 use tokio::task::JoinSet;
 
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     backup_file::{Head, Reader},
-    connection,
+    cluster_state, connection,
     error::{CliError, CliResult, Exit},
+    fetch::{self, Fetcher},
     output,
     signals::Signals,
     value,
@@ -31,7 +32,7 @@ Examples:
   gunzip < objects.bak.gz | star restore -
   star restore objects.bak --overwrite       also objects that others have changed since
 The whole file is checked before anything is written; what comes from a pipe is kept in the directory for temporary files ($TMPDIR)
-until then. Objects get new versions. Objects that are not in the backup stay. After an interruption, run the command again: it
+until then. Objects get versions above all in the backup. Objects that are not in the backup stay. After an interruption, run the command again: it
 goes on with what is missing.
 Exit code 1: some keys hold other objects, and were left as they are.";
 
@@ -57,15 +58,17 @@ pub(crate) struct RestoreArgs {
 
 pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
     let (mut file, name) = open(&args.file)?;
-    check(&file, &name)?;
+    let highest = check(&file, &name)?;
     file.rewind().map_err(|error| unreadable(&name, &error))?;
     connection::runtime()?.block_on(async {
         let mut signals = Signals::new()?;
         let client = connection::client(global, &args.connect).await?;
+        let generation = generation(&client, args, highest).await?;
         let mut restoring = Restoring {
             global,
-            client,
-            overwrites: args.overwrite,
+            client: client.clone(),
+            mode: Mode { overwrites: args.overwrite, generation },
+            fetcher: Fetcher::new(&client),
             count: Count::default(),
             progress: value::progress(file.metadata().map_or(0, |found| found.len()), "restoring"),
             under_way: JoinSet::new(),
@@ -121,14 +124,34 @@ fn unreadable(name: &str, error: &io::Error) -> CliError {
     CliError::new(format!("cannot read {name}: {error}"))
 }
 
-fn check(file: &File, name: &str) -> Result<(), CliError> {
+/// Chooses the generation of the restored versions. It also exceeds versions that the old cluster gave after the backup.
+async fn generation(client: &StarClient, args: &RestoreArgs, highest: Version) -> Result<Option<u32>, CliError> {
+    let generation = highest.after_loss().generation();
+    if generation > Version::GENERATION_MAX {
+        let error = CliError::new(format!("the backup has version {highest}, which is too high to continue from"));
+        return Err(error.hint("restore another backup: Star gives no such versions"));
+    }
+    if cluster_state::current(client, args.connect.timeout).await?.level() >= 1 {
+        return Ok(Some(generation));
+    }
+    output::note(
+        "warning: some servers run an older release, so restored objects may get lower versions than they had. A stale \
+         compare-and-set can then succeed. Upgrade all servers, and run the restore again",
+    );
+    Ok(None)
+}
+
+/// Verifies the file, and returns its highest version.
+fn check(file: &File, name: &str) -> Result<Version, CliError> {
+    let mut highest = Version(0);
     let progress = value::progress(file.metadata().map_or(0, |found| found.len()), "checking");
     let mut reader = Reader::begin(progress.wrap_read(BufReader::with_capacity(BATCH_BYTES as usize, file)), name)?;
     while let Some(head) = reader.next()? {
+        highest = highest.max(head.version);
         reader.pass(&head)?;
     }
     progress.finish_and_clear();
-    Ok(())
+    Ok(highest)
 }
 
 /// What came of the objects so far.
@@ -166,8 +189,42 @@ impl Count {
 /// An object of the backup.
 struct Wanted {
     key: String,
+    version: Version,
     encoding: Encoding,
     value: Bytes,
+}
+
+/// How objects are written.
+#[derive(Clone, Copy)]
+struct Mode {
+    overwrites: bool,
+    /// The generation of the new versions; `None` if some server cannot restore versions.
+    generation: Option<u32>,
+}
+
+/// What a key holds in the cluster, compared with the backup.
+#[derive(Clone, Copy)]
+enum Found {
+    /// No object, or one whose value is unreadable.
+    Nothing,
+    Equal(Version),
+    Other(Version),
+}
+
+impl Found {
+    fn of(object: Option<&star::Object>, wanted: &Wanted) -> Self {
+        match object {
+            None => Self::Nothing,
+            Some(found) if found.encoding == wanted.encoding && found.value == wanted.value => {
+                Self::Equal(found.version)
+            }
+            Some(found) => Self::Other(found.version),
+        }
+    }
+}
+
+fn is_damaged(error: &ClientError) -> bool {
+    matches!(error, ClientError::Refused(failure) if failure.code == ErrorCode::Damaged)
 }
 
 enum Outcome {
@@ -183,7 +240,8 @@ type Batch = (u64, Vec<Outcome>);
 struct Restoring<'g> {
     global: &'g GlobalArgs,
     client: StarClient,
-    overwrites: bool,
+    fetcher: Fetcher,
+    mode: Mode,
     count: Count,
     progress: ProgressBar,
     under_way: JoinSet<Result<Batch, CliError>>,
@@ -198,7 +256,7 @@ impl Restoring<'_> {
         while let Some(head) = reader.next()? {
             let value_bytes = u64::from(head.value_bytes);
             if batch.len() == BATCH_OBJECTS || batch_bytes + value_bytes > BATCH_BYTES {
-                self.begin(std::mem::take(&mut batch), std::mem::take(&mut batch_bytes));
+                self.begin(std::mem::take(&mut batch), std::mem::take(&mut batch_bytes)).await?;
             }
             while self.under_way.len() >= BATCHES
                 || !self.under_way.is_empty() && self.under_way_bytes + value_bytes > UNDER_WAY_BYTES
@@ -206,11 +264,11 @@ impl Restoring<'_> {
                 self.finish_one().await?;
             }
             let value = reader.value(&head)?;
-            let Head { key, encoding, .. } = head;
-            batch.push(Wanted { key, encoding, value });
+            let Head { key, version, encoding, .. } = head;
+            batch.push(Wanted { key, version, encoding, value });
             batch_bytes += value_bytes;
         }
-        self.begin(batch, batch_bytes);
+        self.begin(batch, batch_bytes).await?;
         while !self.under_way.is_empty() {
             self.finish_one().await?;
         }
@@ -218,10 +276,24 @@ impl Restoring<'_> {
         Ok(())
     }
 
-    fn begin(&mut self, batch: Vec<Wanted>, bytes: u64) {
-        let (client, overwrites) = (self.client.clone(), self.overwrites);
+    /// Compares a batch with the cluster, and starts its writes. Only one answer with the cluster's values is in memory at a time.
+    async fn begin(&mut self, batch: Vec<Wanted>, bytes: u64) -> Result<(), CliError> {
+        let keys: Vec<&str> = batch.iter().map(|wanted| wanted.key.as_str()).collect();
+        let mut found = Vec::with_capacity(keys.len());
+        while found.len() < keys.len() {
+            let at = found.len();
+            match self.fetcher.leading(&keys[at..]).await {
+                Ok(objects) => {
+                    found.extend(objects.iter().zip(&batch[at..]).map(|(one, wanted)| Found::of(one.as_ref(), wanted)))
+                }
+                Err(error) if is_damaged(&error) => found.push(Found::Nothing),
+                Err(error) => return Err(fetch::unreadable(keys[at], error)),
+            }
+        }
+        let (client, mode) = (self.client.clone(), self.mode);
         self.under_way_bytes += bytes;
-        self.under_way.spawn(async move { Ok((bytes, put_all(client, batch, overwrites).await?)) });
+        self.under_way.spawn(async move { Ok((bytes, put_all(client, batch, found, mode).await?)) });
+        Ok(())
     }
 
     async fn finish_one(&mut self) -> Result<(), CliError> {
@@ -250,14 +322,17 @@ fn tell_other(global: &GlobalArgs, key: &str, version: Version) -> io::Result<()
     Ok(())
 }
 
-async fn put_all(client: StarClient, batch: Vec<Wanted>, overwrites: bool) -> Result<Vec<Outcome>, CliError> {
-    let keys: Vec<&str> = batch.iter().map(|wanted| wanted.key.as_str()).collect();
-    let found = client.get_many(&keys).await?;
+async fn put_all(
+    client: StarClient,
+    batch: Vec<Wanted>,
+    found: Vec<Found>,
+    mode: Mode,
+) -> Result<Vec<Outcome>, CliError> {
     let mut writes = JoinSet::new();
     for (wanted, found) in batch.into_iter().zip(found) {
         let client = client.clone();
         writes.spawn(async move {
-            let written = put(&client, &wanted, found, overwrites).await;
+            let written = put(&client, &wanted, found, mode).await;
             written.map_err(|error| CliError::from(error).context(format!("cannot restore {:?}", wanted.key)))
         });
     }
@@ -268,25 +343,28 @@ async fn put_all(client: StarClient, batch: Vec<Wanted>, overwrites: bool) -> Re
     Ok(outcomes)
 }
 
-/// Writes an object where its key holds this one, or none.
-async fn put(
-    client: &StarClient,
-    wanted: &Wanted,
-    mut found: Option<Object>,
-    overwrites: bool,
-) -> Result<Outcome, ClientError> {
-    let Wanted { key, encoding, value } = wanted;
+/// Writes an object by compare-and-set, unless its key holds it already, or holds another one that must stay.
+async fn put(client: &StarClient, wanted: &Wanted, mut found: Found, mode: Mode) -> Result<Outcome, ClientError> {
+    let Wanted { key, version, encoding, value } = wanted;
     loop {
-        let condition = match found {
-            Some(found) if found.encoding == *encoding && found.value == *value => return Ok(Outcome::Unchanged),
-            Some(found) if !overwrites => return Ok(Outcome::Other(key.clone(), found.version)),
-            _ if overwrites => Condition::Always,
-            _ => Condition::IfAbsent,
+        let expected = match found {
+            Found::Equal(has) if has >= *version || mode.generation.is_none() => return Ok(Outcome::Unchanged),
+            Found::Other(has) if !mode.overwrites => return Ok(Outcome::Other(key.clone(), has)),
+            Found::Equal(has) | Found::Other(has) => has,
+            Found::Nothing => Version(0),
         };
-        match client.write(key, value.clone(), *encoding, condition).await? {
+        let condition = match mode.generation {
+            Some(generation) => Condition::Restore { expected, generation },
+            None => Condition::IfVersion(expected),
+        };
+        found = match client.write(key, value.clone(), *encoding, condition).await? {
             CasOutcome::Written(_) => return Ok(Outcome::Restored),
-            // Somebody has written it in between.
-            CasOutcome::Conflict(_) => found = client.get(key).await?,
-        }
+            CasOutcome::Conflict(Version(0)) => Found::Nothing,
+            CasOutcome::Conflict(has) if mode.overwrites => Found::Other(has),
+            CasOutcome::Conflict(has) => match client.get(key).await {
+                Err(error) if is_damaged(&error) => Found::Other(has),
+                object => Found::of(object?.as_ref(), wanted),
+            },
+        };
     }
 }

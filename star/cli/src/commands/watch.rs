@@ -66,10 +66,11 @@ async fn watch(global: &GlobalArgs, args: &WatchArgs, client: &StarClient) -> Cl
 }
 
 fn print(global: &GlobalArgs, Notice { key, version, value_bytes }: &Notice) -> std::io::Result<()> {
+    let field = output::key_field(key);
     match value_bytes {
         Some(bytes) if global.json => output::json_line(&json!({"key": key, "version": version, "size": bytes})),
         None if global.json => output::json_line(&json!({"key": key, "version": version, "deleted": true})),
-        Some(bytes) => output::line(format!("{key}  version {version}  {}", output::bytes(*bytes))),
-        None => output::line(format!("{key}  version {version}  deleted")),
+        Some(bytes) => output::data_line(format!("{field}  version {version}  {}", output::bytes(*bytes))),
+        None => output::data_line(format!("{field}  version {version}  deleted")),
     }
 }

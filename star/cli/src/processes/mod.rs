@@ -109,6 +109,13 @@ impl Processes {
         self.children[server].kill();
     }
 
+    /// Kills all servers at once, and removes their mapped stores. Only journals and the control plane are left.
+    pub fn crash_all(&mut self) -> Result<(), CliError> {
+        self.children.iter_mut().for_each(|child| child.signal(Signal::KILL));
+        self.children.iter_mut().for_each(Child::kill);
+        Ok(self.plan.remove_stores()?)
+    }
+
     /// Stops a server in good order; the error says what was wrong with its end.
     pub async fn stop_one(&mut self, server: usize) -> Result<(), CliError> {
         self.children[server].terminate();

@@ -38,6 +38,8 @@ pub struct Plan {
     stores: OwnDirectory,
     /// Logs, and the servers' parts of the control plane.
     records: OwnDirectory,
+    /// The journals, if `records` is on a memory file system.
+    journals: Option<OwnDirectory>,
     keeps_logs: bool,
     /// Directories that others may use too, and that did not exist before.
     new_directories: Vec<PathBuf>,
@@ -99,6 +101,25 @@ impl Plan {
         self
     }
 
+    /// Makes synced journals the default; `--set journal.sync=…` still wins. They go to `/var/tmp` if temporary files are in memory.
+    pub fn with_journals(mut self, what: &str) -> Result<Self, CliError> {
+        self.overrides[0] = set("journal.sync", "always");
+        let default = set("journal.directory", &self.records.path().join("journal").to_string_lossy());
+        let is_default = self.overrides.iter().rfind(|(key, _)| *key == default.0) == Some(&default);
+        let disk = Path::new("/var/tmp");
+        if is_default && is_in_memory(self.records.path()) && !is_in_memory(disk) && free_bytes(disk).is_some() {
+            let journals = OwnDirectory::make(disk, what)?;
+            self.overrides.push(set("journal.directory", &journals.path().to_string_lossy()));
+            self.journals = Some(journals);
+        }
+        Ok(self)
+    }
+
+    /// Removes the mapped stores, as a restart of the machine would.
+    pub(super) fn remove_stores(&self) -> std::io::Result<()> {
+        fs::read_dir(self.stores.path())?.try_for_each(|entry| fs::remove_dir_all(entry?.path()))
+    }
+
     /// `base`: the configuration, for where stores are. `own`: the keys that are set over it, for logs in this directory.
     fn new(
         args: &GlobalArgs,
@@ -154,6 +175,7 @@ impl Plan {
             preloaded: None,
             stores,
             records,
+            journals: None,
             keeps_logs: false,
             new_directories,
         })
@@ -183,6 +205,7 @@ impl Plan {
     /// Removes the stores, the logs, and directories that are empty then.
     fn clean_up(&self) {
         self.stores.remove();
+        self.journals.iter().for_each(OwnDirectory::remove);
         if self.keeps_logs {
             self.records.keep_but("control");
         } else {
@@ -222,6 +245,11 @@ fn place_for_stores(config: &Config) -> PathBuf {
         instead.display()
     ));
     instead
+}
+
+fn is_in_memory(directory: &Path) -> bool {
+    const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
+    rustix::fs::statfs(directory).is_ok_and(|found| found.f_type == TMPFS_MAGIC)
 }
 
 /// The room where a directory is or would be made; `None` if this user may not make it.

@@ -22,7 +22,7 @@ use progress::Progress;
 use proof::{Check, Proof};
 use report::DemoReport;
 use shared::Shared;
-use star_core::config::Config;
+use star_core::config::{Config, SyncMode};
 use star_history::linearizable::wgl;
 use tokio::task::LocalSet;
 use tree::Tree;
@@ -44,7 +44,8 @@ Examples:
   star demo ~/pictures --servers 3 --seconds 20
 What it does: stores every file through servers chosen at random while other clients read through all servers;
 proves each object byte for byte from every server; overwrites, deletes and compares-and-sets under load; proves
-again; puts everything back and proves that; then checks the recorded history of all clients for linearizability.
+again; puts everything back and proves that; kills all servers, removes their mapped stores, restarts them from
+their journals and proves everything again; then checks the recorded history of all clients for linearizability.
 Directories named .git and target, and symbolic links, are left out. Exit code 1: a proof failed.";
 
 /// Room in each store beside twice the tree's bytes: for versions under way and the store's own overhead.
@@ -64,6 +65,9 @@ pub(crate) struct DemoArgs {
     /// The most bytes of files in all; more are left out, and said so
     #[arg(long, value_name = "SIZE", default_value = "256MiB")]
     limit: ByteSize,
+    /// Run without journals, and leave out the restart
+    #[arg(long)]
+    memory_only: bool,
 }
 
 fn seconds(text: &str) -> Result<f64, String> {
@@ -88,6 +92,8 @@ pub(crate) fn run(global: &GlobalArgs, args: &DemoArgs) -> CliResult {
     let own =
         [("store.capacity_bytes".to_owned(), capacity.to_string()), ("store.entries_max".to_owned(), "0".to_owned())];
     let plan = Plan::own_cluster(global, "demo", usize::from(args.servers), &own)?;
+    let plan = if args.memory_only { plan } else { plan.with_journals("demo")? };
+    let config = plan.config(global)?;
     connection::runtime()?.block_on(async {
         let mut signals = Signals::new()?;
         let mut processes = Processes::start(plan)?;
@@ -144,6 +150,14 @@ async fn demonstrate(
         reader.await??;
     }
     let cluster = processes.status().await;
+    if config.journal.sync != SyncMode::Off {
+        let stage = progress.stage("restarting all servers", count as u64);
+        processes.crash_all()?;
+        (0..count).try_for_each(|server| processes.start_again(server))?;
+        shared.reopen_stores(&processes.ready(|serving| stage.set(serving as u64)).await?);
+        stage.done(&format!("{count} servers killed, their mapped stores removed, and restarted from their journals"));
+        checks.push(proof.everywhere("all servers killed and restarted", progress).await?);
+    }
     checks.push(linearizable(&shared, progress));
     Ok(DemoReport::new(tree, &shared, &cluster, &checks))
 }

@@ -9,7 +9,12 @@ use star_history::{Done, Op, random::Random};
 use star_objstore::{Answer, Reader};
 
 use super::record::Record;
-use crate::{change::Change, connection, error::CliError, status::ClusterStatus};
+use crate::{
+    change::Change,
+    connection,
+    error::CliError,
+    status::{ClusterStatus, ServerLine},
+};
 
 /// How long an operation may be tried. A healthy cluster on a loaded machine is far below.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(20);
@@ -29,7 +34,7 @@ pub(super) struct Door {
     /// Talks to this server alone.
     pub(super) client: StarClient,
     pub(super) addr: String,
-    reader: Option<Reader>,
+    reader: RefCell<Option<Reader>>,
 }
 
 /// What came of a write.
@@ -63,8 +68,7 @@ impl Shared {
             let options = connection::options(config, GIVE_UP_AFTER, Transport::Tcp);
             let options = Options { only_given: true, ..options };
             let client = StarClient::connect(std::slice::from_ref(&server.addr), options).await?;
-            let path = server.own.as_ref().and_then(ServerStatus::store_path);
-            let reader = path.and_then(|path| Reader::open(path).ok());
+            let reader = RefCell::new(open_store(server));
             servers.push(Door { name: server.name.clone(), client, addr: server.addr.clone(), reader });
         }
         if servers.is_empty() {
@@ -77,6 +81,13 @@ impl Shared {
             begin,
             random: RefCell::new(Random::new(begin.0)),
         })
+    }
+
+    /// Opens the mapped stores that the servers made at their restart.
+    pub(super) fn reopen_stores(&self, cluster: &ClusterStatus) {
+        for door in &self.servers {
+            door.reader.replace(cluster.servers.iter().find(|server| server.name == door.name).and_then(open_store));
+        }
     }
 
     /// Time since the demonstration began.
@@ -139,7 +150,8 @@ impl Shared {
     /// A read from the mapped store of this server, into `buffer`.
     pub(super) fn read_mapped(&self, client: u32, server: usize, key: &str, buffer: &mut Vec<u8>) -> Mapped {
         let call = self.now();
-        let Some(reader) = &self.servers[server].reader else { return Mapped::Ask };
+        let reader = self.servers[server].reader.borrow();
+        let Some(reader) = &*reader else { return Mapped::Ask };
         let found = match reader.get(&Key::new(key), buffer) {
             Answer::Found { version, .. } => Some(version),
             Answer::NotFound => None,
@@ -156,4 +168,8 @@ impl Shared {
         let done = Done { client, op: Op::Read, key, value, version, if_version: None, call, ret, ok: true };
         self.record.borrow_mut().add(&done);
     }
+}
+
+fn open_store(server: &ServerLine) -> Option<Reader> {
+    Reader::open(server.own.as_ref().and_then(ServerStatus::store_path)?).ok()
 }

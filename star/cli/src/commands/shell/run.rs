@@ -120,7 +120,7 @@ impl Session {
                     Ok(output::json_line(&JsonObject::new(key, &object)).map(|()| Exit::Done)?)
                 }
                 Some(object) => {
-                    output::line(String::from_utf8_lossy(&object.value))?;
+                    output::data_line(String::from_utf8_lossy(&object.value))?;
                     Ok(Exit::Done)
                 }
                 None => get::missing(&self.global, key),
@@ -193,7 +193,7 @@ impl Session {
             return Ok(Exit::Done);
         }
         if !keys.is_empty() {
-            output::line(keys.join("\n"))?;
+            super::super::ls::print_lines(&keys)?;
         }
         if more {
             output::note(format!("there are more than {LIST_KEYS}: ask for a longer prefix, or use `star ls --all`"));

@@ -136,6 +136,6 @@ fn print_object(global: &GlobalArgs, key: &str, value: &[u8], encoding: Encoding
     if global.json {
         output::json_line(&JsonObject::of_parts(key, value, encoding, version))
     } else {
-        output::line(format!("{}\t{}\t{key}", version.0, value.len()))
+        output::data_line(format!("{}\t{}\t{}", version.0, value.len(), output::key_field(key)))
     }
 }

@@ -1,0 +1,67 @@
+//! The cluster's current document, and whether a star lost writes between two of them.
+
+use std::time::Duration;
+
+use star::StarClient;
+use star_core::{Clock, ClusterState};
+
+use crate::{error::CliError, status};
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// Returns the newest document among the servers that hold a lease.
+pub(crate) async fn current(client: &StarClient, timeout: Duration) -> Result<ClusterState, CliError> {
+    let deadline = Clock.now() + timeout;
+    let known: Vec<_> = client.addresses().into_iter().map(|addr| (addr.clone(), addr)).collect();
+    loop {
+        let servers = status::gather(&known, ANSWER_WITHIN).await.servers;
+        let leased = servers.into_iter().filter_map(|server| server.own).filter(|own| own.lease_ms > 0);
+        let epochs = |state: &ClusterState| state.stars.iter().map(|view| view.epoch.0).sum::<u64>();
+        if let Some(state) = leased.filter_map(|own| own.cluster).max_by_key(epochs) {
+            return Ok(state);
+        }
+        if Clock.now() >= deadline {
+            let error = CliError::new("cannot read the cluster's state: no server with a lease answers");
+            return Err(error.hint("`star status` shows which servers answer"));
+        }
+        tokio::time::sleep(RETRY_AFTER).await;
+    }
+}
+
+/// Describes the first event between two documents that may have lost objects.
+pub(crate) fn loss_between(before: &ClusterState, after: &ClusterState) -> Option<String> {
+    if before.cluster != after.cluster {
+        return Some(format!("cluster {} was replaced by {}", before.cluster, after.cluster));
+    }
+    before.stars.iter().zip(&after.stars).find_map(|(before, after)| {
+        if before.founded != after.founded {
+            return Some(format!("star {} was reset", after.star));
+        }
+        // A view records only the last resumption, so a lossless one could hide an earlier one that was not.
+        let has_resumed = before.resumed != after.resumed || after.may_lack_writes && !before.may_lack_writes;
+        has_resumed.then(|| format!("star {} resumed from a stored state after all its servers stopped", after.star))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use star_core::{Epoch, View, view::Resumed};
+
+    use super::*;
+
+    #[test]
+    fn resets_and_resumptions_count_as_loss_and_view_changes_do_not() {
+        let before = ClusterState { stars: vec![View::default()], ..ClusterState::default() };
+        let loss = |change: fn(&mut ClusterState)| {
+            let mut after = before.clone();
+            change(&mut after);
+            loss_between(&before, &after).unwrap_or_default()
+        };
+        assert_eq!(loss(|state| state.stars[0].epoch = Epoch(9)), "");
+        assert!(loss(|state| state.cluster = "other".into()).contains("replaced"));
+        assert!(loss(|state| state.stars[0].founded = Epoch(9)).contains("reset"));
+        assert!(loss(|state| state.stars[0].resumed = Some(Resumed::default())).contains("resumed"));
+        assert!(loss(|state| state.stars[0].may_lack_writes = true).contains("resumed"));
+    }
+}
