@@ -47,7 +47,8 @@ fn nothing_is_lost_with_the_embedded_control_plane() {
 
 #[test]
 fn nothing_is_lost_when_all_servers_are_killed() {
-    let report = chaos(&["--seconds", "40", "--servers", "5", "--faults", "all,staggered,paused,restart"]);
+    let report =
+        chaos(&["--seconds", "40", "--servers", "5", "--faults", "all,staggered,paused,restart", "--memory-only"]);
     for kind in ["all servers", "one by one", "SIGSTOP of some", "before it has joined"] {
         assert!(had(&report, kind) > 0, "{kind}: {report:#}");
     }
@@ -62,7 +63,8 @@ fn nothing_is_lost_when_all_servers_are_killed_again_as_they_register() {
 #[test]
 fn nothing_is_lost_while_a_server_has_no_time() {
     // Whether anybody is taken out of a view depends on the machine: that is reported, and not asserted.
-    let report = chaos(&["--seconds", "8", "--servers", "3", "--faults", "busy,link", "--busy-seconds", "3"]);
+    let report =
+        chaos(&["--seconds", "8", "--servers", "3", "--faults", "busy,link", "--memory-only", "--busy-seconds", "3"]);
     let busy = &report["busy"];
     assert!(had(&report, "saturated") > 0 && busy["requests"].as_u64() > Some(0), "{report:#}");
     assert!(busy["epochs"].as_u64() >= busy["taken_out"].as_u64().map(|members| members.min(1)), "{report:#}");

@@ -2,7 +2,7 @@
 //!
 //! Faults are had by processes. With several write threads each is as many servers, and all of them have the fault.
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
 use star_cli::{
     args::GlobalArgs,
@@ -14,10 +14,13 @@ use star_cli::{
 use star_core::{
     Clock,
     cluster::{ServerInfo, neighbour_name},
-    config::{Backend, Config},
+    config::{Backend, Config, SyncMode},
 };
 
-use super::{ChaosArgs, ControlArg, disk::FullDisk, faults::Kind, power_disk::PowerDisk, redis::Redis, shared::Shared};
+use super::{
+    ChaosArgs, ControlArg, disk::FullDisk, faults::Kind, power_disk::PowerDisk, redis::Redis, shared::Shared,
+    snapshots::Snapshots,
+};
 
 /// How long healing may take, on a loaded machine.
 const WHOLE_WITHIN: Duration = Duration::from_secs(45);
@@ -25,8 +28,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(30);
 /// Room for what is written, and no more: every server has its store in memory.
 const STORE: [(&str, &str); 2] = [("limits.value_bytes_max", "\"4 MiB\""), ("store.capacity_bytes", "\"96 MiB\"")];
 /// Room for a part of it.
-const LITTLE_STORE: [(&str, &str); 3] =
-    [("limits.value_bytes_max", "\"1 MiB\""), ("store.capacity_bytes", "\"12 MiB\""), ("journal.sync", "\"always\"")];
+const LITTLE_STORE: [(&str, &str); 2] =
+    [("limits.value_bytes_max", "\"1 MiB\""), ("store.capacity_bytes", "\"12 MiB\"")];
 
 /// The disk of the first server's part of the embedded control plane. Says why there is none.
 fn small_disk(config: &Config) -> Option<FullDisk> {
@@ -58,8 +61,9 @@ pub(super) struct Cluster {
     pub(super) disk: Option<FullDisk>,
     /// With journals and the control plane, if power is to fail.
     pub(super) power_disk: Option<PowerDisk>,
-    /// The directory of the mapped stores.
-    pub(super) stores: PathBuf,
+    pub(super) snapshots: Snapshots,
+    /// Whether writes are acknowledged before they are synced.
+    pub(super) syncs_soon: bool,
     /// The first server of each process.
     pub(super) servers: Vec<ServerInfo>,
     /// How many servers a process has.
@@ -87,7 +91,6 @@ impl Cluster {
         if let Some(disk) = &power_disk {
             let quoted = |name| serde_json::Value::from(disk.path().join(name).to_string_lossy()).to_string();
             own.extend([
-                ("journal.sync".to_owned(), "\"always\"".to_owned()),
                 ("journal.directory".to_owned(), quoted("journal")),
                 ("control.directory".to_owned(), quoted("control")),
             ]);
@@ -96,6 +99,9 @@ impl Cluster {
             own.push(("store.keep".to_owned(), "true".to_owned()));
         }
         let mut plan = Plan::own_cluster(global, "chaos", usize::from(args.servers), &own)?;
+        if !args.memory_only {
+            plan = plan.with_journals("chaos")?;
+        }
         if let Some(library) = &args.preload {
             plan.preload(library.clone());
         }
@@ -103,8 +109,9 @@ impl Cluster {
         let lease = Duration::from_millis(config.control.lease_ttl_ms);
         let (servers, writers) = (config.cluster.servers.clone(), config.server.writers);
         let disk = if faults.contains(&Kind::Disk) { small_disk(&config) } else { None };
-        let (stores, processes) = (config.store.directory.clone(), Processes::start(plan)?);
-        Ok((Self { processes, redis, disk, power_disk, stores, servers, writers, lease }, config))
+        let syncs_soon = config.journal.sync == SyncMode::Soon;
+        let (snapshots, processes) = (Snapshots::new(config.journal_directory()), Processes::start(plan)?);
+        Ok((Self { processes, redis, disk, power_disk, snapshots, syncs_soon, servers, writers, lease }, config))
     }
 
     /// The disk of the fault `power`.

@@ -53,8 +53,8 @@ pub(super) enum Kind {
     /// The disk of one server's part of the embedded control plane full for some seconds. Only when asked for: it mounts a
     /// small file system
     Disk,
-    /// All servers at once without power: only what was synced to disk is left. Only when asked for: the servers keep
-    /// journals then, on a file system that is mounted for the run, which needs root
+    /// All servers at once without power: only what was synced to disk is left. Only when asked for: the journals
+    /// are then on a file system that is mounted for the run, which needs root
     Power,
     /// A server saturated for --busy-seconds: by requests without end, and by a thread that spins on every core. Only
     /// when asked for; nobody should be taken out of a view
@@ -97,10 +97,12 @@ impl Chaos<'_> {
         }
     }
 
-    /// Lets some time pass in which nothing is broken.
-    pub(super) async fn rest(&mut self) {
+    /// Lets some time pass in which nothing is broken. After a power failure it is short, so that a run has many of them.
+    pub(super) async fn rest(&mut self, after: Option<Kind>) {
         self.shared.record.borrow_mut().gaps.begin(self.shared.now());
-        self.pause(500, 1500).await;
+        let (low_ms, high_ms) = if after == Some(Kind::Power) { (50, 400) } else { (500, 1500) };
+        self.pause(low_ms, high_ms).await;
+        self.cluster.snapshots.scan();
         self.end(Phase::Quiet, &[]);
     }
 

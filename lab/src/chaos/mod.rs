@@ -14,6 +14,7 @@ mod record;
 mod redis;
 mod report;
 mod shared;
+mod snapshots;
 mod starts;
 mod verdict;
 
@@ -50,13 +51,15 @@ Examples:
   star chaos --seconds 600 --control redis --faults kill,control
   star chaos --faults all,again,staggered     are all objects there after a full stop?
   star chaos --faults power --failures 200    does every acknowledged write survive a power failure?
+  star chaos --faults power --set journal.sync=soon   are only the writes of the last 0.1 s lost?
   star chaos --little-memory                  the same as the first, with most values on disk
   star chaos --faults busy --busy-seconds 60  is a server evicted that has no time?
   star chaos --set server.writers=2           the same as the first, with two threads that write in each process
 What it does: clients write, delete, compare-and-set and read all the time, through all servers and their mapped
 stores, while servers are killed (one, two or all at a time), stopped beyond their lease, cut off from one another and
 restarted, and the control plane goes away and comes back. After each fault it waits until every server serves again.
-With the fault `power` the servers keep journals on a disk of the run's own. All lose power at once: nothing more comes to
+The servers keep journals, unless --memory-only is given.
+With the fault `power` the journals are on a disk of the run's own. All lose power at once: nothing more comes to
 the disk, and the objects in memory are gone. Then every object must be back at every server.
 At the end it reads everything at every server, and checks the history of all clients for linearizability.
 Exit code 1: a write was lost, a read was stale, or the cluster did not heal; the history and the logs are kept.";
@@ -93,7 +96,10 @@ pub(crate) struct ChaosArgs {
     /// What is broken
     #[arg(long, value_name = "KINDS", value_delimiter = ',', default_value = DEFAULT_FAULTS)]
     faults: Vec<Kind>,
-    /// Have servers keep journals, and so little memory that most large values are only on their disks
+    /// Run without journals: objects are only in the mapped stores
+    #[arg(long, conflicts_with = "little_memory")]
+    memory_only: bool,
+    /// Give servers so little memory that most large values are only on their disks
     #[arg(long)]
     little_memory: bool,
     /// How long each saturation of a server lasts
@@ -123,6 +129,9 @@ pub(crate) fn run(global: &GlobalArgs, args: &ChaosArgs) -> CliResult {
             let text =
                 "the faults `power` and `disk` cannot be in one run: each needs its own disk for the control plane";
             return Err(CliError::new(text.to_owned()));
+        }
+        if args.memory_only {
+            return Err(CliError::usage("the fault `power` needs journals").hint("leave out --memory-only"));
         }
         power_disk::with_own_mounts()?;
     }
@@ -191,7 +200,7 @@ async fn break_for(args: &ChaosArgs, chaos: &mut Chaos<'_>) -> Result<(), CliErr
     let end = chaos.shared.now() + args.time();
     let mut had = 0;
     let mut bag: Vec<Kind> = Vec::new();
-    chaos.rest().await;
+    chaos.rest(None).await;
     while args.failures.map_or(chaos.shared.now() < end, |count| had < count) {
         if bag.is_empty() {
             bag = args.faults.clone();
@@ -203,7 +212,7 @@ async fn break_for(args: &ChaosArgs, chaos: &mut Chaos<'_>) -> Result<(), CliErr
             output::note(format!("{:>7.1} s  {kind:?}{of}", chaos.shared.now().0 as f64 / 1e9));
         }
         chaos.have(kind).await?;
-        chaos.rest().await;
+        chaos.rest(Some(kind)).await;
     }
     Ok(())
 }
@@ -213,7 +222,11 @@ fn judge(args: &ChaosArgs, seed: u64, cluster: &Cluster, shared: &Shared) -> Res
     if output::stderr_is_terminal() {
         output::note(format!("checking {} operations", output::count(record.history.operations().len() as u64)));
     }
-    let verdict = Verdict::of(&record.history, &record.power_failures);
+    let verdict = if cluster.syncs_soon && !record.power_failures.is_empty() {
+        Verdict::of_bounded_loss(&record.history, &record.power_failures, &record.durable_until)
+    } else {
+        Verdict::of(&record.history, &record.power_failures)
+    };
     let is_clean = verdict.is_clean() && record.surprises.is_empty();
     let kept = match &args.history {
         Some(path) => Some(path.clone()),
@@ -225,7 +238,7 @@ fn judge(args: &ChaosArgs, seed: u64, cluster: &Cluster, shared: &Shared) -> Res
             .map_err(|error| CliError::from(error).context(format!("cannot write {}", path.display())))?;
     }
     let logs = (!is_clean).then(|| cluster.processes.log_directory().clone());
-    Ok(ChaosReport::new(args, seed, &record, verdict, kept, logs))
+    Ok(ChaosReport::new(args, seed, &record, cluster.snapshots.count(), verdict, kept, logs))
 }
 
 fn write_history(path: &Path, shared: &Shared) -> std::io::Result<()> {

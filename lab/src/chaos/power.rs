@@ -1,9 +1,9 @@
 //! The fault `power`: all servers lose power at once, and the control plane with them. Only what was synced to disk is left.
 
-use std::fs;
+use std::time::Duration;
 
-use rustix::process::Signal;
 use star_cli::error::CliError;
+use star_core::Time;
 
 use super::{
     clients::{self, FIRST_AUDITOR},
@@ -14,16 +14,21 @@ use super::{
 
 /// One in so many times power fails again while the servers come back.
 const AGAIN_ONE_IN: u64 = 4;
+/// With `sync = "soon"` a sync starts at most this long after a write was acknowledged.
+const SYNC_WITHIN: Duration = Duration::from_millis(100);
 
 impl Chaos<'_> {
     /// Power fails, now and then a second time before the servers are back. Afterwards every object must be at every server.
     pub(super) async fn power(&mut self) -> Result<(), CliError> {
         let all: Vec<usize> = self.servers().collect();
+        let at_risk = SYNC_WITHIN + self.cluster.longest_sync().await;
         loop {
+            let durable_until = Time(self.shared.now().0.saturating_sub(at_risk.as_nanos() as u64));
+            self.shared.record.borrow_mut().durable_until.push(durable_until);
             self.cluster.lose_power()?;
             self.shared.forget_mapped_stores();
             // The clients hear everything that the servers said before.
-            self.pause(20, 500).await;
+            self.pause(20, 40).await;
             self.end(Phase::PowerFailed, &all);
             self.shared.record.borrow_mut().power_failures.push(self.shared.now());
             self.cluster.power_returns().await?;
@@ -31,7 +36,7 @@ impl Chaos<'_> {
             if self.random.below(AGAIN_ONE_IN) > 0 {
                 break;
             }
-            self.pause(0, 1000).await;
+            self.pause(0, 600).await;
         }
         self.wait_until_whole(Phase::PowerBack, &all).await?;
         let count = self.shared.record.borrow().power_failures.len();
@@ -41,22 +46,19 @@ impl Chaos<'_> {
 }
 
 impl Cluster {
+    /// Returns the longest recent sync among the servers.
+    async fn longest_sync(&self) -> Duration {
+        let servers = self.processes.status().await.servers;
+        let syncs = servers.iter().filter_map(|server| Some(server.own.as_ref()?.journal?.sync_us));
+        Duration::from_micros(syncs.max().unwrap_or(0))
+    }
+
     /// Takes the power from the disk, then from all that runs.
     fn lose_power(&mut self) -> Result<(), CliError> {
         // The disk goes first: whatever a server still acknowledges must be on it already.
         self.power_disk()?.lose_power()?;
         self.kill_redis();
-        for server in 0..self.servers.len() {
-            self.processes.signal(server, Signal::KILL);
-        }
-        for server in 0..self.servers.len() {
-            self.processes.kill(server);
-        }
-        // A machine that starts has nothing in memory.
-        for entry in fs::read_dir(&self.stores)? {
-            fs::remove_dir_all(entry?.path())?;
-        }
-        Ok(())
+        self.processes.crash_all()
     }
 
     async fn power_returns(&mut self) -> Result<(), CliError> {

@@ -14,6 +14,8 @@ pub(super) struct Record {
     pub(super) busy: Busy,
     /// When servers were started after each power failure.
     pub(super) power_failures: Vec<Time>,
+    /// For each power failure: with `sync = "soon"`, every write acknowledged before this time must survive it.
+    pub(super) durable_until: Vec<Time>,
     /// What must not happen and did, in words.
     pub(super) surprises: Vec<String>,
 }
@@ -43,6 +45,7 @@ impl Record {
             counts: Counts::default(),
             busy: Busy::default(),
             power_failures: Vec::new(),
+            durable_until: Vec::new(),
             surprises: Vec::new(),
         }
     }

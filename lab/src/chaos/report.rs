@@ -29,6 +29,10 @@ pub(super) struct ChaosReport {
     faults: Faults,
     /// How often all servers lost power.
     power_failures: usize,
+    /// Acknowledged writes that power failures took within the bound of `sync = "soon"`.
+    lost_within_bound: u64,
+    /// At least this many snapshots were written.
+    snapshots: usize,
     /// How often each fault was had.
     had: BTreeMap<&'static str, usize>,
     phases: BTreeMap<&'static str, PhaseReport>,
@@ -71,6 +75,7 @@ impl ChaosReport {
         args: &ChaosArgs,
         seed: u64,
         record: &Record,
+        snapshots: usize,
         verdict: Verdict,
         history_file: Option<PathBuf>,
         logs: Option<PathBuf>,
@@ -92,6 +97,8 @@ impl ChaosReport {
             counts: record.counts,
             faults: verdict.faults,
             power_failures: record.power_failures.len(),
+            lost_within_bound: verdict.lost_within_bound,
+            snapshots,
             had: measured
                 .iter()
                 .filter(|(phase, _)| phase.is_fault())
@@ -99,7 +106,7 @@ impl ChaosReport {
                 .collect(),
             phases: measured.iter().map(|(kind, one)| (name(kind), phase(one))).collect(),
             busy: record.busy,
-            history: verdict.judgement.json(),
+            history: verdict.judgement.as_ref().map_or(Value::Null, star_cli::Judgement::json),
             surprises: record.surprises.clone(),
             history_file,
             logs,
@@ -139,15 +146,26 @@ impl ChaosReport {
             ))?;
         }
         let Faults { lost_writes, lost_to_power, stale_reads, duplicated_effects } = self.faults;
-        must_be_none("acknowledged writes lost", lost_writes)?;
+        output::line(format!("at least {} snapshots were written", output::count(self.snapshots as u64)))?;
         if self.power_failures > 0 {
             output::line(format!("{} times all servers lost power", output::count(self.power_failures as u64)))?;
-            must_be_none("acknowledged writes missing after a power failure", lost_to_power)?;
         }
         must_be_none("reads of unchanged objects that found something else, or nothing", wrong)?;
-        must_be_none("stale reads", stale_reads)?;
-        must_be_none("effects duplicated", duplicated_effects)?;
-        self.verdict.judgement.print()?;
+        if let Some(judgement) = &self.verdict.judgement {
+            must_be_none("acknowledged writes lost", lost_writes)?;
+            if self.power_failures > 0 {
+                must_be_none("acknowledged writes missing after a power failure", lost_to_power)?;
+            }
+            must_be_none("stale reads", stale_reads)?;
+            must_be_none("effects duplicated", duplicated_effects)?;
+            judgement.print()?;
+        } else {
+            must_be_none(
+                "writes missing that were acknowledged more than 0.1 s and one sync before a failure",
+                lost_to_power,
+            )?;
+            output::line(format!("{} later writes are missing, as sync = \"soon\" allows", self.lost_within_bound))?;
+        }
         for surprise in &self.surprises {
             output::line(format!("{BAD}✗{BAD:#} {surprise}"))?;
         }

@@ -13,7 +13,10 @@ pub(super) const FIRST_LAST_READER: u32 = 900;
 /// The judgement of a whole run.
 #[derive(Debug)]
 pub(super) struct Verdict {
-    pub(super) judgement: Judgement,
+    /// `None` where writes may be lost, so that the history need not be linearizable.
+    pub(super) judgement: Option<Judgement>,
+    /// Acknowledged writes that power failures took within the bound of `sync = "soon"`.
+    pub(super) lost_within_bound: u64,
     pub(super) faults: Faults,
 }
 
@@ -38,13 +41,24 @@ impl Verdict {
             let key = Key::of(history, &group);
             faults.stale_reads += key.stale_reads();
             faults.lost_writes += key.lost_writes();
-            faults.lost_to_power += key.lost_to_power(power_failures);
+            faults.lost_to_power += key.lost_to_power(power_failures, power_failures);
         }
-        Self { judgement: Judgement::of(history, wgl::STATES_MAX), faults }
+        Self { judgement: Some(Judgement::of(history, wgl::STATES_MAX)), lost_within_bound: 0, faults }
+    }
+
+    /// Checks the bound of `sync = "soon"`: a failure may take only writes acknowledged after its entry in `durable_until`.
+    pub(super) fn of_bounded_loss(history: &History, power_failures: &[Time], durable_until: &[Time]) -> Self {
+        let (mut lost, mut faults) = (0, Faults::default());
+        for group in history.by_key() {
+            let key = Key::of(history, &group);
+            lost += key.lost_to_power(power_failures, power_failures);
+            faults.lost_to_power += key.lost_to_power(power_failures, durable_until);
+        }
+        Self { judgement: None, lost_within_bound: lost - faults.lost_to_power, faults }
     }
 
     pub(super) fn is_clean(&self) -> bool {
-        self.judgement.is_linearizable() && self.faults == Faults::default()
+        self.judgement.as_ref().is_none_or(Judgement::is_linearizable) && self.faults == Faults::default()
     }
 }
 
@@ -147,8 +161,9 @@ impl<'a> Key<'a> {
         self.acknowledged().filter(|(_, at)| *at > shown).count() as u64
     }
 
-    /// Acknowledged changes that an operation did not meet although it began after a later power failure.
-    fn lost_to_power(&self, failures: &[Time]) -> u64 {
+    /// Acknowledged changes that an operation did not meet although it began after a later power failure. Only changes
+    /// acknowledged before that failure's entry in `durable_until` count.
+    fn lost_to_power(&self, failures: &[Time], durable_until: &[Time]) -> u64 {
         let failures_until = |time: u64| failures.partition_point(|failure| failure.0 <= time);
         // For each failure, the least that was met after it.
         let mut met = vec![u64::MAX; failures.len()];
@@ -163,8 +178,9 @@ impl<'a> Key<'a> {
             met[later - 1] = met[later - 1].min(met[later]);
         }
         let is_lost = |(change, at): &(&Operation, u64)| {
-            let next = change.outcome.ret().map(failures_until);
-            next.and_then(|next| met.get(next)).is_some_and(|met| met < at)
+            let Some(ret) = change.outcome.ret() else { return false };
+            let next = failures_until(ret);
+            met.get(next).is_some_and(|met| met < at && ret < durable_until[next].0)
         };
         self.acknowledged().filter(is_lost).count() as u64
     }
@@ -195,7 +211,12 @@ mod tests {
         let history = History::read(lines.join("\n").as_bytes()).expect("good lines");
         let verdict = Verdict::of(&history, &[]);
         let is_clean = verdict.faults == Faults::default();
-        assert_eq!(verdict.judgement.is_linearizable(), is_clean, "the checkers say the same: {:?}", verdict.faults);
+        assert_eq!(
+            verdict.judgement.expect("it is judged").is_linearizable(),
+            is_clean,
+            "the checkers say the same: {:?}",
+            verdict.faults
+        );
         verdict.faults
     }
 
@@ -246,6 +267,16 @@ mod tests {
         assert_eq!(lost(&[ONE, TWO, GONE, SEES_NOTHING], &[55]), 0, "it was deleted");
         assert_eq!(lost(&[ONE, TWO, GONE, SEES_TWO], &[55]), 1, "the delete");
         assert_eq!(lost(&[ONE, TWO, SEES_ONE], &[65]), 0, "the read began before");
+    }
+
+    #[test]
+    fn a_delayed_sync_may_lose_only_the_last_writes() {
+        let history = History::read([ONE, TWO, SEES_ONE].join("\n").as_bytes()).expect("good lines");
+        let lost = |durable_until| {
+            let verdict = Verdict::of_bounded_loss(&history, &[Time(50)], &[Time(durable_until)]);
+            (verdict.is_clean(), verdict.lost_within_bound, verdict.faults.lost_to_power)
+        };
+        assert_eq!((lost(25), lost(35)), ((true, 1, 0), (false, 0, 1)));
     }
 
     #[test]
