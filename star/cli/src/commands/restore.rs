@@ -284,7 +284,7 @@ impl Restoring<'_> {
             let at = found.len();
             match self.fetcher.leading(&keys[at..]).await {
                 Ok(objects) => {
-                    found.extend(objects.iter().zip(&batch[at..]).map(|(one, wanted)| Found::of(one.as_ref(), wanted)))
+                    found.extend(objects.iter().zip(&batch[at..]).map(|(one, wanted)| Found::of(one.as_ref(), wanted)));
                 }
                 Err(error) if is_damaged(&error) => found.push(Found::Nothing),
                 Err(error) => return Err(fetch::unreadable(keys[at], error)),
