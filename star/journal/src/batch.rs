@@ -1,23 +1,34 @@
-//! Batches of records one after another, each with a checksum that continues the one before.
+//! Checksummed batches of records, one after another.
 //!
-//! A writer syncs each batch before it writes the next. So after a power failure only the last batch can be incomplete, and a batch
-//! that another one follows was on disk. That is how [`read`] tells a torn end, which is normal, from damage.
+//! In a *salted* sequence the checksums depend on a salt and the batch's number, so each batch verifies alone and stored
+//! values cannot imitate one. Snapshots and log formats 1 to 3 are *chained*: each checksum continues the one before.
 
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+use std::{
+    io::{self, Read},
+    ops::Range,
+};
+
+use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
+
+use crate::fs::BLOCK;
 
 const MAGIC: [u8; 8] = *b"STARJRN1";
 
 /// Magic, number of the batch, length of its records, their checksum, and the checksum of all that.
 pub(crate) const HEAD_BYTES: usize = 40;
 
-/// Where a journal goes on: its last batch.
+/// On a disk, batches up to this length are padded with zeros in every format.
+pub(crate) const PADDED_BYTES_MAX: usize = 32 << 10;
+
+/// The position after a batch, which the next batch continues. The default begins a chained sequence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Chain {
     number: u64,
     sum: u64,
+    salt: Option<u64>,
 }
 
-/// What a journal holds.
+/// The result of [`read`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct Batches<'b> {
     /// The records of each batch, in order.
@@ -28,7 +39,7 @@ pub struct Batches<'b> {
     pub chain: Chain,
 }
 
-/// A batch that was on disk cannot be read: the journal does not have everything that was acknowledged.
+/// An unreadable batch that later ones follow. It was durable, so acknowledged records are missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the journal is damaged at byte {at}: batch {number} cannot be read, and later ones are there. The disk may be failing. This \
@@ -41,19 +52,60 @@ pub struct Damaged {
     pub number: u64,
 }
 
+/// A readable batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Found {
+    /// Its number. A jump between two batches is a gap.
+    pub number: u64,
+    /// Where its records are in the scanned bytes.
+    pub records: Range<usize>,
+}
+
+/// The result of [`scan`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Scan {
+    /// Every readable batch, in order.
+    pub batches: Vec<Found>,
+    /// Where the batch after the last readable one belongs.
+    pub end: usize,
+    /// What that batch continues.
+    pub chain: Chain,
+    /// The highest number in a valid head, even if the records of that batch are unreadable.
+    pub last_head: u64,
+}
+
+/// The fields of a valid head.
+#[derive(Clone, Copy)]
+struct Head {
+    number: u64,
+    length: usize,
+    sum: u64,
+}
+
+/// Returns the little-endian word with this index.
+pub(crate) fn word(bytes: &[u8], index: usize) -> u64 {
+    u64::from_le_bytes(std::array::from_fn(|byte| bytes[8 * index + byte]))
+}
+
 impl Chain {
+    /// Begins a salted sequence whose first batch has the number `after + 1`.
+    pub fn salted(salt: u64, after: u64) -> Self {
+        Self { number: after, sum: 0, salt: Some(salt) }
+    }
+
+    pub(crate) fn chained(number: u64, sum: u64) -> Self {
+        Self { number, sum, salt: None }
+    }
+
     /// The number of the last batch; 0 if there is none.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// For who writes down where a part of a journal begins.
-    pub(crate) fn words(self) -> [u64; 2] {
-        [self.number, self.sum]
-    }
-
-    pub(crate) fn from_words([number, sum]: [u64; 2]) -> Self {
-        Self { number, sum }
+    pub(crate) fn salt(&self) -> Option<u64> {
+        self.salt
     }
 
     /// Adds the next batch to `out`, up to the next multiple of `block` bytes: no later write touches a block of this one.
@@ -63,58 +115,146 @@ impl Chain {
         out.resize(out.len().next_multiple_of(block), 0);
     }
 
-    /// The head of the next batch, which has these records.
-    pub(crate) fn next<'r>(&mut self, records: impl Iterator<Item = &'r [u8]> + Clone) -> [u8; HEAD_BYTES] {
+    /// Advances by one batch with these records, and returns its head.
+    pub(crate) fn next<'r>(&mut self, records: impl Iterator<Item = &'r [u8]>) -> [u8; HEAD_BYTES] {
+        let (mut hasher, mut length) = (self.hasher(self.number + 1), 0);
+        for records in records {
+            hasher.update(records);
+            length += records.len() as u64;
+        }
+        (self.number, self.sum) = (self.number + 1, hasher.digest());
         let mut head = [0; HEAD_BYTES];
-        let length = records.clone().map(<[u8]>::len).sum::<usize>() as u64;
-        self.number += 1;
-        self.sum = sum(self.sum, records);
         head[..8].copy_from_slice(&MAGIC);
         for (place, word) in [self.number, length, self.sum].into_iter().enumerate() {
             head[8 * (place + 1)..][..8].copy_from_slice(&word.to_le_bytes());
         }
-        let check = xxh3_64(&head[..32]);
+        let check = xxh3_64_with_seed(&head[..32], self.salt.unwrap_or(0));
         head[32..].copy_from_slice(&check.to_le_bytes());
         head
+    }
+
+    fn hasher(&self, number: u64) -> Xxh3 {
+        Xxh3::with_seed(self.salt.map_or(self.sum, |salt| salt.wrapping_add(number)))
+    }
+
+    fn after(self, head: Head) -> Self {
+        Self { number: head.number, sum: head.sum, ..self }
+    }
+
+    fn head(&self, bytes: &[u8]) -> Option<Head> {
+        let head = bytes.get(..HEAD_BYTES).filter(|head| head[..8] == MAGIC)?;
+        let is_valid = word(head, 4) == xxh3_64_with_seed(&head[..32], self.salt.unwrap_or(0));
+        is_valid.then(|| Head { number: word(head, 1), length: word(head, 2) as usize, sum: word(head, 3) })
+    }
+
+    /// Returns where the records of the batch at `at` are, if they match its head.
+    fn records(&self, head: Head, bytes: &[u8], at: usize) -> Option<Range<usize>> {
+        let range = at + HEAD_BYTES..(at + HEAD_BYTES).checked_add(head.length)?;
+        let mut hasher = self.hasher(head.number);
+        hasher.update(bytes.get(range.clone())?);
+        (hasher.digest() == head.sum).then_some(range)
     }
 }
 
 /// Reads batches that were written in blocks of `block` bytes and continue `chain`, up to their end or a torn one.
 pub fn read(bytes: &[u8], block: usize, chain: Chain) -> Result<Batches<'_>, Damaged> {
-    let mut found = Batches { records: Vec::new(), end: 0, chain };
-    while let Some((chain, records)) = next(&bytes[found.end.min(bytes.len())..], found.chain) {
-        found.records.push(records);
-        found.end = (found.end + HEAD_BYTES + records.len()).next_multiple_of(block);
-        found.chain = chain;
+    let Scan { batches, end, chain, .. } = prefix(bytes, block, chain);
+    let is_later = |at: usize| chain.head(&bytes[at..]).is_some_and(|head| head.number > chain.number);
+    // A torn batch may still have its head, which proves nothing.
+    if (end.saturating_add(block)..bytes.len()).step_by(block).any(is_later) {
+        return Err(Damaged { at: end, number: chain.number + 1 });
     }
-    let is_later = |at: usize| head(&bytes[at..]).is_some_and(|(number, ..)| number > found.chain.number);
-    // The batch that cannot be read may still have its head: that says nothing.
-    let after = found.end.saturating_add(block);
-    if (after..bytes.len()).step_by(block).any(is_later) {
-        return Err(Damaged { at: found.end, number: found.chain.number + 1 });
+    Ok(Batches { records: batches.into_iter().map(|found| &bytes[found.records]).collect(), end, chain })
+}
+
+/// Reads the batches before the first unreadable one.
+pub(crate) fn prefix(bytes: &[u8], block: usize, chain: Chain) -> Scan {
+    let mut scan = Scan { batches: Vec::new(), end: 0, chain, last_head: chain.number };
+    while let Some(head) = bytes.get(scan.end..).and_then(|rest| scan.chain.head(rest))
+        && head.number == scan.chain.number + 1
+        && let Some(records) = scan.chain.records(head, bytes, scan.end)
+    {
+        scan.add(head, records, block);
     }
-    Ok(found)
+    scan
 }
 
-/// The batch that continues `chain`, if it is whole.
-fn next(bytes: &[u8], chain: Chain) -> Option<(Chain, &[u8])> {
-    let (number, length, expected) = head(bytes)?;
-    let records = bytes.get(HEAD_BYTES..HEAD_BYTES.checked_add(usize::try_from(length).ok()?)?)?;
-    let is_next = number == chain.number + 1 && sum(chain.sum, [records].into_iter()) == expected;
-    is_next.then_some((Chain { number, sum: expected }, records))
+/// Finds every readable batch after `chain`, also behind unreadable ones. Batches begin at multiples of `block`.
+///
+/// ```
+/// use star_journal::{Chain, scan};
+///
+/// let (mut bytes, mut chain) = (Vec::new(), Chain::salted(7, 0));
+/// [b"one", b"two", b"six"].iter().for_each(|records| chain.append(*records, 64, &mut bytes));
+/// bytes[64] ^= 1;
+/// let found = scan(&bytes, 64, Chain::salted(7, 0)).batches;
+/// assert_eq!(found.iter().map(|batch| batch.number).collect::<Vec<_>>(), [1, 3]);
+/// assert_eq!(&bytes[found[1].records.clone()], b"six");
+/// ```
+pub fn scan(bytes: &[u8], block: usize, chain: Chain) -> Scan {
+    let mut scan = prefix(bytes, block, chain);
+    // The last valid head. In a chained sequence it has the seed of the next batch.
+    let (mut previous, mut at) = (scan.chain, scan.end);
+    while at < bytes.len() {
+        let head = chain.head(&bytes[at..]).filter(|head| head.number > previous.number);
+        let Some(head) = head.filter(|head| chain.salt.is_some() || scan.is_plausible(*head, bytes, at, block)) else {
+            at += block;
+            continue;
+        };
+        scan.last_head = head.number;
+        match previous.records(head, bytes, at) {
+            Some(records) => {
+                scan.add(head, records, block);
+                at = scan.end;
+            }
+            None => at += block,
+        }
+        previous = previous.after(head);
+    }
+    scan
 }
 
-/// What a whole head says: the number, the length of the records, and their checksum.
-fn head(bytes: &[u8]) -> Option<(u64, u64, u64)> {
-    let head = bytes.get(..HEAD_BYTES)?;
-    let word = |place: usize| u64::from_le_bytes(std::array::from_fn(|byte| head[8 * place + byte]));
-    (head[..8] == MAGIC && word(4) == xxh3_64(&head[..32])).then(|| (word(1), word(2), word(3)))
+impl Scan {
+    fn add(&mut self, head: Head, records: Range<usize>, block: usize) {
+        (self.end, self.chain, self.last_head) =
+            (records.end.next_multiple_of(block), self.chain.after(head), head.number);
+        self.batches.push(Found { number: head.number, records });
+    }
+
+    /// Returns whether an unsalted head can belong to this sequence. A stored value can hold the heads of another one.
+    fn is_plausible(&self, head: Head, bytes: &[u8], at: usize, block: usize) -> bool {
+        let skipped = head.number - self.chain.number - 1;
+        let fits = skipped <= ((at - self.end) / block.max(HEAD_BYTES)) as u64 && (skipped > 0 || at == self.end);
+        let is_padded = || {
+            let end = at + HEAD_BYTES + head.length;
+            bytes.get(end..end.next_multiple_of(block)).is_none_or(|padding| padding.iter().all(|byte| *byte == 0))
+        };
+        fits && (block != BLOCK || skipped == 0 || head.length > PADDED_BYTES_MAX - HEAD_BYTES || is_padded())
+    }
 }
 
-fn sum<'r>(before: u64, records: impl Iterator<Item = &'r [u8]>) -> u64 {
-    let mut sum = Xxh3::with_seed(before);
-    records.for_each(|records| sum.update(records));
-    sum.digest()
+/// Checks the batches in the next `bytes` of a reader, with bounded memory. Returns the offset of the first bad one.
+pub(crate) fn verify(reader: &mut impl Read, bytes: u64, block: usize, mut chain: Chain) -> io::Result<Option<u64>> {
+    let (mut at, mut padding, mut buffer) = (0, 0, vec![0; 16 * BLOCK]);
+    while at < bytes {
+        reader.read_exact(&mut buffer[..padding + HEAD_BYTES])?;
+        let head = chain.head(&buffer[padding..]).filter(|head| head.number == chain.number + 1);
+        let Some(head) = head else { return Ok(Some(at)) };
+        let (mut hasher, mut rest) = (chain.hasher(head.number), head.length);
+        while rest > 0 {
+            let chunk = &mut buffer[..rest.min(16 * BLOCK)];
+            reader.read_exact(chunk)?;
+            hasher.update(chunk);
+            rest -= chunk.len();
+        }
+        if hasher.digest() != head.sum {
+            return Ok(Some(at));
+        }
+        let length = HEAD_BYTES + head.length;
+        padding = length.next_multiple_of(block) - length;
+        (chain, at) = (chain.after(head), at + (length + padding) as u64);
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

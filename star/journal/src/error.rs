@@ -1,7 +1,7 @@
 //! Why a journal cannot be used, and what to do about it.
 
 use std::{
-    io,
+    fmt, io,
     path::{Path, PathBuf},
 };
 
@@ -18,7 +18,7 @@ pub enum JournalError {
         /// What the system said.
         source: io::Error,
     },
-    /// What was acknowledged is not all there, or cannot be read.
+    /// The operator gave the journal up, or a tool found damage in it.
     #[error("the journal {} is damaged: {what}", path.display())]
     Damaged {
         /// The file or directory.
@@ -67,5 +67,45 @@ impl JournalError {
     /// Turns what the system said into an error that names the file.
     pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { action, path: path.to_owned(), source }
+    }
+}
+
+/// The kind of file that is damaged, and what that costs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DamageKind {
+    /// Batches of the log are lost.
+    Log,
+    /// A star's snapshot is unusable.
+    Snapshot(star_core::StarId),
+    /// A value file that a snapshot names is missing or short.
+    Values,
+    /// A file has bad bytes, but nothing is lost.
+    Corrected,
+}
+
+/// One damaged place in a journal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Damage {
+    /// What the damage costs.
+    pub kind: DamageKind,
+    /// The file, which may be missing.
+    pub path: PathBuf,
+    /// The byte at which the damage begins, as far as that is known.
+    pub offset: u64,
+    /// What is wrong.
+    pub what: String,
+}
+
+impl Damage {
+    pub(crate) fn new(kind: DamageKind, path: PathBuf, offset: usize, what: impl Into<String>) -> Self {
+        Self { kind, path, offset: offset as u64, what: what.into() }
+    }
+}
+
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} is damaged at byte {}: {}", self.path.display(), self.offset, self.what)
     }
 }

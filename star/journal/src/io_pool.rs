@@ -1,4 +1,4 @@
-//! The threads that bring values to the disk and back, so that a server's thread waits for neither.
+//! The threads that write and read values, so that a server's thread waits for neither.
 
 use std::{
     io,
@@ -8,67 +8,84 @@ use std::{
         mpsc::{self, Receiver, Sender},
     },
     thread::JoinHandle,
-    time::Duration,
 };
 
 use parking_lot::Mutex;
-use star_core::{Key, Version, store::Encoding};
+use star_core::{
+    Key, Version,
+    store::{Encoding, ValueFault},
+};
 use tracing::warn;
 
 use crate::{
-    engine::{Event, Shared, WAITING_BYTES_MAX},
-    files::mark_damaged,
+    Event,
+    shared::{RETRY_PAUSE, Shared, WAITING_BYTES_MAX},
     value_log::{Spot, Stored, ValueLog},
 };
 
 /// So many values are read at a time.
 const READERS: usize = 4;
 
-/// What is to be done with the files.
+/// A change of the value files.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum Job {
-    /// A new record.
+    /// Writes a new record: the key, then the value.
     Write(Spot, Vec<u8>),
-    /// A record gets another place.
-    Copy { from: Spot, to: Spot, bytes: usize },
-    /// Nothing needs this file any more.
+    /// Copies a value to a new location. A damaged one is copied as it is, and reported by [`IoPool::take_verified`]
+    /// with the new location. The job waits while the old file is inaccessible.
+    Copy(ValueRead, Spot),
+    /// Removes a file that nothing needs.
     Remove(u32),
 }
 
 impl Job {
-    /// Bytes that are written for it.
+    /// Returns how many bytes it writes.
     fn bytes(&self) -> u64 {
         match self {
             Self::Write(_, record) => record.len() as u64,
-            Self::Copy { bytes, .. } => *bytes as u64,
+            Self::Copy(from, _) => from.stored.record_bytes(from.key.len()) as u64,
             Self::Remove(_) => 0,
         }
     }
 }
 
-/// A value that is to come from the disk, and then has.
+/// A request for a value on disk, and later its result.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct ValueRead {
+    /// The object's key.
     pub key: Key,
+    /// The object's version.
     pub version: Version,
+    /// The value's encoding.
     pub encoding: Encoding,
+    /// The value's location.
     pub stored: Stored,
-    /// Or why it cannot be read.
-    pub value: Result<Vec<u8>, String>,
+    /// The value, or why it is unreadable. A check that passes leaves it empty.
+    pub value: Result<Vec<u8>, ValueFault>,
 }
 
-/// See the module. The threads begin when there is something to do.
+impl ValueRead {
+    /// Creates a request.
+    pub fn new(key: Key, version: Version, encoding: Encoding, stored: Stored) -> Self {
+        Self { key, version, encoding, stored, value: Ok(Vec::new()) }
+    }
+}
+
+/// The threads for value files. Each kind starts with its first job.
 pub struct IoPool {
     work: Arc<Work>,
     writer: OnceLock<Sender<Job>>,
     reader: OnceLock<Sender<ValueRead>>,
+    verifier: OnceLock<Sender<ValueRead>>,
     running: Mutex<Vec<JoinHandle<()>>>,
 }
 
 struct Work {
     journal: Arc<Shared>,
-    files: Arc<ValueLog>,
     fetched: Mutex<Vec<ValueRead>>,
+    verified: Mutex<Vec<ValueRead>>,
     /// Bytes that are still to be written.
     waiting_bytes: AtomicU64,
     is_over: AtomicBool,
@@ -76,133 +93,176 @@ struct Work {
 
 impl std::fmt::Debug for IoPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("IoPool").field("files", &self.work.files).finish_non_exhaustive()
+        f.debug_struct("IoPool").field("files", self.files()).finish_non_exhaustive()
     }
 }
 
 impl IoPool {
-    pub(crate) fn new(journal: Arc<Shared>, files: Arc<ValueLog>) -> Self {
-        let (fetched, waiting_bytes, is_over) = (Mutex::default(), AtomicU64::new(0), AtomicBool::new(false));
-        let work = Arc::new(Work { journal, files, fetched, waiting_bytes, is_over });
-        Self { work, writer: OnceLock::new(), reader: OnceLock::new(), running: Mutex::default() }
+    pub(crate) fn new(journal: Arc<Shared>) -> Self {
+        let (fetched, verified, waiting_bytes, is_over) = Default::default();
+        let work = Arc::new(Work { journal, fetched, verified, waiting_bytes, is_over });
+        let (writer, reader, verifier, running) = Default::default();
+        Self { work, writer, reader, verifier, running }
     }
 
+    /// Returns the value files.
     pub fn files(&self) -> &ValueLog {
-        &self.work.files
+        &self.work.journal.values
     }
 
-    /// Has something done, after all that was asked for before.
+    /// Queues a job. Jobs run in order.
     pub fn submit(&self, job: Job) {
-        let begin = || self.begin(1, |work, jobs| while next(jobs).is_some_and(|job| work.write(&job)) {});
         self.work.waiting_bytes.fetch_add(job.bytes(), Relaxed);
-        let _ = self.writer.get_or_init(begin).send(job);
+        let _ = self.writer.get_or_init(|| self.spawn(1, Work::write)).send(job);
     }
 
-    /// Whether the disk is behind with what is to be written.
+    /// Returns whether the disk is behind with the queued jobs.
     pub fn is_behind(&self) -> bool {
         self.work.waiting_bytes.load(Relaxed) > WAITING_BYTES_MAX
     }
 
-    /// Has a value read.
-    pub fn fetch(&self, parcel: ValueRead) {
-        let begin = || self.begin(READERS, |work, wanted| while next(wanted).is_some_and(|one| work.read(one)) {});
-        let _ = self.reader.get_or_init(begin).send(parcel);
+    /// Reads a value. [`IoPool::take_fetched`] has the result.
+    pub fn fetch(&self, read: ValueRead) {
+        let _ = self.reader.get_or_init(|| self.spawn(READERS, Work::read)).send(read);
     }
 
-    /// The values that have come since the last call.
+    /// Returns the reads that have finished since the last call.
     pub fn take_fetched(&self) -> Vec<ValueRead> {
         if self.reader.get().is_none() { Vec::new() } else { std::mem::take(&mut self.work.fetched.lock()) }
     }
 
-    /// A value that is needed cannot be read: the server cannot go on with its journal.
-    pub fn give_up(&self, why: &str) {
-        self.work.give_up(why);
+    /// Checks a value on the disk itself, bypassing the page cache. [`IoPool::take_verified`] has the result.
+    pub fn verify(&self, read: ValueRead) {
+        let _ = self.verifier.get_or_init(|| self.spawn(1, Work::verify)).send(read);
     }
 
-    fn begin<T: Send + 'static>(&self, threads: usize, run: fn(&Work, &Mutex<Receiver<T>>)) -> Sender<T> {
+    /// Returns the checks that have finished since the last call, and the damaged values that a [`Job::Copy`] has met.
+    /// A result is out of date if the object has another location by now.
+    pub fn take_verified(&self) -> Vec<ValueRead> {
+        std::mem::take(&mut self.work.verified.lock())
+    }
+
+    /// Ends the server, because it cannot continue without a value. The journal stays as it is.
+    pub fn fail(&self, why: &str) {
+        self.work.journal.fail("cannot be read", &why);
+    }
+
+    /// Starts threads that call `run` for each job until it returns false.
+    fn spawn<T: Send + 'static>(&self, threads: usize, run: fn(&Work, T) -> bool) -> Sender<T> {
         let (sender, receiver) = mpsc::channel();
         let receiver = Arc::new(Mutex::new(receiver));
         for _ in 0..threads {
             let (work, receiver) = (Arc::clone(&self.work), Arc::clone(&receiver));
-            let thread = std::thread::Builder::new().name("values".into()).spawn(move || run(&work, &receiver));
-            match thread {
+            let work = move || while next(&receiver).is_some_and(|job| run(&work, job)) {};
+            match std::thread::Builder::new().name("values".into()).spawn(work) {
                 Ok(thread) => self.running.lock().push(thread),
-                Err(error) => self.work.fail(&format!("the system gives no thread for values on disk: {error}")),
+                Err(error) => self.work.journal.fail("gets no thread for values on disk", &error),
             }
         }
         sender
     }
 }
 
-/// What is to be done next; `None` once nothing more comes.
 fn next<T>(receiver: &Mutex<Receiver<T>>) -> Option<T> {
     receiver.lock().recv().ok()
 }
 
 impl Work {
-    fn give_up(&self, why: &str) {
-        let marked = mark_damaged(&self.journal.options.directory, why);
-        let marked = marked.map_or_else(|error| format!(" (but it cannot be marked: {error})"), |()| String::new());
-        self.fail(&format!(
-            "{why}. The disk may be failing. At the next start this server puts its journal aside, and copies its objects from \
-             others{marked}"
-        ));
+    fn is_over(&self) -> bool {
+        self.is_over.load(Relaxed) || self.journal.has_failed()
     }
 
-    fn fail(&self, why: &str) {
-        (self.journal.tell)(Event::Failed(why.to_owned()));
-    }
-
-    /// False once nothing more can be written.
-    fn write(&self, job: &Job) -> bool {
-        let is_over = || self.is_over.load(Relaxed);
-        let done = self.journal.with_room(is_over, || match job {
-            Job::Write(spot, record) => self.files.write(*spot, record),
-            Job::Copy { from, to, bytes } => self.files.copy(*from, *to, *bytes),
-            Job::Remove(number) => self.files.remove(*number).or_else(|error| self.leave(*number, &error)),
-        });
-        match (&done, job) {
-            (Err(_), _) if is_over() => {}
-            (Err(error), Job::Copy { from, .. }) => {
-                self.give_up(&format!("file {} of values cannot be read: {error}", from.file));
+    fn write(&self, job: Job) -> bool {
+        let bytes = job.bytes();
+        let done = match job {
+            Job::Write(spot, record) => self.append(spot, &record),
+            Job::Copy(from, to) => self.copy(from, to),
+            Job::Remove(number) => {
+                if let Err(error) = self.journal.values.remove(number) {
+                    let directory = self.journal.directory.path.display();
+                    warn!(%directory, number, %error, "an unused value file cannot be removed; the next start tries again");
+                }
+                Ok(())
             }
-            (Err(error), _) => self.fail(&format!(
-                "a value cannot be written to {}: {error}. See what the system's log says of the disk",
-                self.journal.options.directory.display()
-            )),
-            (Ok(()), _) => {}
+        };
+        if let (Err(error), false) = (&done, self.is_over()) {
+            self.journal.fail("cannot store a value", error);
         }
-        self.waiting_bytes.fetch_sub(job.bytes(), Relaxed);
+        self.waiting_bytes.fetch_sub(bytes, Relaxed);
         done.is_ok()
     }
 
-    #[allow(clippy::unnecessary_wraps, reason = "takes the place of a failed attempt")]
-    fn leave(&self, number: u32, error: &io::Error) -> io::Result<()> {
-        let directory = self.journal.options.directory.display();
-        warn!(%directory, number, %error, "a file of values that nothing needs cannot be removed: the next start does it");
-        Ok(())
+    fn append(&self, spot: Spot, record: &[u8]) -> io::Result<()> {
+        self.journal.retry(|| self.is_over(), || self.journal.values.write(spot, record))
     }
 
-    /// False once nobody waits for values any more.
-    fn read(&self, mut parcel: ValueRead) -> bool {
-        let ValueRead { key, version, encoding, stored, .. } = &parcel;
-        // It may still be on its way there.
-        while !self.files.wait_for(stored.spot, Duration::from_secs(1)) {
-            if self.is_over.load(Relaxed) {
+    fn copy(&self, from: ValueRead, to: Spot) -> io::Result<()> {
+        let (values, ValueRead { key, version, encoding, stored, .. }) = (&self.journal.values, &from);
+        let (mut record, mut has_warned) = (vec![0; stored.record_bytes(key.len())], false);
+        let read = loop {
+            match values.read_record(stored.spot, &mut record) {
+                // The old file is removed after the copy, so an intact value must not be skipped.
+                Err(ValueFault::Inaccessible(why)) if self.is_over() => return Err(io::Error::other(why)),
+                Err(ValueFault::Inaccessible(why)) => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        warn!(
+                            why,
+                            "compaction and eviction wait for a value file; check its permissions and the limit of open files"
+                        );
+                    }
+                    std::thread::park_timeout(RETRY_PAUSE);
+                }
+                read => break read,
+            }
+        };
+        if let Err(fault) = read.and_then(|()| values.check(key, *version, *encoding, *stored, &record)) {
+            self.finish(
+                &self.verified,
+                ValueRead { stored: Stored { spot: to, ..*stored }, value: Err(fault), ..from },
+            );
+        }
+        self.append(to, &record)
+    }
+
+    /// Waits until a value's own write is done. Returns false if it never will be.
+    fn wait_for(&self, spot: Spot) -> bool {
+        while !self.journal.values.wait_for(spot, RETRY_PAUSE) {
+            if self.is_over() {
                 return false;
             }
         }
-        parcel.value = self.files.read(key, *version, *encoding, *stored);
-        self.fetched.lock().push(parcel);
-        (self.journal.tell)(Event::Kept);
         true
+    }
+
+    fn read(&self, mut read: ValueRead) -> bool {
+        let is_written = self.wait_for(read.stored.spot);
+        if is_written {
+            read.value = self.journal.values.read(&read.key, read.version, read.encoding, read.stored);
+            self.finish(&self.fetched, read);
+        }
+        is_written
+    }
+
+    fn verify(&self, mut read: ValueRead) -> bool {
+        let is_wanted = !self.is_over() && self.wait_for(read.stored.spot);
+        if is_wanted {
+            let checked = self.journal.values.verify(&read.key, read.version, read.encoding, read.stored);
+            read.value = checked.map(|()| Vec::new());
+            self.finish(&self.verified, read);
+        }
+        is_wanted
+    }
+
+    fn finish(&self, results: &Mutex<Vec<ValueRead>>, read: ValueRead) {
+        results.lock().push(read);
+        (self.journal.tell)(Event::Kept);
     }
 }
 
 impl Drop for IoPool {
     fn drop(&mut self) {
         self.work.is_over.store(true, Relaxed);
-        (self.writer, self.reader) = (OnceLock::new(), OnceLock::new());
+        (self.writer, self.reader, self.verifier) = Default::default();
         for thread in self.running.get_mut().drain(..) {
             if thread.join().is_err() {
                 warn!("a thread for values on disk panicked");

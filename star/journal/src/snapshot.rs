@@ -1,140 +1,103 @@
-//! The file of a snapshot: the state of a star, its objects, and at the end from where on the log is needed with it.
+//! The file of a snapshot.
+//!
+//! It is a chained sequence of batches: the state, the objects, an end mark, the parity, and the first log file that it needs.
+//! Older files have no end mark and no parity. Older programs find the framing valid, and so go on to refuse the log as newer.
 
-use std::{fs, fs::File, io, io::Write, ops::Range, os::unix::fs::OpenOptionsExt, path::Path};
+mod entry;
+mod parity;
 
-use memmap2::Mmap;
-use star_core::{Key, StarId, Version, store::Encoding};
+use std::{collections::BTreeMap, io, ops::Range, sync::Arc};
 
+use star_core::StarId;
+
+pub use self::entry::{Body, Entry};
 use crate::{
-    batch::{Chain, read},
-    error::JournalError,
-    files::{new_snapshot_path, snapshot_path, sync_directory},
-    value_log::{Stored, ValueLog},
-    wal,
+    batch::{self, Chain, Found, HEAD_BYTES, word},
+    contents::Contents,
+    error::{Damage, DamageKind, JournalError},
+    files::{Directory, Name},
+    fs::{BLOCK, File, Stat},
 };
 
-const BLOCK: usize = 8;
-const HEAD_BYTES: usize = 17;
+/// Batches begin at multiples of this.
+pub(crate) const ALIGNMENT: usize = 8;
 
-/// Beside the encoding: the value is somewhere else, and this says where.
-const STORED: u8 = 2;
+/// The start of the end mark, which no object has. The needed log file and the star follow.
+const END_MARK: [u8; 16] = *b"\0\0\0\0\0\0\0\0STARSNAP";
 
-/// An object in a snapshot.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Entry<'a> {
-    pub key: Key,
-    pub encoding: Encoding,
-    pub version: Version,
-    pub body: Body<'a>,
-}
-
-/// Where an object's value is.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Body<'a> {
-    Here(&'a [u8]),
-    /// In a file of values.
-    Stored(Stored),
-}
-
-impl<'a> Entry<'a> {
-    pub fn write(&self, out: &mut Vec<u8>) {
-        let bytes;
-        let (value, flag) = match self.body {
-            Body::Here(value) => (value, 0),
-            Body::Stored(stored) => {
-                bytes = stored.to_bytes();
-                (&bytes[..], STORED)
-            }
-        };
-        out.extend_from_slice(&self.version.0.to_le_bytes());
-        out.push(u8::from(self.encoding == Encoding::Json) | flag);
-        out.extend_from_slice(&(self.key.len() as u32).to_le_bytes());
-        out.extend_from_slice(&(value.len() as u32).to_le_bytes());
-        out.extend_from_slice(self.key.as_str().as_bytes());
-        out.extend_from_slice(value);
-    }
-
-    fn read(bytes: &mut &'a [u8]) -> Option<Self> {
-        let (head, rest) = bytes.split_at_checked(HEAD_BYTES)?;
-        let length = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| head[at + byte])) as usize;
-        let (key, rest) = rest.split_at_checked(length(9))?;
-        let (value, rest) = rest.split_at_checked(length(13))?;
-        *bytes = rest;
-        Some(Self {
-            key: Key::new(str::from_utf8(key).ok()?),
-            encoding: if head[8] & 1 == 0 { Encoding::Raw } else { Encoding::Json },
-            version: Version(u64::from_le_bytes(std::array::from_fn(|byte| head[byte]))),
-            body: if head[8] & STORED == 0 { Body::Here(value) } else { Body::Stored(Stored::from_bytes(value)?) },
-        })
-    }
-}
-
-/// The latest snapshot of a star.
+/// The latest snapshot of a star, or what is readable of it.
 #[derive(Debug)]
 pub(crate) struct SnapshotFile {
     pub(crate) star: StarId,
-    pub(crate) needed_from: u64,
-    map: Mmap,
-    state: Range<usize>,
+    /// The first log file that it needs. `None` if the snapshot is beyond correction.
+    pub(crate) needed_from: Option<u64>,
+    pub(crate) count: u64,
+    /// The value files that it names, and how long each must be.
+    pub(crate) value_ends: BTreeMap<u32, u64>,
+    pub(crate) damage: Option<Damage>,
+    contents: Contents,
+    state: Option<Range<usize>>,
     objects: Vec<Range<usize>>,
 }
 
 impl SnapshotFile {
-    pub(crate) fn open(path: &Path, star: StarId) -> Result<Self, JournalError> {
-        let damaged =
-            || JournalError::Damaged { path: path.to_owned(), what: "it cannot be read as a whole".to_owned() };
-        let map = wal::map(path).map_err(JournalError::io("read", path))?;
-        let found = read(&map, BLOCK, Chain::default()).map_err(|_| damaged())?;
-        let begin = map.as_ptr().addr();
-        let range = |records: &&[u8]| {
-            let at = records.as_ptr().addr() - begin;
-            at..at + records.len()
-        };
-        let (Some(last), true) = (found.records.last(), found.end == map.len() && found.records.len() > 1) else {
-            return Err(damaged());
-        };
+    pub(crate) fn open(directory: &Directory, star: StarId) -> Result<Self, JournalError> {
+        let path = directory.path_of(Name::Snapshot(star));
+        let mut contents = directory.load(Name::Snapshot(star)).map_err(JournalError::io("read", &path))?;
+        let batch::Scan { mut batches, end, .. } = batch::prefix(&contents, ALIGNMENT, Chain::default());
         // Only the last batch is that short.
-        let needed_from = u64::from_le_bytes((*last).try_into().map_err(|_| damaged())?);
-        let mut batches = found.records.iter().map(range);
-        let state = batches.next().unwrap_or_default();
-        let mut objects: Vec<_> = batches.collect();
-        objects.pop();
-        Ok(Self { star, needed_from, map, state, objects })
-    }
-
-    pub(crate) fn state(&self) -> &[u8] {
-        &self.map[self.state.clone()]
-    }
-
-    pub(crate) fn bytes(&self) -> u64 {
-        self.map.len() as u64
-    }
-
-    /// How many objects it has. `None`: a value that it names is not in its file, as far as the lengths of these say.
-    pub(crate) fn count(&self, values: &ValueLog) -> Option<u64> {
-        let lengths = values.lengths();
-        let has =
-            |stored: Stored, key_bytes| lengths.get(&stored.spot.file).is_some_and(|end| stored.end(key_bytes) <= *end);
-        let mut count = 0;
-        for range in &self.objects {
-            let mut rest = &self.map[range.clone()];
-            while let Some((head, behind)) = rest.split_at_checked(HEAD_BYTES) {
-                let length = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| head[at + byte])) as usize;
-                let (key_bytes, value_bytes) = (length(9), length(13));
-                let Some(value) = behind.get(key_bytes..key_bytes + value_bytes) else { break };
-                if head[8] & STORED != 0 && !Stored::from_bytes(value).is_some_and(|stored| has(stored, key_bytes)) {
-                    return None;
-                }
-                count += 1;
-                rest = &behind[key_bytes + value_bytes..];
+        let last = batches.iter().skip(1).next_back().filter(|last| last.records.len() == 8 && end == contents.len());
+        let mut needed_from = last.map(|last| word(&contents[last.records.clone()], 0));
+        let is_intact = needed_from.is_some() && contents.unreadable.is_empty();
+        if needed_from.is_some() {
+            batches.pop();
+        } else {
+            if let Some(corrected) = parity::correct(&contents) {
+                contents.replace(corrected);
+            }
+            batches = batch::scan(&contents, ALIGNMENT, Chain::default()).batches;
+        }
+        let is_mark = |batch: &Found| {
+            batch.number > 1 && batch.records.len() >= 32 && contents[batch.records.clone()].starts_with(&END_MARK)
+        };
+        if let Some(index) = batches.iter().position(is_mark) {
+            let mark = &contents[batches[index].records.clone()];
+            let is_complete = batches[index].number == index as u64 + 1 && word(mark, 3) == u64::from(star.0);
+            needed_from = is_complete.then(|| word(mark, 2));
+            batches.truncate(index);
+        }
+        let (mut state, mut objects, mut count, mut value_ends) = (None, Vec::new(), 0, BTreeMap::new());
+        for Found { number, records } in batches {
+            if number == 1 {
+                state = Some(records);
+            } else if let Some(more) = entry::count(&contents[records.clone()], &mut value_ends) {
+                count += more;
+                objects.push(records);
+            } else {
+                needed_from = None;
             }
         }
-        Some(count)
+        let damage = match needed_from {
+            Some(_) if is_intact => None,
+            Some(_) => {
+                Some(Damage::new(DamageKind::Corrected, path, end, "it has bad bytes, but every object is readable"))
+            }
+            None => Some(Damage::new(DamageKind::Snapshot(star), path, end, "the snapshot is beyond correction")),
+        };
+        Ok(Self { star, needed_from, count, value_ends, damage, contents, state, objects })
+    }
+
+    pub(crate) fn state(&self) -> Option<&[u8]> {
+        self.state.clone().map(|state| &self.contents[state])
+    }
+
+    pub(crate) fn stat(&self) -> Stat {
+        self.contents.stat
     }
 
     pub(crate) fn objects(&self) -> impl Iterator<Item = Result<Entry<'_>, JournalError>> {
         self.objects.iter().flat_map(move |range| {
-            let mut rest = &self.map[range.clone()];
+            let mut rest = &self.contents[range.clone()];
             std::iter::from_fn(move || {
                 let entry = (!rest.is_empty()).then(|| Entry::read(&mut rest))?;
                 if entry.is_none() {
@@ -149,37 +112,45 @@ impl SnapshotFile {
     }
 }
 
-/// A snapshot that is being written.
+/// A snapshot that is being written, under its temporary name.
 #[derive(Debug)]
-pub(crate) struct Writing {
-    pub(crate) star: StarId,
-    file: File,
+pub(crate) struct NewSnapshot {
+    star: StarId,
+    file: Arc<dyn File>,
     chain: Chain,
-    bytes: u64,
+    bytes: usize,
+    /// `None` after the end mark.
+    parity: Option<parity::Encoder>,
 }
 
-impl Writing {
-    pub(crate) fn begin(directory: &Path, star: StarId, state: &[u8]) -> io::Result<Self> {
-        let path = new_snapshot_path(directory, star);
-        let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
-        let mut writing = Self { star, file, chain: Chain::default(), bytes: 0 };
-        writing.add(state)?;
-        Ok(writing)
+impl NewSnapshot {
+    pub(crate) fn begin(directory: &Directory, star: StarId, state: &[u8]) -> io::Result<Self> {
+        let file = directory.create_new(Name::Snapshot(star))?;
+        let mut snapshot =
+            Self { star, file, chain: Chain::default(), bytes: 0, parity: Some(parity::Encoder::default()) };
+        snapshot.add(state)?;
+        Ok(snapshot)
     }
 
     pub(crate) fn add(&mut self, records: &[u8]) -> io::Result<()> {
-        let mut batch = Vec::with_capacity(records.len() + 2 * HEAD_BYTES + BLOCK);
-        self.chain.append(records, BLOCK, &mut batch);
-        self.bytes += batch.len() as u64;
-        self.file.write_all(&batch)
+        let mut batch = Vec::with_capacity(HEAD_BYTES + records.len() + ALIGNMENT);
+        self.chain.append(records, ALIGNMENT, &mut batch);
+        self.parity.iter_mut().for_each(|parity| parity.add(&batch));
+        self.file.write_all_at(&batch, self.bytes as u64)?;
+        self.bytes += batch.len();
+        Ok(())
     }
 
-    /// Puts it in the place of the one before. Returns its bytes.
-    pub(crate) fn finish(mut self, directory: &Path, needed_from: u64) -> io::Result<u64> {
+    /// Completes the file and syncs it. It still has its temporary name.
+    pub(crate) fn finish(mut self, needed_from: u64) -> io::Result<Stat> {
+        let mut mark = [&END_MARK[..], &needed_from.to_le_bytes(), &u64::from(self.star.0).to_le_bytes()].concat();
+        let start = self.bytes + HEAD_BYTES;
+        mark.resize((start + mark.len()).next_multiple_of(BLOCK) - start, 0);
+        self.add(&mark)?;
+        let parity = self.parity.take().unwrap_or_default().finish();
+        self.add(&parity)?;
         self.add(&needed_from.to_le_bytes())?;
         self.file.sync_all()?;
-        fs::rename(new_snapshot_path(directory, self.star), snapshot_path(directory, self.star))?;
-        sync_directory(directory)?;
-        Ok(self.bytes)
+        self.file.stat()
     }
 }

@@ -1,99 +1,139 @@
-//! The thread that writes snapshots, and removes what the log has from before them.
+//! The thread that writes snapshots.
 
 use std::{
+    collections::BTreeSet,
     io,
     sync::{Arc, atomic::Ordering, mpsc::Receiver},
     time::Duration,
 };
 
-use tracing::{info, warn};
+use star_core::Clock;
+use tracing::warn;
 
 use crate::{
-    engine::{Event, Piece, Shared},
-    files::{INCOMPLETE, remove, sync_directory},
-    snapshot::Writing,
+    Event,
+    files::Name,
+    retention::Ticket,
+    shared::{RETRY_PAUSE, Shared},
+    snapshot::NewSnapshot,
+    value_log::Spot,
 };
 
-/// How long the log may take to come to where a snapshot belongs.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a finished snapshot waits for its turn and its values to be written.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The pause after a failed snapshot, before an urgent one begins.
+const FAILURE_PAUSE: Duration = Duration::from_millis(500);
+
+/// A part of a snapshot.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Piece {
+    /// More objects, each encoded by [`Entry::write`](crate::Entry::write).
+    Objects(Vec<u8>),
+    /// The end: the value files that the snapshot names, and the last location in them.
+    End(BTreeSet<u32>, Option<Spot>),
+    /// The snapshot is abandoned.
+    GivenUp,
+}
+
+pub(crate) enum Command {
+    Begin { ticket: Ticket, state: Vec<u8>, turn: u64 },
+    Piece(Piece),
+}
+
+struct InFlight {
+    ticket: Ticket,
+    turn: u64,
+    /// After an error the remaining pieces are ignored.
+    file: io::Result<NewSnapshot>,
+}
 
 pub(crate) struct SnapshotWriter {
     shared: Arc<Shared>,
-    /// The snapshot under way, the turn that it belongs to, and from where on the log is needed with it.
-    writing: Option<(Writing, u64, u64)>,
-    /// A sync of values has failed, so no later snapshot may replace the log.
-    has_failed: bool,
+    in_flight: Option<InFlight>,
 }
 
 impl SnapshotWriter {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, writing: None, has_failed: false }
+        Self { shared, in_flight: None }
     }
 
-    /// Works until nothing more comes.
-    pub(crate) fn run(mut self, pieces: &Receiver<Piece>) {
-        for piece in pieces {
-            let is_last = matches!(piece, Piece::End(..) | Piece::GivenUp);
-            if let Err(error) = self.take(piece) {
-                // What comes of it still is ignored.
-                self.writing = None;
-                let directory = self.shared.options.directory.display();
-                warn!(%directory, %error, "a snapshot cannot be written: the log stays longer, until the next one");
-            }
-            if is_last {
-                self.shared.is_taking.store(false, Ordering::Release);
+    /// Works until the engine is dropped.
+    pub(crate) fn run(mut self, commands: &Receiver<Command>) {
+        for command in commands {
+            match command {
+                Command::Begin { ticket, state, turn } => {
+                    self.end(None);
+                    let file = NewSnapshot::begin(&self.shared.directory, ticket.star, &state);
+                    self.in_flight = Some(InFlight { ticket, turn, file });
+                }
+                Command::Piece(Piece::Objects(objects)) => {
+                    self.shared.gauges.snapshot_waits.fetch_sub(objects.len() as u64, Ordering::Relaxed);
+                    if let Some(InFlight { file, .. }) = &mut self.in_flight
+                        && let Some(error) = file.as_mut().ok().and_then(|file| file.add(&objects).err())
+                    {
+                        *file = Err(error);
+                    }
+                    self.wake_if_urgent();
+                }
+                Command::Piece(Piece::End(named, last)) => self.end(Some((named, last))),
+                Command::Piece(Piece::GivenUp) => self.end(None),
             }
         }
     }
 
-    fn take(&mut self, piece: Piece) -> io::Result<()> {
-        let directory = &self.shared.options.directory;
-        match piece {
-            Piece::Begin { .. } if self.has_failed => {}
-            Piece::Begin { star, state, turn, needed_from } => {
-                self.writing = Some((Writing::begin(directory, star, &state)?, turn, needed_from));
-            }
-            Piece::Objects(objects) => {
-                self.shared.snapshot_waits.fetch_sub(objects.len() as u64, Ordering::Relaxed);
-                if let Some((writing, ..)) = &mut self.writing {
-                    writing.add(&objects)?;
-                }
-            }
-            Piece::GivenUp => self.writing = None,
-            Piece::End(named, last) => {
-                let Some((writing, turn, needed_from)) = self.writing.take() else { return Ok(()) };
-                if !self.shared.wait_for(turn, PATIENCE) {
-                    return Err(io::Error::new(io::ErrorKind::TimedOut, "the log does not come to it"));
-                }
-                let values = &self.shared.values;
-                if !last.is_none_or(|last| values.wait_for(last, PATIENCE)) {
-                    return Err(io::Error::new(io::ErrorKind::TimedOut, "the values that it names are not written"));
-                }
-                if let Err(error) = values.sync() {
-                    self.has_failed = true;
-                    (self.shared.tell)(Event::Failed(format!(
-                        "a value file in {} cannot be synced: {error}. The server stops, because the kernel may have dropped \
-                         the data. Check the kernel's log for disk errors, then start the server again",
-                        directory.display()
-                    )));
-                    return Ok(());
-                }
-                let star = writing.star;
-                let bytes = writing.finish(directory, needed_from)?;
-                let mut files = self.shared.files.lock();
-                files.has_snapshot(star, needed_from, bytes, named);
-                if self.shared.is_incomplete.load(Ordering::Acquire) && files.without_snapshot().is_none() {
-                    remove(directory.join(INCOMPLETE))?;
-                    sync_directory(directory)?;
-                    self.shared.is_incomplete.store(false, Ordering::Release);
-                    info!(directory = %directory.display(), "everything that the store held is in the journal now");
-                }
-                let unneeded = files.free()?;
-                // Writes go on meanwhile.
-                drop(files);
-                unneeded.iter().try_for_each(remove)?;
+    fn wake_if_urgent(&self) {
+        if self.shared.gauges.has_urgent.load(Ordering::Relaxed) {
+            (self.shared.tell)(Event::Kept);
+        }
+    }
+
+    /// Installs the snapshot in flight with these values, or abandons it.
+    fn end(&mut self, values: Option<(BTreeSet<u32>, Option<Spot>)>) {
+        let Some(in_flight) = self.in_flight.take() else { return };
+        let Shared { directory, gauges, .. } = &*self.shared;
+        let (name, was_urgent) = (Name::Snapshot(in_flight.ticket.star), gauges.has_urgent.load(Ordering::Relaxed));
+        let installed = values.map_or(Ok(false), |(named, last)| self.install(in_flight, named, last));
+        self.shared.retention.lock().replacing = None;
+        if !matches!(installed, Ok(true)) {
+            // The next start removes it otherwise.
+            let _ = directory.remove(&directory.new_path_of(name));
+        }
+        if let Err(error) = installed.and_then(|_| self.shared.reclaim()) {
+            gauges.retry_at.store((Clock.now() + FAILURE_PAUSE).0, Ordering::Relaxed);
+            let directory = directory.path.display();
+            warn!(%directory, %error, "a snapshot cannot be written: the log stays longer, until the next one");
+        }
+        gauges.snapshots_in_flight.fetch_sub(1, Ordering::AcqRel);
+        if was_urgent {
+            (self.shared.tell)(Event::Kept);
+        }
+    }
+
+    /// Makes a snapshot durable, after everything that it depends on. Returns false if it is not wanted any more.
+    fn install(&self, in_flight: InFlight, named: BTreeSet<u32>, last: Option<Spot>) -> io::Result<bool> {
+        let (InFlight { ticket, turn, file }, shared) = (in_flight, &*self.shared);
+        let (file, deadline) = (file?, Clock.now() + TIMEOUT);
+        if !shared.wait_for(turn, TIMEOUT) {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the log has not reached its turn"));
+        }
+        while last.is_some_and(|last| !shared.values.wait_for(last, RETRY_PAUSE)) {
+            if shared.is_over() || Clock.now() > deadline {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "the values that it names are not written"));
             }
         }
-        Ok(())
+        shared.values.sync().inspect_err(|error| shared.fail("cannot be synced", error))?;
+        let stat = file.finish(ticket.needed_from)?;
+        let mut retention = shared.retention.lock();
+        if !retention.accepts(ticket) || shared.has_failed() {
+            return Ok(false);
+        }
+        retention.replacing = Some(ticket.star);
+        drop(retention);
+        shared.directory.publish(Name::Snapshot(ticket.star))?;
+        shared.directory.sync().inspect_err(|error| shared.fail("cannot be synced", error))?;
+        shared.update(|retention| retention.end_snapshot(ticket, stat, named));
+        Ok(true)
     }
 }

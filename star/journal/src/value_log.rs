@@ -1,13 +1,12 @@
-//! Values on disk, each of them once: in files that only grow, and go when nothing in them is needed any more.
+//! The value log: append-only files that hold each large value once.
 //!
-//! Snapshots name the place of a value instead of having it again. With that a value can leave memory, and come back.
+//! Snapshots name the location of a value instead of repeating it. That also lets the store evict a value and read it back.
+
+mod location;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
-    io,
-    os::unix::fs::{FileExt, OpenOptionsExt},
-    path::{Path, PathBuf},
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    io::{self, Read},
     sync::Arc,
     time::Duration,
 };
@@ -15,218 +14,331 @@ use std::{
 use parking_lot::{Condvar, Mutex};
 use star_core::{
     Key, Version,
-    store::{Encoding, Object},
+    store::{Encoding, Object, ValueFault},
+};
+use tracing::warn;
+
+pub use self::location::{Cursor, Spot, Stored, VALUE_BYTES_MIN};
+use crate::{
+    contents::Uncached,
+    files::{Directory, Name},
+    fs::{File, Mode, Stat, if_found, is_damage, is_out_of_descriptors},
 };
 
-use crate::files::{remove, sync_directory, values_path};
+/// The most files that stay open for reading.
+const READERS_MAX: usize = 8;
 
-/// Shorter ones stay in memory, and in snapshots.
-pub const VALUE_BYTES_MIN: usize = 1024;
+/// The most files that stay open until their sync. Only a descriptor that stays open is sure to report a failed write-back.
+const UNSYNCED_MAX: usize = 4;
 
-/// About how long a file is.
-const FILE_BYTES: u32 = 64 << 20;
-
-/// Where a record begins: the key, and the value. A later one is greater.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Spot {
-    /// The number of its file.
-    pub file: u32,
-    at: u32,
-}
-
-/// A value on disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stored {
-    pub spot: Spot,
-    pub value_bytes: u32,
-    /// See [`Object::digest`].
-    pub digest: u64,
-}
-
-impl Stored {
-    pub const BYTES: usize = 24;
-
-    pub fn to_bytes(self) -> [u8; Self::BYTES] {
-        let mut bytes = [0; Self::BYTES];
-        for (place, word) in [self.spot.file, self.spot.at, self.value_bytes].into_iter().enumerate() {
-            bytes[4 * place..][..4].copy_from_slice(&word.to_le_bytes());
-        }
-        bytes[16..].copy_from_slice(&self.digest.to_le_bytes());
-        bytes
-    }
-
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let bytes: &[u8; Self::BYTES] = bytes.try_into().ok()?;
-        let word = |place: usize| u32::from_le_bytes(std::array::from_fn(|byte| bytes[4 * place + byte]));
-        let digest = u64::from_le_bytes(std::array::from_fn(|byte| bytes[16 + byte]));
-        Some(Self { spot: Spot { file: word(0), at: word(1) }, value_bytes: word(2), digest })
-    }
-
-    /// Where it ends in its file.
-    pub(crate) fn end(self, key_bytes: usize) -> u64 {
-        u64::from(self.spot.at) + self.record_bytes(key_bytes) as u64
-    }
-
-    /// Bytes that it takes in its file.
-    pub fn record_bytes(self, key_bytes: usize) -> usize {
-        key_bytes + self.value_bytes as usize
-    }
-}
-
-/// Says where the next record goes.
-#[derive(Debug)]
-pub struct Cursor(Spot);
-
-impl Cursor {
-    /// Begins after all files up to this one.
-    pub fn after(last: u32) -> Self {
-        Self(Spot { file: last + 1, at: 0 })
-    }
-
-    /// The file that grows.
-    pub fn file(&self) -> u32 {
-        self.0.file
-    }
-
-    /// A place for a record that is still to be written.
-    pub fn take(&mut self, bytes: usize) -> Spot {
-        if self.0.at > 0 && self.0.at as usize + bytes > FILE_BYTES as usize {
-            self.0 = Spot { file: self.0.file + 1, at: 0 };
-        }
-        let spot = self.0;
-        self.0.at = self.0.at.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
-        spot
-    }
-}
-
-/// The files, for all threads.
+/// The value files of a journal, shared by all threads.
 #[derive(Debug)]
 pub struct ValueLog {
-    directory: PathBuf,
-    open: Mutex<BTreeMap<u32, Arc<File>>>,
+    directory: Directory,
     state: Mutex<State>,
     has_written: Condvar,
+    /// Held while a file is written, restored or removed.
+    writing: Mutex<()>,
+    /// Held during a sync. It keeps the first error, because a later sync would succeed without the data.
+    sync_error: Mutex<Option<String>>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     /// Every record that begins before this is written.
     written: Spot,
-    unsynced: BTreeSet<u32>,
-    /// The files that there are, with their lengths.
-    bytes: BTreeMap<u32, u64>,
+    /// The highest number that a file has had, or that a snapshot names.
+    last: u32,
+    /// The existing files. `bytes` is the length that each must have.
+    files: BTreeMap<u32, Stat>,
+    /// The open files with unsynced records, and the number of the latest write to each.
+    unsynced: BTreeMap<u32, (Arc<dyn File>, u64)>,
+    writes: u64,
+    /// Other open files, the most recently used last.
+    readers: VecDeque<(u32, Arc<dyn File>)>,
+    /// Files whose damage was logged.
+    reported: BTreeSet<u32>,
+    /// See [`ValueLog::take_lost`].
+    lost: Vec<u32>,
+}
+
+impl State {
+    fn open_file(&mut self, number: u32) -> Option<Arc<dyn File>> {
+        if let Some((file, _)) = self.unsynced.get(&number) {
+            return Some(Arc::clone(file));
+        }
+        let (_, file) = self.readers.remove(self.readers.iter().position(|(open, _)| *open == number)?)?;
+        self.readers.push_back((number, Arc::clone(&file)));
+        Some(file)
+    }
+
+    fn keep_open(&mut self, number: u32, file: Arc<dyn File>) {
+        self.readers.retain(|(open, _)| *open != number);
+        if self.readers.len() == READERS_MAX {
+            self.readers.pop_front();
+        }
+        self.readers.push_back((number, file));
+    }
 }
 
 impl ValueLog {
-    /// Those of a journal's directory; `numbers` are there.
-    pub fn new(directory: &Path, numbers: &[u32]) -> io::Result<Self> {
-        let length = |number: &u32| Ok((*number, fs::metadata(values_path(directory, *number))?.len()));
-        let bytes: BTreeMap<u32, u64> = numbers.iter().map(length).collect::<io::Result<_>>()?;
-        let written = Spot { file: bytes.keys().last().map_or(0, |last| last + 1), at: 0 };
-        let state = State { written, bytes, ..State::default() };
+    /// Takes over the files with these `numbers`. New files get higher numbers than these, and than `named`.
+    pub(crate) fn open(directory: Directory, numbers: &[u32], named: u32) -> io::Result<Self> {
+        let stat = |number: &u32| Ok((*number, directory.fs.stat(&directory.path_of(Name::Values(*number)))?));
+        let files = numbers.iter().map(stat).collect::<io::Result<_>>()?;
+        let last = numbers.iter().copied().fold(named, u32::max);
+        let state = Mutex::new(State { written: Spot { file: last + 1, at: 0 }, last, files, ..State::default() });
         Ok(Self {
-            directory: directory.to_owned(),
-            open: Mutex::default(),
-            state: Mutex::new(state),
+            directory,
+            state,
             has_written: Condvar::new(),
+            writing: Mutex::default(),
+            sync_error: Mutex::default(),
         })
     }
 
-    /// The number of the latest file; 0 if there is none.
+    /// Returns the highest file number in use; 0 if there is none.
     pub fn last(&self) -> u32 {
-        self.state.lock().bytes.keys().last().copied().unwrap_or_default()
+        self.state.lock().last
     }
 
-    /// Bytes of all files.
+    /// Returns the bytes of all files.
     pub fn bytes(&self) -> u64 {
-        self.state.lock().bytes.values().sum()
+        self.state.lock().files.values().map(|stat| stat.bytes).sum()
     }
 
-    /// The files that there are, with their lengths.
+    /// Returns the existing files with their lengths.
     pub fn lengths(&self) -> BTreeMap<u32, u64> {
-        self.state.lock().bytes.clone()
+        self.state.lock().files.iter().map(|(number, stat)| (*number, stat.bytes)).collect()
     }
 
-    fn file(&self, number: u32, is_new: bool) -> io::Result<Arc<File>> {
-        let mut open = self.open.lock();
-        if let Some(file) = open.get(&number) {
-            return Ok(Arc::clone(file));
+    /// Returns the files that were removed, replaced or truncated from outside since the last call.
+    /// Values of them that are still in memory should be written again.
+    pub fn take_lost(&self) -> Vec<u32> {
+        std::mem::take(&mut self.state.lock().lost)
+    }
+
+    /// Opens a file. Without a free descriptor, it closes the idle files and tries again.
+    fn open_with<T>(&self, open: impl Fn() -> io::Result<T>) -> io::Result<T> {
+        match open() {
+            Err(error) if is_out_of_descriptors(&error) => {
+                self.state.lock().readers.clear();
+                open()
+            }
+            file => file,
         }
-        let path = values_path(&self.directory, number);
-        let file = File::options().read(true).write(true).create(is_new).truncate(false).mode(0o600).open(path);
-        let file = Arc::new(file?);
-        open.insert(number, Arc::clone(&file));
+    }
+
+    fn reader(&self, number: u32) -> io::Result<Arc<dyn File>> {
+        if let Some(file) = self.state.lock().open_file(number) {
+            return Ok(file);
+        }
+        let file =
+            self.open_with(|| self.directory.fs.open(&self.directory.path_of(Name::Values(number)), Mode::Read))?;
+        let mut state = self.state.lock();
+        if state.files.contains_key(&number) {
+            state.keep_open(number, Arc::clone(&file));
+        }
         Ok(file)
     }
 
-    /// Writes a record to its place. Records come in the order of their places.
+    /// Writes a record. Records must come in the order of their locations. After a full disk the call can be repeated.
     pub fn write(&self, spot: Spot, record: &[u8]) -> io::Result<()> {
-        self.file(spot.file, true)?.write_all_at(record, spot.at.into())?;
+        let _writing = self.writing.lock();
+        let open = self.state.lock().unsynced.get(&spot.file).map(|(file, _)| Arc::clone(file));
+        let file = if let Some(file) = open { file } else { self.open_to_write(spot.file)? };
+        file.write_all_at(record, spot.at.into())?;
         let mut state = self.state.lock();
         let end = spot.at.saturating_add(record.len() as u32);
         state.written = Spot { file: spot.file, at: end };
-        state.unsynced.insert(spot.file);
-        state.bytes.insert(spot.file, end.into());
+        state.writes += 1;
+        let write = state.writes;
+        state.unsynced.insert(spot.file, (file, write));
+        state.files.entry(spot.file).or_default().bytes = end.into();
         drop(state);
         self.has_written.notify_all();
         Ok(())
     }
 
-    /// Writes a record again elsewhere.
-    pub fn copy(&self, from: Spot, to: Spot, bytes: usize) -> io::Result<()> {
-        let mut record = vec![0; bytes];
-        self.file(from.file, false)?.read_exact_at(&mut record, from.at.into())?;
-        self.write(to, &record)
+    fn open_to_write(&self, number: u32) -> io::Result<Arc<dyn File>> {
+        if self.state.lock().unsynced.len() >= UNSYNCED_MAX {
+            self.sync_oldest(1)?;
+        }
+        let file =
+            self.open_with(|| self.directory.fs.open(&self.directory.path_of(Name::Values(number)), Mode::Write))?;
+        let stat = file.stat()?;
+        let mut state = self.state.lock();
+        state.last = state.last.max(number);
+        if state
+            .files
+            .insert(number, stat)
+            .is_some_and(|before| !before.is_same_file(&stat) || stat.bytes < before.bytes)
+        {
+            state.lost.push(number);
+        }
+        Ok(file)
     }
 
+    /// Returns whether the record at this location is written.
     pub fn is_written(&self, spot: Spot) -> bool {
         spot < self.state.lock().written
     }
 
-    /// Waits until a record is written. False if that takes too long.
-    pub fn wait_for(&self, spot: Spot, patience: Duration) -> bool {
+    /// Waits until a record is written. Returns false after the timeout.
+    pub fn wait_for(&self, spot: Spot, timeout: Duration) -> bool {
         let mut state = self.state.lock();
-        !self.has_written.wait_while_for(&mut state, |state| spot >= state.written, patience).timed_out()
+        !self.has_written.wait_while_for(&mut state, |state| spot >= state.written, timeout).timed_out()
     }
 
-    /// Syncs all records written so far. An error is final: the kernel may have dropped the pages, and a second sync would succeed.
-    pub fn sync(&self) -> io::Result<()> {
-        let unsynced = std::mem::take(&mut self.state.lock().unsynced);
-        for number in &unsynced {
-            // A file that was removed meanwhile needs no sync.
-            let file = self.open.lock().get(number).cloned();
-            file.map_or(Ok(()), |file| file.sync_all())?;
+    /// Makes all written records durable. An error is final, and every later call repeats it.
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        self.sync_oldest(usize::MAX)
+    }
+
+    fn sync_oldest(&self, count: usize) -> io::Result<()> {
+        let mut sync_error = self.sync_error.lock();
+        let unsynced = self.state.lock().unsynced.clone();
+        if sync_error.is_none() && !unsynced.is_empty() {
+            let synced = unsynced.into_iter().take(count).try_for_each(|(number, (file, write))| {
+                file.sync_all()?;
+                let mut state = self.state.lock();
+                if state.unsynced.get(&number).is_some_and(|(_, latest)| *latest == write)
+                    && let Some((file, _)) = state.unsynced.remove(&number)
+                {
+                    state.keep_open(number, file);
+                }
+                Ok(())
+            });
+            *sync_error = synced.and_then(|()| self.directory.sync()).err().map(|error| error.to_string());
         }
-        if unsynced.is_empty() { Ok(()) } else { sync_directory(&self.directory) }
+        sync_error.as_ref().map_or(Ok(()), |error| Err(io::Error::other(format!("a sync of values failed: {error}"))))
     }
 
-    /// Reads a value, and makes sure that it is this one.
-    pub fn read(&self, key: &Key, version: Version, encoding: Encoding, stored: Stored) -> Result<Vec<u8>, String> {
-        let number = stored.spot.file;
-        let failed = |what: &dyn std::fmt::Display| {
-            format!("the value of {key:?} in {} cannot be read: {what}", values_path(&self.directory, number).display())
+    /// Reads a value, and checks it against its key and digest.
+    pub fn read(&self, key: &Key, version: Version, encoding: Encoding, stored: Stored) -> Result<Vec<u8>, ValueFault> {
+        let mut record = vec![0; stored.record_bytes(key.len())];
+        self.read_record(stored.spot, &mut record)?;
+        self.check(key, version, encoding, stored, &record)?;
+        record.drain(..key.len());
+        Ok(record)
+    }
+
+    /// Checks a value as the disk has it, bypassing the page cache.
+    pub(crate) fn verify(
+        &self,
+        key: &Key,
+        version: Version,
+        encoding: Encoding,
+        stored: Stored,
+    ) -> Result<(), ValueFault> {
+        let (spot, mut record) = (stored.spot, vec![0; stored.record_bytes(key.len())]);
+        let path = self.directory.path_of(Name::Values(spot.file));
+        let open = || Uncached::open(&*self.directory.fs, &path, spot.at.into()..stored.end(key.len()), |_| Ok(()));
+        match self.open_with(open).and_then(|mut file| file.read_exact(&mut record)) {
+            Err(error) if is_damage(&error) => return Err(self.damaged(spot, &error)),
+            // The usual read tells a missing file from one that is still open, or inaccessible.
+            Err(_) => self.read_record(spot, &mut record)?,
+            Ok(()) => {}
+        }
+        self.check(key, version, encoding, stored, &record)
+    }
+
+    pub(crate) fn read_record(&self, spot: Spot, record: &mut [u8]) -> Result<(), ValueFault> {
+        if spot.file == 0 {
+            return Err(ValueFault::Damaged);
+        }
+        let inaccessible = |error: io::Error| {
+            let path = self.directory.path_of(Name::Values(spot.file));
+            ValueFault::Inaccessible(format!("cannot read {}: {error}", path.display()))
         };
-        let mut bytes = vec![0; stored.record_bytes(key.len())];
-        let file = self.file(number, false).map_err(|error| failed(&error))?;
-        file.read_exact_at(&mut bytes, stored.spot.at.into()).map_err(|error| failed(&error))?;
-        let value = bytes.split_off(key.len());
-        let object = Object { value: &value, encoding, version };
-        if object.digest() != stored.digest || bytes != key.as_str().as_bytes() {
-            return Err(failed(&"its checksum is wrong"));
+        let file = if_found(self.reader(spot.file)).map_err(inaccessible)?;
+        let file = file.ok_or_else(|| self.damaged(spot, &"the file is missing"))?;
+        // A second attempt keeps a passing error from counting as damage.
+        let read = file.read_exact_at(record, spot.at.into()).or_else(|_| file.read_exact_at(record, spot.at.into()));
+        read.map_err(|error| if is_damage(&error) { self.damaged(spot, &error) } else { inaccessible(error) })
+    }
+
+    pub(crate) fn check(
+        &self,
+        key: &Key,
+        version: Version,
+        encoding: Encoding,
+        stored: Stored,
+        record: &[u8],
+    ) -> Result<(), ValueFault> {
+        let value = record.strip_prefix(key.as_str().as_bytes());
+        let is_intact = value.is_some_and(|value| Object { value, encoding, version }.digest() == stored.digest);
+        if is_intact { Ok(()) } else { Err(self.damaged(stored.spot, &"its checksum is wrong")) }
+    }
+
+    /// Logs the first damage of each file.
+    fn damaged(&self, spot: Spot, cause: &dyn std::fmt::Display) -> ValueFault {
+        let mut state = self.state.lock();
+        if state.files.contains_key(&spot.file) && state.reported.insert(spot.file) {
+            drop(state);
+            let file = self.directory.path_of(Name::Values(spot.file));
+            warn!(file = %file.display(), offset = spot.at, %cause, "a value on disk is damaged; check the kernel's log for disk errors");
         }
-        Ok(value)
+        ValueFault::Damaged
     }
 
     /// Removes a file that nothing needs, if it is still there.
     pub fn remove(&self, number: u32) -> io::Result<()> {
-        self.open.lock().remove(&number);
+        let _writing = self.writing.lock();
         let mut state = self.state.lock();
         state.unsynced.remove(&number);
-        if state.bytes.remove(&number).is_none() {
+        state.readers.retain(|(open, _)| *open != number);
+        state.reported.remove(&number);
+        if state.files.remove(&number).is_none() {
             return Ok(());
         }
         drop(state);
-        remove(values_path(&self.directory, number))
+        self.directory.remove(&self.directory.path_of(Name::Values(number)))
+    }
+
+    /// Finds files that were removed, replaced or truncated, and copies back those that are still open. Returns how many it saved.
+    pub(crate) fn check_files(&self) -> u64 {
+        let is_lost = |number: u32| {
+            let Some(known) = self.state.lock().files.get(&number).copied() else { return false };
+            let found = if_found(self.directory.fs.stat(&self.directory.path_of(Name::Values(number))));
+            found.is_ok_and(|found| found.is_none_or(|found| !found.is_same_file(&known) || found.bytes < known.bytes))
+        };
+        let mut saved = 0;
+        for number in self.lengths().into_keys().filter(|number| is_lost(*number)) {
+            let _writing = self.writing.lock();
+            if is_lost(number) {
+                saved += u64::from(self.restore(number));
+            }
+        }
+        saved
+    }
+
+    fn restore(&self, number: u32) -> bool {
+        let (name, mut state) = (Name::Values(number), self.state.lock());
+        let (open, bytes) = (state.open_file(number), state.files.get(&number).map_or(0, |known| known.bytes));
+        drop(state);
+        let open = open.filter(|open| open.stat().is_ok_and(|stat| stat.bytes >= bytes));
+        let is_saved = open.is_some_and(|open| self.directory.restore(name, &*open).is_ok());
+        let path = self.directory.path_of(name);
+        let found = self.directory.fs.stat(&path);
+        let mut state = self.state.lock();
+        state.readers.retain(|(open, _)| *open != number);
+        // A file that keeps its name may hold unsynced records, so its descriptor stays until the sync.
+        let is_same =
+            found.as_ref().is_ok_and(|found| state.files.get(&number).is_some_and(|known| known.is_same_file(found)));
+        if !is_same {
+            state.unsynced.remove(&number);
+        }
+        match found {
+            Ok(found) => state.files.insert(number, found),
+            Err(_) => state.files.remove(&number),
+        };
+        if !is_saved {
+            state.lost.push(number);
+        }
+        drop(state);
+        warn!(file = %path.display(), is_saved, "a value file was removed or changed while the server runs; keep other programs out of the journal");
+        is_saved
     }
 }
 
@@ -237,7 +349,8 @@ mod tests {
     #[test]
     fn a_value_is_read_as_it_was_written_or_not_at_all() {
         let directory = tempfile::tempdir().unwrap();
-        let files = ValueLog::new(directory.path(), &[]).unwrap();
+        let files =
+            ValueLog::open(Directory::open(Arc::new(crate::fs::Os), directory.path()).unwrap(), &[], 0).unwrap();
         let (key, mut cursor) = (Key::new("key"), Cursor::after(files.last()));
         let object = Object { value: &[7; 5_000], encoding: Encoding::Json, version: Version(3) };
         let record = [b"key", object.value].concat();
@@ -246,17 +359,18 @@ mod tests {
         let (first, second) = (store(&mut cursor), store(&mut cursor));
         files.write(first.spot, &record).unwrap();
         assert!(files.is_written(first.spot) && !files.is_written(second.spot));
-        files.copy(first.spot, second.spot, record.len()).unwrap();
+        files.write(second.spot, &record).unwrap();
         assert_eq!(Stored::from_bytes(&second.to_bytes()), Some(second));
         let read = |key: &Key, stored| files.read(key, Version(3), Encoding::Json, stored);
         assert_eq!(read(&key, second).as_deref(), Ok(object.value));
         assert!(read(&Key::new("yek"), second).is_err());
-        files.file(1, false).unwrap().write_all_at(&[8], u64::from(second.spot.at) + 100).unwrap();
-        assert!(read(&key, second).unwrap_err().contains("checksum"));
+        files.reader(1).unwrap().write_all_at(&[8], u64::from(second.spot.at) + 100).unwrap();
+        assert_eq!(read(&key, second), Err(ValueFault::Damaged));
+        assert_eq!(read(&key, Stored::without_bytes(5_000, digest)), Err(ValueFault::Damaged));
         assert_eq!(read(&key, first).as_deref(), Ok(object.value));
         files.sync().unwrap();
         files.remove(1).unwrap();
-        assert!(read(&key, first).is_err());
+        assert_eq!(read(&key, first), Err(ValueFault::Damaged));
         assert_eq!(files.bytes(), 0);
     }
 

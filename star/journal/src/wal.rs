@@ -1,38 +1,30 @@
-//! The log's files: each begins with a block that says where it belongs, and goes on with batches.
+//! The write-ahead log file that is being written.
 //!
-//! A new file is begun when the one before is synced. So only the last file can have a torn end.
+//! A new file is begun only after the one before is synced. So only the last file can have a torn end.
+
+pub(crate) mod header;
+pub(crate) mod recovery;
 
 use std::{
-    fs::{self, File, OpenOptions},
-    io::{self, IoSlice},
-    iter,
-    ops::Range,
-    os::unix::fs::{FileExt, OpenOptionsExt},
-    path::Path,
+    collections::VecDeque,
+    hash::{BuildHasher, RandomState},
+    io, iter,
+    sync::Arc,
 };
 
-use memmap2::Mmap;
-use rustix::fs::OFlags;
-use xxhash_rust::xxh3::xxh3_64;
-
+use self::{
+    header::{FIRST_BATCH, Header, MEMORY_BLOCK},
+    recovery::Segment,
+};
 use crate::{
     JournalOptions,
-    batch::{self, Chain, read},
-    error::JournalError,
-    files::{log_path, new_log_path, sync_directory},
+    batch::{self, Chain, PADDED_BYTES_MAX},
+    files::{Directory, Name},
+    fs::{BLOCK, File, Mode, Stat, if_found},
 };
 
-/// No write to a disk touches a block in which another batch is: a torn write would damage that one.
-const BLOCK: usize = 4096;
-
-/// Where a batch begins in memory, which has no blocks.
-const MEMORY_BLOCK: usize = 64;
-
-/// Longer batches go through the system's cache, from where the disk takes them in its own order.
+/// Longer batches go through the page cache, from where the disk takes them in its own order.
 const DIRECT_BYTES_MAX: usize = 256 << 10;
-
-/// The parts of a longer batch that goes through the cache are written one by one: copying them takes longer.
-const COPIED_BYTES_MAX: usize = 32 << 10;
 
 /// A file grows by so much at a time. Syncing blocks that were written before takes half the time of new ones.
 const GROWTH_BYTES: u64 = 2 << 20;
@@ -40,198 +32,176 @@ const GROWTH_BYTES: u64 = 2 << 20;
 /// Longer batches take long because of their own bytes.
 const GROWS_FOR_BYTES_MAX: usize = 64 << 10;
 
+/// The log remembers the turns of so many recent batches, for checkpoints.
+const RECENT_MAX: usize = 1024;
+
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// The last byte is the version. 1: no snapshot names values that are in files of their own. 3: the file was written in memory.
-const MAGIC: [u8; 7] = *b"STARLOG";
-const ON_DISK: u8 = b'2';
-const IN_MEMORY: u8 = b'3';
-const HEAD_BYTES: usize = 40;
-
-/// A file of the log as it was left.
-#[derive(Debug)]
-pub(crate) struct Part {
+/// A log file as the scrubber and the retention see it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Extent {
     pub(crate) number: u64,
-    map: Mmap,
-    batches: Vec<Range<usize>>,
-    /// Where the next batch goes, and what it continues.
-    end: usize,
-    chain: Chain,
-    /// What is written in it; see [`MAGIC`].
-    pub(crate) version: u8,
-    /// Whether something is behind the end that counts for nothing.
-    has_remains: bool,
-}
-
-impl Part {
-    pub(crate) fn batches(&self) -> impl Iterator<Item = &[u8]> {
-        self.batches.iter().map(|range| &self.map[range.clone()])
-    }
-
-    pub(crate) fn bytes(&self) -> u64 {
-        self.map.len() as u64
-    }
-}
-
-/// The files of these numbers, which are in order. `lacks_end`: of what was not synced the disk may have any part.
-pub(crate) fn read_all(directory: &Path, numbers: &[u64], lacks_end: bool) -> Result<Vec<Part>, JournalError> {
-    let mut parts: Vec<Part> = Vec::new();
-    for number in numbers {
-        let path = log_path(directory, *number);
-        let damaged = |what: String| JournalError::Damaged { path: path.clone(), what };
-        let map = map(&path).map_err(JournalError::io("read", &path))?;
-        let (version, chain) = begin_of(&map, &path, *number)?;
-        let block = block_of(version);
-        if let Some(before) = parts.last()
-            && (before.number + 1 != *number || before.chain != chain)
-        {
-            return Err(damaged("the end of the file before it cannot be read".to_owned()));
-        }
-        let bytes = &map[BLOCK.min(map.len())..];
-        let (found, has_remains) = match read(bytes, block, chain) {
-            Err(error) if lacks_end && Some(number) == numbers.last() => (read(&bytes[..error.at], block, chain), true),
-            found => (found, false),
-        };
-        let found = found.map_err(|error| damaged(error.to_string()))?;
-        let begin = map.as_ptr().addr();
-        let range = |records: &&[u8]| {
-            let at = records.as_ptr().addr() - begin;
-            at..at + records.len()
-        };
-        let batches = found.records.iter().map(range).collect();
-        let (end, chain) = (BLOCK + found.end, found.chain);
-        parts.push(Part { number: *number, batches, end, chain, map, version, has_remains });
-    }
-    Ok(parts)
-}
-
-#[allow(unsafe_code, reason = "a mapping is only sound while nobody cuts the file")]
-pub(crate) fn map(path: &Path) -> io::Result<Mmap> {
-    let file = File::open(path)?;
-    // SAFETY: only the process that holds the journal's lock writes to its files, and it does so after all mappings are gone.
-    unsafe { Mmap::map(&file) }
-}
-
-/// Where batches begin in a file of this version.
-fn block_of(version: u8) -> usize {
-    if version == IN_MEMORY { MEMORY_BLOCK } else { BLOCK }
-}
-
-/// The version of a file, and what its first batch continues.
-fn begin_of(bytes: &[u8], path: &Path, number: u64) -> Result<(u8, Chain), JournalError> {
-    let head = bytes.get(..HEAD_BYTES).unwrap_or_default();
-    if head.len() == HEAD_BYTES && head[..7] == MAGIC && head[7] > IN_MEMORY {
-        return Err(JournalError::NewerFormat { path: path.to_owned() });
-    }
-    let word = |place: usize| u64::from_le_bytes(std::array::from_fn(|byte| head[8 * place + byte]));
-    let is_ours = head.len() == HEAD_BYTES && head[..7] == MAGIC && head[7] >= b'1';
-    if !is_ours || word(4) != xxh3_64(&head[..32]) || word(1) != number {
-        return Err(JournalError::Damaged { path: path.to_owned(), what: "its first block cannot be read".to_owned() });
-    }
-    Ok((head[7], Chain::from_words([word(2), word(3)])))
-}
-
-fn first_block(version: u8, number: u64, chain: Chain) -> Vec<u8> {
-    let [last, sum] = chain.words();
-    let mut block = vec![0; BLOCK];
-    block[..7].copy_from_slice(&MAGIC);
-    block[7] = version;
-    for (place, word) in [number, last, sum].into_iter().enumerate() {
-        block[8 * (place + 1)..][..8].copy_from_slice(&word.to_le_bytes());
-    }
-    let check = xxh3_64(&block[..32]);
-    block[32..HEAD_BYTES].copy_from_slice(&check.to_le_bytes());
-    block
-}
-
-/// The version of files in this directory.
-pub(crate) fn version_in(directory: &Path) -> io::Result<u8> {
-    const TMPFS: u64 = 0x0102_1994;
-    const RAMFS: u64 = 0x8584_58f6;
-    let kind = rustix::fs::statfs(directory)?.f_type as u64;
-    Ok(if matches!(kind, TMPFS | RAMFS) { IN_MEMORY } else { ON_DISK })
-}
-
-/// Opens a file to write past the system's cache, where the file system can do that: a sync then has less to do. None where batches are
-/// not synced one by one: in the cache they are safe from everything but a failure of the machine.
-fn open_direct(version: u8, path: &Path, options: &JournalOptions) -> Option<File> {
-    if version == IN_MEMORY || options.sync_within.is_some() {
-        return None;
-    }
-    let direct = i32::try_from(OFlags::DIRECT.bits()).ok()?;
-    OpenOptions::new().write(true).custom_flags(direct).open(path).ok()
+    /// Where its batches end.
+    pub(crate) end: u64,
+    pub(crate) stat: Stat,
 }
 
 /// The file that is written.
 #[derive(Debug)]
 pub(crate) struct Log {
     options: JournalOptions,
-    file: File,
-    /// The same file, past the system's cache.
-    direct: Option<File>,
+    directory: Directory,
+    file: Arc<dyn File>,
+    /// The same file, opened for direct I/O.
+    direct: Option<Arc<dyn File>>,
     pub(crate) number: u64,
-    version: u8,
+    /// Batches begin at multiples of this.
+    block: usize,
     /// Where the next batch goes.
     end: u64,
-    /// How long the file is.
+    /// The length of the file. The padding of the last batch may be missing.
     written: u64,
     chain: Chain,
-    /// Room to put a batch together, and where it begins there: writing past the system's cache asks for a multiple of a block.
+    /// The number of the last batch that is known to be durable.
+    pub(crate) durable: u64,
+    /// The last turn and the number of each recent batch.
+    recent: VecDeque<(u64, u64)>,
+    /// A buffer to assemble a batch, and the aligned offset at which the batch begins there.
     batch: Vec<u8>,
     begin: usize,
 }
 
+/// Returns the alignment of batches in new files of this directory.
+pub(crate) fn block_in(directory: &Directory) -> io::Result<usize> {
+    Ok(if directory.fs.volume(&directory.path)?.is_memory { MEMORY_BLOCK } else { BLOCK })
+}
+
 impl Log {
-    /// Goes on after a file, or begins the first one.
-    pub(crate) fn go_on(options: &JournalOptions, last: Option<Part>) -> io::Result<Self> {
-        let Some(Part { number, version, map, batches, end, chain, has_remains }) = last else {
-            return Self::begin(options, 1, Chain::default());
-        };
-        let path = log_path(&options.directory, number);
-        let file = OpenOptions::new().write(true).open(&path)?;
-        if let Some(batch) = batches.last() {
-            // It may be in the system's memory only: also if a sync has failed, after which the system takes it for written.
-            let begin = batch.start - batch::HEAD_BYTES;
-            let bytes = map[begin..batch.end].to_vec();
-            file.write_all_at(&bytes, begin as u64)?;
-        }
-        let written = if has_remains { end } else { map.len() } as u64;
-        drop(map);
+    /// Makes the batches of an intact last file durable, and continues after them. Batches up to `watermark` are durable already.
+    pub(crate) fn resume(
+        options: &JournalOptions,
+        directory: &Directory,
+        last: Segment,
+        header: Header,
+        watermark: u64,
+    ) -> io::Result<Self> {
+        let file = directory.fs.open(&directory.path_of(Name::Log(last.number)), Mode::Write)?;
+        // After a failed sync the kernel takes these pages for written, although they are only in memory.
+        let unsure = last.batches.iter().find(|batch| batch.number > watermark).zip(last.batches.last());
+        let unsure = unsure.filter(|_| header.block == BLOCK);
+        let unsure = unsure.map_or(0..0, |(first, last)| first.records.start - batch::HEAD_BYTES..last.records.end);
+        let bytes = last.contents[unsure.clone()].to_vec();
+        let written = if last.has_remains { last.end } else { last.contents.len() } as u64;
+        let (end, chain) = (last.end as u64, last.chain);
+        drop(last);
+        file.write_all_at(&bytes, unsure.start as u64)?;
         file.set_len(written)?;
         file.sync_all()?;
-        let direct = open_direct(version, &path, options);
-        Ok(Self { direct, end: end as u64, written, ..Self::of(options, file, number, version, chain) })
+        Ok(Self { end, ..Self::of(options, directory, file, Header { chain, ..header }, written) })
     }
 
-    /// An empty file.
-    fn of(options: &JournalOptions, file: File, number: u64, version: u8, chain: Chain) -> Self {
-        let (options, end, written) = (options.clone(), BLOCK as u64, BLOCK as u64);
-        Self { options, file, direct: None, number, version, end, written, chain, batch: Vec::new(), begin: 0 }
-    }
-
-    /// Begins a file; over what is there already under its first name, if anything is.
-    fn begin(options: &JournalOptions, number: u64, chain: Chain) -> io::Result<Self> {
-        let (path, new) = (log_path(&options.directory, number), new_log_path(&options.directory, number));
-        let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&new)?;
-        let version = version_in(&options.directory)?;
-        file.write_all_at(&first_block(version, number, chain), 0)?;
+    /// Begins a file, over the spare file that may have its temporary name. `previous` is the salt of the file before, or 0.
+    pub(crate) fn begin(
+        options: &JournalOptions,
+        directory: &Directory,
+        (number, after): (u64, u64),
+        previous: u64,
+        follows_gap: bool,
+    ) -> io::Result<Self> {
+        // The standard library seeds these keys from the kernel's random source.
+        let chain = Chain::salted(RandomState::new().hash_one(number).max(1), after);
+        let header = Header { number, chain, block: block_in(directory)?, previous, follows_gap };
+        let file = directory.fs.open(&directory.new_path_of(Name::Log(number)), Mode::Write)?;
+        file.write_all_at(&header.encode(), 0)?;
         file.sync_all()?;
-        fs::rename(new, &path)?;
-        sync_directory(&options.directory)?;
-        let written = file.metadata()?.len();
-        let direct = open_direct(version, &path, options);
-        Ok(Self { direct, written, ..Self::of(options, file, number, version, chain) })
+        let written = file.stat()?.bytes;
+        directory.publish(Name::Log(number))?;
+        directory.sync()?;
+        Ok(Self::of(options, directory, file, header, written))
     }
 
-    /// The next file.
-    pub(crate) fn next(&mut self) -> io::Result<Self> {
-        let next = Self::begin(&self.options, self.number + 1, self.chain)?;
-        Ok(Self { batch: std::mem::take(&mut self.batch), ..next })
+    fn of(options: &JournalOptions, directory: &Directory, file: Arc<dyn File>, header: Header, written: u64) -> Self {
+        let Header { number, chain, block, .. } = header;
+        // Direct I/O leaves a sync less to do. Batches that are synced later must be in the page cache, to outlive the process.
+        let is_direct = block == BLOCK && options.sync_within.is_none();
+        let direct = is_direct.then(|| directory.fs.open(&directory.path_of(Name::Log(number)), Mode::WriteDirect));
+        Self {
+            options: options.clone(),
+            directory: directory.clone(),
+            file,
+            direct: direct.and_then(Result::ok),
+            number,
+            block,
+            end: FIRST_BATCH as u64,
+            written,
+            chain,
+            durable: chain.number(),
+            recent: VecDeque::from([(0, 0)]),
+            batch: Vec::new(),
+            begin: 0,
+        }
+    }
+
+    /// Begins the next file. Its batches have numbers above `after_min`, too.
+    pub(crate) fn next(&mut self, after_min: u64) -> io::Result<Self> {
+        let position = (self.number + 1, self.chain.number().max(after_min));
+        let next = Self::begin(&self.options, &self.directory, position, self.chain.salt().unwrap_or(0), false)?;
+        Ok(Self { batch: std::mem::take(&mut self.batch), recent: std::mem::take(&mut self.recent), ..next })
+    }
+
+    /// Returns whether new batches can go into this file: it has the current format, and suits its file system.
+    pub(crate) fn is_current(&self) -> io::Result<bool> {
+        Ok(self.chain.salt().is_some() && self.block == block_in(&self.directory)?)
+    }
+
+    pub(crate) fn extent(&self) -> io::Result<Extent> {
+        Ok(Extent { number: self.number, end: self.end, stat: self.file.stat()? })
+    }
+
+    /// Returns false if the file was removed. This check is cheap enough for each batch.
+    pub(crate) fn is_linked(&self) -> bool {
+        self.file.is_linked()
+    }
+
+    /// Returns whether the file is known to be removed, replaced or truncated.
+    pub(crate) fn is_lost(&self) -> bool {
+        match (if_found(self.directory.fs.stat(&self.directory.path_of(Name::Log(self.number)))), self.file.stat()) {
+            (Ok(None), _) => true,
+            (Ok(Some(named)), Ok(open)) => !named.is_same_file(&open) || open.bytes + self.block as u64 <= self.end,
+            _ => false,
+        }
+    }
+
+    /// Copies the open file back to its name, unless it still has that name.
+    pub(crate) fn restore(&mut self) -> io::Result<()> {
+        let (name, open) = (Name::Log(self.number), self.file.stat()?);
+        if !if_found(self.directory.fs.stat(&self.directory.path_of(name)))?
+            .is_some_and(|named| named.is_same_file(&open))
+        {
+            (self.file, self.direct) = (self.directory.restore(name, &*self.file)?, None);
+        }
+        Ok(())
+    }
+
+    fn record_turn(&mut self, turn: u64) {
+        if self.recent.back().is_none_or(|(last, _)| *last < turn) {
+            if self.recent.len() == RECENT_MAX {
+                self.recent.pop_front();
+            }
+            self.recent.push_back((turn, self.chain.number()));
+        }
+    }
+
+    /// Returns the number of the batch that holds a recent turn, and whether that turn is its last.
+    pub(crate) fn batch_of(&self, turn: u64) -> Option<(u64, bool)> {
+        // The oldest entry may also stand for turns of forgotten batches.
+        let index = Some(self.recent.partition_point(|(last, _)| *last < turn)).filter(|index| *index > 0)?;
+        self.recent.get(index).map(|(last, batch)| (*batch, *last == turn))
     }
 
     /// Whether a batch of this length belongs in the next file.
     pub(crate) fn is_full(&self, batch: usize) -> bool {
-        self.end > BLOCK as u64 && self.end + batch as u64 > self.options.segment_bytes
+        self.end > FIRST_BATCH as u64 && self.end + batch as u64 > self.options.segment_bytes
     }
 
     /// Bytes of the file.
@@ -240,17 +210,17 @@ impl Log {
     }
 
     /// Writes the next batch, of the records of these turns. After an error it can be tried again.
-    pub(crate) fn add(&mut self, turns: &[impl AsRef<[u8]>]) -> io::Result<()> {
+    pub(crate) fn add(&mut self, turns: &[impl AsRef<[u8]>], last_turn: u64) -> io::Result<()> {
         let records = turns.iter().map(AsRef::as_ref);
         let bytes = batch::HEAD_BYTES + records.clone().map(<[u8]>::len).sum::<usize>();
-        let end = self.end + bytes.next_multiple_of(block_of(self.version)) as u64;
+        let end = self.end + bytes.next_multiple_of(self.block) as u64;
         let mut chain = self.chain;
         let head = chain.next(records.clone());
         let parts = iter::once(&head[..]).chain(records);
         let grows = end > self.written;
         if self.direct.is_some() && !grows && bytes <= DIRECT_BYTES_MAX {
             self.write_direct(parts, bytes)?;
-        } else if bytes <= COPIED_BYTES_MAX {
+        } else if bytes <= PADDED_BYTES_MAX {
             self.gather(parts, bytes);
             self.file.write_all_at(&self.batch[self.begin..], self.end)?;
         } else {
@@ -262,19 +232,19 @@ impl Log {
         }
         if grows {
             self.written = end;
-            if self.version != IN_MEMORY && bytes <= GROWS_FOR_BYTES_MAX {
+            if self.block == BLOCK && bytes <= GROWS_FOR_BYTES_MAX {
                 // Without that, batches to come only take longer.
                 let _ = self.grow();
             }
         }
         (self.chain, self.end) = (chain, end);
+        self.record_turn(last_turn);
         Ok(())
     }
 
     /// Puts the parts of a batch together, in whole blocks. In memory they begin at a multiple of a block as well.
     fn gather<'p>(&mut self, parts: impl Iterator<Item = &'p [u8]>, bytes: usize) {
-        let Self { version, batch, begin, .. } = self;
-        let block = block_of(*version);
+        let (block, Self { batch, begin, .. }) = (self.block, self);
         let bytes = bytes.next_multiple_of(block);
         batch.clear();
         batch.reserve(bytes + block);
@@ -310,26 +280,30 @@ impl Log {
 
     /// Writes the records of a turn on the server's own thread, where that takes no longer than to have another one do it: in memory.
     /// False if it is for the journal's thread, which also looks after the file's length and the room.
-    pub(crate) fn write_at_once(&mut self, records: &[u8]) -> bool {
+    pub(crate) fn write_at_once(&mut self, turn: u64, records: &[u8]) -> bool {
         const STEP: u64 = 1 << 20;
         let end = self.end + (batch::HEAD_BYTES + records.len()).next_multiple_of(MEMORY_BLOCK) as u64;
-        let is_fast = self.version == IN_MEMORY && records.len() <= COPIED_BYTES_MAX;
+        let is_fast = self.block == MEMORY_BLOCK && records.len() <= PADDED_BYTES_MAX;
         if !is_fast || end / STEP != self.end / STEP || end > self.options.segment_bytes {
             return false;
         }
         let mut chain = self.chain;
         let head = chain.next([records].into_iter());
         // What is written only in part is written again, as a whole.
-        let written = rustix::io::pwritev(&self.file, &[IoSlice::new(&head), IoSlice::new(records)], self.end);
+        let written = self.file.write_pair_at(&head, records, self.end);
         let is_whole = written.is_ok_and(|written| written == head.len() + records.len());
         if is_whole {
             (self.chain, self.end, self.written) = (chain, end, self.written.max(end));
+            self.durable = chain.number();
+            self.record_turn(turn);
         }
         is_whole
     }
 
-    /// Waits until everything is on disk. After an error nobody knows what is there, whatever a later sync says.
-    pub(crate) fn sync(&self) -> io::Result<()> {
-        self.file.sync_data()
+    /// Makes all batches durable. An error is final: the kernel may have dropped the pages, and a second sync would succeed.
+    pub(crate) fn sync(&mut self) -> io::Result<()> {
+        self.file.sync_data()?;
+        self.durable = self.chain.number();
+        Ok(())
     }
 }

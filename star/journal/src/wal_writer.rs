@@ -1,4 +1,4 @@
-//! The thread that writes the log: all that has come while it wrote is the next batch.
+//! The thread that writes the log. All turns that arrive during one sync form the next batch (group commit).
 
 use std::{
     io,
@@ -6,16 +6,16 @@ use std::{
     time::Duration,
 };
 
-use rustix::fs::statvfs;
 use star_core::{Clock, Time};
 use tracing::{info, warn};
 
-use crate::files::boot_name;
 use crate::{
-    JournalOptions,
+    Event,
+    checkpoint::{CheckpointFile, Records},
     disk_health::TRIED_EVERY,
-    engine::{Event, Shared},
-    files::{mark_synced, mark_unsynced},
+    files::Name,
+    fs::if_found,
+    shared::Shared,
     wal::Log,
 };
 
@@ -34,13 +34,8 @@ const SLOWED_BYTES: u64 = 8 << 20;
 /// The longest time that a batch waits for them.
 const SLOWED_PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// Notes in the journal whether something may be acknowledged from now on before it is synced. Until now everything is.
-pub(crate) fn mark(options: &JournalOptions) -> io::Result<()> {
-    match options.sync_within {
-        Some(_) => mark_unsynced(&options.directory, &boot_name()?),
-        None => mark_synced(&options.directory),
-    }
-}
+/// How often a waiting checkpoint is checked. A turn that the server's thread writes itself does not wake this thread.
+const CHECKPOINT_POLL: Duration = Duration::from_millis(50);
 
 fn bytes_of(turns: &[Vec<u8>]) -> usize {
     turns.iter().map(Vec::len).sum()
@@ -48,103 +43,128 @@ fn bytes_of(turns: &[Vec<u8>]) -> usize {
 
 pub(crate) struct WalWriter {
     shared: Arc<Shared>,
+    checkpoint: CheckpointFile,
     /// The last turn that is written.
     written: u64,
-    /// The last batch was of many writes.
+    /// The last batch had many records.
     is_shared: bool,
-    /// Since when something that is written waits for its sync.
+    /// Since when a written batch has waited for its sync.
     unsynced: Option<Time>,
-    /// The server has decided what comes of a journal that lacked its end: once that is synced, the journal counts again.
+    /// The server has decided what becomes of a journal that lacked its end. That holds after the next sync.
     is_settled: bool,
+    /// The scrubber found a file missing that this thread has open.
+    has_lost_file: bool,
+    /// The length of the log when the free space was last measured.
+    measured_at_bytes: u64,
 }
 
-/// What is to be done next.
 enum Next {
-    /// A batch is to be written, with this turn as its last.
+    /// Write a batch that ends with this turn.
     Write(u64),
     Sync,
-    /// Nothing more comes.
-    End,
+    /// Store these records of a durable turn.
+    Checkpoint(u64, Vec<u8>),
+    Close,
 }
 
 impl WalWriter {
-    pub(crate) fn new(shared: Arc<Shared>, lacks_end: bool) -> Self {
-        Self { shared, written: 0, is_shared: false, unsynced: None, is_settled: !lacks_end }
+    pub(crate) fn new(shared: Arc<Shared>, checkpoint: CheckpointFile) -> Self {
+        let is_settled = !shared.gauges.lacks_end.load(Ordering::Relaxed);
+        let (written, measured_at_bytes) = (0, 0);
+        Self {
+            shared,
+            checkpoint,
+            written,
+            is_shared: false,
+            unsynced: None,
+            is_settled,
+            has_lost_file: false,
+            measured_at_bytes,
+        }
     }
 
-    /// Works until nothing more comes.
+    /// Works until the engine closes or fails.
     pub(crate) fn run(mut self) {
+        let shared = Arc::clone(&self.shared);
+        if let Err(error) = self.work(&shared) {
+            shared.fail("cannot be written", &error);
+        }
+        shared.gauges.has_stopped.store(true, Ordering::Release);
+        shared.set_synced(0);
+    }
+
+    fn work(&mut self, shared: &Shared) -> io::Result<()> {
         let mut turns = Vec::new();
         loop {
-            let done = match self.next(&mut turns) {
+            match self.next(&mut turns) {
                 Next::Write(last) => {
-                    let written = self.write(&turns, last);
+                    self.write(&mut shared.log.lock(), &turns, last)?;
+                    self.check_free_space();
                     self.let_snapshots_catch_up(bytes_of(&turns) as u64);
-                    written
                 }
-                Next::Sync => self.sync_late(),
-                Next::End => return self.close(),
-            };
-            if let Err(error) = done {
-                let directory = self.shared.options.directory.display();
-                return (self.shared.tell)(Event::Failed(format!(
-                    "the journal {directory} cannot be written: {error}. Nobody knows which of the latest writes are on disk, so this \
-                     server acknowledges nothing any more. See what the system's log says of the disk"
-                )));
+                Next::Sync => self.sync(&mut shared.log.lock())?,
+                Next::Checkpoint(turn, bytes) => {
+                    let batch = shared.log.lock().batch_of(turn);
+                    if let Some((batch, ends_batch)) = batch {
+                        self.checkpoint.write_records(&Records { batch, ends_batch, bytes });
+                    }
+                }
+                Next::Close => return self.close(&mut shared.log.lock()),
             }
         }
     }
 
     fn next(&mut self, turns: &mut Vec<Vec<u8>>) -> Next {
-        let begun = Clock.now();
-        let mut waiting = self.shared.waiting.lock();
-        waiting.empty(turns);
+        let (begun, shared) = (Clock.now(), &*self.shared);
+        let mut waiting = shared.waiting.lock();
+        waiting.recycle(turns);
         loop {
-            let due = self.unsynced.map(|since| {
-                self.shared.options.sync_within.unwrap_or_default().saturating_sub(Clock.now().since(since))
-            });
-            if due == Some(Duration::ZERO) {
+            let within = shared.options.sync_within.unwrap_or_default();
+            let due = self.unsynced.map(|since| within.saturating_sub(Clock.now().since(since)));
+            let synced = shared.gauges.synced.load(Ordering::Acquire);
+            let is_closing = shared.has_failed() || (waiting.is_last && waiting.turns.is_empty());
+            if due == Some(Duration::ZERO) || (is_closing && due.is_some()) {
                 return Next::Sync;
+            } else if let Some((turn, records)) = waiting.checkpoints.pop_front_if(|(turn, _)| *turn <= synced) {
+                return Next::Checkpoint(turn, records);
+            } else if is_closing {
+                return Next::Close;
             } else if !waiting.turns.is_empty() {
                 break;
-            } else if waiting.is_last {
-                return Next::End;
             }
-            let is_in_trouble = self.shared.trouble.since(Clock.now()).is_some();
-            match due.or(is_in_trouble.then_some(TRIED_EVERY)) {
-                None => self.shared.has_come.wait(&mut waiting),
+            let probe = shared.health.since(Clock.now()).map(|_| TRIED_EVERY);
+            match due.or(probe).or((!waiting.checkpoints.is_empty()).then_some(CHECKPOINT_POLL)) {
+                None => shared.has_work.wait(&mut waiting),
                 Some(pause) => {
-                    let has_waited = self.shared.has_come.wait_for(&mut waiting, pause).timed_out();
-                    if has_waited && due.is_none() {
-                        // An empty batch, to see how the disk is.
+                    if shared.has_work.wait_for(&mut waiting, pause).timed_out() && due.is_none() && probe.is_some() {
+                        // An empty batch shows whether the disk has recovered.
                         waiting.turns.push(Vec::new());
                     }
                 }
             }
         }
-        if self.is_shared && self.shared.options.sync_within.is_none() {
+        if self.is_shared && shared.options.sync_within.is_none() {
             drop(waiting);
             self.let_more_come(Clock.now().since(begun));
-            waiting = self.shared.waiting.lock();
+            waiting = shared.waiting.lock();
         }
         std::mem::swap(turns, &mut waiting.turns);
         self.is_shared = std::mem::take(&mut waiting.count) >= SHARED_RECORDS;
         self.is_settled |= waiting.is_settled;
+        self.has_lost_file = std::mem::take(&mut waiting.has_lost_file);
         Next::Write(waiting.turn)
     }
 
-    /// Waits as long as a sync takes. While much is under way more writes share each sync then, which costs the processor less than
-    /// many syncs do. After so long without any write nobody else is expected.
+    /// Waits as long as a sync takes, so that more writes share the next one. After an idle time that long, none are expected.
     #[allow(clippy::disallowed_methods, reason = "this thread does nothing else")]
     fn let_more_come(&self, idle: Duration) {
-        let sync = Duration::from_micros(self.shared.sync_us.load(Ordering::Relaxed)).min(SHARED_PAUSE_MAX);
+        let sync = Duration::from_micros(self.shared.gauges.sync_us.load(Ordering::Relaxed)).min(SHARED_PAUSE_MAX);
         if idle < sync {
             std::thread::sleep(sync);
         }
     }
 
-    /// After a batch of so many bytes. Where the disk does not manage both, the log would grow without an end, and a start take
-    /// as long as to read it.
+    /// Applies backpressure after a batch of so many bytes. Otherwise a disk too slow for log and snapshots lets the log grow without bound.
     #[allow(clippy::disallowed_methods, reason = "this thread does nothing else")]
     fn let_snapshots_catch_up(&self, bytes: u64) {
         let shared = &*self.shared;
@@ -152,117 +172,159 @@ impl WalWriter {
         if let (Some(since), Some(within)) = (self.unsynced, shared.options.sync_within) {
             end = end.min(since + within);
         }
-        let allowed = shared.log_bytes_allowed();
-        let is_too_long = || shared.files.lock().sealed_bytes() > allowed && shared.is_taking.load(Ordering::Acquire);
-        while Clock.now() < end && is_too_long() && !shared.is_over() {
-            shared.holds_writes_up.store(true, Ordering::Relaxed);
-            // The server goes on with the snapshot in each turn, and has nothing else to do.
+        let allowed = shared.backlog_max();
+        while shared.sealed_backlog() > allowed && shared.is_taking_snapshot() && Clock.now() < end && !shared.is_over()
+        {
+            shared.gauges.holds_writes_up.store(true, Ordering::Relaxed);
+            // The server continues the snapshot in each turn, and has nothing else to do.
             (shared.tell)(Event::Kept);
             std::thread::sleep(Duration::from_millis(1));
         }
-        shared.holds_writes_up.store(false, Ordering::Relaxed);
+        shared.gauges.holds_writes_up.store(false, Ordering::Relaxed);
     }
 
-    /// Writes a batch, and brings it to the disk if it is not to be acknowledged before.
-    fn write(&mut self, turns: &[Vec<u8>], last: u64) -> io::Result<()> {
+    /// Writes a batch, syncs it unless that may come later, and lets the server acknowledge it.
+    fn write(&mut self, log: &mut Log, turns: &[Vec<u8>], last: u64) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
-        let mut log = shared.log.lock();
-        shared.trouble.begin(Clock.now());
-        if log.is_full(bytes_of(turns)) {
-            self.begin_file(&mut log)?;
+        shared.health.begin(Clock.now());
+        if self.has_lost_file {
+            if log.is_lost() {
+                self.restore(log)?;
+            }
+            self.checkpoint.keep_linked(&shared.directory);
         }
-        shared.with_room(|| shared.is_over(), || log.add(turns))?;
+        if log.is_full(bytes_of(turns)) || shared.gauges.needs_new_file.load(Ordering::Acquire) {
+            self.begin_file(log)?;
+        }
+        shared.retry(|| shared.is_over(), || log.add(turns, last))?;
         self.written = last;
+        if !log.is_linked() {
+            self.restore(log)?;
+        }
         if shared.options.sync_within.is_none() {
-            self.sync(&log)?;
+            self.sync(log)?;
         } else {
             let now = Clock.now();
-            shared.trouble.end(now);
+            shared.health.end(now);
             self.unsynced.get_or_insert(now);
         }
-        shared.kept.fetch_max(last, Ordering::Release);
+        shared.gauges.current_bytes.store(log.bytes(), Ordering::Relaxed);
+        shared.gauges.kept.fetch_max(last, Ordering::Release);
         (shared.tell)(Event::Kept);
-        let files = shared.files.lock();
-        let (log_bytes, largest) = (files.sealed_bytes() + log.bytes(), files.largest_snapshot());
-        drop(files);
-        let is_tight = shared.trouble.is_tight();
-        if is_tight || shared.log_bytes.swap(log_bytes, Ordering::Relaxed) != log_bytes {
-            self.look_at_room(is_tight, KEPT_FREE_BYTES + largest)?;
-        }
         Ok(())
     }
 
-    /// The next batch goes into a file of its own. Only the last file may have a torn end.
+    /// Saves a log file that lost its name, and has snapshots replace it.
+    fn restore(&self, log: &mut Log) -> io::Result<()> {
+        let shared = &*self.shared;
+        if shared.directory.is_gone() {
+            return Err(io::Error::other("its directory was removed or replaced"));
+        }
+        let file = shared.directory.path_of(Name::Log(log.number));
+        warn!(file = %file.display(), "the log was removed or changed while the server runs, and is written again from memory; \
+               keep other programs out of the journal");
+        shared.retry(|| shared.is_over(), || log.restore())?;
+        shared.update(|retention| retention.log_is_damaged(log.number));
+        Ok(())
+    }
+
+    /// Continues in a new file. Only the last file may have a torn end, so the current one is synced first.
     fn begin_file(&mut self, log: &mut Log) -> io::Result<()> {
         if self.unsynced.is_some() {
             self.sync(log)?;
+            self.shared.health.begin(Clock.now());
         }
-        let shared = &self.shared;
-        let next = shared.with_room(
-            || shared.is_over(),
-            || {
-                shared.files.lock().use_spare()?;
-                log.next()
-            },
-        )?;
-        let before = std::mem::replace(log, next);
-        shared.files.lock().seal(before.bytes());
+        if log.is_lost() {
+            self.restore(log)?;
+        }
+        let (shared, directory, extent) = (&*self.shared, &self.shared.directory, log.extent()?);
+        let spare = shared.retention.lock().spare.pop();
+        if let Some(spare) = spare {
+            let new = directory.new_path_of(Name::Log(log.number + 1));
+            let rename = || if_found(directory.fs.rename(&directory.path_of(Name::Spare(spare)), &new));
+            shared.retry(|| shared.is_over(), rename)?;
+        }
+        // The log of an incomplete journal must not look as if it had its very first batch.
+        let after_min = shared.gauges.is_incomplete.load(Ordering::Acquire).into();
+        *log = shared.retry(|| shared.is_over(), || log.next(after_min))?;
+        shared.update(|retention| retention.seal(extent));
         Ok(())
     }
 
-    /// Brings to the disk what is acknowledged already.
-    fn sync_late(&mut self) -> io::Result<()> {
+    /// Makes the written batches durable.
+    fn sync(&mut self, log: &mut Log) -> io::Result<()> {
+        let Shared { directory, gauges, health, options, .. } = &*self.shared;
+        let is_acknowledged = self.unsynced.take().is_some();
+        if is_acknowledged {
+            health.begin(Clock.now());
+        }
+        if let Err(error) = log.sync() {
+            if is_acknowledged {
+                // The kernel may have dropped acknowledged writes, as if the machine had failed. A missing mount id says so.
+                let _ = directory.remove(&directory.path_of(Name::Mount));
+            }
+            return Err(error);
+        }
+        self.checkpoint.write_watermark(log.durable);
+        let (lately, now) = (gauges.sync_us.load(Ordering::Relaxed), health.end(Clock.now()).as_micros() as u64);
+        gauges.sync_us.store((7 * lately + now) / 8, Ordering::Relaxed);
+        if self.is_settled && gauges.lacks_end.swap(false, Ordering::Relaxed) {
+            self.mark_unsynced(options.sync_within.is_some())?;
+        }
+        self.shared.set_synced(self.written);
+        Ok(())
+    }
+
+    fn mark_unsynced(&self, is_unsynced: bool) -> io::Result<()> {
+        let shared = &*self.shared;
+        shared.retry(|| shared.is_over(), || shared.directory.mark_unsynced(is_unsynced))?;
+        shared.directory.sync()
+    }
+
+    /// Records an orderly end. Every batch is durable by now.
+    fn close(&mut self, log: &mut Log) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
-        self.sync(&shared.log.lock())
-    }
-
-    /// Brings what is written to the disk.
-    fn sync(&mut self, log: &Log) -> io::Result<()> {
-        let shared = &self.shared;
-        if self.unsynced.take().is_some() {
-            shared.trouble.begin(Clock.now());
+        if !shared.has_failed() && log.is_lost() {
+            self.restore(log)?;
         }
-        log.sync()?;
-        let (lately, now) =
-            (shared.sync_us.load(Ordering::Relaxed), shared.trouble.end(Clock.now()).as_micros() as u64);
-        shared.sync_us.store((7 * lately + now) / 8, Ordering::Relaxed);
-        if self.is_settled && shared.lacks_end.swap(false, Ordering::Relaxed) {
-            mark(&shared.options)?;
+        // If these fail, the next start only detects less damage, or doubts the end of the log.
+        self.checkpoint.write_watermark(log.durable);
+        let _ = self.checkpoint.sync();
+        if shared.options.sync_within.is_some()
+            && !shared.has_failed()
+            && !shared.gauges.lacks_end.load(Ordering::Relaxed)
+        {
+            let _ = self.mark_unsynced(false);
         }
-        shared.note_synced(self.written);
         Ok(())
     }
 
-    /// The server ends in order.
-    fn close(mut self) {
-        let is_synced = self.unsynced.is_none() || self.sync_late().is_ok();
-        if is_synced && !self.shared.lacks_end.load(Ordering::Relaxed) {
-            // If the mark stays, the next start only takes the journal for less than it is.
-            let _ = mark_synced(&self.shared.options.directory);
+    /// Keeps space for a snapshot, which shortens the log, when the disk has none left for objects.
+    fn check_free_space(&mut self) {
+        let Shared { directory, gauges, health, .. } = &*self.shared;
+        let log_bytes = gauges.sealed_bytes.load(Ordering::Relaxed) + gauges.current_bytes.load(Ordering::Relaxed);
+        let was_tight = health.is_tight();
+        if std::mem::replace(&mut self.measured_at_bytes, log_bytes) == log_bytes && !was_tight {
+            return;
         }
-    }
-
-    /// A snapshot, which makes the log shorter, must still fit on the disk when objects do not any more.
-    fn look_at_room(&self, was_tight: bool, needed: u64) -> io::Result<()> {
-        let directory = &self.shared.options.directory;
-        let free = || statvfs(directory).map(|found| found.f_bavail * found.f_frsize);
-        // A little more than that, so that it does not change with every write.
+        let needed = KEPT_FREE_BYTES + gauges.largest_snapshot.load(Ordering::Relaxed);
+        // The margin keeps the state from changing with every write.
         let needed = if was_tight { needed + needed / 4 } else { needed };
-        let mut free_bytes = free()?;
-        if free_bytes < needed && self.shared.remove_spare()? {
-            free_bytes = free()?;
+        let free = || directory.fs.volume(&directory.path).map(|volume| volume.free_bytes);
+        let Ok(mut free_bytes) = free() else { return };
+        if free_bytes < needed && self.shared.remove_spare().is_ok_and(|removed| removed) {
+            free_bytes = free().unwrap_or(free_bytes);
         }
         let is_tight = free_bytes < needed;
         if is_tight != was_tight {
-            self.shared.trouble.set_tight(is_tight.then(|| Clock.now()));
+            health.set_tight(is_tight.then(|| Clock.now()));
         }
-        let directory = directory.display();
+        let directory = directory.path.display();
         if is_tight && !was_tight {
             warn!(%directory, free = free_bytes, needed, "the disk is nearly full: delete other files there. The other \
                    servers go on without this one where they can; else writes that need room are refused, and deletes are not");
         } else if was_tight && !is_tight {
             info!(%directory, free = free_bytes, "the disk has room again");
         }
-        Ok(())
     }
 }

@@ -1,0 +1,134 @@
+//! Operations on a journal's directory as a whole: tell what it holds, give it up, move it aside, or keep a copy.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use crate::{
+    Journal,
+    files::{Directory, Listing, Name},
+    fs::{Mode, Os, if_found},
+};
+
+fn open(directory: &Path) -> io::Result<Directory> {
+    Directory::open(Arc::new(Os), directory)
+}
+
+fn list(directory: &Path) -> io::Result<Listing> {
+    Ok(if_found(open(directory).and_then(|directory| directory.list()))?.unwrap_or_default())
+}
+
+/// Marks a journal as given up by the operator, and records why. [`Journal::open`] then refuses it.
+pub fn give_up(directory: &Path, why: &str) -> io::Result<()> {
+    open(directory)?.give_up(why)
+}
+
+/// Returns whether a journal was [given up](give_up).
+pub fn is_given_up(directory: &Path) -> bool {
+    list(directory).is_ok_and(|listing| listing.names.contains(&Name::GivenUp))
+}
+
+/// Returns whether a start would recover from this directory.
+pub fn counts(directory: &Path) -> bool {
+    let counts = |names: &[Name]| !names.contains(&Name::Incomplete) && names.iter().any(|name| name.holds_data());
+    list(directory).is_ok_and(|listing| counts(&listing.names))
+}
+
+/// Returns whether a directory has any file of a journal besides the lock. In doubt, as without a permission, it has.
+pub fn has_files(directory: &Path) -> bool {
+    let is_empty =
+        |listing: Listing| listing.leftovers.is_empty() && listing.names.iter().all(|name| *name == Name::Lock);
+    !list(directory).is_ok_and(is_empty)
+}
+
+/// Moves a journal to `<directory>.damaged-N`, and returns that path. A mount point or link gets a folder `damaged-N` inside.
+pub fn put_aside(directory: &Path) -> io::Result<PathBuf> {
+    open(directory)?.put_aside()
+}
+
+impl Directory {
+    pub(crate) fn give_up(&self, why: &str) -> io::Result<()> {
+        self.write_marker(Name::GivenUp, why)?;
+        self.sync()
+    }
+
+    /// Returns an unused path beside the directory, or inside it.
+    fn archive_path(&self, is_inside: bool) -> io::Result<PathBuf> {
+        let name = self.path.file_name().unwrap_or_default().to_string_lossy();
+        let mut number = 0;
+        loop {
+            number += 1;
+            let beside = self.path.with_file_name(format!("{name}.damaged-{number}"));
+            let path = if is_inside { self.path.join(format!("damaged-{number}")) } else { beside };
+            if if_found(self.fs.stat(&path))?.is_none() {
+                return Ok(path);
+            }
+        }
+    }
+
+    /// Creates an empty directory with a durable name.
+    fn create_archive(&self, is_inside: bool) -> io::Result<Self> {
+        let path = self.archive_path(is_inside)?;
+        self.fs.create_directory(&path)?;
+        let archive = Self::open(Arc::clone(&self.fs), &path)?;
+        archive.sync_parents()?;
+        Ok(archive)
+    }
+
+    /// Returns whether the directory is a link, or on another file system than its parent.
+    fn is_pinned(&self) -> io::Result<bool> {
+        let path = std::path::absolute(&self.path)?;
+        Ok(path.is_symlink() || self.fs.mount_id(&path)? != self.fs.mount_id(path.parent().unwrap_or(&path))?)
+    }
+
+    pub(crate) fn put_aside(&self) -> io::Result<PathBuf> {
+        if !self.is_pinned()? {
+            let path = self.archive_path(false)?;
+            match self.fs.rename(&self.path, &path) {
+                Err(error) if matches!(error.kind(), io::ErrorKind::ResourceBusy | io::ErrorKind::PermissionDenied) => {
+                }
+                renamed => return renamed.and_then(|()| self.sync_parents()).map(|()| path),
+            }
+        }
+        // The marker goes last, so that a start after a crash never takes the remaining files for a journal.
+        let Listing { names, .. } = self.list()?;
+        if !names.contains(&Name::GivenUp) {
+            self.give_up("it was being moved aside")?;
+        }
+        let archive = self.create_archive(true)?;
+        for name in names.into_iter().filter(|name| !matches!(name, Name::GivenUp | Name::Lock)) {
+            self.fs.rename(&self.path_of(name), &archive.path_of(name))?;
+        }
+        archive.sync()?;
+        self.sync()?;
+        self.remove(&self.path_of(Name::GivenUp))?;
+        self.sync()?;
+        Ok(archive.path)
+    }
+}
+
+impl Journal {
+    /// Keeps the journal's present files in `<directory>.damaged-N`, and returns that path. Later writes do not change them.
+    ///
+    /// A mount point gets a folder `damaged-N` inside. Snapshots and value files are hard links, and the log is copied.
+    pub fn preserve(&self) -> io::Result<PathBuf> {
+        let from = &self.directory;
+        let archive = match from.create_archive(from.is_pinned()?) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => from.create_archive(true),
+            archive => archive,
+        }?;
+        for name in from.list()?.names {
+            // A start never writes to an existing snapshot or value file.
+            let is_immutable = matches!(name, Name::Snapshot(_) | Name::Values(_));
+            if !(is_immutable && from.fs.link(&from.path_of(name), &archive.path_of(name)).is_ok()) {
+                let copy = from.fs.open(&archive.path_of(name), Mode::Write)?;
+                copy.write_all_at(&from.load(name)?, 0)?;
+                copy.sync_all()?;
+            }
+        }
+        archive.sync()?;
+        Ok(archive.path)
+    }
+}

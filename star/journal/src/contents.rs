@@ -1,0 +1,109 @@
+//! Ways to read a file whose blocks may be unreadable.
+
+use std::{io, ops::Deref, path::Path, sync::Arc};
+
+use memmap2::Mmap;
+
+use crate::fs::{BLOCK, File, FileSystem, Mode, Stat, is_damage};
+
+const CHUNK_BYTES: usize = 256 << 10;
+
+#[derive(Debug)]
+enum Bytes {
+    Mapped(Mmap),
+    Copied(Vec<u8>),
+}
+
+/// All bytes of a file. Unreadable blocks are zeros.
+#[derive(Debug)]
+pub(crate) struct Contents {
+    bytes: Bytes,
+    /// The offsets of the unreadable blocks, in order.
+    pub(crate) unreadable: Vec<usize>,
+    pub(crate) stat: Stat,
+}
+
+impl Contents {
+    /// Reads a file. Fails only for errors that are not damage.
+    pub(crate) fn load(fs: &dyn FileSystem, path: &Path) -> io::Result<Self> {
+        let file = fs.open(path, Mode::Read)?;
+        let stat = file.stat()?;
+        if let Some(map) = file.map() {
+            return Ok(Self { bytes: Bytes::Mapped(map), unreadable: Vec::new(), stat });
+        }
+        let (mut bytes, mut unreadable) = (vec![0; stat.bytes as usize], Vec::new());
+        for (start, chunk) in (0..).step_by(CHUNK_BYTES).zip(bytes.chunks_mut(CHUNK_BYTES)) {
+            if file.read_exact_at(chunk, start as u64).is_ok() {
+                continue;
+            }
+            for (at, block) in (start..).step_by(BLOCK).zip(chunk.chunks_mut(BLOCK)) {
+                match file.read_exact_at(block, at as u64) {
+                    Err(error) if is_damage(&error) => {
+                        block.fill(0);
+                        unreadable.push(at);
+                    }
+                    read => read?,
+                }
+            }
+        }
+        Ok(Self { bytes: Bytes::Copied(bytes), unreadable, stat })
+    }
+
+    /// Replaces the bytes in memory. The file stays as it is.
+    pub(crate) fn replace(&mut self, bytes: Vec<u8>) {
+        self.bytes = Bytes::Copied(bytes);
+    }
+}
+
+impl Deref for Contents {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match &self.bytes {
+            Bytes::Mapped(map) => map,
+            Bytes::Copied(bytes) => bytes,
+        }
+    }
+}
+
+/// A sequential reader that bypasses the page cache where the file system allows it.
+pub(crate) struct Uncached<P> {
+    file: Arc<dyn File>,
+    buffer: Vec<u8>,
+    /// The file offset of the next byte, and the offset at which reading ends.
+    at: u64,
+    end: u64,
+    /// The part of `buffer` that was read from the disk and not consumed yet.
+    ready: std::ops::Range<usize>,
+    /// Called with the size of each read from the disk, before that read.
+    pace: P,
+}
+
+impl<P: FnMut(usize) -> io::Result<()>> Uncached<P> {
+    pub(crate) fn open(fs: &dyn FileSystem, path: &Path, range: std::ops::Range<u64>, pace: P) -> io::Result<Self> {
+        let file = match fs.open(path, Mode::ReadDirect) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => fs.open(path, Mode::Read),
+            file => file,
+        }?;
+        Ok(Self { file, buffer: Vec::new(), at: range.start, end: range.end, ready: 0..0, pace })
+    }
+}
+
+impl<P: FnMut(usize) -> io::Result<()>> io::Read for Uncached<P> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.ready.is_empty() && self.at < self.end {
+            let skipped = self.at as usize % BLOCK;
+            let wanted = (skipped + (self.end - self.at) as usize).next_multiple_of(BLOCK).min(CHUNK_BYTES);
+            (self.pace)(wanted)?;
+            self.buffer.resize(wanted + BLOCK, 0);
+            let start = self.buffer.as_ptr().align_offset(BLOCK);
+            let read = self.file.read_at(&mut self.buffer[start..][..wanted], self.at - skipped as u64)?;
+            self.ready = start + skipped..start + read.max(skipped);
+        }
+        let count = out.len().min(self.ready.len());
+        out[..count].copy_from_slice(&self.buffer[self.ready.start..][..count]);
+        self.ready.start += count;
+        self.at += count as u64;
+        Ok(count)
+    }
+}

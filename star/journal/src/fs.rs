@@ -1,0 +1,235 @@
+//! The file calls of the journal, behind traits, so that tests can run the same code on a simulated file system.
+
+use std::{
+    fmt::Debug,
+    fs::{self, DirBuilder, OpenOptions, TryLockError},
+    io::{self, IoSlice},
+    os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use memmap2::{Advice, Mmap};
+use rustix::fs::{AtFlags, CWD, OFlags, StatxFlags, statx};
+
+/// The unit in which disks write and fail, and the alignment of direct I/O.
+pub(crate) const BLOCK: usize = 4096;
+
+/// How a file is opened. The direct modes bypass the page cache, and need aligned buffers and offsets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Read,
+    ReadDirect,
+    /// Reads and writes. A missing file is created, and an existing one keeps its bytes.
+    Write,
+    WriteDirect,
+}
+
+/// The facts that show whether a name still has the same file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Stat {
+    pub(crate) device: u64,
+    pub(crate) inode: u64,
+    pub(crate) bytes: u64,
+    pub(crate) modified: (i64, i64),
+}
+
+impl Stat {
+    pub(crate) fn is_same_file(&self, other: &Self) -> bool {
+        (self.device, self.inode) == (other.device, other.inode)
+    }
+}
+
+/// The file system that holds a directory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Volume {
+    pub(crate) is_memory: bool,
+    /// `u64::MAX` if the file system reports no size.
+    pub(crate) free_bytes: u64,
+}
+
+/// Calls on names. A change of a name is durable after a sync of its directory.
+pub(crate) trait FileSystem: Debug + Send + Sync {
+    fn open(&self, path: &Path, mode: Mode) -> io::Result<Arc<dyn File>>;
+    fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>>;
+    fn stat(&self, path: &Path) -> io::Result<Stat>;
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()>;
+    fn remove(&self, path: &Path) -> io::Result<()>;
+    /// Creates a directory and its missing parents, for this user only.
+    fn create_directory(&self, path: &Path) -> io::Result<()>;
+    fn volume(&self, path: &Path) -> io::Result<Volume>;
+    fn boot_id(&self) -> io::Result<String>;
+    /// Returns a text that changes when the file system is mounted again.
+    fn mount_id(&self, path: &Path) -> io::Result<String>;
+}
+
+/// Calls on an open file or directory. The simulated file system tells syncs apart by their callers.
+pub(crate) trait File: Debug + Send + Sync {
+    fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize>;
+    fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
+    /// Writes two slices with one call. Returns how many bytes were written.
+    fn write_pair_at(&self, first: &[u8], second: &[u8], at: u64) -> io::Result<usize>;
+    fn set_len(&self, bytes: u64) -> io::Result<()>;
+    #[cfg_attr(test, track_caller)]
+    fn sync_all(&self) -> io::Result<()>;
+    #[cfg_attr(test, track_caller)]
+    fn sync_data(&self) -> io::Result<()>;
+    fn stat(&self) -> io::Result<Stat>;
+    /// Returns false if the file is known to have no name any more.
+    fn is_linked(&self) -> bool;
+    fn try_lock(&self, is_shared: bool) -> Result<(), TryLockError>;
+    /// Maps the file with all pages read in. `None` if a page is unreadable, or the kernel cannot tell.
+    fn map(&self) -> Option<Mmap>;
+
+    fn read_exact_at(&self, mut buffer: &mut [u8], mut at: u64) -> io::Result<()> {
+        while !buffer.is_empty() {
+            match self.read_at(buffer, at) {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Ok(read) => (buffer, at) = (&mut buffer[read..], at + read as u64),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a failed read means that bytes are lost. Any other error may go away.
+pub(crate) fn is_damage(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    error.kind() == io::ErrorKind::UnexpectedEof
+        || matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN | Errno::NODATA))
+}
+
+/// Returns whether the process or the machine is out of file descriptors.
+pub(crate) fn is_out_of_descriptors(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
+/// Turns "no such file" into `None`.
+pub(crate) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// The kernel's file systems.
+#[derive(Debug)]
+pub(crate) struct Os;
+
+fn stat_of(found: &fs::Metadata) -> Stat {
+    Stat { device: found.dev(), inode: found.ino(), bytes: found.len(), modified: (found.mtime(), found.mtime_nsec()) }
+}
+
+impl FileSystem for Os {
+    fn open(&self, path: &Path, mode: Mode) -> io::Result<Arc<dyn File>> {
+        let (mut options, direct) = (OpenOptions::new(), OFlags::DIRECT.bits() as i32);
+        match mode {
+            Mode::Read => options.read(true),
+            Mode::ReadDirect => options.read(true).custom_flags(direct),
+            Mode::Write => options.read(true).write(true).create(true).truncate(false).mode(0o600),
+            Mode::WriteDirect => options.write(true).custom_flags(direct),
+        };
+        Ok(Arc::new(OsFile(options.open(path)?)))
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
+        fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
+    }
+
+    fn stat(&self, path: &Path) -> io::Result<Stat> {
+        Ok(stat_of(&fs::metadata(path)?))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to)
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::hard_link(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        fs::remove_file(path)
+    }
+
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(path)
+    }
+
+    fn volume(&self, path: &Path) -> io::Result<Volume> {
+        const TMPFS: u32 = 0x0102_1994;
+        const RAMFS: u32 = 0x8584_58f6;
+        let found = rustix::fs::statfs(path)?;
+        let unit = if found.f_frsize > 0 { found.f_frsize } else { found.f_bsize } as u64;
+        let free_bytes = if found.f_blocks == 0 { u64::MAX } else { found.f_bavail.saturating_mul(unit) };
+        Ok(Volume { is_memory: matches!(found.f_type as u32, TMPFS | RAMFS), free_bytes })
+    }
+
+    fn boot_id(&self) -> io::Result<String> {
+        Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+    }
+
+    fn mount_id(&self, path: &Path) -> io::Result<String> {
+        // STATX_MNT_ID_UNIQUE needs Linux 6.8. Older kernels answer with an id that a later mount may get again.
+        let wanted = StatxFlags::from_bits_retain(0x4000) | StatxFlags::MNT_ID;
+        let mount = match statx(CWD, path, AtFlags::empty(), wanted) {
+            Err(rustix::io::Errno::NOSYS) => 0,
+            found => found?.stx_mnt_id,
+        };
+        Ok(format!("{} {mount}", self.stat(path)?.device))
+    }
+}
+
+#[derive(Debug)]
+struct OsFile(fs::File);
+
+impl File for OsFile {
+    fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+        self.0.read_at(buffer, at)
+    }
+
+    fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        self.0.write_all_at(bytes, at)
+    }
+
+    fn write_pair_at(&self, first: &[u8], second: &[u8], at: u64) -> io::Result<usize> {
+        Ok(rustix::io::pwritev(&self.0, &[IoSlice::new(first), IoSlice::new(second)], at)?)
+    }
+
+    fn set_len(&self, bytes: u64) -> io::Result<()> {
+        self.0.set_len(bytes)
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        self.0.sync_all()
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    fn stat(&self) -> io::Result<Stat> {
+        Ok(stat_of(&self.0.metadata()?))
+    }
+
+    fn is_linked(&self) -> bool {
+        // Asking for timestamps, as fstat does, would make the kernel update the inode with each later write.
+        !statx(&self.0, c"", AtFlags::EMPTY_PATH, StatxFlags::NLINK).is_ok_and(|found| found.stx_nlink == 0)
+    }
+
+    fn try_lock(&self, is_shared: bool) -> Result<(), TryLockError> {
+        if is_shared { self.0.try_lock_shared() } else { self.0.try_lock() }
+    }
+
+    #[allow(unsafe_code, reason = "a mapping is only sound while no process changes the file")]
+    fn map(&self) -> Option<Mmap> {
+        // SAFETY: only the process that holds the journal's lock writes to its files, and it does so after all mappings are gone.
+        let map = unsafe { Mmap::map(&self.0) }.ok()?;
+        // This reports a read error that a later access would raise as SIGBUS.
+        map.advise(Advice::PopulateRead).ok().map(|()| map)
+    }
+}

@@ -1,0 +1,237 @@
+//! A journal as a server left it.
+
+use std::{collections::BTreeMap, fs::TryLockError, path::PathBuf, sync::Arc};
+
+use star_core::StarId;
+
+use crate::{
+    JournalOptions,
+    checkpoint::{Checkpoint, Records},
+    error::{Damage, DamageKind, JournalError},
+    files::{Directory, Listing, Name},
+    fs::{File, FileSystem, Mode, Os},
+    snapshot::{Entry, SnapshotFile},
+    value_log::ValueLog,
+    wal::recovery::{Evidence, Recovered},
+};
+
+/// A journal as a server left it, with everything that is readable.
+#[derive(Debug)]
+pub struct Journal {
+    pub(crate) options: JournalOptions,
+    pub(crate) directory: Directory,
+    pub(crate) lock: Option<Arc<dyn File>>,
+    pub(crate) listing: Listing,
+    pub(crate) is_incomplete: bool,
+    /// Files of an incomplete journal that were not read, and that go before anything is written.
+    pub(crate) obsolete: Vec<PathBuf>,
+    pub(crate) is_on_disk: bool,
+    pub(crate) lacks_end: bool,
+    /// By star, including those that are beyond correction.
+    pub(crate) snapshots: Vec<SnapshotFile>,
+    pub(crate) values: Arc<ValueLog>,
+    pub(crate) log: Recovered,
+    pub(crate) checkpoint: Checkpoint,
+    pub(crate) damage: Vec<Damage>,
+}
+
+/// Locks an open lock file, or says that another process has the journal.
+pub(crate) fn lock(directory: &Directory, file: &dyn File, is_shared: bool) -> Result<(), JournalError> {
+    file.try_lock(is_shared).map_err(|error| match error {
+        TryLockError::WouldBlock => JournalError::InUse { path: directory.path.clone() },
+        TryLockError::Error(source) => JournalError::io("lock", &directory.path_of(Name::Lock))(source),
+    })
+}
+
+impl Journal {
+    /// Opens and locks a journal. It creates a missing directory and lock file, and changes nothing else.
+    ///
+    /// Wrong bytes are no error: see [`Journal::damage`] and [`Journal::log`]. A file that cannot be opened gives
+    /// [`JournalError::Io`]. Only a journal that was [given up](crate::give_up) gives [`JournalError::Damaged`].
+    pub fn open(options: JournalOptions) -> Result<Self, JournalError> {
+        Self::open_on(Arc::new(Os), options)
+    }
+
+    pub(crate) fn open_on(fs: Arc<dyn FileSystem>, options: JournalOptions) -> Result<Self, JournalError> {
+        let path = options.directory.clone();
+        fs.create_directory(&path).map_err(JournalError::io("create", &path))?;
+        let directory = Directory::open(fs, &path).map_err(JournalError::io("open", &path))?;
+        let lock_path = directory.path_of(Name::Lock);
+        let file = directory.fs.open(&lock_path, Mode::Write).map_err(JournalError::io("open", &lock_path))?;
+        lock(&directory, &*file, false)?;
+        let given_up = directory.read_text(Name::GivenUp);
+        if let Some(what) = given_up.map_err(JournalError::io("read", &directory.path_of(Name::GivenUp)))? {
+            return Err(JournalError::Damaged { path, what });
+        }
+        let mut listing = directory.list().map_err(JournalError::io("read", &path))?;
+        let mut obsolete = Vec::new();
+        if listing.names.contains(&Name::Incomplete) {
+            let is_obsolete = |name: &mut Name| name.holds_data() || *name == Name::Unsynced;
+            obsolete.extend(listing.names.extract_if(.., is_obsolete).map(|name| directory.path_of(name)));
+        }
+        Ok(Self { obsolete, ..Self::load(options, directory, Some(file), listing)? })
+    }
+
+    /// Reads the listed files.
+    pub(crate) fn load(
+        options: JournalOptions,
+        directory: Directory,
+        lock: Option<Arc<dyn File>>,
+        listing: Listing,
+    ) -> Result<Self, JournalError> {
+        let (mut logs, mut snapshots, mut value_files) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut checkpoint, mut checkpoints) = (Checkpoint::default(), Vec::new());
+        for name in &listing.names {
+            let path = directory.path_of(*name);
+            let failed = JournalError::io("read", &path);
+            match *name {
+                Name::Log(number) => logs.push(number),
+                Name::Snapshot(star) => snapshots.push(SnapshotFile::open(&directory, star)?),
+                Name::Values(number) => value_files.push(number),
+                Name::Checkpoint => checkpoint = Checkpoint::load(&directory).map_err(failed)?,
+                Name::SavedCheckpoint(file) => checkpoints.extend(Records::load(&directory, file).map_err(failed)?),
+                _ => {}
+            }
+        }
+        checkpoints.extend(checkpoint.records.clone());
+        checkpoints.sort_by_key(|records| records.batch);
+        checkpoints.dedup();
+        let evidence = Evidence {
+            watermark: checkpoint.watermark,
+            checkpoints,
+            needed: snapshots.iter().filter_map(|snapshot| snapshot.needed_from).collect(),
+            has_other_files: !snapshots.is_empty() || !value_files.is_empty(),
+        };
+        let failed = || JournalError::io("read", &directory.path);
+        let mut log = Recovered::load(&directory, &logs)?;
+        let lacks_end =
+            listing.names.contains(&Name::Unsynced) && directory.lacks_end(log.is_salted()).map_err(failed())?;
+        log.assemble(&directory, &evidence, lacks_end);
+
+        let mut ends = BTreeMap::<u32, u64>::new();
+        for (file, end) in snapshots.iter().flat_map(|snapshot| &snapshot.value_ends).filter(|(file, _)| **file > 0) {
+            ends.entry(*file).and_modify(|known| *known = (*known).max(*end)).or_insert(*end);
+        }
+        let named = ends.keys().next_back().copied().unwrap_or_default();
+        let values = ValueLog::open(directory.clone(), &value_files, named).map_err(failed())?;
+        let mut damage = std::mem::take(&mut log.damage);
+        damage.extend(snapshots.iter().filter_map(|snapshot| snapshot.damage.clone()));
+        let lengths = values.lengths();
+        damage.extend(ends.into_iter().filter_map(|(file, end)| {
+            let (at, what) = match lengths.get(&file) {
+                None => (0, "the file is missing, and a snapshot needs it".to_owned()),
+                Some(bytes) if *bytes < end => {
+                    (*bytes, format!("the file ends there, and a snapshot needs {end} bytes"))
+                }
+                Some(_) => return None,
+            };
+            Some(Damage::new(DamageKind::Values, directory.path_of(Name::Values(file)), at as usize, what))
+        }));
+        Ok(Self {
+            is_on_disk: !directory.fs.volume(&directory.path).map_err(failed())?.is_memory,
+            is_incomplete: listing.names.contains(&Name::Incomplete),
+            obsolete: Vec::new(),
+            values: Arc::new(values),
+            options,
+            directory,
+            lock,
+            listing,
+            lacks_end,
+            snapshots,
+            log,
+            checkpoint,
+            damage,
+        })
+    }
+
+    /// Declares that the server continues with its mapped store, of which this empty journal has nothing.
+    /// The journal counts once it has a snapshot of each star, and its log always begins with a gap.
+    pub fn import(&mut self) -> Result<(), JournalError> {
+        self.directory.mark_incomplete().map_err(JournalError::io("write to", &self.directory.path))?;
+        self.is_incomplete = true;
+        Ok(())
+    }
+
+    /// Declares that the server begins with what this journal has. An incomplete journal is emptied.
+    pub fn begin(&mut self) -> Result<(), JournalError> {
+        if self.is_incomplete {
+            self.remove_obsolete()?;
+            self.directory.mark_complete().map_err(JournalError::io("write to", &self.directory.path))?;
+            self.is_incomplete = false;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn remove_obsolete(&mut self) -> Result<(), JournalError> {
+        if self.obsolete.is_empty() {
+            return Ok(());
+        }
+        for path in std::mem::take(&mut self.obsolete) {
+            self.directory.remove(&path).map_err(JournalError::io("remove", &path))?;
+        }
+        self.directory.sync().map_err(JournalError::io("sync", &self.directory.path))
+    }
+
+    /// Returns whether acknowledged writes may be missing at the end, because the machine, the mount or a sync failed
+    /// while they were unsynced. That lasts until [`Store::settle_journal`](star_core::store::Store::settle_journal).
+    pub fn lacks_end(&self) -> bool {
+        self.lacks_end
+    }
+
+    /// Returns whether nothing shows that a server has written to it. A damaged journal is not empty.
+    pub fn is_empty(&self) -> bool {
+        self.log().next().is_none() && self.snapshots.is_empty() && self.damage.is_empty()
+    }
+
+    /// Returns false if the journal is on a memory file system.
+    pub fn is_on_disk(&self) -> bool {
+        self.is_on_disk
+    }
+
+    /// Returns each damaged place. A torn end is no damage, and neither is a log that snapshots have shortened.
+    pub fn damage(&self) -> &[Damage] {
+        &self.damage
+    }
+
+    pub(crate) fn usable_snapshots(&self) -> impl Iterator<Item = &SnapshotFile> {
+        self.snapshots.iter().filter(|snapshot| snapshot.needed_from.is_some())
+    }
+
+    /// Returns the server's state in each usable snapshot, by star.
+    pub fn states(&self) -> impl Iterator<Item = &[u8]> {
+        self.usable_snapshots().filter_map(SnapshotFile::state)
+    }
+
+    /// Returns how many objects the usable snapshots have.
+    pub fn count(&self) -> u64 {
+        self.usable_snapshots().map(|snapshot| snapshot.count).sum()
+    }
+
+    /// Returns the objects in the usable snapshots, by star.
+    pub fn objects(&self) -> impl Iterator<Item = (StarId, impl Iterator<Item = Result<Entry<'_>, JournalError>>)> {
+        self.usable_snapshots().map(|snapshot| (snapshot.star, snapshot.objects()))
+    }
+
+    /// Returns the value files.
+    pub fn values(&self) -> &Arc<ValueLog> {
+        &self.values
+    }
+
+    /// Returns the records of every readable batch in order, and `None` for each gap of lost batches.
+    ///
+    /// The first item is a gap unless the log has its very first batch. A torn end is no gap. If a gap held the turn of
+    /// a [checkpoint](crate::Engine::checkpoint), its records follow the gap. Another gap follows if later turns are lost, too.
+    pub fn log(&self) -> impl Iterator<Item = Option<&[u8]>> {
+        self.log.items()
+    }
+
+    /// Returns the readable batches in order. It hides gaps, so recovery must use [`Journal::log`].
+    pub fn batches(&self) -> impl Iterator<Item = &[u8]> {
+        self.log.batches()
+    }
+
+    /// Returns the error for a store of this capacity that cannot hold the journal's objects.
+    pub fn no_room(&self, capacity_bytes: u64) -> JournalError {
+        JournalError::NoRoom { path: self.options.directory.clone(), capacity_bytes }
+    }
+}

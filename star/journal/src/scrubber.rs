@@ -1,0 +1,200 @@
+//! The thread that finds damage while the server runs.
+//!
+//! Each second it checks that every file is still in place. In between it reads the log and the snapshots at a bounded
+//! rate. The retention then wants the snapshots that replace a damaged file.
+
+use std::{
+    io::{self, Read},
+    sync::{
+        Arc,
+        atomic::Ordering,
+        mpsc::{Receiver, RecvTimeoutError},
+    },
+    time::Duration,
+};
+
+use star_core::{Clock, StarId, Time};
+use tracing::warn;
+
+use crate::{
+    Event,
+    batch::{self, Chain},
+    contents::Uncached,
+    files::Name,
+    fs::{Stat, if_found, is_damage},
+    shared::Shared,
+    snapshot,
+    wal::{
+        Extent,
+        header::{Decoded, FIRST_BATCH, Header},
+    },
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The longest time before the first pass.
+const FIRST_PAUSE: Duration = Duration::from_secs(10);
+
+/// The pause after a pass is so many times as long as the pass.
+const PAUSE_FACTOR: u32 = 20;
+
+pub(crate) struct Scrubber {
+    shared: Arc<Shared>,
+    stop: Receiver<()>,
+    next_check: Time,
+    /// The time that the rate allows for the reads of this pass so far.
+    pass_time: Duration,
+}
+
+impl Scrubber {
+    pub(crate) fn new(shared: Arc<Shared>, stop: Receiver<()>) -> Self {
+        Self { shared, stop, next_check: Clock.now() + CHECK_INTERVAL, pass_time: Duration::ZERO }
+    }
+
+    /// Works until the engine closes or fails.
+    pub(crate) fn run(mut self) {
+        let (rate, interval) = (self.shared.options.scrub_bytes_per_second, self.shared.options.scrub_interval);
+        let mut pause = interval.min(FIRST_PAUSE);
+        while self.wait(pause).is_ok() {
+            self.pass_time = Duration::ZERO;
+            if rate > 0 && self.pass() {
+                self.shared.gauges.scrubbed_at.store(Clock.now().0, Ordering::Relaxed);
+                self.shared.gauges.scrub_passes.fetch_add(1, Ordering::Release);
+            }
+            pause = interval.max(self.pass_time * PAUSE_FACTOR);
+        }
+    }
+
+    /// Waits, and checks the files whenever that is due. Fails once the engine closes or fails.
+    fn wait(&mut self, pause: Duration) -> io::Result<()> {
+        let begun = Clock.now();
+        loop {
+            if Clock.now() >= self.next_check {
+                check_files(&self.shared);
+                self.next_check = Clock.now() + CHECK_INTERVAL;
+            }
+            let (now, until_check) = (Clock.now(), self.next_check.since(Clock.now()));
+            let rest = pause.saturating_sub(now.since(begun));
+            if self.stop.recv_timeout(rest.min(until_check)) != Err(RecvTimeoutError::Timeout)
+                || self.shared.has_failed()
+            {
+                return Err(io::Error::other("the journal is closing"));
+            } else if rest <= until_check {
+                return Ok(());
+            }
+        }
+    }
+
+    fn pace(&mut self, bytes: usize) -> io::Result<()> {
+        let time = Duration::from_secs_f64(bytes as f64 / self.shared.options.scrub_bytes_per_second as f64);
+        self.pass_time += time;
+        self.wait(time)
+    }
+
+    /// Reads every file once. Returns false if one was inaccessible.
+    fn pass(&mut self) -> bool {
+        let shared = Arc::clone(&self.shared);
+        let current = shared.log.lock().extent();
+        let mut is_complete = current.is_ok();
+        let mut judge = |result: io::Result<Option<u64>>| match result {
+            Ok(offset) => offset.map(|offset| format!("the checksum at byte {offset} is wrong")),
+            Err(error) if is_damage(&error) => Some(error.to_string()),
+            Err(error) => {
+                // A missing file was freed meanwhile, or the next check reports it.
+                is_complete &= error.kind() == io::ErrorKind::NotFound;
+                None
+            }
+        };
+        let sealed = shared.retention.lock().sealed.clone();
+        for extent in sealed.into_iter().chain(current) {
+            let is_trusted = shared.retention.lock().trusts_log(extent.number);
+            if is_trusted && let Some(cause) = judge(self.verify_log(extent)) {
+                report_log(&shared, extent.number, &cause);
+            }
+        }
+        let snapshots = shared.retention.lock().trusted_snapshots();
+        for (star, stat) in snapshots {
+            if let Some(cause) = judge(self.verify_snapshot(star, stat)) {
+                report_snapshot(&shared, star, stat, &cause);
+            }
+        }
+        is_complete
+    }
+
+    fn verify_log(&mut self, extent: Extent) -> io::Result<Option<u64>> {
+        let directory = self.shared.directory.clone();
+        let (fs, path) = (&*directory.fs, directory.path_of(Name::Log(extent.number)));
+        let mut bytes = vec![0; FIRST_BATCH.min(extent.end as usize)];
+        Uncached::open(fs, &path, 0..bytes.len() as u64, |bytes| self.pace(bytes))?.read_exact(&mut bytes)?;
+        let Decoded::Intact(header) = Header::decode(&bytes, extent.number) else { return Ok(Some(0)) };
+        let start = header.first_batch() as u64;
+        let mut reader = Uncached::open(fs, &path, start..extent.end, |bytes| self.pace(bytes))?;
+        let bad = batch::verify(&mut reader, extent.end.saturating_sub(start), header.block, header.chain)?;
+        Ok(bad.map(|offset| start + offset))
+    }
+
+    fn verify_snapshot(&mut self, star: StarId, stat: Stat) -> io::Result<Option<u64>> {
+        let directory = self.shared.directory.clone();
+        let path = directory.path_of(Name::Snapshot(star));
+        let mut reader = Uncached::open(&*directory.fs, &path, 0..stat.bytes, |bytes| self.pace(bytes))?;
+        batch::verify(&mut reader, stat.bytes, snapshot::ALIGNMENT, Chain::default())
+    }
+}
+
+/// Finds files that were removed, replaced or changed from outside.
+pub(crate) fn check_files(shared: &Shared) {
+    const CHANGED: &str = "it was removed or changed while the server runs";
+    let directory = &shared.directory;
+    if directory.is_gone() {
+        return shared.fail("is gone", &"its directory was removed, replaced or unmounted");
+    }
+    let stat = |name| if_found(directory.fs.stat(&directory.path_of(name)));
+    // Device numbers are left out: on some file systems they differ between a name and its descriptor.
+    let differs = |name, known: Stat| {
+        stat(name).is_ok_and(|found| found.map(|found| Stat { device: known.device, ..found }) != Some(known))
+    };
+    let is_log_lost = shared.log.lock().is_lost();
+    if is_log_lost || matches!(stat(Name::Checkpoint), Ok(None)) {
+        shared.write_empty_batch(|waiting| waiting.has_lost_file = true);
+    }
+    let retention = shared.retention.lock();
+    let (sealed, snapshots) = (retention.sealed.clone(), retention.trusted_snapshots());
+    drop(retention);
+    for extent in sealed.into_iter().filter(|extent| differs(Name::Log(extent.number), extent.stat)) {
+        report_log(shared, extent.number, CHANGED);
+    }
+    for (star, known) in snapshots.into_iter().filter(|(star, known)| differs(Name::Snapshot(*star), *known)) {
+        report_snapshot(shared, star, known, CHANGED);
+    }
+    let saved = shared.values.check_files();
+    shared.retention.lock().repairs += saved;
+    // This frees damaged files that no star needs, and repeats what failed after a snapshot. The next check tries again.
+    let _ = shared.reclaim();
+    if shared.gauges.has_urgent.load(Ordering::Relaxed) {
+        (shared.tell)(Event::Kept);
+    }
+}
+
+/// Marks a log file as damaged, unless it was freed meanwhile.
+fn report_log(shared: &Shared, number: u64, cause: &str) {
+    if shared.update(|retention| retention.trusts_log(number).then(|| retention.log_is_damaged(number))).is_some() {
+        report(shared, Name::Log(number), cause);
+    }
+}
+
+/// Marks a snapshot as damaged, unless it was replaced meanwhile.
+fn report_snapshot(shared: &Shared, star: StarId, stat: Stat, cause: &str) {
+    let marked = shared.update(|retention| {
+        (retention.trusted_snapshot(star) == Some(stat)).then(|| retention.snapshot_is_damaged(star))
+    });
+    if marked.is_some() {
+        report(shared, Name::Snapshot(star), cause);
+    }
+}
+
+fn report(shared: &Shared, name: Name, cause: &str) {
+    let file = shared.directory.path_of(name);
+    warn!(file = %file.display(), cause, "a file of the journal is damaged, and new snapshots will replace it; check the kernel's \
+           log for disk errors");
+    (shared.tell)(Event::Kept);
+}

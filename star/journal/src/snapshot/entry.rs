@@ -1,0 +1,87 @@
+//! The encoding of an object in a snapshot.
+
+use std::collections::BTreeMap;
+
+use star_core::{Key, Version, store::Encoding};
+
+use crate::value_log::Stored;
+
+const HEAD_BYTES: usize = 17;
+
+/// A flag beside the encoding: the entry holds the location of the value.
+const STORED: u8 = 2;
+
+/// An object in a snapshot.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Entry<'a> {
+    /// Its key.
+    pub key: Key,
+    /// How its value is encoded.
+    pub encoding: Encoding,
+    /// Its version.
+    pub version: Version,
+    /// Its value, or the value's location.
+    pub body: Body<'a>,
+}
+
+/// Where an object's value is.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Body<'a> {
+    /// In the snapshot itself.
+    Here(&'a [u8]),
+    /// In a file of values.
+    Stored(Stored),
+}
+
+impl<'a> Entry<'a> {
+    /// Appends the encoded object to `out`.
+    pub fn write(&self, out: &mut Vec<u8>) {
+        let bytes;
+        let (value, flag) = match self.body {
+            Body::Here(value) => (value, 0),
+            Body::Stored(stored) => {
+                bytes = stored.to_bytes();
+                (&bytes[..], STORED)
+            }
+        };
+        out.extend_from_slice(&self.version.0.to_le_bytes());
+        out.push(u8::from(self.encoding == Encoding::Json) | flag);
+        out.extend_from_slice(&(self.key.len() as u32).to_le_bytes());
+        out.extend_from_slice(&(value.len() as u32).to_le_bytes());
+        out.extend_from_slice(self.key.as_str().as_bytes());
+        out.extend_from_slice(value);
+    }
+
+    pub(crate) fn read(bytes: &mut &'a [u8]) -> Option<Self> {
+        let (head, rest) = bytes.split_at_checked(HEAD_BYTES)?;
+        let length = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| head[at + byte])) as usize;
+        let (key, rest) = rest.split_at_checked(length(9))?;
+        let (value, rest) = rest.split_at_checked(length(13))?;
+        *bytes = rest;
+        Some(Self {
+            key: Key::new(str::from_utf8(key).ok()?),
+            encoding: if head[8] & 1 == 0 { Encoding::Raw } else { Encoding::Json },
+            version: Version(u64::from_le_bytes(std::array::from_fn(|byte| head[byte]))),
+            body: if head[8] & STORED == 0 { Body::Here(value) } else { Body::Stored(Stored::from_bytes(value)?) },
+        })
+    }
+}
+
+/// Counts the objects in a batch, and records in `ends` how long each value file must be. `None` if the batch is malformed.
+pub(super) fn count(mut rest: &[u8], ends: &mut BTreeMap<u32, u64>) -> Option<u64> {
+    let mut count = 0;
+    while !rest.is_empty() {
+        let (head, behind) = rest.split_at_checked(HEAD_BYTES)?;
+        let length = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| head[at + byte])) as usize;
+        let (key_bytes, value_bytes) = (length(9), length(13));
+        let value = behind.get(key_bytes..key_bytes + value_bytes)?;
+        if head[8] & STORED != 0 {
+            let stored = Stored::from_bytes(value)?;
+            let end = ends.entry(stored.spot.file).or_default();
+            *end = stored.end(key_bytes).max(*end);
+        }
+        count += 1;
+        rest = &behind[key_bytes + value_bytes..];
+    }
+    Some(count)
+}

@@ -1,0 +1,128 @@
+//! The first changes to a journal, which turn it into a running engine.
+
+use std::{collections::BTreeSet, io};
+
+use star_core::StarId;
+
+use crate::{
+    Engine, Event, Journal, JournalError, JournalOptions,
+    checkpoint::CheckpointFile,
+    files::{Directory, Name},
+    fs::Mode,
+    retention::Retention,
+    shared::Shared,
+    wal::{Log, recovery::Recovered},
+};
+
+impl Journal {
+    /// Starts to write the journal. `named` has the value files that each star's snapshot names. The journal's threads call `tell`.
+    ///
+    /// After damage the log continues in a new file. Damaged files stay unchanged until snapshots make them unnecessary.
+    pub fn start(
+        mut self,
+        stars: u16,
+        named: Vec<BTreeSet<u32>>,
+        tell: impl Fn(Event) + Send + Sync + 'static,
+    ) -> Result<Engine, JournalError> {
+        self.remove_obsolete()?;
+        let path = self.directory.path.clone();
+        let (shared, checkpoint) =
+            self.prepare(stars, named, Box::new(tell)).map_err(JournalError::io("write to", &path))?;
+        Engine::spawn(shared, checkpoint).map_err(JournalError::io("start a thread for", &path))
+    }
+
+    fn prepare(
+        self,
+        stars: u16,
+        named: Vec<BTreeSet<u32>>,
+        tell: Box<dyn Fn(Event) + Send + Sync>,
+    ) -> io::Result<(Shared, CheckpointFile)> {
+        let mut retention = self.retention(stars, named);
+        let Self {
+            options, directory, lock, listing, is_incomplete, lacks_end, values, log, checkpoint, damage, ..
+        } = self;
+        listing.leftovers.iter().try_for_each(|path| directory.remove(path))?;
+        if log.segments.is_empty() {
+            directory.sync_parents()?;
+        }
+        if let Some(records) =
+            checkpoint.records.as_ref().filter(|records| !log.damaged.is_empty() && log.uses(records))
+        {
+            // The next checkpoint overwrites these records, and later starts need them too.
+            records.save(&directory, log.last_file + 1)?;
+            retention.saved_checkpoints.insert(log.last_file + 1);
+        }
+        let mut file = CheckpointFile::open(&directory, &checkpoint)?;
+        let is_new_needed = !damage.is_empty() || is_incomplete;
+        let log =
+            open_log(&options, &directory, log, checkpoint.watermark, is_new_needed, is_incomplete, &mut retention)?;
+        if !lacks_end {
+            directory.mark_unsynced(options.sync_within.is_some())?;
+        }
+        // This also covers renames that a killed process left unsynced.
+        directory.sync()?;
+        file.write_watermark(log.durable);
+        Ok((Shared::new(options, directory, lock, log, retention, values, (is_incomplete, lacks_end), tell), file))
+    }
+
+    fn retention(&self, stars: u16, mut named: Vec<BTreeSet<u32>>) -> Retention {
+        let last_old_values = self.values.last();
+        let mut retention = Retention::new(&self.options, stars, self.log.damaged.clone(), last_old_values);
+        let saved = self.listing.names.iter().filter_map(|name| match name {
+            Name::SavedCheckpoint(file) => Some(*file),
+            _ => None,
+        });
+        retention.saved_checkpoints.extend(saved);
+        let is_log_complete = !matches!(self.log().next(), Some(None));
+        for star in (0..stars).map(StarId) {
+            let snapshot = self.snapshots.binary_search_by_key(&star, |snapshot| snapshot.star).ok();
+            let snapshot = snapshot.map(|index| &self.snapshots[index]);
+            if let Some((snapshot, needed_from)) = snapshot.and_then(|snapshot| Some((snapshot, snapshot.needed_from?)))
+            {
+                let named = named.get_mut(usize::from(star.0)).map(std::mem::take).unwrap_or_default();
+                retention.found_snapshot(star, needed_from, snapshot.stat(), named);
+            }
+            if snapshot.map_or(!is_log_complete && !self.is_incomplete, |snapshot| snapshot.damage.is_some()) {
+                retention.snapshot_is_damaged(star);
+            }
+        }
+        retention
+    }
+}
+
+/// Makes the recovered batches durable, and opens the file for the next one.
+fn open_log(
+    options: &JournalOptions,
+    directory: &Directory,
+    recovered: Recovered,
+    watermark: u64,
+    is_new_needed: bool,
+    is_incomplete: bool,
+    retention: &mut Retention,
+) -> io::Result<Log> {
+    let Recovered { mut segments, last, last_file, ends_in_gap, damaged, .. } = recovered;
+    // An imported journal skips batch 1, which stands for everything that the store had before.
+    let after = last.max(is_incomplete.into());
+    let newest = segments.pop();
+    segments.drain(..).for_each(|segment| retention.seal(segment.extent()));
+    let mut previous = 0;
+    match newest.map(|newest| (newest.header, newest)) {
+        Some((Some(header), newest)) if !damaged.contains(&newest.number) && newest.number == last_file => {
+            let log = Log::resume(options, directory, newest, header, watermark)?;
+            if !is_new_needed && log.is_current()? {
+                retention.current = log.number;
+                return Ok(log);
+            }
+            previous = header.chain.salt().unwrap_or(0);
+            retention.seal(log.extent()?);
+        }
+        Some((_, newest)) => {
+            // A damaged file may refuse the sync. Later starts then report what it has lost.
+            let _ = directory.fs.open(&directory.path_of(Name::Log(newest.number)), Mode::Read)?.sync_all();
+            retention.seal(newest.extent());
+        }
+        None => {}
+    }
+    retention.current = last_file + 1;
+    Log::begin(options, directory, (last_file + 1, after), previous, ends_in_gap)
+}

@@ -1,0 +1,90 @@
+//! The location of a value in the value log.
+
+/// The shortest value that goes into a value file. Shorter ones stay in memory, and in snapshots.
+pub const VALUE_BYTES_MIN: usize = 1024;
+
+/// About how long a file is.
+const FILE_BYTES: u32 = 64 << 20;
+
+/// Where a record begins: the key, and the value. A later one is greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Spot {
+    /// The number of its file.
+    pub file: u32,
+    pub(crate) at: u32,
+}
+
+/// A value on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stored {
+    /// Where its record begins.
+    pub spot: Spot,
+    /// The length of the value.
+    pub value_bytes: u32,
+    /// See [`star_core::store::Object::digest`].
+    pub digest: u64,
+}
+
+impl Stored {
+    /// The length of the encoded form.
+    pub const BYTES: usize = 24;
+
+    /// Describes a value of which this server has no bytes. File 0 never exists, so a read reports damage.
+    pub fn without_bytes(value_bytes: u32, digest: u64) -> Self {
+        Self { spot: Spot::default(), value_bytes, digest }
+    }
+
+    /// Encodes it as in a snapshot.
+    pub fn to_bytes(self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
+        for (place, word) in [self.spot.file, self.spot.at, self.value_bytes].into_iter().enumerate() {
+            bytes[4 * place..][..4].copy_from_slice(&word.to_le_bytes());
+        }
+        bytes[16..].copy_from_slice(&self.digest.to_le_bytes());
+        bytes
+    }
+
+    /// Decodes the result of [`Stored::to_bytes`].
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let bytes: &[u8; Self::BYTES] = bytes.try_into().ok()?;
+        let word = |place: usize| u32::from_le_bytes(std::array::from_fn(|byte| bytes[4 * place + byte]));
+        let digest = u64::from_le_bytes(std::array::from_fn(|byte| bytes[16 + byte]));
+        Some(Self { spot: Spot { file: word(0), at: word(1) }, value_bytes: word(2), digest })
+    }
+
+    /// Where it ends in its file.
+    pub(crate) fn end(self, key_bytes: usize) -> u64 {
+        u64::from(self.spot.at) + self.record_bytes(key_bytes) as u64
+    }
+
+    /// Bytes that it takes in its file.
+    pub fn record_bytes(self, key_bytes: usize) -> usize {
+        key_bytes + self.value_bytes as usize
+    }
+}
+
+/// Says where the next record goes.
+#[derive(Debug)]
+pub struct Cursor(Spot);
+
+impl Cursor {
+    /// Begins after all files up to this one.
+    pub fn after(last: u32) -> Self {
+        Self(Spot { file: last + 1, at: 0 })
+    }
+
+    /// The file that grows.
+    pub fn file(&self) -> u32 {
+        self.0.file
+    }
+
+    /// A place for a record that is still to be written.
+    pub fn take(&mut self, bytes: usize) -> Spot {
+        if self.0.at > 0 && self.0.at as usize + bytes > FILE_BYTES as usize {
+            self.0 = Spot { file: self.0.file + 1, at: 0 };
+        }
+        let spot = self.0;
+        self.0.at = self.0.at.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
+        spot
+    }
+}

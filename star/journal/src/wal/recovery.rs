@@ -1,0 +1,314 @@
+//! Reads the log files at a start, and tells gaps from a torn end.
+//!
+//! Batch numbers run through all files without a break, so a jump is a gap. At the end of the log, a batch is lost
+//! only if something proves that it was durable: the checkpoint, a later head, a later file, or a snapshot.
+
+use std::{collections::BTreeSet, ops::Range};
+
+use super::{
+    Extent,
+    header::{Decoded, Header},
+};
+use crate::{
+    batch::{self, Chain, Found},
+    checkpoint::Records,
+    contents::Contents,
+    error::{Damage, DamageKind, JournalError},
+    files::{Directory, Name},
+    fs::BLOCK,
+};
+
+/// A log file as it was left.
+#[derive(Debug)]
+pub(crate) struct Segment {
+    pub(crate) number: u64,
+    pub(crate) contents: Contents,
+    /// `None` if it is unreadable, or the file belongs to another log.
+    pub(crate) header: Option<Header>,
+    /// The readable batches, with offsets in the file.
+    pub(crate) batches: Vec<Found>,
+    /// Where the next batch goes, and what it continues.
+    pub(crate) end: usize,
+    pub(crate) chain: Chain,
+    /// The highest number in a valid head.
+    last_head: u64,
+    /// Whether parts of later batches lie behind the end. They were never durable.
+    pub(crate) has_remains: bool,
+}
+
+impl Segment {
+    fn load(directory: &Directory, number: u64, damage: &mut Vec<Damage>) -> Result<Self, JournalError> {
+        let path = directory.path_of(Name::Log(number));
+        let contents = directory.load(Name::Log(number)).map_err(JournalError::io("read", &path))?;
+        let header = match Header::decode(&contents, number) {
+            Decoded::Newer => return Err(JournalError::NewerFormat { path }),
+            Decoded::Intact(header) => Some(header),
+            Decoded::OneCopy(header, at) => {
+                damage.push(Damage::new(DamageKind::Corrected, path, at, "one copy of its header is unreadable"));
+                Some(header)
+            }
+            Decoded::Damaged => {
+                damage.push(Damage::new(DamageKind::Log, path, 0, "its header is unreadable"));
+                None
+            }
+        };
+        let (batches, chain) = (Vec::new(), Chain::default());
+        let mut segment = Self { number, contents, header, batches, end: 0, chain, last_head: 0, has_remains: false };
+        segment.scan(usize::MAX);
+        Ok(segment)
+    }
+
+    /// Finds the batches that lie before this offset.
+    fn scan(&mut self, end: usize) {
+        let Some(header) = self.header else { return };
+        let start = header.first_batch();
+        let bytes = self.contents.get(start..end.min(self.contents.len())).unwrap_or_default();
+        let scan = batch::scan(bytes, header.block, header.chain);
+        (self.batches, self.end, self.chain, self.last_head) =
+            (scan.batches, start + scan.end, scan.chain, scan.last_head);
+        self.batches
+            .iter_mut()
+            .for_each(|batch| batch.records = start + batch.records.start..start + batch.records.end);
+    }
+
+    /// Drops all but the first `count` batches.
+    fn truncate(&mut self, count: usize) {
+        if count < self.batches.len() {
+            self.scan(self.batches[..count].last().map_or(0, |batch| batch.records.end));
+            self.has_remains = true;
+        }
+    }
+
+    /// Drops everything after the first missing batch above `watermark`. A disk may keep any part of unsynced writes.
+    fn drop_torn_end(&mut self, watermark: u64) {
+        let mut before = self.header.map_or(0, |header| header.chain.number());
+        let is_torn = |batch: &Found| batch.number - 1 > std::mem::replace(&mut before, batch.number).max(watermark);
+        if let Some(count) = self.batches.iter().position(is_torn) {
+            self.truncate(count);
+        }
+        self.has_remains |= self.last_head > self.chain.number();
+        self.last_head = self.chain.number();
+    }
+
+    pub(crate) fn extent(&self) -> Extent {
+        Extent { number: self.number, end: self.end as u64, stat: self.contents.stat }
+    }
+}
+
+/// A step through the log.
+#[derive(Debug)]
+enum Item {
+    /// The index of a segment, and the offsets of the records in it.
+    Batch(usize, Range<usize>),
+    Checkpoint(Records),
+    Gap,
+}
+
+/// What other files prove about the log.
+#[derive(Debug, Default)]
+pub(crate) struct Evidence {
+    /// All batches up to this one were durable.
+    pub(crate) watermark: u64,
+    /// Records that can stand in for lost batches, in the order of those batches.
+    pub(crate) checkpoints: Vec<Records>,
+    /// The numbers of log files that snapshots need.
+    pub(crate) needed: BTreeSet<u64>,
+    /// Whether snapshots or value files exist, which only a server with a log writes.
+    pub(crate) has_other_files: bool,
+}
+
+/// The log as it was left.
+#[derive(Debug, Default)]
+pub(crate) struct Recovered {
+    pub(crate) segments: Vec<Segment>,
+    items: Vec<Item>,
+    /// The last batch number that was used, also by a lost batch.
+    pub(crate) last: u64,
+    /// The last file number that was used, also by a lost file.
+    pub(crate) last_file: u64,
+    /// Whether batches are missing at the end.
+    pub(crate) ends_in_gap: bool,
+    /// The numbers of damaged and missing files.
+    pub(crate) damaged: BTreeSet<u64>,
+    pub(crate) damage: Vec<Damage>,
+}
+
+impl Recovered {
+    /// Loads the files of these numbers, which are in order. [`Recovered::assemble`] must follow.
+    pub(crate) fn load(directory: &Directory, numbers: &[u64]) -> Result<Self, JournalError> {
+        let mut log = Self::default();
+        for number in numbers {
+            let known = log.damage.len();
+            log.segments.push(Segment::load(directory, *number, &mut log.damage)?);
+            log.damaged.extend((log.damage.len() > known).then_some(*number));
+        }
+        Ok(log)
+    }
+
+    /// Returns whether the last file has format 4.
+    pub(crate) fn is_salted(&self) -> bool {
+        self.segments.last().is_some_and(|last| last.chain.salt().is_some())
+    }
+
+    /// Puts the batches in order, and finds the gaps between them.
+    pub(crate) fn assemble(&mut self, directory: &Directory, evidence: &Evidence, lacks_end: bool) {
+        let breaks = self.check_links(directory);
+        if let Some(last) = self.segments.last_mut().filter(|_| lacks_end) {
+            last.drop_torn_end(evidence.watermark);
+        }
+        let first_file = self.segments.first().map(|first| first.number);
+        if let Some(needed) = evidence.needed.first().filter(|needed| first_file.is_some_and(|first| **needed < first))
+        {
+            self.report(
+                directory,
+                DamageKind::Log,
+                (*needed, 0),
+                "the file is missing, and a snapshot needs it".into(),
+            );
+        } else if let Some(first) = first_file.filter(|first| *first > 1 && !evidence.has_other_files) {
+            self.report(directory, DamageKind::Log, (first - 1, 0), "the file is missing".into());
+        }
+        // The file and offset at which the next batch is expected. A gap before the first file is normal.
+        let mut expected = None;
+        for index in 0..self.segments.len() {
+            let Segment { number, header, end, .. } = self.segments[index];
+            let Some(header) = header else {
+                self.push_gap();
+                expected = None;
+                continue;
+            };
+            let place = expected.map(|(file, at)| if file + 1 == number { (file, at) } else { (number - 1, 0) });
+            self.skip_to(header.chain.number(), place, directory, evidence);
+            if breaks.contains(&number) {
+                self.push_gap();
+            }
+            let mut at = header.first_batch();
+            for position in 0..self.segments[index].batches.len() {
+                let Found { number: batch, records } = self.segments[index].batches[position].clone();
+                self.skip_to(batch - 1, Some((number, at)), directory, evidence);
+                (self.last, at) = (batch, records.end.next_multiple_of(header.block));
+                self.items.push(Item::Batch(index, records));
+            }
+            expected = Some((number, end));
+        }
+        self.check_end(directory, evidence, expected);
+        for index in 0..self.segments.len() {
+            let Segment { number, contents, .. } = &self.segments[index];
+            if let Some(at) = contents.unreadable.first().filter(|_| !self.damaged.contains(number)) {
+                self.report(
+                    directory,
+                    DamageKind::Corrected,
+                    (*number, *at),
+                    "a block without batches is unreadable".into(),
+                );
+            }
+        }
+    }
+
+    /// Checks each file against the header of the next. Returns the files before which batches were dropped.
+    fn check_links(&mut self, directory: &Directory) -> BTreeSet<u64> {
+        let (mut breaks, mut later) = (BTreeSet::new(), None::<Header>);
+        for index in (0..self.segments.len()).rev() {
+            let segment = &mut self.segments[index];
+            let (number, Some(header)) = (segment.number, segment.header) else { continue };
+            if let Some(next) = later {
+                let after = next.chain.number();
+                let has_other_link = match next.chain.salt() {
+                    Some(_) => next.previous != 0 && header.chain.salt() != Some(next.previous),
+                    None => segment.chain.number() >= after && segment.chain != next.chain,
+                };
+                if header.chain.number() > after || (next.number == number + 1 && has_other_link) {
+                    (segment.header, segment.batches) = (None, Vec::new());
+                    self.report(directory, DamageKind::Log, (number, 0), "the file belongs to another log".into());
+                    continue;
+                }
+                let count = segment.batches.partition_point(|batch| batch.number <= after);
+                let (has_more, end) = (count < segment.batches.len(), segment.end);
+                segment.truncate(count);
+                if has_more && next.follows_gap {
+                    breaks.insert(next.number);
+                    self.report(
+                        directory,
+                        DamageKind::Log,
+                        (number, end),
+                        "its end was unreadable at an earlier start".into(),
+                    );
+                }
+            }
+            later = Some(header);
+        }
+        breaks
+    }
+
+    fn check_end(&mut self, directory: &Directory, evidence: &Evidence, expected: Option<(u64, usize)>) {
+        let newest = self.segments.last();
+        let newest_file = newest.map_or(0, |newest| newest.number);
+        let needed_file = evidence.needed.last().copied().unwrap_or_default();
+        let is_end_unknown = needed_file > newest_file
+            || newest.map_or(evidence.has_other_files, |newest| {
+                newest.header.is_none() || newest.contents.unreadable.contains(&(newest.end / BLOCK * BLOCK))
+            });
+        // Each batch is written after the one before it is complete.
+        let before_last_head = newest.map_or(0, |newest| newest.last_head.saturating_sub(1));
+        let proven = evidence.watermark.max(before_last_head).max(self.last + u64::from(is_end_unknown));
+        self.ends_in_gap = proven > self.last;
+        self.last_file = newest_file.max(needed_file).max(self.ends_in_gap.into());
+        let place = if self.last_file > newest_file { Some((self.last_file, 0)) } else { expected };
+        self.skip_to(proven, place, directory, evidence);
+    }
+
+    /// Records a gap up to and including batch `last`, if batches are missing. `place` is where they should be.
+    fn skip_to(&mut self, last: u64, place: Option<(u64, usize)>, directory: &Directory, evidence: &Evidence) {
+        let first = self.last + 1;
+        if last < first {
+            return;
+        }
+        if let Some(place) = place {
+            let what =
+                if first == last { format!("batch {first} is") } else { format!("batches {first} to {last} are") };
+            self.report(directory, DamageKind::Log, place, what + " missing or unreadable");
+        }
+        let mut is_covered = false;
+        for records in evidence.checkpoints.iter().filter(|records| (first..=last).contains(&records.batch)) {
+            self.push_gap();
+            self.items.push(Item::Checkpoint(records.clone()));
+            is_covered = records.batch == last && records.ends_batch;
+        }
+        if !is_covered {
+            self.push_gap();
+        }
+        self.last = last;
+    }
+
+    fn push_gap(&mut self) {
+        if !matches!(self.items.last(), Some(Item::Gap)) {
+            self.items.push(Item::Gap);
+        }
+    }
+
+    fn report(&mut self, directory: &Directory, kind: DamageKind, (file, at): (u64, usize), what: String) {
+        self.damaged.insert(file);
+        self.damage.push(Damage::new(kind, directory.path_of(Name::Log(file)), at, what));
+    }
+
+    /// Returns the records of each batch or checkpoint, and `None` for each gap.
+    pub(crate) fn items(&self) -> impl Iterator<Item = Option<&[u8]>> {
+        self.items.iter().map(|item| match item {
+            Item::Batch(segment, records) => Some(&self.segments[*segment].contents[records.clone()]),
+            Item::Checkpoint(records) => Some(&records.bytes[..]),
+            Item::Gap => None,
+        })
+    }
+
+    /// Returns the records of each readable batch.
+    pub(crate) fn batches(&self) -> impl Iterator<Item = &[u8]> {
+        self.segments
+            .iter()
+            .flat_map(|segment| segment.batches.iter().map(|batch| &segment.contents[batch.records.clone()]))
+    }
+
+    /// Returns whether these checkpoint records stand in for a lost batch.
+    pub(crate) fn uses(&self, records: &Records) -> bool {
+        self.items.iter().any(|item| matches!(item, Item::Checkpoint(used) if used == records))
+    }
+}
