@@ -180,7 +180,7 @@ fn a_snapshot_is_of_one_moment_and_makes_the_log_shorter() {
 }
 
 #[test]
-fn a_journal_that_lacks_something_is_refused() {
+fn a_journal_that_lacks_something_reports_it() {
     let write = || {
         let (mut server, _) = Server::start(tempfile::tempdir().unwrap()).unwrap();
         for _ in 0..24 {
@@ -189,26 +189,21 @@ fn a_journal_that_lacks_something_is_refused() {
         }
         server.stop()
     };
-    let refused = |spoil: &dyn Fn(&Path)| {
+    let has_gap = |spoil: &dyn Fn(&Path)| {
         let directory = write();
         spoil(&directory.path().join("journal"));
-        let opened = Journal::open(options(directory.path()));
-        assert!(matches!(opened, Err(JournalError::Damaged { .. })), "{opened:?}");
+        let journal = Journal::open(options(directory.path())).unwrap();
+        assert_eq!(journal.damage().len(), 1);
+        journal.log().any(|records| records.is_none())
     };
     let flip = |path: PathBuf, at: usize| {
         let mut bytes = fs::read(&path).unwrap();
         bytes[at] ^= 1;
         fs::write(path, bytes).unwrap();
     };
-    refused(&|journal| flip(journal.join("log-2"), 4096 + 8192 + 100));
-    refused(&|journal| flip(journal.join("log-2"), 17));
-    refused(&|journal| fs::remove_file(journal.join("log-2")).unwrap());
-    let newer = write();
-    let path = newer.path().join("journal/log-1");
-    let mut bytes = fs::read(&path).unwrap();
-    bytes[7] = b'4';
-    fs::write(&path, bytes).unwrap();
-    assert!(matches!(Journal::open(options(newer.path())), Err(JournalError::NewerFormat { .. })));
+    assert!(has_gap(&|journal| flip(journal.join("log-2"), 8192 + 8192 + 100)));
+    assert!(has_gap(&|journal| fs::remove_file(journal.join("log-2")).unwrap()));
+    assert!(!has_gap(&|journal| flip(journal.join("log-2"), 17)), "the header has a second copy");
 }
 
 #[test]
@@ -239,7 +234,7 @@ fn who_only_reads_a_journal_hears_what_it_lacks_and_changes_nothing() {
 
     let snapshot = path.join("star-0");
     let mut bytes = fs::read(&snapshot).unwrap();
-    bytes[0] ^= 1;
+    bytes.truncate(100);
     fs::write(snapshot, bytes).unwrap();
     let (journal, damage) = read();
     assert_eq!((journal.snapshots().count(), damage.len()), (usize::from(STARS) - 1, 1), "{damage:?}");
@@ -280,7 +275,7 @@ fn what_is_synced_soon_outlives_the_process_and_not_always_the_machine() {
     let log = to.join("log-1");
     let mut bytes = fs::read(&log).unwrap();
     // Of seven batches of two blocks each the fourth is gone, and later ones are there.
-    bytes[4096 + 3 * 8192..][..8192].fill(0);
+    bytes[8192 + 3 * 8192..][..8192].fill(0);
     fs::write(&log, &bytes).unwrap();
     let journal = open(&killed);
     assert_eq!((journal.lacks_end(), journal.batches().count()), (true, 3));

@@ -253,7 +253,7 @@ impl MappedStore {
             None => {
                 let (key, encoding) = (key.clone(), block.told_encoding());
                 awaited.insert(key.clone(), by_client);
-                io_pool.fetch(ValueRead { key, version, encoding, stored, value: Ok(Vec::new()) });
+                io_pool.fetch(ValueRead::new(key, version, encoding, stored));
             }
         }
         stored.value_bytes as usize

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use star_core::store::Object;
+use star_core::{Key, store::Object};
 
 use super::Disk;
 use crate::{
     block::Block,
-    journal::{Job, Stored},
+    journal::{Job, Stored, ValueRead},
     writer::MappedStore,
 };
 
@@ -47,7 +47,9 @@ impl MappedStore {
         let key_bytes = block.key_range().1;
         let bytes = before.record_bytes(key_bytes);
         let stored = Stored { spot: self.cold.cursor.take(bytes), ..before };
-        self.cold.submit(Job::Copy { from: before.spot, to: stored.spot, bytes });
+        let key = Key::new(&*String::from_utf8_lossy(self.key_of(block)));
+        let from = ValueRead::new(key, block.version(&self.memory), block.told_encoding(), before);
+        self.cold.submit(Job::Copy(from, stored.spot));
         self.memory.write(block.value_at(), &stored.to_bytes());
         self.cold.need(stored, key_bytes);
         self.cold.spend(before, key_bytes);

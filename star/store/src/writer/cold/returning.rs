@@ -65,7 +65,7 @@ impl MappedStore {
             match &parcel.value {
                 Err(why) => {
                     if let Disk::IoPool(io_pool) = &self.cold.disk {
-                        io_pool.give_up(why);
+                        io_pool.fail(&format!("the value of {:?} is unreadable: {why:?}", parcel.key));
                     }
                 }
                 Ok(value) if by_client && self.come_back(&parcel, value, position, away) => {}
