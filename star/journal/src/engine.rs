@@ -173,6 +173,21 @@ impl Engine {
         Ok(self.shared.directory.fs.volume(&self.shared.directory.path)?.free_bytes)
     }
 
+    /// Keeps so many more bytes free, for values that snapshots must write before the log can get shorter.
+    pub fn reserve_for_values(&self, bytes: u64) {
+        self.shared.gauges.unstored_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the free space below which the disk is nearly full.
+    pub fn reserved_bytes(&self) -> u64 {
+        self.shared.reserved_bytes()
+    }
+
+    /// Returns the star whose snapshot would shorten the log, however short that is. `None` while a snapshot is in flight.
+    pub fn oldest_snapshot(&self) -> Option<StarId> {
+        if self.shared.is_taking_snapshot() { None } else { self.shared.retention.lock().oldest() }
+    }
+
     /// Creates the pool that reads and writes values.
     pub fn io_pool(&self) -> IoPool {
         IoPool::new(Arc::clone(&self.shared))

@@ -121,6 +121,11 @@ impl IoPool {
         self.work.waiting_bytes.load(Relaxed) > WAITING_BYTES_MAX
     }
 
+    /// Returns the bytes that queued jobs will still write.
+    pub fn queued_bytes(&self) -> u64 {
+        self.work.waiting_bytes.load(Relaxed)
+    }
+
     /// Reads a value. [`IoPool::take_fetched`] has the result.
     pub fn fetch(&self, read: ValueRead) {
         let _ = self.reader.get_or_init(|| self.spawn(READERS, Work::read)).send(read);

@@ -178,6 +178,11 @@ impl Journal {
         self.lacks_end
     }
 
+    /// Returns the options with which it was opened.
+    pub fn options(&self) -> &JournalOptions {
+        &self.options
+    }
+
     /// Returns whether nothing shows that a server has written to it. A damaged journal is not empty.
     pub fn is_empty(&self) -> bool {
         self.log().next().is_none() && self.snapshots.is_empty() && self.damage.is_empty()

@@ -37,6 +37,7 @@ mod scrubber;
 mod shared;
 mod snapshot;
 mod snapshot_writer;
+mod space;
 mod start;
 mod value_log;
 mod wal;

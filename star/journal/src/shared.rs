@@ -75,6 +75,9 @@ pub(crate) struct Gauges {
     pub(crate) sealed_bytes: AtomicU64,
     pub(crate) held_bytes: AtomicU64,
     pub(crate) largest_snapshot: AtomicU64,
+    /// See [`crate::Engine::reserve_for_values`].
+    pub(crate) unstored_bytes: AtomicU64,
+    pub(crate) has_ballast: AtomicBool,
     /// How long the log may get before snapshots shorten it.
     pub(crate) log_bytes_max: AtomicU64,
     /// The log is much longer than that, so writes wait for the snapshot in flight.
@@ -220,6 +223,7 @@ impl Shared {
         loop {
             match attempt() {
                 Err(error) if is_full(&error) && self.remove_spare().is_ok_and(|removed| removed) => {}
+                Err(error) if is_full(&error) && self.release_ballast() => {}
                 Err(error) if (is_full(&error) || is_out_of_descriptors(&error)) && !is_over() => {
                     if !std::mem::replace(&mut has_waited, true) {
                         // The next written batch measures the free space, and ends this state.

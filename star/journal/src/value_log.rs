@@ -107,6 +107,11 @@ impl ValueLog {
         self.state.lock().files.values().map(|stat| stat.bytes).sum()
     }
 
+    /// Returns the free bytes of the file system; `u64::MAX` if it has no limit or does not say. This makes a system call.
+    pub fn free_bytes(&self) -> u64 {
+        self.directory.fs.volume(&self.directory.path).map_or(u64::MAX, |volume| volume.free_bytes)
+    }
+
     /// Returns the existing files with their lengths.
     pub fn lengths(&self) -> BTreeMap<u32, u64> {
         self.state.lock().files.iter().map(|(number, stat)| (*number, stat.bytes)).collect()

@@ -19,9 +19,6 @@ use crate::{
     wal::Log,
 };
 
-/// So much of the disk is kept free for deletes.
-const KEPT_FREE_BYTES: u64 = 64 << 20;
-
 /// After a batch of at least so many records more come soon, with which the next one can share its sync.
 const SHARED_RECORDS: usize = 12;
 
@@ -307,7 +304,7 @@ impl WalWriter {
         if std::mem::replace(&mut self.measured_at_bytes, log_bytes) == log_bytes && !was_tight {
             return;
         }
-        let needed = KEPT_FREE_BYTES + gauges.largest_snapshot.load(Ordering::Relaxed);
+        let needed = self.shared.reserved_bytes();
         // The margin keeps the state from changing with every write.
         let needed = if was_tight { needed + needed / 4 } else { needed };
         let free = || directory.fs.volume(&directory.path).map(|volume| volume.free_bytes);

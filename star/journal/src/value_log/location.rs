@@ -53,7 +53,7 @@ impl Stored {
     }
 
     /// Where it ends in its file.
-    pub(crate) fn end(self, key_bytes: usize) -> u64 {
+    pub fn end(self, key_bytes: usize) -> u64 {
         u64::from(self.spot.at) + self.record_bytes(key_bytes) as u64
     }
 
@@ -65,26 +65,46 @@ impl Stored {
 
 /// Says where the next record goes.
 #[derive(Debug)]
-pub struct Cursor(Spot);
+pub struct Cursor {
+    next: Spot,
+    file_bytes: u32,
+}
+
+impl Default for Cursor {
+    fn default() -> Self {
+        Self::after(0)
+    }
+}
 
 impl Cursor {
     /// Begins after all files up to this one.
     pub fn after(last: u32) -> Self {
-        Self(Spot { file: last + 1, at: 0 })
+        Self { next: Spot { file: last + 1, at: 0 }, file_bytes: FILE_BYTES }
+    }
+
+    /// Makes files shorter than the default. Compaction needs the free space of one file.
+    #[must_use]
+    pub fn with_file_bytes(self, bytes: u64) -> Self {
+        Self { file_bytes: bytes.min(FILE_BYTES.into()) as u32, ..self }
     }
 
     /// The file that grows.
     pub fn file(&self) -> u32 {
-        self.0.file
+        self.next.file
+    }
+
+    /// Puts all further records into files after this one.
+    pub fn skip_past(&mut self, file: u32) {
+        self.next = self.next.max(Spot { file: file + 1, at: 0 });
     }
 
     /// A place for a record that is still to be written.
     pub fn take(&mut self, bytes: usize) -> Spot {
-        if self.0.at > 0 && self.0.at as usize + bytes > FILE_BYTES as usize {
-            self.0 = Spot { file: self.0.file + 1, at: 0 };
+        if self.next.at > 0 && self.next.at as usize + bytes > self.file_bytes as usize {
+            self.skip_past(self.next.file);
         }
-        let spot = self.0;
-        self.0.at = self.0.at.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
+        let spot = self.next;
+        self.next.at = self.next.at.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
         spot
     }
 }

@@ -1,0 +1,43 @@
+//! The disk space that a journal keeps for deletes: a reserve that its own writes leave free, and a ballast file against other programs.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use crate::{files::Name, fs::Mode, shared::Shared};
+
+/// This much stays free for deletes and compaction.
+const KEPT_FREE_BYTES: u64 = 64 << 20;
+
+/// No log file has number 0. Like every spare file, it is removed by a start, which so finds space on a full disk.
+const BALLAST: Name = Name::Spare(0);
+
+/// The ballast is this fraction of a log file.
+const BALLAST_DIVISOR: u64 = 4;
+
+impl Shared {
+    /// Returns the free space below which the disk is nearly full.
+    pub(crate) fn reserved_bytes(&self) -> u64 {
+        KEPT_FREE_BYTES + self.gauges.largest_snapshot.load(Relaxed) + self.gauges.unstored_bytes.load(Relaxed)
+    }
+
+    /// Writes the ballast file if it is missing, the disk has space, and the journal is large enough for deletes to free some.
+    pub(crate) fn keep_ballast(&self) {
+        let (segment_bytes, directory) = (self.options.segment_bytes, &self.directory);
+        let bytes = segment_bytes / BALLAST_DIVISOR;
+        if self.gauges.has_ballast.load(Relaxed)
+            || self.backlog() + self.values.bytes() < segment_bytes
+            || self.values.free_bytes() < KEPT_FREE_BYTES / 2 + bytes
+        {
+            return;
+        }
+        let path = directory.path_of(BALLAST);
+        match directory.fs.open(&path, Mode::Write).and_then(|file| file.write_all_at(&vec![0; bytes as usize], 0)) {
+            Ok(()) => self.gauges.has_ballast.store(true, Relaxed),
+            Err(_) => drop(directory.remove(&path)),
+        }
+    }
+
+    /// Removes the ballast file, because the disk is full. Returns false if there is none.
+    pub(crate) fn release_ballast(&self) -> bool {
+        self.gauges.has_ballast.swap(false, Relaxed) && self.directory.remove(&self.directory.path_of(BALLAST)).is_ok()
+    }
+}
