@@ -27,6 +27,11 @@ if ! { unshare --mount true && losetup --find && command -v mkfs.ext4; } > /dev/
     options+=(--skip when_power_fails)
     without+=("root with loop devices")
 fi
+# A full disk is a small file system in a namespace of the test.
+if ! unshare --map-root-user --mount true > /dev/null 2>&1; then
+    options+=(--skip on_a_small_disk)
+    without+=("user namespaces")
+fi
 
 output="$(mktemp)"
 trap 'rm -f "$output"' EXIT

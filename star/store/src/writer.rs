@@ -13,7 +13,9 @@ use star_core::{
     Key, StarId, Time, Version,
     ids::Seq,
     note::Note,
-    store::{Encoding, Entry, Hint, JournalUsage, NoSpace, Object, Place, ReadersUsage, Store, Summary, Usage},
+    store::{
+        Encoding, Entry, Hint, JournalUsage, NoSpace, Object, Place, ReadersUsage, Store, Summary, Usage, ValueFault,
+    },
 };
 
 use crate::{
@@ -62,6 +64,10 @@ pub struct MappedStore {
     keeping: Option<Keeping>,
     /// Until there is one: the files with the values that the snapshots of each star name.
     named: Vec<BTreeSet<u32>>,
+    /// Stars that get no snapshot until one is requested.
+    suspended: BTreeSet<StarId>,
+    /// Stars whose requested snapshot may not be on disk yet.
+    requested: BTreeSet<StarId>,
     /// Set while a journal is replayed into this store.
     rebuild: Option<Arc<Rebuild>>,
     /// What was read from this store by threads of the server's process.
@@ -267,7 +273,7 @@ impl Store for MappedStore {
     }
 
     fn take_fetched(&mut self) -> Vec<Key> {
-        self.take_parcels()
+        self.finish_reads()
     }
 
     fn look_up(&self, key: &Key) -> (Option<Version>, bool) {
@@ -379,7 +385,7 @@ impl Store for MappedStore {
     }
 
     fn journal_usage(&self) -> Option<JournalUsage> {
-        self.keeping.as_ref().map(Keeping::usage)
+        self.usage_of_journal()
     }
 
     fn readers_usage(&self) -> Option<ReadersUsage> {
@@ -405,6 +411,43 @@ impl Store for MappedStore {
     fn begin_snapshot(&mut self, star: StarId, state: &[u8]) {
         self.take_snapshot(star, state);
     }
+
+    fn checkpoint_journal(&mut self, number: u64, records: &[u8]) {
+        self.write_checkpoint(number, records);
+    }
+
+    fn suspend_snapshots(&mut self, star: StarId) {
+        self.suspend(star);
+    }
+
+    fn request_snapshot(&mut self, star: StarId) {
+        self.request(star);
+    }
+
+    fn has_requested_snapshot(&self, star: StarId) -> bool {
+        self.has_requested(star)
+    }
+
+    fn value_fault(&self, key: &Key) -> Option<ValueFault> {
+        self.cold.faults.of(key)
+    }
+
+    fn damaged_keys(&self, after: Option<&Key>, count: usize) -> Vec<Key> {
+        self.cold.faults.damaged_keys(after, count)
+    }
+
+    fn repair_value(&mut self, key: &Key, version: Version, value: &[u8]) -> bool {
+        self.repair(key, version, value)
+    }
+
+    fn publish_damaged(&mut self, key: &Key, encoding: Encoding, summary: Summary) -> Result<(), NoSpace> {
+        self.insert_damaged(key, encoding, summary)
+    }
+
+    fn encoding_of(&self, key: &Key) -> Option<Encoding> {
+        let (_, slot, block) = self.find(key)?;
+        self.version_at(slot, block).map(|_| block.told_encoding())
+    }
 }
 
 impl Drop for MappedStore {
@@ -428,6 +471,7 @@ mod moving;
 mod opening;
 mod rebuild;
 mod rooms;
+mod snapshots;
 mod watching;
 
 use cold::Cold;

@@ -61,7 +61,7 @@ impl MappedStore {
             Some((position, _, old_block)) => {
                 Index::replace(&*self.memory, position, new);
                 if had_object {
-                    self.forget_value(old_block);
+                    self.forget_value(key, old_block);
                 }
                 self.free_block(old_block);
             }
@@ -87,7 +87,7 @@ impl MappedStore {
             return;
         };
         if slot.has_object() || block.is_hidden() {
-            self.forget_value(block);
+            self.forget_value(key, block);
             self.objects -= 1;
             self.names(key).remove(key.as_str());
             self.journal.note(key.as_str(), block.version(&self.memory), None);

@@ -1,18 +1,18 @@
-//! Values leave memory where there is little room, and come back when they are read.
+//! Values on disk: which ones are evicted, and where their copies are in the value log.
 //!
-//! Two hands go around the area, one behind the other. The first puts values *to rest*: they stay where they are, but readers are sent
-//! to the server, which so hears what is still read. The second has those *leave* that nobody has read meanwhile. A small block
-//! takes their place, and says where on disk the value is.
+//! Eviction uses a two-handed CLOCK. The front hand hides a value from readers of the mapped file, so the next read reaches the server
+//! and marks the value as used. The back hand evicts values that are still hidden. A *stub* replaces each, and holds its place on disk.
 
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use compact_str::CompactString;
 use star_core::{
-    Key, StarId, Version,
+    Clock, Key, StarId, Time, Version,
     collections::Map,
     note::Note,
     store::{Encoding, NoSpace, Object, Summary},
@@ -24,26 +24,41 @@ use super::MappedStore;
 use crate::{
     block::{AWAY, Block},
     index::{Index, Position, Slot},
-    journal::{Cursor, IoPool, Job, Stored, VALUE_BYTES_MIN, ValueLog, ValueRead},
+    journal::{Cursor, IoPool, Job, JournalOptions, Stored, VALUE_BYTES_MIN, ValueLog},
     notes::Notes,
 };
 
+mod compaction;
+mod faults;
 mod files;
 mod leaving;
 mod returning;
+mod scrub;
+mod walk;
 
-use returning::AtHand;
+use compaction::Compaction;
+use faults::Faults;
+pub(super) use files::LOG_RESERVE_BYTES;
+use returning::{AtHand, InFlight, Purpose};
+use scrub::Scrubber;
+use walk::Walk;
+
+/// The time between two reviews of the disk's free space and of the value files.
+const REVIEW_EVERY: Duration = Duration::from_millis(100);
 
 /// Where the values are that are not in memory.
+#[derive(Default)]
 enum Disk {
     /// Nowhere: all are in memory.
+    #[default]
     None,
     /// While a server begins.
     Files(Arc<ValueLog>),
     IoPool(IoPool),
 }
 
-/// See the module.
+/// The state of eviction and of the value log.
+#[derive(Default)]
 pub(super) struct Cold {
     disk: Disk,
     cursor: Cursor,
@@ -51,13 +66,22 @@ pub(super) struct Cold {
     stored: Map<usize, Stored>,
     /// Bytes of the files that are needed.
     needed: BTreeMap<u32, u64>,
-    /// What is needed of these files is written elsewhere, so that they can go.
-    leaving: BTreeSet<u32>,
+    /// The garbage that the value log may hold, beside a share of its live values.
+    slack_bytes: u64,
+    /// The disk's free space at the last review, less what was submitted since.
+    pub(super) disk_free_bytes: u64,
+    compaction: Compaction,
+    pub(super) scrubber: Scrubber,
+    pub(super) faults: Faults,
+    /// Keys that became readable since the server last asked for fetched keys.
+    repaired: Vec<Key>,
     /// Objects that readers do not see: those that rest, and those that are away.
     hidden: Cell<u64>,
     away: u64,
     /// Bytes of blocks whose values may leave.
     large_bytes: u64,
+    /// Bytes of the blocks in `stored`.
+    stored_bytes: u64,
     /// Bytes placed since the hands have moved.
     placed_bytes: usize,
     /// How many pages the two have passed.
@@ -65,36 +89,12 @@ pub(super) struct Cold {
     leaves: u64,
     /// Values that were fetched, and have no room in memory.
     at_hand: AtHand,
-    /// What is being fetched, and whether a client reads it.
-    awaited: RefCell<Map<Key, bool>>,
-    turns: u32,
-    /// After a start: up to which key of which star values have come back to memory.
-    warmed: Option<(usize, Option<CompactString>)>,
+    in_flight: RefCell<InFlight>,
+    next_review: Time,
+    /// After a start: how far values have been loaded again.
+    warming: Option<Walk>,
     /// The stars whose objects are all here, as the server says.
     whole: BTreeSet<StarId>,
-}
-
-impl Default for Cold {
-    fn default() -> Self {
-        Self {
-            disk: Disk::None,
-            cursor: Cursor::after(0),
-            stored: Map::default(),
-            needed: BTreeMap::new(),
-            leaving: BTreeSet::new(),
-            hidden: Cell::new(0),
-            away: 0,
-            large_bytes: 0,
-            placed_bytes: 0,
-            rests: 0,
-            leaves: 0,
-            at_hand: AtHand::default(),
-            awaited: RefCell::default(),
-            turns: 0,
-            warmed: None,
-            whole: BTreeSet::new(),
-        }
-    }
 }
 
 impl Cold {
@@ -110,6 +110,41 @@ impl Cold {
         if *needed == 0 {
             self.needed.remove(&stored.spot.file);
         }
+    }
+
+    fn needed_of(&self, file: u32) -> u64 {
+        self.needed.get(&file).copied().unwrap_or_default()
+    }
+
+    /// Records the disk copy of a value in memory.
+    fn add_copy(&mut self, block: Block, stored: Stored) {
+        self.stored.insert(block.at, stored);
+        self.stored_bytes += block.shape.total() as u64;
+    }
+
+    fn take_copy(&mut self, block: Block) -> Option<Stored> {
+        let stored = self.stored.remove(&block.at)?;
+        self.stored_bytes -= block.shape.total() as u64;
+        Some(stored)
+    }
+
+    /// Bytes of large values that only the log has on disk. Snapshots must write them before the log can get shorter.
+    pub(super) fn unstored_bytes(&self) -> u64 {
+        self.large_bytes.saturating_sub(self.stored_bytes)
+    }
+
+    /// Bytes of blocks whose values snapshots do not hold themselves.
+    pub(super) fn large_bytes(&self) -> u64 {
+        self.large_bytes
+    }
+
+    fn has_disk_space(&self, bytes: usize) -> bool {
+        self.disk_free_bytes >= LOG_RESERVE_BYTES + bytes as u64
+    }
+
+    fn measure_disk(&mut self) {
+        let queued_bytes = if let Disk::IoPool(io_pool) = &self.disk { io_pool.queued_bytes() } else { 0 };
+        self.disk_free_bytes = self.files().map_or(0, ValueLog::free_bytes).saturating_sub(queued_bytes);
     }
 
     fn files(&self) -> Option<&ValueLog> {
@@ -163,17 +198,41 @@ impl Cold {
 }
 
 impl MappedStore {
-    /// Values are on disk in these files.
-    pub(super) fn have_values(&mut self, files: &Arc<ValueLog>) {
-        self.cold.cursor = Cursor::after(files.last());
+    /// Uses the value log during a replay, on this thread.
+    pub(super) fn have_values(&mut self, files: &Arc<ValueLog>, options: &JournalOptions) {
+        self.cold.cursor = Cursor::after(files.last()).with_file_bytes(options.segment_bytes);
         self.cold.disk = Disk::Files(Arc::clone(files));
+        self.cold.measure_disk();
     }
 
-    /// From now on they come and go beside the server's own work.
-    pub(super) fn employ(&mut self, io_pool: IoPool) {
-        self.cold.cursor = Cursor::after(io_pool.files().last());
-        self.cold.disk = Disk::IoPool(io_pool);
-        self.cold.warmed = self.cold.has_any_away().then_some((0, None));
+    /// Hands reads and writes of the value log to the I/O threads, and starts the background work.
+    pub(super) fn start_background_io(&mut self, io_pool: IoPool, options: &JournalOptions) {
+        let cold = &mut self.cold;
+        cold.cursor = Cursor::after(io_pool.files().last()).with_file_bytes(options.segment_bytes);
+        cold.slack_bytes = options.slack_bytes;
+        cold.disk = Disk::IoPool(io_pool);
+        cold.measure_disk();
+        cold.warming = cold.has_any_away().then(Walk::default);
+        cold.scrubber = Scrubber::new(Clock.now(), options);
+    }
+
+    /// Does the background work of one turn. Returns whether it was time for a review.
+    pub(super) fn tend_values(&mut self, now: Time) -> bool {
+        self.evict_if_low();
+        self.warm_up();
+        self.compact();
+        self.scrub(now);
+        let is_due = now >= self.cold.next_review;
+        if is_due {
+            self.cold.next_review = now + REVIEW_EVERY;
+            self.cold.faults.expire(now);
+            self.cold.measure_disk();
+            for file in self.cold.files().map(ValueLog::take_lost).unwrap_or_default() {
+                self.found_lost(file);
+            }
+            self.review_files(now);
+        }
+        is_due
     }
 
     /// Counts what may leave of a store that was opened as it was left.
@@ -200,23 +259,44 @@ impl MappedStore {
         if self.may_leave() { self.cold.large_bytes } else { 0 }
     }
 
-    /// Adds an object that is only on disk; its name is still to be noted.
+    /// Adds an evicted object of a snapshot; the caller records its name. `is_missing`: its file is absent or too short.
     pub(super) fn insert_away(
         &mut self,
         key: &Key,
         (encoding, version): (Encoding, Version),
         stored: Stored,
+        is_missing: bool,
     ) -> Result<(), NoSpace> {
+        let block = self.new_stub(key, encoding)?;
+        self.fill_away(block, key, version, stored, 0);
+        self.count_evicted(key, stored);
+        self.insert(key, Slot::new(key.hash(), block.at, false, true));
+        if is_missing {
+            self.cold.faults.mark_damaged(key);
+        }
+        Ok(())
+    }
+
+    fn new_stub(&mut self, key: &Key, encoding: Encoding) -> Result<Block, NoSpace> {
         if !self.has_entry_for(key) {
             return Err(self.no_space(Stored::BYTES));
         }
-        let block = self.new_block(key, encoding, Stored::BYTES)?;
-        self.fill_away(block, key, version, stored, 0);
-        self.insert(key, Slot::new(key.hash(), block.at, false, true));
+        self.new_block(key, encoding, Stored::BYTES)
+    }
+
+    /// Counts an object that enters the store as a stub.
+    fn count_evicted(&mut self, key: &Key, stored: Stored) {
+        self.count_hidden();
         self.cold.need(stored, key.len());
         self.cold.away += 1;
+    }
+
+    /// Counts one more object that readers of the mapped file do not see.
+    fn count_hidden(&mut self) {
+        if !self.cold.hides_any() {
+            self.note_all(false);
+        }
         self.cold.hidden.update(|hidden| hidden + 1);
-        Ok(())
     }
 
     fn fill_away(&self, block: Block, key: &Key, version: Version, stored: Stored, flags: u8) {
@@ -243,20 +323,13 @@ impl MappedStore {
             return 0;
         }
         let (stored, version) = (self.whereabouts(block), block.version(&self.memory));
-        let Disk::IoPool(io_pool) = &self.cold.disk else { return 0 };
-        if self.cold.at_hand.get(key, version).is_some() {
-            return 0;
-        }
-        let mut awaited = self.cold.awaited.borrow_mut();
-        match awaited.get_mut(key) {
-            Some(known) => *known |= by_client,
-            None => {
-                let (key, encoding) = (key.clone(), block.told_encoding());
-                awaited.insert(key.clone(), by_client);
-                io_pool.fetch(ValueRead::new(key, version, encoding, stored));
+        if self.cold.faults.of(key).is_none() {
+            if self.cold.at_hand.get(key, version).is_some() {
+                return 0;
             }
+            self.read_value(key, block, stored, if by_client { Purpose::Client } else { Purpose::Server });
         }
-        stored.value_bytes as usize
+        (stored.value_bytes as usize).max(1)
     }
 
     /// A value that rests is read: it stays.
@@ -288,19 +361,15 @@ impl MappedStore {
     }
 
     /// The object in a block is replaced or removed.
-    pub(super) fn forget_value(&mut self, block: Block) {
-        let key_bytes = block.key_range().1;
-        let stored = if block.is_away() {
+    pub(super) fn forget_value(&mut self, key: &Key, block: Block) {
+        if block.is_away() {
             self.cold.away -= 1;
-            Some(self.whereabouts(block))
-        } else {
-            if block.shape.value_bytes() >= VALUE_BYTES_MIN {
-                self.cold.large_bytes = self.cold.large_bytes.saturating_sub(block.shape.total() as u64);
-            }
-            self.cold.stored.remove(&block.at)
-        };
-        if let Some(stored) = stored {
-            self.cold.spend(stored, key_bytes);
+            self.cold.spend(self.whereabouts(block), key.len());
+            self.cold.faults.clear(key);
+            self.cold.at_hand.remove(key);
+        } else if block.shape.value_bytes() >= VALUE_BYTES_MIN {
+            self.cold.large_bytes = self.cold.large_bytes.saturating_sub(block.shape.total() as u64);
+            self.forget_copy(block);
         }
         if block.is_hidden() {
             self.cold.hidden.update(|hidden| hidden - 1);

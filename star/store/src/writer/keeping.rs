@@ -1,82 +1,46 @@
-//! A store whose server keeps a journal: what is written to that, and snapshots of the stars.
-//!
-//! A snapshot has each object as it was at the end of one turn, but is taken little by little. So what changes meanwhile, and was
-//! not taken yet, is taken right before.
+//! A store whose server keeps a journal: it restores the snapshots, and passes the server's records on.
 
-use std::{collections::BTreeSet, ops::Bound, thread, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, thread, time::Duration};
 
 use compact_str::CompactString;
 use star_core::{
-    Key, StarId, Time, Version,
-    collections::Set,
+    Clock, Key, Time, Version,
     store::{Encoding, JournalUsage, NoSpace, Store},
 };
+use tracing::warn;
 
-use super::MappedStore;
-use crate::journal::{Body, Engine, Entry, Event, Journal, JournalError, Piece, Spot, VALUE_BYTES_MIN};
+use super::{
+    MappedStore,
+    snapshots::{TAKEN_PER_WRITTEN, Taking},
+};
+use crate::journal::{Body, Engine, Entry, Event, Journal, JournalError};
 use crate::{checksum, index::Slot};
-
-/// For each byte that is written so many bytes of a snapshot are taken: so the log does not outgrow the snapshots.
-const TAKEN_PER_WRITTEN: u64 = 4;
-
-/// The least of it in one turn while files of values are to go.
-const TAKEN_BYTES_MIN: u64 = 32 << 10;
-
-/// The most of it in one turn.
-const TAKEN_BYTES_MAX: u64 = 512 << 10;
-
-/// So many objects are looked at together.
-const TAKEN_AT_ONCE: usize = 128;
 
 /// So many objects are put into the store together.
 const AHEAD: usize = 16;
 
+/// Space is reclaimed early when no more than this is free beside the journal's reserve.
+const LOW_MARGIN_BYTES: u64 = 64 << 20;
+
 /// How an object came in, and its version.
 type Told = (Encoding, Version);
 
-/// So many bytes of objects go to the disk together.
-const PIECE_BYTES: usize = 256 << 10;
-
 /// The journal of a store's server.
-#[derive(Debug)]
 pub(super) struct Keeping {
-    threads: Engine,
-    last_turn: u64,
+    /// Makes the server end another turn soon, also if it is idle.
+    pub(super) request_turn: Box<dyn Fn() + Send + Sync>,
+    pub(super) threads: Engine,
+    pub(super) last_turn: u64,
     /// Other servers keep no journal, so this one counts for nothing either: the store has the objects.
-    is_idle: bool,
+    pub(super) is_idle: bool,
     /// So many bytes of the snapshot are to be taken.
-    owed_bytes: u64,
-    taking: Option<Taking>,
+    pub(super) owed_bytes: u64,
+    pub(super) taking: Option<Taking>,
     /// The files with the values that the last snapshot names, which may still be written.
-    named: BTreeSet<u32>,
-}
-
-/// A snapshot that is being taken.
-#[derive(Debug)]
-struct Taking {
-    star: StarId,
-    /// Every key up to this one is taken.
-    after: Option<CompactString>,
-    /// Later keys that are taken, or that were not there.
-    done: Set<CompactString>,
-    objects: Vec<u8>,
-    /// The files with the values that it names, and the last place in them.
-    values: BTreeSet<u32>,
-    last: Option<Spot>,
-}
-
-impl Taking {
-    /// Whether the snapshot still lacks what this key's object was.
-    fn lacks(&self, key: &str) -> bool {
-        self.after.as_deref().is_none_or(|after| key > after) && !self.done.contains(key)
-    }
+    pub(super) named: BTreeSet<u32>,
 }
 
 impl Keeping {
-    pub(super) fn usage(&self) -> JournalUsage {
-        self.threads.usage()
-    }
-
     pub(super) fn trouble(&self) -> Option<Time> {
         if self.is_idle { None } else { self.threads.trouble() }
     }
@@ -89,7 +53,7 @@ impl Keeping {
 impl MappedStore {
     /// Puts the objects of a journal's snapshots into this store, which is empty.
     pub fn restore(&mut self, journal: &Journal) -> Result<(), JournalError> {
-        self.have_values(journal.values());
+        self.have_values(journal.values(), journal.options());
         self.index.make_ready_for(&*self.memory, journal.count());
         let mut files = vec![BTreeSet::new(); self.keys.len()];
         let mut keys = vec![BTreeSet::new(); self.keys.len()];
@@ -109,6 +73,10 @@ impl MappedStore {
             Ok(())
         })?;
         (self.named, self.keys) = (files, keys);
+        let values = self.cold.faults.damaged_count();
+        if values > 0 {
+            warn!(values, "value files are missing or too short. Their values are fetched from other servers");
+        }
         Ok(())
     }
 
@@ -119,7 +87,7 @@ impl MappedStore {
         mut entries: impl Iterator<Item = Result<Entry<'j>, JournalError>>,
         files: &mut BTreeSet<u32>,
     ) -> Result<Vec<CompactString>, JournalError> {
-        let mut names = Vec::new();
+        let (mut names, lengths) = (Vec::new(), journal.values().lengths());
         loop {
             let some = entries.by_ref().take(AHEAD).collect::<Result<Vec<_>, _>>()?;
             if some.is_empty() {
@@ -133,7 +101,8 @@ impl MappedStore {
                     Body::Here(value) => self.insert_whole(&key, (encoding, version), value),
                     Body::Stored(stored) => {
                         files.insert(stored.spot.file);
-                        self.insert_away(&key, (encoding, version), stored)
+                        let is_missing = lengths.get(&stored.spot.file).is_none_or(|end| stored.end(key.len()) > *end);
+                        self.insert_away(&key, (encoding, version), stored, is_missing)
                     }
                 };
                 restored.map_err(|_| journal.no_room(self.usage().capacity_bytes))?;
@@ -161,14 +130,26 @@ impl MappedStore {
         tell: impl Fn(Event) + Send + Sync + 'static,
     ) -> Result<(), JournalError> {
         self.end_rebuild();
-        let threads = journal.start(self.geometry.stars, std::mem::take(&mut self.named), tell)?;
-        self.employ(threads.io_pool());
+        let (options, tell) = (journal.options().clone(), Arc::new(tell));
+        let told = Arc::clone(&tell);
+        let threads = journal.start(self.geometry.stars, std::mem::take(&mut self.named), move |event| told(event))?;
+        self.suspended.iter().for_each(|star| threads.suspend_snapshots(*star));
+        self.requested.iter().for_each(|star| threads.request_snapshot(*star));
+        self.start_background_io(threads.io_pool(), &options);
+        let request_turn = Box::new(move || tell(Event::Kept));
         let is_idle = threads.is_incomplete();
         if is_idle {
             self.count_large();
         }
-        self.keeping =
-            Some(Keeping { threads, last_turn: 0, is_idle, owed_bytes: 0, taking: None, named: BTreeSet::new() });
+        self.keeping = Some(Keeping {
+            request_turn,
+            threads,
+            last_turn: 0,
+            is_idle,
+            owed_bytes: 0,
+            taking: None,
+            named: BTreeSet::new(),
+        });
         Ok(())
     }
 
@@ -188,10 +169,10 @@ impl MappedStore {
     }
 
     /// Which of these files with values no snapshot names, also none that is being taken or written.
-    pub(super) fn unnamed_values(&self, files: &BTreeSet<u32>) -> Vec<u32> {
+    pub(super) fn unnamed_values(&self, files: impl Iterator<Item = u32>) -> Vec<u32> {
         let Some(Keeping { threads, taking, named, .. }) = &self.keeping else { return Vec::new() };
         let is_named = |file: &u32| named.contains(file) || taking.iter().any(|taking| taking.values.contains(file));
-        threads.unnamed(files.iter().copied().filter(|file| !is_named(file)))
+        threads.unnamed(files.filter(|file| !is_named(file)))
     }
 
     pub(super) fn write_down(&mut self, turn: u64, records: &mut Vec<u8>, count: usize) {
@@ -201,6 +182,37 @@ impl MappedStore {
             keeping.threads.write(turn, records, count);
         }
         records.clear();
+    }
+
+    pub(super) fn write_checkpoint(&self, turn: u64, records: &[u8]) {
+        if let Some(keeping) = self.keeping.as_ref().filter(|keeping| !keeping.is_idle) {
+            keeping.threads.checkpoint(turn, records);
+        }
+    }
+
+    /// Makes the server end another turn soon, so that background work continues on an idle server.
+    pub(super) fn request_turn(&self) {
+        if let Some(keeping) = &self.keeping {
+            (keeping.request_turn)();
+        }
+    }
+
+    /// Whether the disk is nearly full, or close to that. Space is then reclaimed as early as possible.
+    pub(super) fn is_disk_low(&self) -> bool {
+        let low_bytes = |keeping: &Keeping| keeping.threads.reserved_bytes() + LOW_MARGIN_BYTES;
+        self.keeping.as_ref().is_some_and(|keeping| self.cold.disk_free_bytes < low_bytes(keeping))
+    }
+
+    /// The journal's usage, with the state of the values.
+    pub(super) fn usage_of_journal(&self) -> Option<JournalUsage> {
+        let mut usage = self.keeping.as_ref()?.threads.usage();
+        let (faults, scrubber) = (&self.cold.faults, &self.cold.scrubber);
+        usage.damaged_values = faults.damaged_count();
+        usage.repairs += faults.repairs;
+        usage.scrub_passes = usage.scrub_passes.min(scrubber.passes);
+        let age = scrubber.last_pass.filter(|_| usage.scrub_passes > 0).map(|end| Clock.now().since(end).as_secs());
+        usage.scrub_age_s = age.map_or(0, |age| age.max(usage.scrub_age_s));
+        Some(usage)
     }
 
     pub(super) fn kept_turn(&self) -> u64 {
@@ -228,110 +240,5 @@ impl MappedStore {
             keeping.threads.forget();
         }
         keeping.is_idle = !relies;
-    }
-
-    /// Goes on with the snapshot under way, or says of which star one is wanted.
-    pub(super) fn tend_snapshots(&mut self) -> Option<StarId> {
-        self.tend_memory();
-        let Keeping { threads, taking, .. } = self.keeping.as_ref().filter(|keeping| !keeping.is_idle)?;
-        if taking.is_none() {
-            return threads.wants_snapshot(self.allocator.used_bytes(), self.leaving_files());
-        }
-        if !threads.is_behind() && !self.cold.is_behind() {
-            self.take_objects();
-        }
-        None
-    }
-
-    pub(super) fn take_snapshot(&mut self, star: StarId, state: &[u8]) {
-        if let Some(keeping) = &mut self.keeping {
-            keeping.threads.begin_snapshot(star, state.to_vec(), keeping.last_turn + 1);
-            keeping.owed_bytes = if keeping.threads.is_incomplete() { u64::MAX } else { 0 };
-            let (done, objects, values) = (Set::default(), Vec::new(), BTreeSet::new());
-            keeping.taking = Some(Taking { star, after: None, done, objects, values, last: None });
-        }
-    }
-
-    /// Takes the next objects in the order of their keys.
-    fn take_objects(&mut self) {
-        let Some(mut keeping) = self.keeping.take() else { return };
-        if let Some(mut taking) = keeping.taking.take() {
-            // Where files of values are to go, also while nobody writes.
-            let least = if keeping.threads.holds_writes_up() {
-                TAKEN_BYTES_MAX
-            } else if self.leaving_files().is_empty() {
-                1
-            } else {
-                TAKEN_BYTES_MIN
-            };
-            let budget = keeping.owed_bytes.clamp(least, TAKEN_BYTES_MAX);
-            let (mut taken, mut is_last) = (0, false);
-            while !is_last && taken < budget {
-                let begin = taking.after.take().map_or(Bound::Unbounded, Bound::Excluded);
-                let names = &self.keys[usize::from(taking.star.0)];
-                let some = names.range::<CompactString, _>((begin, Bound::Unbounded)).take(TAKEN_AT_ONCE);
-                let some: Vec<CompactString> = some.cloned().collect();
-                is_last = some.len() < TAKEN_AT_ONCE;
-                for key in some {
-                    if !taking.done.remove(&key) {
-                        taken += self.take_object(&Key::new(key.as_str()), &mut taking) as u64;
-                    }
-                    taking.after = Some(key);
-                    if taken >= budget {
-                        // There may be more.
-                        is_last = false;
-                        break;
-                    }
-                }
-            }
-            keeping.owed_bytes = keeping.owed_bytes.saturating_sub(taken);
-            if is_last || taking.objects.len() >= PIECE_BYTES {
-                keeping.threads.take(Piece::Objects(std::mem::take(&mut taking.objects)));
-            }
-            if is_last {
-                keeping.named.clone_from(&taking.values);
-                keeping.threads.take(Piece::End(taking.values, taking.last));
-            } else {
-                keeping.taking = Some(taking);
-            }
-        }
-        self.keeping = Some(keeping);
-    }
-
-    /// Adds an object, if there is one. Returns the bytes that are written for it.
-    fn take_object(&mut self, key: &Key, taking: &mut Taking) -> usize {
-        let found = self.find(key).filter(|(_, slot, block)| slot.has_object() || block.is_hidden());
-        let Some((.., block)) = found else { return 0 };
-        let (encoding, version) = (block.told_encoding(), block.version(&self.memory));
-        let is_large = block.shape.value_bytes() >= VALUE_BYTES_MIN;
-        let before = taking.objects.len();
-        let (stored, mut written) = match (block.is_away(), is_large) {
-            (true, _) => (Some(self.settled_place(block)), 0),
-            (_, true) => (self.store_value(block), block.shape.value_bytes()),
-            _ => (None, 0),
-        };
-        let body = stored.map_or_else(|| Body::Here(self.value_of(block)), Body::Stored);
-        Entry { key: key.clone(), encoding, version, body }.write(&mut taking.objects);
-        if let Some(stored) = stored {
-            taking.values.insert(stored.spot.file);
-            taking.last = taking.last.max(Some(stored.spot));
-        }
-        written += taking.objects.len() - before;
-        written
-    }
-
-    /// A key's object is about to change.
-    pub(super) fn take_before_change(&mut self, key: &Key) {
-        let Some(mut taking) = self.keeping.as_mut().and_then(|keeping| keeping.taking.take()) else { return };
-        if key.star(self.geometry.stars) == taking.star && taking.lacks(key.as_str()) {
-            self.take_object(key, &mut taking);
-            taking.done.insert(key.as_str().into());
-        }
-        if let Some(keeping) = &mut self.keeping {
-            if taking.objects.len() >= PIECE_BYTES {
-                keeping.threads.take(Piece::Objects(std::mem::take(&mut taking.objects)));
-            }
-            keeping.taking = Some(taking);
-        }
     }
 }

@@ -3,6 +3,8 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod damage;
 mod eviction;
+mod full_disk;
 mod restart;
 mod server;

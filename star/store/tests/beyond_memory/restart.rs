@@ -7,7 +7,8 @@ use crate::{
     server::{Server, Settings, Stopped},
 };
 
-const SMALL: Settings = Settings { capacity_bytes: 1 << 20, entries_max: None, slack_bytes: 1 << 20, commit_lag: 0 };
+const SMALL: Settings =
+    Settings { capacity_bytes: 1 << 20, entries_max: None, slack_bytes: 1 << 20, commit_lag: 0, scrubs: false };
 
 /// Writes new keys until the store has refused twenty.
 fn fill_up(server: &mut Server, next: &mut u64, bytes: usize) {
@@ -39,7 +40,7 @@ fn a_store_that_is_filled_and_churned_always_starts_again() {
             // Emptying some stars lets the others grow, so that snapshots of different moments exceed the store.
             let is_deleted = |key: &&String| match pick(30 + round, 2) {
                 0 => u64::from(Key::new(key.as_str()).star(STARS).0) % 2 == round % 2,
-                _ => Key::new(key.as_str()).hash() % 3 == 0,
+                _ => Key::new(key.as_str()).hash().is_multiple_of(3),
             };
             keys.iter().filter(is_deleted).for_each(|key| server.delete(key));
             fill_up(&mut server, &mut next, [10, 150, 400, 900][pick(40 + round, 4) as usize]);

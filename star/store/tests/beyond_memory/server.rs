@@ -23,7 +23,7 @@ use crate::common::{self, STARS};
 
 pub(crate) const CAPACITY_BYTES: u64 = 8 << 20;
 pub(crate) const VALUE_BYTES: usize = 20_000;
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The sizes of a server's store and journal.
 #[derive(Clone, Copy, Debug)]
@@ -33,11 +33,12 @@ pub(crate) struct Settings {
     pub(crate) slack_bytes: u64,
     /// A replay commits a write only after this many later ones, as if the log had recorded the commit late.
     pub(crate) commit_lag: usize,
+    pub(crate) scrubs: bool,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { capacity_bytes: CAPACITY_BYTES, entries_max: None, slack_bytes: 2 << 20, commit_lag: 0 }
+        Self { capacity_bytes: CAPACITY_BYTES, entries_max: None, slack_bytes: 2 << 20, commit_lag: 0, scrubs: false }
     }
 }
 
@@ -82,10 +83,12 @@ impl Stopped {
     }
 
     pub(crate) fn start(self) -> Server {
-        let Settings { capacity_bytes, entries_max, slack_bytes, commit_lag } = self.settings;
+        let Settings { capacity_bytes, entries_max, slack_bytes, commit_lag, scrubs } = self.settings;
         let options = Options { entries_max, ..common::options(&self.directory.path().join("store"), capacity_bytes) };
         let mut journal = JournalOptions::new(self.journal_path());
         (journal.segment_bytes, journal.slack_bytes) = (slack_bytes / 2, slack_bytes);
+        (journal.scrub_bytes_per_second, journal.scrub_interval) =
+            (if scrubs { 1 << 30 } else { 0 }, Duration::from_millis(200));
         let journal = Journal::open(journal).expect("its own journal");
         let mut store = MappedStore::rebuild(&options, &journal, |store| replay(store, &journal, commit_lag))
             .expect("a server that ran starts again");

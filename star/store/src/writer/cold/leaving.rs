@@ -29,23 +29,14 @@ const PAGE_COST: usize = 1024;
 /// How long a write may wait until others have left memory. The whole server waits with it.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// So many turns are between two looks at the files.
-const LOOK_EVERY: u32 = 256;
-
 impl MappedStore {
-    /// Does in each turn what is due.
-    pub(in crate::writer) fn tend_memory(&mut self) {
+    /// Evicts in proportion to what was placed in this turn, if little memory is free.
+    pub(super) fn evict_if_low(&mut self) {
         let placed_bytes = std::mem::take(&mut self.cold.placed_bytes);
         let is_low = self.allocator.free_bytes() < self.allocator.limit_bytes() / FREE_PART;
         if is_low && self.could_leave_bytes() > 0 {
             // What is not on disk yet leaves in a later turn.
             let _ = self.sweep(SWEPT_PER_PLACED * placed_bytes + PAGE_BYTES);
-        }
-        self.warm_up();
-        self.cold.turns += 1;
-        if self.cold.turns >= LOOK_EVERY {
-            self.cold.turns = 0;
-            self.look_at_files();
         }
     }
 
@@ -127,18 +118,16 @@ impl MappedStore {
             if self.store_value(block).is_none() {
                 continue;
             }
-            if !self.cold.hides_any() {
-                self.note_all(false);
-            }
+            self.count_hidden();
             // A reader may pin the block until the slot changes, and then reads its head in place. The scan of the pins begins with
             // a fence: either it finds that pin, or the reader finds the changed slot and drops the pin.
             Index::replace(&*self.memory, position, slot.without_object().with_dirty(true));
             if self.limbo.is_pinned(&self.memory, block) {
                 Index::replace(&*self.memory, position, slot);
+                self.cold.hidden.update(|hidden| hidden - 1);
                 continue;
             }
             block.mark(&self.memory, RESTING);
-            self.cold.hidden.update(|hidden| hidden + 1);
             bytes += block.shape.value_bytes();
         }
         bytes
@@ -147,10 +136,9 @@ impl MappedStore {
     fn let_leave(&mut self, page: usize) -> Result<usize, Spot> {
         let mut bytes = 0;
         for block in self.large_blocks(page).into_iter().filter(|block| block.is_hidden()) {
-            let (Some((position, _)), Some(stored)) = (self.slot_of(block), self.cold.stored.get(&block.at).copied())
-            else {
-                continue;
-            };
+            let Some((position, _)) = self.slot_of(block) else { continue };
+            // The copy that the front hand wrote may have been found damaged since.
+            let Some(stored) = self.store_value(block) else { continue };
             if self.cold.files().is_some_and(|files| !files.is_written(stored.spot)) {
                 return Err(stored.spot);
             }
@@ -165,7 +153,7 @@ impl MappedStore {
             let away = Block::create(&self.memory, at, &key, block.told_encoding(), shape);
             self.fill_away(away, &key, version, stored, if block.is_changing() { CHANGING } else { 0 });
             Index::replace(&*self.memory, position, Slot::new(key.hash(), away.at, false, true));
-            self.cold.stored.remove(&block.at);
+            self.cold.take_copy(block);
             self.cold.large_bytes = self.cold.large_bytes.saturating_sub(block.shape.total() as u64);
             self.cold.away += 1;
             self.free_block(block);

@@ -1,16 +1,16 @@
-//! How values come back from the disk.
+//! Reads of the value log, and how evicted values return to memory.
 
-use std::{collections::VecDeque, ops::Bound};
+use std::collections::{BTreeSet, VecDeque};
 
-use compact_str::CompactString;
-use star_core::{Key, Version, collections::Map};
+use star_core::{Key, Version, collections::Map, store::ValueFault};
+use tracing::warn;
 
-use super::Disk;
+use super::{Cold, Disk};
 use crate::{
     block::{Block, Shape},
     checksum,
-    index::{Index, Position, Slot},
-    journal::ValueRead,
+    index::{Index, Slot},
+    journal::{Stored, ValueRead},
     writer::MappedStore,
 };
 
@@ -19,6 +19,37 @@ const AT_HAND_BYTES: usize = 64 << 20;
 
 /// So many values are read at a time after a start.
 const WARMED_AT_ONCE: usize = 64;
+
+/// Compaction starts a read only while fewer reads and bytes are in flight. Clients' reads queue behind them.
+const BACKGROUND_READS_MAX: usize = 128;
+const BACKGROUND_BYTES_MAX: u64 = 4 << 20;
+
+/// Why a value is read. Each purpose includes the ones before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Purpose {
+    /// Compaction moves it.
+    Background,
+    /// The server needs its bytes once.
+    Server,
+    /// A client reads it, and may do so again.
+    Client,
+}
+
+/// The reads in flight, at most one for each key.
+#[derive(Debug, Default)]
+pub(super) struct InFlight {
+    reads: Map<Key, Pending>,
+    /// How many of them began in the background, and their bytes.
+    background_reads: usize,
+    background_bytes: u64,
+}
+
+#[derive(Debug)]
+struct Pending {
+    purpose: Purpose,
+    stored: Stored,
+    began_in_background: bool,
+}
 
 /// Values that were fetched; the oldest go when there are too many.
 #[derive(Default)]
@@ -34,7 +65,15 @@ impl AtHand {
         (*of == version).then_some(value)
     }
 
-    fn put(&mut self, key: &Key, version: Version, value: Vec<u8>) {
+    /// Invalidates the value of an object that is gone. After a reset of its star, another object may get the same version.
+    pub(super) fn remove(&mut self, key: &Key) {
+        // The bytes stay until their turn in `order`. No object has version 0.
+        if let Some((version, _)) = self.values.get_mut(key) {
+            *version = Version(0);
+        }
+    }
+
+    pub(super) fn put(&mut self, key: &Key, version: Version, value: Vec<u8>) {
         self.bytes += value.len();
         match self.values.insert(key.clone(), (version, value)) {
             Some((_, before)) => self.bytes -= before.len(),
@@ -47,65 +86,122 @@ impl AtHand {
     }
 }
 
+impl Cold {
+    pub(super) fn takes_background_reads(&self) -> bool {
+        let in_flight = self.in_flight.borrow();
+        in_flight.background_reads < BACKGROUND_READS_MAX && in_flight.background_bytes < BACKGROUND_BYTES_MAX
+    }
+
+    pub(super) fn is_reading_from(&self, files: &BTreeSet<u32>) -> bool {
+        self.in_flight.borrow().reads.values().any(|read| files.contains(&read.stored.spot.file))
+    }
+}
+
 impl MappedStore {
-    /// Values that were fetched are at hand now; those that clients read are back in memory, where there is room.
-    pub(in crate::writer) fn take_parcels(&mut self) -> Vec<Key> {
-        let Disk::IoPool(io_pool) = &self.cold.disk else { return Vec::new() };
-        let parcels = io_pool.take_fetched();
-        let keys = parcels.iter().map(|parcel| parcel.key.clone()).collect();
-        for parcel in parcels {
-            let by_client = self.cold.awaited.get_mut().remove(&parcel.key).unwrap_or_default();
-            let found = self.find(&parcel.key).filter(|(.., away)| {
-                // Else it has changed meanwhile, or was written elsewhere.
-                away.is_away()
-                    && away.version(&self.memory) == parcel.version
-                    && self.whereabouts(*away) == parcel.stored
-            });
-            let Some((position, _, away)) = found else { continue };
-            match &parcel.value {
-                Err(why) => {
-                    if let Disk::IoPool(io_pool) = &self.cold.disk {
-                        io_pool.fail(&format!("the value of {:?} is unreadable: {why:?}", parcel.key));
-                    }
-                }
-                Ok(value) if by_client && self.come_back(&parcel, value, position, away) => {}
-                Ok(value) => self.cold.at_hand.put(&parcel.key, parcel.version, value.clone()),
+    /// Starts to read the disk copy of a block's value, unless the key is being read already.
+    pub(super) fn read_value(&self, key: &Key, block: Block, stored: Stored, purpose: Purpose) {
+        let Disk::IoPool(io_pool) = &self.cold.disk else { return };
+        let mut in_flight = self.cold.in_flight.borrow_mut();
+        if let Some(pending) = in_flight.reads.get_mut(key) {
+            pending.purpose = pending.purpose.max(purpose);
+            return;
+        }
+        let began_in_background = purpose == Purpose::Background;
+        if began_in_background {
+            in_flight.background_reads += 1;
+            in_flight.background_bytes += u64::from(stored.value_bytes);
+        }
+        in_flight.reads.insert(key.clone(), Pending { purpose, stored, began_in_background });
+        let (version, encoding) = (block.version(&self.memory), block.told_encoding());
+        io_pool.fetch(ValueRead::new(key.clone(), version, encoding, stored));
+    }
+
+    /// Processes the reads that have ended. Returns the keys that the server waits for, and those that were repaired.
+    pub(in crate::writer) fn finish_reads(&mut self) -> Vec<Key> {
+        let mut keys = std::mem::take(&mut self.cold.repaired);
+        let Disk::IoPool(io_pool) = &self.cold.disk else { return keys };
+        for read in io_pool.take_fetched() {
+            let in_flight = self.cold.in_flight.get_mut();
+            let Some(pending) = in_flight.reads.remove(&read.key) else { continue };
+            if pending.began_in_background {
+                in_flight.background_reads -= 1;
+                in_flight.background_bytes -= u64::from(pending.stored.value_bytes);
             }
+            if pending.purpose > Purpose::Background {
+                keys.push(read.key.clone());
+            }
+            self.finish_read(read, pending.purpose);
         }
         keys
     }
 
-    /// False if there is no room.
-    fn come_back(&mut self, parcel: &ValueRead, value: &[u8], position: Position, away: Block) -> bool {
-        let ValueRead { key, version, encoding, stored, .. } = parcel;
-        let Some(shape) = Shape::new(key.len(), value.len()) else { return false };
-        let Some(offset) = self.allocator.allocate(shape.total()) else { return false };
-        let block = Block::create(&self.memory, self.geometry.area_at + offset, key, *encoding, shape);
+    /// The block that a read was for, unless its object has changed or moved to another place meanwhile.
+    pub(super) fn block_of_read(&self, key: &Key, version: Version, stored: Stored) -> Option<Block> {
+        let (block, now) = self.disk_copy(key)?;
+        (now == stored && block.version(&self.memory) == version).then_some(block)
+    }
+
+    fn finish_read(&mut self, read: ValueRead, purpose: Purpose) {
+        let ValueRead { key, version, stored, value, .. } = read;
+        let Some(block) = self.block_of_read(&key, version, stored) else { return };
+        let value = match value {
+            Ok(value) => value,
+            Err(ValueFault::Inaccessible(cause)) => {
+                if self.cold.faults.is_news(stored.spot.file) {
+                    warn!(
+                        cause,
+                        "a value file cannot be opened, so reads of its values fail. Check permissions and `ulimit -n`"
+                    );
+                }
+                if purpose > Purpose::Background && block.is_away() {
+                    self.cold.faults.mark_inaccessible(&key, &cause);
+                }
+                return;
+            }
+            Err(_) => return self.found_damaged(&key, block),
+        };
+        if !block.is_away() {
+            return;
+        }
+        self.found_intact(&key);
+        if self.cold.compaction.empties(stored.spot.file) {
+            self.rewrite_evicted(&key, block, &value);
+        }
+        let is_loaded = purpose == Purpose::Client && self.load(&key, &value).is_some();
+        if purpose > Purpose::Background && !is_loaded {
+            self.cold.at_hand.put(&key, version, value);
+        }
+    }
+
+    /// Brings an evicted value back into memory, and returns its block. `None` if there is no space.
+    pub(super) fn load(&mut self, key: &Key, value: &[u8]) -> Option<Block> {
+        let (position, _, stub) = self.find(key)?;
+        let shape = Shape::new(key.len(), value.len())?;
+        let at = self.geometry.area_at + self.allocator.allocate(shape.total())?;
+        let block = Block::create(&self.memory, at, key, stub.told_encoding(), shape);
         self.memory.write(block.value_at(), value);
-        block.seal(&self.memory, *version, key.hash(), checksum::of_value(value));
-        Index::replace(&*self.memory, position, Slot::new(key.hash(), block.at, true, away.is_changing()));
-        self.cold.stored.insert(block.at, *stored);
+        block.seal(&self.memory, stub.version(&self.memory), key.hash(), checksum::of_value(value));
+        Index::replace(&*self.memory, position, Slot::new(key.hash(), block.at, true, stub.is_changing()));
+        self.cold.add_copy(block, self.whereabouts(stub));
         self.cold.published(block);
         self.cold.away -= 1;
         self.cold.hidden.update(|hidden| hidden - 1);
-        self.free_block(away);
-        true
+        self.free_block(stub);
+        Some(block)
     }
 
-    /// After a start values come back to memory, as long as there is much room.
+    /// Loads evicted values after a start, while a quarter of the store is free.
     pub(super) fn warm_up(&mut self) {
-        let has_room = self.allocator.free_bytes() > self.geometry.area_bytes as u64 / 4;
-        if self.cold.warmed.is_none() || !has_room || self.cold.awaited.get_mut().len() >= WARMED_AT_ONCE / 2 {
+        let has_space = self.allocator.free_bytes() > self.allocator.limit_bytes() / 4;
+        if !has_space || self.cold.in_flight.get_mut().reads.len() >= WARMED_AT_ONCE / 2 {
             return;
         }
-        let Some((star, after)) = self.cold.warmed.take() else { return };
-        let begin = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let keys = self.keys[star].range::<CompactString, _>((begin, Bound::Unbounded)).take(WARMED_AT_ONCE);
-        let keys: Vec<CompactString> = keys.cloned().collect();
-        for key in &keys {
-            self.missing(&Key::new(key.as_str()), true);
+        for _ in 0..WARMED_AT_ONCE {
+            let Some(key) = self.cold.warming.as_mut().and_then(|walk| walk.next(&self.keys)) else {
+                self.cold.warming = None;
+                return;
+            };
+            self.missing(&key, true);
         }
-        let next = if keys.len() == WARMED_AT_ONCE { (star, keys.into_iter().next_back()) } else { (star + 1, None) };
-        self.cold.warmed = (next.0 < self.keys.len()).then_some(next);
     }
 }

@@ -1,0 +1,196 @@
+//! Values that cannot be read from the disk: their marks, and their repair.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    time::Duration,
+};
+
+use compact_str::CompactString;
+use star_core::{
+    Clock, Key, StarId, Time, Version,
+    store::{Encoding, NoSpace, Object, Summary, ValueFault},
+};
+use tracing::info;
+
+use crate::{
+    block::{Block, CHANGING},
+    index::{Index, Slot},
+    journal::{Stored, VALUE_BYTES_MIN},
+    writer::{MappedStore, is_dirty},
+};
+
+/// How long reads of a value fail at once after its file could not be opened.
+const INACCESSIBLE_FOR: Duration = Duration::from_secs(1);
+
+/// The shortest time between two log lines about one file.
+const WARN_EVERY: Duration = Duration::from_mins(1);
+
+/// The marks of evicted values that cannot be read.
+#[derive(Debug, Default)]
+pub(in crate::writer) struct Faults {
+    damaged: BTreeSet<CompactString>,
+    /// The cause, and when the mark ends.
+    inaccessible: BTreeMap<CompactString, (String, Time)>,
+    /// Files that were named in a warning, and when the next one may follow.
+    warned: BTreeMap<u32, Time>,
+    /// Stars whose snapshots may still name the damaged copy of a repaired value.
+    pub(in crate::writer) outdated_snapshots: BTreeSet<StarId>,
+    pub(in crate::writer) repairs: u64,
+}
+
+impl Faults {
+    pub(in crate::writer) fn of(&self, key: &Key) -> Option<ValueFault> {
+        if self.is_damaged(key) {
+            return Some(ValueFault::Damaged);
+        }
+        self.inaccessible.get(key.as_str()).map(|(cause, _)| ValueFault::Inaccessible(cause.clone()))
+    }
+
+    pub(in crate::writer) fn is_damaged(&self, key: &Key) -> bool {
+        self.damaged.contains(key.as_str())
+    }
+
+    pub(in crate::writer) fn damaged_count(&self) -> u64 {
+        self.damaged.len() as u64
+    }
+
+    pub(in crate::writer) fn damaged_keys(&self, after: Option<&Key>, count: usize) -> Vec<Key> {
+        let begin = after.map_or(Bound::Unbounded, |key| Bound::Excluded(key.as_str()));
+        self.damaged.range::<str, _>((begin, Bound::Unbounded)).take(count).map(|key| Key::new(key.as_str())).collect()
+    }
+
+    pub(super) fn mark_damaged(&mut self, key: &Key) {
+        self.damaged.insert(key.as_str().into());
+    }
+
+    pub(super) fn mark_inaccessible(&mut self, key: &Key, cause: &str) {
+        self.inaccessible.insert(key.as_str().into(), (cause.to_owned(), Clock.now() + INACCESSIBLE_FOR));
+    }
+
+    pub(super) fn clear(&mut self, key: &Key) {
+        self.damaged.remove(key.as_str());
+        self.inaccessible.remove(key.as_str());
+    }
+
+    pub(super) fn expire(&mut self, now: Time) {
+        self.inaccessible.retain(|_, (_, until)| *until > now);
+        self.warned.retain(|_, until| *until > now);
+    }
+
+    /// Whether a fault of this file is to be logged now. One bad file may have thousands of values.
+    pub(super) fn is_news(&mut self, file: u32) -> bool {
+        let is_news = !self.warned.contains_key(&file);
+        if is_news {
+            self.warned.insert(file, Clock.now() + WARN_EVERY);
+        }
+        is_news
+    }
+}
+
+impl MappedStore {
+    /// Handles a damaged disk copy: it is rewritten if the value is in memory, and marked otherwise.
+    pub(super) fn found_damaged(&mut self, key: &Key, block: Block) {
+        if self.cold.faults.is_damaged(key) {
+            return;
+        }
+        if !block.is_away() {
+            // Without a disk copy the value is not evicted, so nothing is lost if the new one cannot be written yet.
+            self.forget_copy(block);
+            self.store_value(block);
+            return self.count_repair(key);
+        }
+        self.cold.faults.mark_damaged(key);
+        let version = block.version(&self.memory);
+        if let Some(value) = self.cold.at_hand.get(key, version).map(<[u8]>::to_vec) {
+            self.repair(key, version, &value);
+        }
+    }
+
+    /// Ends the marks of a value that could be read, for example because its file is back.
+    pub(super) fn found_intact(&mut self, key: &Key) {
+        if self.cold.faults.is_damaged(key) {
+            self.cold.repaired.push(key.clone());
+        }
+        self.cold.faults.clear(key);
+    }
+
+    /// Handles a value file that another program has removed, replaced or truncated.
+    pub(super) fn found_lost(&mut self, file: u32) {
+        self.cold.cursor.skip_past(file);
+        let resident = self.cold.stored.iter().filter(|(_, stored)| stored.spot.file == file);
+        let blocks: Vec<Block> =
+            resident.filter_map(|(at, _)| Block::read(&self.memory, &self.geometry, *at)).collect();
+        // The next snapshots write these values again.
+        self.cold.faults.repairs += blocks.len() as u64;
+        blocks.into_iter().for_each(|block| self.forget_copy(block));
+        self.cold.faults.outdated_snapshots.extend((0..self.geometry.stars).map(StarId));
+        // Compaction reads the evicted ones, and so marks those that are gone.
+        self.cold.compaction.add_source(file);
+    }
+
+    /// See [`star_core::store::Store::repair_value`].
+    pub(in crate::writer) fn repair(&mut self, key: &Key, version: Version, value: &[u8]) -> bool {
+        let Some((block, stored)) = self.disk_copy(key).filter(|_| self.cold.faults.is_damaged(key)) else {
+            return false;
+        };
+        let digest = Object { value, encoding: block.told_encoding(), version }.digest();
+        if (block.version(&self.memory), stored.value_bytes as usize, stored.digest) != (version, value.len(), digest) {
+            return false;
+        }
+        if value.len() >= VALUE_BYTES_MIN && self.may_leave() && self.rewrite_evicted(key, block, value) {
+            self.cold.at_hand.put(key, version, value.to_vec());
+        } else {
+            let Some(loaded) = self.load(key, value) else { return false };
+            self.forget_copy(loaded);
+        }
+        self.cold.faults.clear(key);
+        self.cold.repaired.push(key.clone());
+        self.count_repair(key);
+        self.request_turn();
+        if self.cold.faults.damaged.is_empty() {
+            info!(repairs = self.cold.faults.repairs, "all damaged values are repaired");
+        }
+        true
+    }
+
+    fn count_repair(&mut self, key: &Key) {
+        self.cold.faults.repairs += 1;
+        self.cold.faults.outdated_snapshots.insert(key.star(self.geometry.stars));
+    }
+
+    /// See [`star_core::store::Store::publish_damaged`].
+    pub(in crate::writer) fn insert_damaged(
+        &mut self,
+        key: &Key,
+        encoding: Encoding,
+        summary: Summary,
+    ) -> Result<(), NoSpace> {
+        if self.find(key).is_some_and(|(_, slot, block)| self.summary_of(key, slot, block) == Some(summary)) {
+            // This store has the same object, and its copy may be the last sound one.
+            return Ok(());
+        }
+        let value_bytes = u32::try_from(summary.value_bytes).map_err(|_| self.no_space(summary.value_bytes))?;
+        let stored = Stored::without_bytes(value_bytes, summary.digest);
+        let block = self.new_stub(key, encoding)?;
+        self.take_before_change(key);
+        let old = self.find(key);
+        let is_changing = old.is_some_and(|(_, slot, block)| is_dirty(slot, block));
+        self.fill_away(block, key, summary.version, stored, if is_changing { CHANGING } else { 0 });
+        self.count_evicted(key, stored);
+        let slot = Slot::new(key.hash(), block.at, false, true);
+        if let Some((position, old_slot, old_block)) = old {
+            Index::replace(&*self.memory, position, slot);
+            if old_slot.has_object() || old_block.is_hidden() {
+                self.forget_value(key, old_block);
+            }
+            self.free_block(old_block);
+        } else {
+            self.insert(key, slot);
+        }
+        self.cold.faults.mark_damaged(key);
+        self.objects += u64::from(self.names(key).insert(key.as_str().into()));
+        self.journal.note(key.as_str(), summary.version, Some(value_bytes.into()));
+        Ok(())
+    }
+}

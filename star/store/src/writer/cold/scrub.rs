@@ -1,0 +1,120 @@
+//! The value scrubber: it reads every value on disk at a bounded rate, so that damage is found while sound copies exist.
+
+use std::time::Duration;
+
+use star_core::{Time, store::ValueFault};
+
+use super::{Disk, walk::Walk};
+use crate::{
+    journal::{JournalOptions, ValueRead},
+    writer::MappedStore,
+};
+
+/// What visiting a key costs, and the least that a read costs, in bytes of the rate.
+const KEY_COST: u64 = 64;
+const READ_COST_MIN: u64 = 8 << 10;
+
+/// Unused time counts up to this much, which bounds the work of one turn.
+const BURST: Duration = Duration::from_millis(50);
+
+/// The most checks that wait for the I/O thread.
+const IN_FLIGHT_MAX: usize = 64;
+
+/// The longest time before the first pass.
+const FIRST_PAUSE: Duration = Duration::from_secs(10);
+
+/// The pause after a pass is at least this many times as long as the rate allows for the pass.
+const PAUSE_FACTOR: u32 = 20;
+
+#[derive(Debug, Default)]
+pub(in crate::writer) struct Scrubber {
+    bytes_per_second: u64,
+    /// The shortest pause between two passes.
+    interval: Duration,
+    /// The scrubber has used its rate up to this time. `None` while it is off.
+    busy_until: Option<Time>,
+    pass: Pass,
+    in_flight: usize,
+    pub(in crate::writer) passes: u64,
+    pub(in crate::writer) last_pass: Option<Time>,
+}
+
+#[derive(Debug, Default)]
+struct Pass {
+    walk: Walk,
+    /// The time that the rate allows for its work so far.
+    cost: Duration,
+    /// The walk has ended, and the pass ends with its last check.
+    is_finishing: bool,
+    /// A file could not be opened, so the pass does not count.
+    has_skipped: bool,
+}
+
+impl Scrubber {
+    pub(super) fn new(now: Time, options: &JournalOptions) -> Self {
+        let (bytes_per_second, interval) = (options.scrub_bytes_per_second, options.scrub_interval);
+        let busy_until = (bytes_per_second > 0).then_some(now + interval.min(FIRST_PAUSE));
+        Self { bytes_per_second, interval, busy_until, ..Self::default() }
+    }
+
+    fn end_pass(&mut self, now: Time) {
+        let Pass { cost, has_skipped, .. } = std::mem::take(&mut self.pass);
+        self.busy_until = Some(now + self.interval.max(cost * PAUSE_FACTOR));
+        if !has_skipped {
+            (self.passes, self.last_pass) = (self.passes + 1, Some(now));
+        }
+    }
+}
+
+impl MappedStore {
+    /// Handles the checks that have ended, and starts as many as the rate allows by now.
+    pub(super) fn scrub(&mut self, now: Time) {
+        if self.cold.scrubber.in_flight > 0 {
+            self.finish_checks();
+        }
+        let Some(busy_until) = self.cold.scrubber.busy_until.filter(|until| *until <= now) else { return };
+        let rate = self.cold.scrubber.bytes_per_second as f64;
+        let credit = now.since(busy_until).min(BURST);
+        let cost = Duration::from_secs_f64(self.start_checks((credit.as_secs_f64() * rate) as u64) as f64 / rate);
+        let scrubber = &mut self.cold.scrubber;
+        scrubber.pass.cost += cost;
+        scrubber.busy_until = Some(now + cost.saturating_sub(credit));
+        if scrubber.pass.is_finishing && scrubber.in_flight == 0 {
+            scrubber.end_pass(now);
+        }
+    }
+
+    /// Returns the cost of what it started, which exceeds `budget` by one value at most.
+    fn start_checks(&mut self, budget: u64) -> u64 {
+        let Disk::IoPool(io_pool) = &self.cold.disk else { return 0 };
+        let mut spent = 0;
+        while spent <= budget && !self.cold.scrubber.pass.is_finishing && self.cold.scrubber.in_flight < IN_FLIGHT_MAX {
+            let next = if self.cold.needed.is_empty() { None } else { self.cold.scrubber.pass.walk.next(&self.keys) };
+            let Some(key) = next else {
+                self.cold.scrubber.pass.is_finishing = true;
+                break;
+            };
+            spent += KEY_COST;
+            // Damaged values are checked too: their file may be back.
+            if let Some((block, stored)) = self.disk_copy(&key) {
+                io_pool.verify(ValueRead::new(key, block.version(&self.memory), block.told_encoding(), stored));
+                self.cold.scrubber.in_flight += 1;
+                spent += READ_COST_MIN.max(stored.value_bytes.into());
+            }
+        }
+        spent
+    }
+
+    fn finish_checks(&mut self) {
+        let Disk::IoPool(io_pool) = &self.cold.disk else { return };
+        for ValueRead { key, version, stored, value, .. } in io_pool.take_verified() {
+            self.cold.scrubber.in_flight -= 1;
+            let Some(block) = self.block_of_read(&key, version, stored) else { continue };
+            match value {
+                Ok(_) => self.found_intact(&key),
+                Err(ValueFault::Damaged) => self.found_damaged(&key, block),
+                Err(_) => self.cold.scrubber.pass.has_skipped = true,
+            }
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! A walk over all keys in small steps, between which the store may change.
+
+use std::{collections::BTreeSet, ops::Bound};
+
+use compact_str::CompactString;
+use star_core::Key;
+
+/// A position among the keys: star by star, and in order within a star.
+#[derive(Debug, Default)]
+pub(super) struct Walk {
+    star: usize,
+    after: Option<CompactString>,
+}
+
+impl Walk {
+    /// Returns the next key, or `None` at the end. A key that exists throughout the walk is returned exactly once.
+    pub(super) fn next(&mut self, keys: &[BTreeSet<CompactString>]) -> Option<Key> {
+        loop {
+            let begin = self.after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+            self.after = keys.get(self.star)?.range::<CompactString, _>((begin, Bound::Unbounded)).next().cloned();
+            match &self.after {
+                Some(key) => return Some(Key::new(key.as_str())),
+                None => self.star += 1,
+            }
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! A value that cannot be read affects its own key only, and is repaired.
+
+use std::{
+    fs,
+    os::unix::fs::{FileExt, symlink},
+    path::PathBuf,
+};
+
+use star_core::{
+    Key, StarId, Version,
+    store::{Encoding, JournalUsage, Object, Store, Summary, ValueFault},
+};
+
+use crate::{
+    common::STARS,
+    server::{Server, Settings, Stopped, VALUE_BYTES, value},
+};
+
+const OBJECTS: usize = 800;
+
+/// A server with twice as many objects as fit its memory, all of them in snapshots.
+fn filled() -> Server {
+    filled_with(Settings::default())
+}
+
+fn filled_with(settings: Settings) -> Server {
+    let mut server = Stopped::new(settings).start();
+    server.fill(OBJECTS, 1);
+    snapshot_all(&mut server);
+    server
+}
+
+fn snapshot_all(server: &mut Server) {
+    (0..STARS).for_each(|star| server.store.request_snapshot(StarId(star)));
+    server.idle_until("snapshots", |server| (0..STARS).all(|star| server.store.has_requested_snapshot(StarId(star))));
+}
+
+fn usage(server: &Server) -> JournalUsage {
+    server.store.journal_usage().expect("a journal")
+}
+
+/// The value files that have the first version of a key, each with the value's offset.
+fn copies(server: &Server, key: &str) -> Vec<(PathBuf, usize)> {
+    let start = format!("{key}<{key} 1>");
+    let find = |path: PathBuf| {
+        let at = String::from_utf8_lossy(&fs::read(&path).ok()?).find(&start)?;
+        Some((path, at + key.len()))
+    };
+    server.state.files("values-").into_iter().filter_map(find).collect()
+}
+
+/// Changes one byte in the only disk copy of a key's value, and returns its file.
+fn corrupt(server: &Server, key: &str) -> PathBuf {
+    let [(path, at)] = copies(server, key).try_into().expect("one copy");
+    fs::OpenOptions::new().write(true).open(&path).unwrap().write_all_at(b"!", at as u64 + 100).unwrap();
+    path
+}
+
+fn repair(server: &mut Server, key: &Key) -> bool {
+    server.store.repair_value(key, Version(1), &value(key.as_str(), 1, VALUE_BYTES))
+}
+
+/// Waits until a key's star has a new snapshot, which nobody has requested.
+fn await_snapshot(server: &mut Server, key: &Key, before: &[u8]) {
+    server.idle_until("a new snapshot", |server| snapshot_of(server, key) != before);
+}
+
+fn snapshot_of(server: &Server, key: &Key) -> Vec<u8> {
+    fs::read(server.state.journal_path().join(format!("star-{}", key.star(STARS).0))).expect("a snapshot")
+}
+
+#[test]
+fn a_damaged_value_is_marked_and_its_repair_survives_a_restart() {
+    let (mut server, key) = (filled(), Key::new("key-3"));
+    corrupt(&server, "key-3");
+    assert_eq!(server.try_read("key-3"), Err(ValueFault::Damaged));
+    assert!(server.read("key-4"), "its neighbour is read from the same file");
+    assert_eq!(server.store.damaged_keys(None, 9), std::slice::from_ref(&key));
+    assert_eq!(server.store.damaged_keys(Some(&key), 9), []);
+    assert_eq!((server.store.encoding_of(&key), usage(&server).damaged_values), (Some(Encoding::Raw), 1));
+    snapshot_all(&mut server);
+
+    let before = snapshot_of(&server, &key);
+    assert!(!server.store.repair_value(&key, Version(2), &value("key-3", 1, VALUE_BYTES)));
+    assert!(!server.store.repair_value(&key, Version(1), &value("key-3", 2, VALUE_BYTES)));
+    assert!(repair(&mut server, &key));
+    assert!(server.store.take_fetched().contains(&key));
+    assert_eq!((usage(&server).damaged_values, usage(&server).repairs), (0, 1));
+    await_snapshot(&mut server, &key, &before);
+    server.stop().start().read_all();
+}
+
+#[test]
+fn a_write_or_a_delete_ends_the_mark() {
+    let mut server = filled();
+    for key in ["key-3", "key-4"] {
+        corrupt(&server, key);
+        assert_eq!(server.try_read(key), Err(ValueFault::Damaged));
+    }
+    server.set("key-3", 2);
+    server.delete("key-4");
+    assert_eq!(server.store.damaged_keys(None, 9), []);
+    server.read_all();
+}
+
+#[test]
+fn values_of_missing_and_short_files_are_marked_at_the_start() {
+    let stopped = filled().stop();
+    let files = stopped.files("values-");
+    let lost_bytes = [&files[0], files.last().unwrap()].map(|path| fs::metadata(path).unwrap().len());
+    fs::OpenOptions::new().write(true).open(&files[0]).unwrap().set_len(lost_bytes[0] / 2).unwrap();
+    fs::remove_file(files.last().unwrap()).unwrap();
+    let mut server = stopped.start();
+    let damaged = server.store.damaged_keys(None, usize::MAX);
+    let expected = (lost_bytes[0] / 2 + lost_bytes[1]) as usize / VALUE_BYTES;
+    assert!(damaged.len().abs_diff(expected) <= 1, "{} of {expected}", damaged.len());
+    snapshot_all(&mut server);
+    assert!(damaged.iter().all(|key| repair(&mut server, key)));
+    assert!(!files.last().unwrap().exists(), "the number of a missing file is not used again");
+    snapshot_all(&mut server);
+    server.stop().start().read_all();
+}
+
+#[test]
+fn a_file_that_cannot_be_opened_is_no_damage_and_survives_compaction() {
+    let mut server = filled().stop().start();
+    let [(path, _)] = copies(&server, "key-3").try_into().unwrap();
+    let aside = server.state.directory.path().join("aside");
+    // Permissions would not stop root.
+    fs::rename(&path, &aside).unwrap();
+    symlink(&path, &path).unwrap();
+    let Err(ValueFault::Inaccessible(cause)) = server.try_read("key-3") else { panic!("no fault") };
+    assert!(cause.contains(path.to_str().unwrap()), "{cause}");
+    delete_most(&mut server);
+    assert_eq!(usage(&server).damaged_values, 0);
+    fs::remove_file(&path).expect("compaction has left it");
+    fs::rename(&aside, &path).unwrap();
+    server.idle_until("the file is tried again", |server| server.try_read("key-3").is_ok());
+    server.stop().start().read_all();
+}
+
+/// Deletes nine of ten objects, and waits until compaction has returned most of their space.
+fn delete_most(server: &mut Server) {
+    let before = usage(server).value_bytes;
+    (0..OBJECTS).filter(|number| number % 10 != 3).for_each(|number| server.delete(&format!("key-{number}")));
+    server.idle_until("compaction", |server| usage(server).value_bytes < before / 2);
+}
+
+#[test]
+fn compaction_finds_damage_and_keeps_its_file() {
+    let (mut server, key) = (filled(), Key::new("key-3"));
+    let path = corrupt(&server, "key-3");
+    // Its file is the emptiest, so compaction selects it.
+    (13..60).step_by(10).for_each(|number| server.delete(&format!("key-{number}")));
+    delete_most(&mut server);
+    assert_eq!(server.store.value_fault(&key), Some(ValueFault::Damaged));
+    assert_eq!(copies(&server, "key-3").len(), 1, "damage is not copied");
+    assert!(path.exists());
+    assert!(repair(&mut server, &key));
+    server.idle_until("its file is removed", |_| !path.exists());
+    server.stop().start().read_all();
+}
+
+#[test]
+fn the_scrubber_marks_evicted_values_and_repairs_those_in_memory() {
+    let mut server = filled_with(Settings { scrubs: true, ..Settings::default() });
+    let (evicted, resident) = (Key::new("key-3"), Key::new("key-799"));
+    let before = snapshot_of(&server, &resident);
+    corrupt(&server, "key-3");
+    corrupt(&server, "key-799");
+    let passes = usage(&server).scrub_passes;
+    server.idle_until("a whole pass", |server| usage(server).scrub_passes >= passes + 2);
+    assert_eq!(server.store.damaged_keys(None, 9), std::slice::from_ref(&evicted));
+    assert_eq!(usage(&server).repairs, 1);
+    await_snapshot(&mut server, &resident, &before);
+    assert!(server.stop().start().read("key-799"), "it comes from its new place on disk");
+}
+
+#[test]
+fn values_in_memory_are_written_again_when_their_file_is_truncated() {
+    let mut server = filled();
+    let [(path, _)] = copies(&server, "key-799").try_into().unwrap();
+    let before = snapshot_of(&server, &Key::new("key-799"));
+    fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(0).unwrap();
+    await_snapshot(&mut server, &Key::new("key-799"), &before);
+    assert!(server.stop().start().read("key-799"));
+}
+
+#[test]
+fn an_object_without_bytes_is_kept_until_its_repair() {
+    let mut server = filled();
+    let summary = |key: &str| {
+        let object = Object { value: &value(key, 7, VALUE_BYTES), encoding: Encoding::Raw, version: Version(7) };
+        Summary { version: Version(7), value_bytes: VALUE_BYTES, digest: object.digest() }
+    };
+    let names = ["key-3", "key-799", "new"];
+    for name in names {
+        server.store.publish_damaged(&Key::new(name), Encoding::Raw, summary(name)).unwrap();
+        server.state.known.insert(name.to_owned(), (7, VALUE_BYTES));
+    }
+    let sound = Key::new("key-5");
+    server.store.publish_damaged(&sound, Encoding::Raw, server.store.summary(&sound).unwrap()).unwrap();
+    assert_eq!(server.store.usage().objects, OBJECTS as u64 + 1);
+    snapshot_all(&mut server);
+    let mut server = server.stop().start();
+    assert_eq!(server.store.damaged_keys(None, 9), names.map(Key::new));
+    for name in names {
+        assert_eq!(server.store.summary(&Key::new(name)), Some(summary(name)));
+        assert!(server.store.repair_value(&Key::new(name), Version(7), &value(name, 7, VALUE_BYTES)));
+    }
+    server.read_all();
+}
+
+#[test]
+fn a_repair_does_not_end_the_suspension_of_its_star() {
+    let (mut server, key) = (filled_with(Settings { scrubs: true, ..Settings::default() }), Key::new("key-3"));
+    let before = snapshot_of(&server, &key);
+    server.store.suspend_snapshots(key.star(STARS));
+    corrupt(&server, "key-3");
+    assert_eq!(server.try_read("key-3"), Err(ValueFault::Damaged));
+    assert!(repair(&mut server, &key));
+    let passes = usage(&server).scrub_passes;
+    server.idle_until("time passes", |server| usage(server).scrub_passes >= passes + 2);
+    assert!(snapshot_of(&server, &key) == before);
+    snapshot_all(&mut server);
+    assert!(snapshot_of(&server, &key) != before);
+}

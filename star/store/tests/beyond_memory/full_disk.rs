@@ -1,0 +1,96 @@
+//! A full disk has a way out. Each test runs itself again, with a small file system of its own.
+
+use std::{
+    env,
+    fs::{self, File},
+    io::Write,
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
+
+use star_core::store::Store;
+
+use crate::server::{Server, Settings, Stopped, TIMEOUT};
+
+const VALUE_BYTES: usize = 100_000;
+
+/// Returns a server whose temporary directory has 200 MiB. In the outer process, it runs the test and returns `None`.
+fn server_on_a_small_disk() -> Option<Server> {
+    if env::var_os("ON_SMALL_DISK").is_some() {
+        return Some(Stopped::new(Settings { slack_bytes: 16 << 20, ..Settings::default() }).start());
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let output = Command::new("unshare")
+        .args([
+            "--map-root-user",
+            "--mount",
+            "sh",
+            "-c",
+            r#"mount -t tmpfs -o size=200m none "$TMPDIR" && exec "$@""#,
+            "sh",
+        ])
+        .arg(env::current_exe().expect("this program"))
+        .args(["--exact", thread::current().name().expect("the test's name")])
+        .env("TMPDIR", directory.path())
+        .env("ON_SMALL_DISK", "1")
+        .output()
+        .expect("unshare runs");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(text.contains("1 passed"), "{text}");
+    None
+}
+
+/// Writes as a server does, until the disk has refused for two seconds.
+fn fill_disk(server: &mut Server) {
+    let mut last_write = Instant::now();
+    server.idle_until("the disk is full", |server| {
+        let key = format!("key-{}", server.state.known.len());
+        if server.store.has_disk_room() && server.try_set(&key, 1, VALUE_BYTES) {
+            last_write = Instant::now();
+        }
+        !server.store.has_disk_room() && last_write.elapsed() > Duration::from_secs(2)
+    });
+}
+
+/// Deletes one in `step` objects, and waits until each delete is on disk.
+fn delete_some(server: &mut Server, step: usize) {
+    let keys: Vec<String> = server.state.known.keys().step_by(step).cloned().collect();
+    for key in keys {
+        server.delete(&key);
+        server.end_turn();
+        assert!(server.store.wait_for_journal(TIMEOUT), "a delete waits for space");
+    }
+}
+
+#[test]
+fn deletes_return_space_on_a_small_disk() {
+    let Some(mut server) = server_on_a_small_disk() else { return };
+    fill_disk(&mut server);
+    let objects = server.state.known.len();
+    assert!(objects > 900, "only {objects} objects fit");
+    delete_some(&mut server, 3);
+    server.idle_until("writes are accepted again", |server| server.store.has_disk_room());
+    server.stop().start().read_all();
+}
+
+#[test]
+fn a_server_deletes_and_starts_after_another_program_took_all_space_on_a_small_disk() {
+    let Some(mut server) = server_on_a_small_disk() else { return };
+    server.fill(2_000, 1);
+    server.idle_until("the ballast is written", |server| {
+        fs::metadata(server.state.journal_path().join("spare-0")).is_ok_and(|file| file.len() == 2 << 20)
+    });
+    let path = server.state.directory.path().join("foreign");
+    let mut foreign = File::create(&path).unwrap();
+    while foreign.write_all(&[1; 4096]).is_ok() {}
+    delete_some(&mut server, 2);
+    let mut server = server.stop().start();
+    delete_some(&mut server, 2);
+    server.read_all();
+    drop(foreign);
+    fs::remove_file(path).unwrap();
+    server.idle_until("writes are accepted again", |server| server.store.has_disk_room());
+    server.fill(500, 2);
+    server.stop().start().read_all();
+}
