@@ -18,9 +18,14 @@ SECONDS ?= 1
 MODE ?= churn
 # How long `make chaos` breaks things, on each control plane.
 MINUTES ?= 5
+# The cells of `make damage`: parts of their names, such as 3/snapshot; one in so many of these; the seed; how many run at a time.
+CELLS ?=
+ONE_IN ?= 1
+SEED ?= 1
+JOBS ?= 4
 
 .DEFAULT_GOAL := help
-.PHONY: help build run test check python fmt redis objstore triton stop status bench profile sim chaos sanitize clean tools built-tools
+.PHONY: help build run test check python fmt redis objstore triton stop status bench profile sim chaos damage sanitize clean tools built-tools
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -98,6 +103,11 @@ chaos: ## Break clusters under load for MINUTES=5 on each control plane; prove t
 		echo "== control plane $$control"; \
 		$(TARGET)/star chaos --seconds $$(($(MINUTES) * 60)) --control $$control || exit 1; \
 	done
+
+damage: ## Damage the files of real servers in every way of the damage matrix; CELLS=3/snapshot or ONE_IN=20 runs a part
+	scripts/need.sh cc
+	DAMAGE_CELLS=$(CELLS) DAMAGE_ONE_IN=$(ONE_IN) DAMAGE_SEED=$(SEED) DAMAGE_JOBS=$(JOBS) \
+		$(CARGO) test --package star-cli --test damage_matrix -- --ignored --nocapture
 
 sanitize: ## Run the tests of the mapped store under the address sanitizer (needs a nightly compiler)
 	scripts/sanitize.sh address

@@ -57,7 +57,14 @@ pub(super) fn without(config: NodeConfig, store: &Options, lose_objects: bool) -
 
 /// How the journal in a directory is kept.
 pub(super) fn options(directory: &Path, syncs_soon: bool) -> JournalOptions {
-    JournalOptions { sync_within: syncs_soon.then_some(SOON), ..JournalOptions::new(directory.to_owned()) }
+    let options =
+        JournalOptions { sync_within: syncs_soon.then_some(SOON), ..JournalOptions::new(directory.to_owned()) };
+    // Tests shrink the files, so that a few megabytes fill several of each kind.
+    let small = std::env::var("TEST_STAR_SEGMENT_BYTES").ok().and_then(|bytes| bytes.parse::<u32>().ok());
+    match small.map(|bytes| u64::from(bytes.max(64 << 10))) {
+        Some(segment_bytes) => JournalOptions { segment_bytes, slack_bytes: 3 * segment_bytes, ..options },
+        None => options,
+    }
 }
 
 /// Goes on from a journal. Where there is none, the server begins one.

@@ -1,0 +1,150 @@
+//! The dimensions of the matrix.
+
+use std::fmt;
+
+use star_core::Key;
+
+macro_rules! dimension {
+    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $word:literal,)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub(crate) enum $name { $($(#[$variant_doc])* $variant,)* }
+
+        impl $name {
+            pub(crate) const ALL: [Self; [$($word),*].len()] = [$(Self::$variant),*];
+
+            pub(crate) fn word(self) -> &'static str {
+                match self { $(Self::$variant => $word,)* }
+            }
+        }
+    };
+}
+
+dimension! {
+    /// What is damaged.
+    File {
+        NewestLog = "newest-log",
+        OlderLog = "older-log",
+        Snapshot = "snapshot",
+        Values = "values",
+        ControlPlane = "control-plane",
+        /// The journal's whole directory.
+        Directory = "directory",
+    }
+}
+
+dimension! {
+    /// How it is damaged.
+    Fault {
+        HeadBit = "head-bit",
+        MiddleBit = "middle-bit",
+        LastBit = "last-bit",
+        Short = "short",
+        Missing = "missing",
+        Unreadable = "unreadable",
+        OlderCopy = "older-copy",
+        NotMounted = "not-mounted",
+    }
+}
+
+dimension! {
+    /// At which servers.
+    Extent {
+        One = "one",
+        /// Two servers, at the same record.
+        Two = "two",
+        AllDifferent = "all-different",
+        AllSame = "all-same",
+    }
+}
+
+dimension! {
+    /// The state of the servers when the damage happens.
+    When {
+        Running = "running",
+        Stopped = "stopped",
+        Killed = "killed",
+    }
+}
+
+dimension! {
+    /// The setting `[journal] sync`.
+    SyncMode {
+        Always = "always",
+        Soon = "soon",
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Cell {
+    /// 1, 3, or 5. Five servers have two replicas of each star.
+    pub(crate) servers: u16,
+    pub(crate) sync: SyncMode,
+    pub(crate) when: When,
+    pub(crate) file: File,
+    pub(crate) fault: Fault,
+    pub(crate) extent: Extent,
+}
+
+impl Fault {
+    /// Whether the original files come back.
+    pub(crate) fn is_temporary(self) -> bool {
+        matches!(self, Self::Unreadable | Self::NotMounted)
+    }
+}
+
+impl Cell {
+    pub(crate) fn all() -> Vec<Self> {
+        let mut cells = Vec::new();
+        for (servers, sync) in [1, 3, 5].into_iter().flat_map(|servers| SyncMode::ALL.map(|sync| (servers, sync))) {
+            for (when, file) in When::ALL.into_iter().flat_map(|when| File::ALL.map(|file| (when, file))) {
+                for fault in Fault::ALL {
+                    cells.extend(Extent::ALL.map(|extent| Self { servers, sync, when, file, fault, extent }));
+                }
+            }
+        }
+        cells.retain(|cell| cell.exists());
+        cells
+    }
+
+    /// False for combinations that mean nothing, or the same as another one.
+    fn exists(self) -> bool {
+        let has_fault = match self.file {
+            File::Directory => matches!(self.fault, Fault::Unreadable | Fault::OlderCopy | Fault::NotMounted),
+            File::ControlPlane => true,
+            _ => self.fault != Fault::NotMounted,
+        };
+        let can_differ = match self.file {
+            File::Directory | File::ControlPlane => false,
+            File::NewestLog => self.fault == Fault::MiddleBit,
+            _ => true,
+        };
+        has_fault
+            && (self.servers > 1 || self.extent == Extent::One)
+            && (can_differ || self.extent != Extent::AllDifferent)
+    }
+
+    /// Identifies the stopped cluster that this cell begins with.
+    pub(crate) fn template(self) -> (u16, SyncMode, bool) {
+        (self.servers, self.sync, self.when == When::Stopped)
+    }
+
+    pub(crate) fn random(self, seed: u64) -> u64 {
+        mix(Key::new(self.to_string().as_str()).hash() ^ mix(seed))
+    }
+}
+
+impl fmt::Display for Cell {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let words = [self.sync.word(), self.when.word(), self.file.word(), self.fault.word(), self.extent.word()];
+        write!(f, "{}/{}", self.servers, words.join("/"))
+    }
+}
+
+/// The output function of `SplitMix64`.
+pub(crate) fn mix(number: u64) -> u64 {
+    let mut z = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    z ^ (z >> 31)
+}

@@ -1,0 +1,54 @@
+//! A server whose store is full starts again with all its objects.
+
+use std::collections::BTreeSet;
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::{
+    cell::{Cell, mix},
+    cluster::{Cluster, place_for},
+    support::wait_until,
+};
+
+/// Writes new keys in large requests until half of a request is refused. Adds those that were acknowledged.
+fn fill(cluster: &Cluster<'_>, keys: &mut BTreeSet<String>, prefix: &str, bytes: usize) {
+    for request in 0.. {
+        let names: Vec<String> = (0..400).map(|number| format!("{prefix}-{request}-{number}")).collect();
+        let entries: Vec<Value> = names.iter().map(|key| json!({"key": key, "value": ".".repeat(bytes)})).collect();
+        let answer = cluster.ask(0, &json!({"type": "SET", "entries": entries})).unwrap_or_default();
+        let before = keys.len();
+        keys.extend(
+            names.into_iter().enumerate().filter(|(at, _)| answer["results"][at]["status"] == "OK").map(|(_, key)| key),
+        );
+        if keys.len() < before + 200 && answer.to_string().contains("NO_SPACE") {
+            return;
+        }
+    }
+}
+
+#[test]
+fn a_full_store_starts_again_after_churn() {
+    let place = place_for(Cell::all()[0]);
+    let mut cluster = Cluster::new(&place);
+    let mut keys = BTreeSet::new();
+    cluster.start_all();
+    for round in 0..4 {
+        cluster.await_replicas();
+        fill(&cluster, &mut keys, &format!("first-{round}"), [10, 150, 400, 700][mix(round) as usize % 4]);
+        let deleted: Vec<String> = keys.iter().step_by(7).take(300).cloned().collect();
+        for key in deleted {
+            wait_until("a delete works", || {
+                cluster.ask(0, &json!({"type": "DELETE", "key": key})).is_ok_and(|answer| answer["status"] != "ERROR")
+            });
+            keys.remove(&key);
+        }
+        fill(&cluster, &mut keys, &format!("second-{round}"), [10, 150, 400, 700][mix(round + 9) as usize % 4]);
+        cluster.stop_all(Signal::KILL);
+        cluster.start_all();
+        cluster.await_replicas();
+        let listed = place.run(&["ls", "--all"]).expect(0).stdout;
+        let listed: BTreeSet<&str> = listed.lines().collect();
+        assert!(keys.iter().all(|key| listed.contains(key.as_str())), "round {round}");
+    }
+}

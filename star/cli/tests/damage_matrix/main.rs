@@ -1,0 +1,85 @@
+//! The damage matrix: real servers whose files are damaged must serve the latest value of every object, or refuse exactly what has no
+//! sound copy. `DESIGN/testing.md` lists the dimensions.
+#![allow(clippy::disallowed_methods, reason = "a test of real processes waits and reads the clock")]
+
+mod cell;
+mod cluster;
+mod damage;
+mod full_store;
+#[path = "../support/mod.rs"]
+mod support;
+mod template;
+mod verdict;
+
+use std::{
+    collections::BTreeMap,
+    env,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Mutex,
+    thread,
+    time::Instant,
+};
+
+use cell::{Cell, File, mix};
+use template::Template;
+
+fn number_from(variable: &str, default: u64) -> u64 {
+    env::var(variable).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{variable} is no number")))
+}
+
+/// Runs cells on several threads. Cells that begin with the same stopped cluster share its preparation.
+fn run(cells: &[Cell], seed: u64) {
+    assert!(!cells.is_empty(), "no cell matches");
+    let mut groups: BTreeMap<_, Vec<Cell>> = BTreeMap::new();
+    cells.iter().for_each(|cell| groups.entry(cell.template()).or_default().push(*cell));
+    let queue = Mutex::new(groups.values().flat_map(|group| group.chunks(24)));
+    let results = Mutex::new(Vec::new());
+    let work = || {
+        while let Some(group) = { queue.lock().unwrap().next() } {
+            let template = Template::prepare(group[0]);
+            for cell in group {
+                let begin = Instant::now();
+                let outcome = catch_unwind(AssertUnwindSafe(|| verdict::run(&template, *cell, seed)));
+                let outcome = outcome.unwrap_or_else(|_| Err("the test panicked".to_owned()));
+                let mut results = results.lock().unwrap();
+                let text = outcome.clone().unwrap_or_else(|why| format!("FAILED: {why}\n{}", template.log_ends()));
+                println!("[{}/{}] {cell} ({:.1?}): {text}", results.len() + 1, cells.len(), begin.elapsed());
+                results.push((*cell, outcome));
+            }
+        }
+    };
+    thread::scope(|scope| (0..number_from("DAMAGE_JOBS", 3)).for_each(|_| drop(scope.spawn(work))));
+    let repeat = |(cell, outcome): (Cell, Result<String, String>)| {
+        Some(format!("make damage CELLS={cell} SEED={seed}  # {}", outcome.err()?))
+    };
+    let failed: Vec<String> = results.into_inner().unwrap().into_iter().filter_map(repeat).collect();
+    assert!(failed.is_empty(), "{} of {} cells failed:\n{}", failed.len(), cells.len(), failed.join("\n"));
+}
+
+/// Two cells for each kind of file, from three of the prepared clusters.
+#[test]
+fn a_seeded_sample_of_the_matrix() {
+    let seed = number_from("DAMAGE_SEED", 1);
+    let mut cells = Cell::all();
+    cells.sort_by_key(|cell| cell.random(seed));
+    let templates = [1, 3, 5].map(|servers| cells.iter().find(|cell| cell.servers == servers).unwrap().template());
+    let pick = |(index, file): (usize, &File)| {
+        let template = templates[(index + mix(seed) as usize % 3 + index / File::ALL.len()) % 3];
+        *cells.iter().find(|cell| cell.file == *file && cell.template() == template).unwrap()
+    };
+    run(&File::ALL.iter().chain(&File::ALL).enumerate().map(pick).collect::<Vec<_>>(), seed);
+}
+
+/// Runs the cells whose names have all the parts in `DAMAGE_CELLS`, and of these one in `DAMAGE_ONE_IN`.
+#[test]
+#[ignore = "takes hours: make damage"]
+fn every_cell_of_the_matrix() {
+    let (seed, filter) = (number_from("DAMAGE_SEED", 1), env::var("DAMAGE_CELLS").unwrap_or_default());
+    let matches = |cell: &Cell| {
+        let name = cell.to_string();
+        filter.split_terminator('/').all(|wanted| name.split('/').any(|part| part == wanted))
+    };
+    let one_in = number_from("DAMAGE_ONE_IN", 1);
+    let cells = Cell::all().into_iter().filter(|cell| matches(cell) && cell.random(seed).is_multiple_of(one_in));
+    run(&cells.collect::<Vec<_>>(), seed);
+}

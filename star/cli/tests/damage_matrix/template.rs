@@ -1,0 +1,173 @@
+//! A stopped cluster with snapshots, several log files and evicted values, which each cell copies.
+
+use std::{collections::BTreeMap, fs, path::Path, path::PathBuf, process::Command};
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use star_core::Key;
+
+use crate::{
+    cell::{Cell, When},
+    cluster::{Cluster, STARS, directory, place_for},
+    damage::numbered_files,
+    support::{Place, wait_until},
+};
+
+/// The last write of a key. Writes are numbered in the order of their acknowledgments.
+#[derive(Clone, Debug)]
+pub(crate) struct Latest {
+    pub(crate) write: u32,
+    /// `None` after a delete.
+    pub(crate) value: Option<String>,
+}
+
+pub(crate) struct Template {
+    pub(crate) place: Place,
+    pub(crate) objects: BTreeMap<String, Latest>,
+    /// The key of each write.
+    pub(crate) writes: Vec<String>,
+    /// The servers of each star.
+    pub(crate) replicas: Vec<Vec<usize>>,
+}
+
+pub(crate) fn star_of(key: &str) -> usize {
+    Key::new(key).star(STARS).0.into()
+}
+
+/// Each value begins with the number of its write, so that it can be found in any file without knowing the format.
+fn value(write: usize, bytes: usize) -> String {
+    format!("<#{write:06}#>{}", ".".repeat(bytes))
+}
+
+/// The writes whose values are in `bytes`, each with its offset.
+pub(crate) fn writes_in(bytes: &[u8]) -> Vec<(usize, u32)> {
+    let parse = |(at, window): (usize, &[u8])| {
+        Some((at, str::from_utf8(window.strip_prefix(b"<#")?.strip_suffix(b"#>")?).ok()?.parse().ok()?))
+    };
+    bytes.windows(10).enumerate().filter_map(parse).collect()
+}
+
+pub(crate) fn copy_tree(from: &Path, to: &Path) {
+    let _ = fs::remove_dir_all(to);
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs").success());
+}
+
+impl Template {
+    pub(crate) fn prepare(cell: Cell) -> Self {
+        let place = place_for(cell);
+        let mut cluster = Cluster::new(&place);
+        cluster.start_all();
+        let replicas = cluster.await_replicas();
+        let mut load = Load { cluster: &cluster, replicas, objects: BTreeMap::new(), writes: Vec::new() };
+        // Each server gets about twice as much as its store holds.
+        let large = if cell.servers == 5 { 640 } else { 280 };
+        load.set((0..200).map(|number| format!("small-{number}")), 200);
+        load.set((0..large).map(|number| format!("large-{number}")), 8_000);
+
+        cluster.signal_all(Signal::STOP);
+        copy_tree(&place.path().join(".star"), &place.path().join("older"));
+        cluster.signal_all(Signal::CONT);
+
+        load.set((0..200).step_by(2).map(|number| format!("small-{number}")), 200);
+        (0..large).step_by(29).for_each(|number| load.delete(&format!("large-{number}")));
+        load.set((1..large).step_by(2).map(|number| format!("large-{number}")), 8_000);
+        // Single writes, until each newest log has several batches with values.
+        wait_until("every server has files of all kinds", || {
+            let number = load.writes.len();
+            load.set([format!("small-{}", number % 200)].into_iter(), 200);
+            let has_all_kinds = |server| {
+                let journal = directory(&place.path().join(".star"), "journal", server);
+                let logs = numbered_files(&journal, "log-");
+                let newest = writes_in(&logs.last().and_then(|path| fs::read(path).ok()).unwrap_or_default());
+                let is_single = |write: &&(usize, u32)| {
+                    write.1 as usize + 60 > number && load.writes[write.1 as usize].starts_with("small")
+                };
+                logs.len() > 1 && newest.iter().filter(is_single).count() >= 6
+            };
+            cluster.servers().all(has_all_kinds)
+        });
+        let Load { objects, writes, .. } = load;
+        let replicas = cluster.await_replicas();
+        cluster.stop_all(if cell.when == When::Stopped { Signal::TERM } else { Signal::KILL });
+        drop(cluster);
+        copy_tree(&place.path().join(".star"), &place.path().join("stopped"));
+        Self { place, objects, writes, replicas }
+    }
+
+    /// The directory that the servers use.
+    pub(crate) fn live(&self) -> PathBuf {
+        self.place.path().join(".star")
+    }
+
+    /// A copy of that directory from the middle of the load.
+    pub(crate) fn older(&self) -> PathBuf {
+        self.place.path().join("older")
+    }
+
+    /// Puts back the files of the stopped cluster.
+    pub(crate) fn reset(&self) {
+        copy_tree(&self.place.path().join("stopped"), &self.live());
+        self.place.names.iter().for_each(|name| drop(fs::remove_file(self.place.path().join(format!("{name}.log")))));
+    }
+
+    pub(crate) fn log(&self, server: usize) -> String {
+        fs::read_to_string(self.place.path().join(format!("{}.log", self.place.names[server]))).unwrap_or_default()
+    }
+
+    /// The last lines of each server's log.
+    pub(crate) fn log_ends(&self) -> String {
+        let end = |server: usize| {
+            let log = self.log(server);
+            let lines: Vec<String> = log.lines().map(|line| format!("    {server}: {line:.300}\n")).collect();
+            lines[lines.len().saturating_sub(8)..].concat()
+        };
+        (0..self.place.names.len()).map(end).collect()
+    }
+}
+
+struct Load<'c> {
+    cluster: &'c Cluster<'c>,
+    replicas: Vec<Vec<usize>>,
+    objects: BTreeMap<String, Latest>,
+    writes: Vec<String>,
+}
+
+impl Load<'_> {
+    /// Writes the keys in small requests, each for one star.
+    fn set(&mut self, keys: impl Iterator<Item = String>, bytes: usize) {
+        let keys: Vec<String> = keys.collect();
+        for some in keys.chunks(32) {
+            for star in 0..usize::from(STARS) {
+                let mut entries = Vec::new();
+                for key in some.iter().filter(|key| star_of(key) == star) {
+                    let value = value(self.writes.len(), bytes);
+                    entries.push(json!({"key": key, "value": value}));
+                    self.record(key, Some(value));
+                }
+                if !entries.is_empty() {
+                    self.insist(star, &json!({"type": "SET", "entries": entries}));
+                }
+            }
+        }
+    }
+
+    fn delete(&mut self, key: &str) {
+        self.record(key, None);
+        self.insist(star_of(key), &json!({"type": "DELETE", "key": key}));
+    }
+
+    fn record(&mut self, key: &str, value: Option<String>) {
+        self.objects.insert(key.to_owned(), Latest { write: self.writes.len() as u32, value });
+        self.writes.push(key.to_owned());
+    }
+
+    /// Repeats a request until a server of the star has acknowledged all of it.
+    fn insist(&self, star: usize, request: &Value) {
+        let mut servers = self.replicas[star].iter().copied().chain(self.cluster.servers().cycle());
+        wait_until("a write is acknowledged", || {
+            let answer = self.cluster.ask(servers.next().expect("a cycle"), request).unwrap_or_default();
+            let is_done = |result: &Value| result["status"] == "OK" || result["status"] == "NOT_FOUND";
+            answer["results"].as_array().map_or_else(|| is_done(&answer), |results| results.iter().all(is_done))
+        });
+    }
+}

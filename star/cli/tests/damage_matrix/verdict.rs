@@ -1,0 +1,194 @@
+//! Runs one cell, and judges every answer of every server.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::{
+    cell::{Cell, Fault, File, When},
+    cluster::{Cluster, LEASE, directory},
+    damage::{Damage, Loss},
+    template::{Template, star_of},
+};
+
+const TIMEOUT: Duration = Duration::from_mins(1);
+
+/// A refusal is watched for this many leases: the planner waits four before it acts without a server.
+const REFUSAL_LEASES: u32 = 6;
+
+/// How often a server that ends is started again, as a service manager would.
+const RESTARTS: usize = 2;
+
+/// What a cell may do other than serve the latest values.
+#[derive(Default)]
+struct Excuses<'t> {
+    /// Keys without a sound copy, or without one that is provably the latest.
+    refused: BTreeSet<&'t str>,
+    /// Keys of which no server can know that a later write existed.
+    outdated: BTreeSet<&'t str>,
+    /// Servers that may refuse to start.
+    down: BTreeSet<usize>,
+}
+
+impl<'t> Excuses<'t> {
+    fn of(template: &'t Template, cell: Cell, damage: &Damage) -> Self {
+        let mut excuses = Self::default();
+        let has_plane = |server: &usize| directory(&template.older(), "control", *server).exists();
+        let voters = (0..usize::from(cell.servers)).filter(has_plane).count();
+        let stops_servers = cell.fault.is_temporary() || cell.file == File::ControlPlane;
+        let lacks_majority = stops_servers && 2 * damage.losses.keys().copied().filter(has_plane).count() >= voters;
+        for (key, latest) in &template.objects {
+            let star = star_of(key);
+            let losses: Vec<Option<&Loss>> =
+                template.replicas[star].iter().map(|server| damage.losses.get(server)).collect();
+            let everywhere = |is_lost: &dyn Fn(&Loss) -> bool| losses.iter().all(|loss| loss.is_some_and(is_lost));
+            let is_lost = match (cell.file, cell.fault) {
+                // In an orderly stop, any replica may be the last holder.
+                _ if cell.fault.is_temporary() && cell.when == When::Stopped => losses.iter().any(Option::is_some),
+                _ if stops_servers => everywhere(&|_| true),
+                (File::Values, _) => everywhere(&|loss| loss.writes.contains(&latest.write)),
+                (File::Snapshot, _) => everywhere(&|loss| loss.star == Some(star)),
+                // A batch that no replica can read may block every star that it could belong to.
+                (File::NewestLog | File::OlderLog, Fault::MiddleBit) => {
+                    let is_near =
+                        |write: &u32| everywhere(&|loss| loss.writes.iter().any(|other| other.abs_diff(*write) < 2));
+                    losses[0].is_some_and(|loss| loss.writes.iter().any(is_near))
+                }
+                _ => everywhere(&|_| true),
+            };
+            if is_lost || lacks_majority {
+                excuses.refused.insert(key);
+            }
+            if everywhere(&|loss| loss.end_from.is_some_and(|from| from <= latest.write)) {
+                excuses.outdated.insert(key);
+            }
+        }
+        // One bad value never stops a server.
+        if stops_servers || !excuses.refused.is_empty() && cell.file != File::Values {
+            excuses.down.extend(damage.losses.keys());
+        }
+        excuses
+    }
+}
+
+/// Runs a cell. Returns how it ended, or why it failed.
+pub(crate) fn run(template: &Template, cell: Cell, seed: u64) -> Result<String, String> {
+    template.reset();
+    let mut cluster = Cluster::new(&template.place);
+    if cell.when == When::Running {
+        cluster.start_all();
+        cluster.await_replicas();
+    }
+    let damage = Damage::inflict(template, cell, seed);
+    let excuses = Excuses::of(template, cell, &damage);
+    let damaged: Vec<usize> = damage.losses.keys().copied().collect();
+    let failed = |phase: &str, why: String| format!("{phase}, with damage at servers {damaged:?}: {why}");
+    if cell.when == When::Running {
+        watch(template, &mut cluster, &excuses, Duration::ZERO).map_err(|why| failed("while running", why))?;
+        cluster.stop_all(Signal::KILL);
+    }
+    cluster.start_all();
+    let mut outcome = watch(template, &mut cluster, &excuses, LEASE * REFUSAL_LEASES)
+        .map_err(|why| failed("after the start", why))?;
+    if cell.fault.is_temporary() {
+        cluster.stop_all(Signal::KILL);
+        damage.undo();
+        cluster.start_all();
+        watch(template, &mut cluster, &Excuses::default(), Duration::ZERO)
+            .map_err(|why| failed("with the files back", why))?;
+        outcome += "; everything served once the files were back";
+    }
+    Ok(outcome)
+}
+
+/// Reads all objects until each is served or excused. If some are refused, it keeps reading for `refusals_for`.
+fn watch(
+    template: &Template,
+    cluster: &mut Cluster<'_>,
+    excuses: &Excuses<'_>,
+    refusals_for: Duration,
+) -> Result<String, String> {
+    let begin = Instant::now();
+    let mut exits = vec![0; cluster.servers().len()];
+    loop {
+        for server in cluster.servers() {
+            let Some(status) = cluster.take_exit(server) else { continue };
+            if status.code().is_none_or(|code| code == 0 || code == 101) || !template.log(server).contains("error") {
+                return Err(format!("server {server} ended without an error message: {status}"));
+            }
+            exits[server] += 1;
+            if exits[server] <= RESTARTS {
+                cluster.start(server);
+            } else if !excuses.down.contains(&server) {
+                return Err(format!("server {server} does not start"));
+            }
+        }
+        let round = read_all(template, cluster, excuses)?;
+        let is_settled = round.refused == 0 || begin.elapsed() >= refusals_for;
+        match round.open {
+            None if is_settled && round.refused == 0 => return Ok("everything served".to_owned()),
+            None if is_settled => return Ok(format!("{} of {} keys refused", round.refused, template.objects.len())),
+            Some(open) if begin.elapsed() > TIMEOUT => return Err(open),
+            _ => sleep(Duration::from_millis(200)),
+        }
+    }
+}
+
+/// The result of reading everything once.
+struct Round {
+    /// Keys that are refused with an excuse.
+    refused: usize,
+    /// Something that must still change.
+    open: Option<String>,
+}
+
+/// Reads every key at every server. A wrong answer is an error.
+fn read_all(template: &Template, cluster: &Cluster<'_>, excuses: &Excuses<'_>) -> Result<Round, String> {
+    let keys: Vec<&str> = template.objects.keys().map(String::as_str).collect();
+    let (mut served, mut refusals, mut open) = (BTreeSet::new(), BTreeMap::new(), None);
+    for server in cluster.servers().filter(|server| cluster.is_running(*server)) {
+        let serving = cluster.serving(server);
+        if !serving.contains(&true) && excuses.refused.is_empty() && excuses.down.is_empty() {
+            open = Some(format!("server {server} serves no star"));
+        }
+        for some in keys.chunks(32) {
+            let Ok(answer) = cluster.ask(server, &json!({"type": "GET", "keys": some})) else {
+                // A server that waits for the control plane may not answer. One that serves must.
+                if serving.contains(&true) {
+                    open = Some(format!("server {server} does not answer"));
+                }
+                break;
+            };
+            for (index, key) in some.iter().enumerate() {
+                let result = answer["results"].get(index).unwrap_or(&answer);
+                if result["status"] == "ERROR" {
+                    let is_final = ["NOT_SERVING", "DAMAGED", "NO_LEASE"].iter().any(|code| result["code"] == *code);
+                    if serving[star_of(key)]
+                        && !(excuses.refused.contains(key) && (is_final || !excuses.down.is_empty()))
+                    {
+                        open = Some(format!("server {server} serves the star of {key}, but answers {result}"));
+                    }
+                    refusals.insert(*key, result.to_string());
+                    continue;
+                }
+                let (found, latest) = (result["value"].as_str(), template.objects[*key].value.as_deref());
+                if found != latest && !excuses.outdated.contains(key) {
+                    let [found, latest] = [found, latest].map(|value| value.unwrap_or("NOT_FOUND"));
+                    return Err(format!("server {server} answers {found:.10} for {key}, not {latest:.10}"));
+                }
+                served.insert(*key);
+            }
+        }
+    }
+    let (excused, missing): (Vec<&str>, Vec<&str>) =
+        keys.iter().filter(|key| !served.contains(*key)).partition(|key| excuses.refused.contains(*key));
+    let unserved = missing.first().map(|key| {
+        format!("{} keys with a sound copy are not served, such as {key}: {:?}", missing.len(), refusals.get(key))
+    });
+    Ok(Round { refused: excused.len(), open: unserved.or(open) })
+}
