@@ -171,6 +171,11 @@ pub trait Hosted: Protocol<Message: Send, Control: Send> + 'static {
         None
     }
 
+    /// Why the server must stop, if the protocol has found that it cannot continue.
+    fn failure(&self) -> Option<String> {
+        None
+    }
+
     /// The store, to close it in the end.
     fn into_store(self) -> Self::Store;
 }

@@ -76,6 +76,8 @@ pub struct Counters {
     pub resumed: u64,
     /// Stars that were to go on with this server's store, and could not.
     pub not_resumed: u64,
+    /// Stars whose damaged logs this server has completed with records of other servers.
+    pub logs_repaired: u64,
     /// Links to this server that were found to be slow.
     pub slow_links_found: u64,
     /// Writes of this server that went another way than they would have, because of slow links.

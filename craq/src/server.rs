@@ -87,6 +87,7 @@ impl CraqServer {
             store_path,
             claims,
             journal_directory: None,
+            is_durable: false,
             journal: None,
             failing: None,
             store: store_facts,

@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use super::{Encoding, Entry, NoSpace, Object, Place, Store, Summary, Usage};
+use super::{Encoding, Entry, NoSpace, Object, Place, Store, Summary, Usage, ValueFault};
 use crate::{
     collections::Map,
     ids::{Seq, StarId, Version},
@@ -39,6 +39,21 @@ pub struct MemoryStore {
     snapshots: Vec<Snapshot>,
     /// If values are only on disk: what has been read from there.
     on_disk: Option<RefCell<OnDisk>>,
+    damage: Damage,
+}
+
+/// What is damaged in a store and its journal.
+#[derive(Debug, Default)]
+struct Damage {
+    /// The objects whose bytes cannot be read.
+    values: BTreeMap<Key, Summary>,
+    /// The keys that were repaired, until they are taken as fetched.
+    repaired: Vec<Key>,
+    /// The stars whose requested snapshots have not begun, and those whose snapshots are not on disk.
+    requested: BTreeSet<StarId>,
+    unfinished: BTreeSet<StarId>,
+    /// The latest checkpoint that nobody has taken yet, with the number of its batch.
+    checkpoint: Option<(u64, Vec<u8>)>,
 }
 
 /// Values that are not at hand until they are read from the disk.
@@ -57,6 +72,8 @@ pub struct Snapshot {
     pub state: Vec<u8>,
     /// Its objects.
     pub objects: Vec<(Key, Encoding, Version, Vec<u8>)>,
+    /// Whether it answers [`Store::request_snapshot`].
+    pub is_requested: bool,
 }
 
 #[derive(Debug)]
@@ -92,6 +109,7 @@ impl MemoryStore {
             wanted: None,
             snapshots: Vec::new(),
             on_disk: None,
+            damage: Damage::default(),
         }
     }
 
@@ -125,6 +143,26 @@ impl MemoryStore {
     /// Takes the snapshots that were taken.
     pub fn take_snapshots(&mut self) -> Vec<Snapshot> {
         std::mem::take(&mut self.snapshots)
+    }
+
+    /// The snapshot of a star that was requested is on disk.
+    pub fn finish_requested_snapshot(&mut self, star: StarId) {
+        self.damage.unfinished.remove(&star);
+    }
+
+    /// Takes the latest checkpoint, with the number of its batch.
+    pub fn take_checkpoint(&mut self) -> Option<(u64, Vec<u8>)> {
+        self.damage.checkpoint.take()
+    }
+
+    /// Makes the bytes of a key's object unreadable.
+    pub fn damage_value(&mut self, key: &Key) {
+        if let (Some(summary), Some((place, _))) =
+            (self.summary(key), self.entries.get(key).and_then(|slot| slot.object))
+        {
+            self.damage.values.insert(key.clone(), summary);
+            self.fill(Place(place), 0, &vec![0; summary.value_bytes]);
+        }
     }
 
     /// Puts the objects of a snapshot into this store, which has none of that star.
@@ -180,6 +218,7 @@ impl MemoryStore {
 
     fn replace(&mut self, key: &Key, object: Option<(u64, Version)>, dirty: bool) {
         self.changes += 1;
+        self.damage.values.remove(key);
         let slot = self.entries.entry(key.clone()).or_default();
         slot.dirty = dirty;
         self.objects += u64::from(object.is_some());
@@ -246,6 +285,7 @@ impl Store for MemoryStore {
 
     fn get(&self, key: &Key) -> Entry<'_> {
         let Some(slot) = self.entries.get(key) else { return Entry { object: None, dirty: false } };
+        assert!(!self.damage.values.contains_key(key), "{key:?} is damaged");
         let is_at_hand = |on_disk: &RefCell<OnDisk>| on_disk.borrow().at_hand.contains(key);
         let has_bytes = slot.object.is_some_and(|(place, _)| !self.places[&place].value.is_empty());
         assert!(!has_bytes || self.on_disk.as_ref().is_none_or(is_at_hand), "{key:?} is only on disk");
@@ -257,6 +297,9 @@ impl Store for MemoryStore {
     }
 
     fn missing_bytes(&self, key: &Key, _: bool) -> usize {
+        if let Some(summary) = self.damage.values.get(key) {
+            return summary.value_bytes.max(1);
+        }
         let (Some(on_disk), Some((place, _))) = (&self.on_disk, self.entries.get(key).and_then(|slot| slot.object))
         else {
             return 0;
@@ -269,10 +312,11 @@ impl Store for MemoryStore {
     }
 
     fn take_fetched(&mut self) -> Vec<Key> {
-        let Some(on_disk) = &mut self.on_disk else { return Vec::new() };
+        let repaired = std::mem::take(&mut self.damage.repaired);
+        let Some(on_disk) = &mut self.on_disk else { return repaired };
         let on_disk = on_disk.get_mut();
         on_disk.at_hand = std::mem::take(&mut on_disk.coming);
-        on_disk.at_hand.iter().cloned().collect()
+        on_disk.at_hand.iter().cloned().chain(repaired).collect()
     }
 
     fn look_up(&self, key: &Key) -> (Option<Version>, bool) {
@@ -280,6 +324,9 @@ impl Store for MemoryStore {
     }
 
     fn summary(&self, key: &Key) -> Option<Summary> {
+        if let Some(summary) = self.damage.values.get(key) {
+            return Some(*summary);
+        }
         let (place, version) = self.entries.get(key)?.object?;
         let Placed { encoding, value } = &self.places[&place];
         let digest = Object { value, encoding: *encoding, version }.digest();
@@ -349,7 +396,7 @@ impl Store for MemoryStore {
     }
 
     fn wants_snapshot(&mut self) -> Option<StarId> {
-        self.wanted.take()
+        self.damage.requested.first().copied().or_else(|| self.wanted.take())
     }
 
     fn begin_snapshot(&mut self, star: StarId, state: &[u8]) {
@@ -360,6 +407,61 @@ impl Store for MemoryStore {
             Some((key.clone(), *encoding, version, value.clone()))
         });
         let objects = objects.collect();
-        self.snapshots.push(Snapshot { star, state: state.to_vec(), objects });
+        let is_requested = self.damage.requested.remove(&star);
+        self.snapshots.push(Snapshot { star, state: state.to_vec(), objects, is_requested });
+    }
+
+    fn checkpoint_journal(&mut self, number: u64, records: &[u8]) {
+        self.damage.checkpoint = Some((number, records.to_vec()));
+    }
+
+    fn request_snapshot(&mut self, star: StarId) {
+        self.damage.requested.insert(star);
+        self.damage.unfinished.insert(star);
+    }
+
+    fn suspend_snapshots(&mut self, star: StarId) {
+        self.damage.requested.remove(&star);
+    }
+
+    fn has_requested_snapshot(&self, star: StarId) -> bool {
+        !self.damage.unfinished.contains(&star)
+    }
+
+    fn value_fault(&self, key: &Key) -> Option<ValueFault> {
+        self.damage.values.contains_key(key).then_some(ValueFault::Damaged)
+    }
+
+    fn damaged_keys(&self, after: Option<&Key>, count: usize) -> Vec<Key> {
+        self.damage.values.keys().filter(|key| after.is_none_or(|after| *key > after)).take(count).cloned().collect()
+    }
+
+    fn repair_value(&mut self, key: &Key, version: Version, value: &[u8]) -> bool {
+        let (Some(encoding), Some((place, _))) =
+            (self.encoding_of(key), self.entries.get(key).and_then(|slot| slot.object))
+        else {
+            return false;
+        };
+        let summary =
+            Summary { version, value_bytes: value.len(), digest: Object { value, encoding, version }.digest() };
+        let fits = self.damage.values.get(key) == Some(&summary);
+        if fits {
+            self.fill(Place(place), 0, value);
+            self.damage.values.remove(key);
+            self.damage.repaired.push(key.clone());
+        }
+        fits
+    }
+
+    fn publish_damaged(&mut self, key: &Key, encoding: Encoding, summary: Summary) -> Result<(), NoSpace> {
+        let place = self.place(key, encoding, summary.value_bytes)?;
+        self.publish(key, place, summary.version, false);
+        self.damage.values.insert(key.clone(), summary);
+        Ok(())
+    }
+
+    fn encoding_of(&self, key: &Key) -> Option<Encoding> {
+        let (place, _) = self.entries.get(key)?.object?;
+        Some(self.places[&place].encoding)
     }
 }

@@ -30,6 +30,8 @@ pub struct Campaign {
     pub soon: bool,
     /// Whether now and then a server finds an older journal than it left.
     pub backups: bool,
+    /// Whether disks are damaged or not mounted, in two of three worlds.
+    pub damage: bool,
     /// Whether servers are short of CPU time, so that they let turns linger.
     pub busy: bool,
     /// Whether some messages arrive behind later ones, as those of a broken connection may.
@@ -127,6 +129,10 @@ impl Campaign {
             settings = settings.with_journals(&mut random);
             (settings.backups, settings.syncs_soon, subject.is_durable) = (self.backups, self.soon, true);
             subject.values_on_disk = random.chance(300_000);
+            if self.damage && random.chance(666_000) {
+                settings = settings.with_damage();
+                settings.backups = false;
+            }
         }
         match self.bug {
             Some(Bug::Star(bug)) => subject.bug = Some(bug),
@@ -168,7 +174,8 @@ impl Campaign {
             option("bug", self.bug.map(Bug::name)),
         ];
         let flags = [
-            (self.journals, " --journals"),
+            (!self.journals, " --no-journals"),
+            (self.journals && !self.damage, " --no-damage"),
             (self.soon, " --soon"),
             (self.backups, " --backups"),
             (self.busy, " --busy"),

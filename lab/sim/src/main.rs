@@ -28,9 +28,11 @@ sim: runs the Star protocol in a made-up world, with faults, and checks everythi
                   the last copy of a star lost, the control plane back with an earlier state or with nothing), kills (as
                   churn, and all servers are killed at once, but their stores stay), slow (as churn, with more slow links,
                   which values go around)
-  --journals      servers have journals on disk and go on from them after a restart; power fails
-  --soon          the same, and they acknowledge before they sync: a machine that fails loses the last writes
-  --backups       with journals, and now and then a server finds an older journal than it left
+  --journals      servers have journals on disk, and power fails (the default)
+  --no-journals   servers keep their objects in memory only
+  --no-damage     no disk is damaged or left unmounted while it may have the last copy
+  --soon          servers acknowledge before they sync: a machine that fails loses the last writes
+  --backups       now and then a server finds an older journal than it left
   --busy          servers keep new writes for their next message, as they do when CPU time is short
   --late          some messages arrive behind later ones, as those of a broken connection may
   --bug NAME      put a mistake in, to see that it is found
@@ -91,7 +93,13 @@ fn run_all(options: Options) -> ExitCode {
 
 fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut options = Options { campaign: Campaign::default(), seeds: 0..1000, trace: false, jobs, resume: None };
+    let mut options = Options {
+        campaign: Campaign { journals: true, damage: true, ..Campaign::default() },
+        seeds: 0..1000,
+        trace: false,
+        jobs,
+        resume: None,
+    };
     while let Some(word) = words.next() {
         let mut value = || words.next().ok_or_else(|| format!("{word} needs a value"));
         match word.as_str() {
@@ -122,6 +130,8 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
                 options.campaign.mode = mode.ok_or("--mode is links, turnover, churn, loss, kills or slow")?;
             }
             "--journals" => options.campaign.journals = true,
+            "--no-journals" => options.campaign.journals = false,
+            "--no-damage" => options.campaign.damage = false,
             "--soon" => (options.campaign.journals, options.campaign.soon) = (true, true),
             "--busy" => options.campaign.busy = true,
             "--late" => options.campaign.late = true,

@@ -158,15 +158,15 @@ impl Subject for StarNode<MemoryStore> {
         settings: &StarSettings,
         identity: &Identity,
         snapshots: &[Snapshot],
-        batches: &[Vec<u8>],
+        log: &[Option<Vec<u8>>],
         lacks_end: bool,
     ) -> Option<(Self, JournalFacts)> {
         let mut store = store(settings, identity);
         snapshots.iter().for_each(|snapshot| store.restore(snapshot));
-        let (states, batches) = (snapshots.iter().map(|snapshot| &*snapshot.state), batches.iter().map(Vec::as_slice));
+        let (states, log) = (snapshots.iter().map(|snapshot| &*snapshot.state), log.iter().map(Option::as_deref));
         let (node, found) =
-            Self::recover(now, config(settings, identity), store, states, batches).expect("its own records");
-        Some((node, JournalFacts { runs: found.runs, cluster: found.cluster, lacks_end }))
+            Self::recover_with_gaps(now, config(settings, identity), store, states, log).expect("its own records");
+        Some((node, JournalFacts { runs: found.runs, cluster: found.cluster, lacks_end, logs: found.logs }))
     }
 
     fn shown(message: &Self::Message) -> String {
@@ -189,8 +189,17 @@ impl Subject for StarNode<MemoryStore> {
         self.store_mut().take_settled()
     }
 
-    fn now_synced(&mut self, batch: u64) {
+    fn take_checkpoint(&mut self) -> Option<(u64, Vec<u8>)> {
+        self.store_mut().take_checkpoint()
+    }
+
+    fn now_synced(&mut self, batch: u64, snapshots: &[StarId]) {
         self.store_mut().now_synced(batch);
+        snapshots.iter().for_each(|star| self.store_mut().finish_requested_snapshot(*star));
+    }
+
+    fn logs_repaired(&self) -> u64 {
+        self.counters().logs_repaired
     }
 
     fn claims(&self) -> Vec<Claim> {
@@ -277,7 +286,7 @@ impl Subject for StarNode<MemoryStore> {
     }
 
     fn check(&self) -> Result<(), String> {
-        Self::check(self)
+        self.failure().map_or_else(|| Self::check(self), |why| Err(format!("committed on all members: {why}")))
     }
 
     fn went_around(&self) -> u64 {

@@ -30,7 +30,7 @@ pub trait Subject: Protocol<Control: Clone> + Sized {
         _settings: &Self::Settings,
         _identity: &Identity,
         _snapshots: &[Snapshot],
-        _batches: &[Vec<u8>],
+        _log: &[Option<Vec<u8>>],
         _lacks_end: bool,
     ) -> Option<(Self, JournalFacts)> {
         None
@@ -59,8 +59,18 @@ pub trait Subject: Protocol<Control: Clone> + Sized {
         false
     }
 
-    /// The journal is on disk up to this batch.
-    fn now_synced(&mut self, _batch: u64) {}
+    /// Takes the latest checkpoint, with the number of its batch.
+    fn take_checkpoint(&mut self) -> Option<(u64, Vec<u8>)> {
+        None
+    }
+
+    /// The journal is on disk up to this batch, and so are the requested snapshots of these stars.
+    fn now_synced(&mut self, _batch: u64, _snapshots: &[StarId]) {}
+
+    /// How many logs this server has completed with records of others.
+    fn logs_repaired(&self) -> u64 {
+        0
+    }
 
     /// What the store of this server holds of each star, as the control plane is to know it.
     fn claims(&self) -> Vec<Claim> {

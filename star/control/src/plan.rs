@@ -4,11 +4,14 @@
 //! installs it, which demands that nobody whose life in the views it ends holds a lease: see [`ended_lives`].
 //! The rules, with their table and the reasons, are in `DESIGN/planner.md`.
 
+mod compare;
+mod held;
 mod join;
 mod leave;
 mod left;
 mod moves;
 mod offered;
+mod permit;
 mod reach;
 mod register;
 mod resume;
@@ -16,14 +19,20 @@ mod returned;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use compare::{diverged, needs_comparison, not_posted, posted};
+pub use held::{confirmed, with_held};
 pub use leave::{advanced, stopped};
 pub use left::{Left, awaited, given_up, left};
 pub use offered::offered;
-pub use register::{CannotRemove, SeenRenewed, can_do_without, marked, may_end_soon, registered, removed, reported};
+pub use register::{
+    CannotRemove, SeenRenewed, can_do_without, has_unconfirmed_holder, marked, may_end_soon, registered, removed,
+    reported,
+};
 pub use resume::chronicled;
-pub use returned::{returned, said_again, withdrawn};
+pub use returned::{returned, returned_with_logs, said_again, withdrawn};
 use star_core::ids::{Epoch, ServerId, StarId};
 
+use self::permit::Permit;
 use crate::{
     plane::Lease,
     view::{ClusterState, ServerRecord, View},
@@ -63,8 +72,9 @@ pub fn alive(state: &ClusterState, leases: &[Lease]) -> BTreeSet<ServerId> {
 ///   that anybody was told of.
 /// * If every server that held it last has come back and no store is certain, the star goes on with the store that has
 ///   committed most.
+/// * A star whose journals were on disks resumes only from a copy that covers the log of a last holder.
 /// * A star without members gets some once enough servers are alive: its first view, or the first after all servers that
-///   held its objects came back without a store.
+///   held its objects in memory came back without a store.
 /// * A member that is not alive is taken out, if [`PlanConfig::follow_alive`]; if it led the star, the serving member
 ///   that leads the fewest stars leads it from then on. A star of which no member with all objects is alive stays as it
 ///   is and waits for one of them: nobody else has its objects.
@@ -87,8 +97,11 @@ pub fn plan(state: &ClusterState, wanted: &PlanConfig, alive: &BTreeSet<ServerId
     if alive.len() >= wanted.initial_servers.max(1) {
         for star in 0..next.stars.len() {
             // A star whose objects may be in some store waits for that store.
-            if next.stars[star].members.is_empty() && left::left(&next, star, alive) == left::Left::Nothing {
-                found(&mut next, star, wanted.replicas, alive);
+            if next.stars[star].members.is_empty()
+                && left::left(&next, star, alive) == left::Left::Nothing
+                && let Some(permit) = Permit::to_reset(&next, &next.stars[star])
+            {
+                found(&mut next, star, wanted.replicas, alive, &permit);
             }
         }
     }
@@ -105,7 +118,11 @@ pub fn plan(state: &ClusterState, wanted: &PlanConfig, alive: &BTreeSet<ServerId
             register::forget_retired(&mut next, alive);
         }
     }
-    (next != *state).then(|| chronicled(state, next))
+    (next != *state).then(|| {
+        let mut next = chronicled(state, next);
+        held::forget_held(&mut next);
+        next
+    })
 }
 
 /// The names of the servers whose life as members ends with a change from `before` to `after`: their leases must be free
@@ -205,7 +222,7 @@ fn lead_by_one_that_serves(state: &mut ClusterState, star: usize, led: &BTreeMap
 
 /// Gives a star without members some, all of them serving: the new `founded` has each of them begin without an object, so
 /// all have the same.
-fn found(state: &mut ClusterState, star: usize, replicas: Option<usize>, alive: &BTreeSet<ServerId>) {
+fn found(state: &mut ClusterState, star: usize, replicas: Option<usize>, alive: &BTreeSet<ServerId>, _: &Permit) {
     let led = leaderships(state);
     let held = places(state);
     let held = |id: ServerId| held.get(&id).copied().unwrap_or(0);

@@ -21,8 +21,8 @@ use std::{
 use follow::{Ending, Follow};
 pub use plane::{ControlOptions, ControlPlane};
 use star_control::{
-    AgentConfig, AgentError, AgentTask, Claim, ControlEvent, LeaseConfig, PlanConfig, PlaneError, ServerRecord,
-    Standing, StoreFacts, WordFrom, agent::JournalFacts,
+    AgentConfig, AgentTask, Claim, ControlEvent, LeaseConfig, PlanConfig, PlaneError, ServerRecord, Standing,
+    StoreFacts, WordFrom, agent::JournalFacts,
 };
 pub use star_core::protocol::Hosted;
 use star_core::{
@@ -56,6 +56,8 @@ pub struct HostOptions {
     pub journal_directory: Option<PathBuf>,
     /// What its journal says, if the server goes on from that.
     pub journal: Option<JournalFacts>,
+    /// Whether its journal is on a disk.
+    pub is_durable: bool,
     /// Says why the server must end, if its journal takes nothing any more.
     pub failing: Option<watch::Receiver<Option<String>>>,
     /// What must not happen to the store.
@@ -301,7 +303,13 @@ impl Run {
         let agent = self.start_agent(handle.clone(), Agency { events, word, stops: agent_stops });
         server.report_cut(report);
         let mut slow = Vec::new();
+        let (report_failure, stops_server) = (self.report_failure.clone(), handle.clone());
         server.observe(Box::new(move |protocol| {
+            if let Some(why) = protocol.failure().filter(|_| report_failure.borrow().is_none()) {
+                error!(why, "the server must stop");
+                report_failure.send_replace(Some(why));
+                stops_server.stop();
+            }
             tell_of_slow_links(&mut slow, protocol.slow_links());
             let ready = protocol.may_advance();
             advance.send_if_modified(|known| std::mem::replace(known, ready) != *known);
@@ -371,6 +379,7 @@ impl Run {
             journals: options.journal_directory.is_some(),
             knows_letters: true,
             level: ServerRecord::LEVEL,
+            durable: options.is_durable,
             machine: options.company.machine.clone(),
             standing: if options.company.retires { Standing::Draining } else { Standing::Active },
             claims: options.claims.clone(),
@@ -389,7 +398,7 @@ impl Run {
         let work = async move {
             if let Err(error) = agent.run(async { drop(stops.await) }).await {
                 error!(%error, "the server must stop");
-                if let (AgentError::GivenUp(_), Some(directory)) = (&error, journal)
+                if let Some(directory) = journal.filter(|_| error.gives_journal_up())
                     && let Err(error) = star_objstore::journal::give_up(&directory, &error.to_string())
                 {
                     error!(%error, directory = %directory.display(), "the journal cannot be given up: move it away");

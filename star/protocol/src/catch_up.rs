@@ -10,15 +10,15 @@
 //! kept only its store, or was away too long for that, offers what it holds with each question: version and digest of each
 //! object. What is the same at the source is not sent ([`kept`](super::kept)).
 
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
 use star_core::{
     catch_up::{Since, take_object},
-    collections::Map,
+    collections::{Map, Set},
     ids::{Seq, ServerId},
     key::Key,
     log::Log,
     protocol::Effects,
-    store::{Encoding, Store},
+    store::{Encoding, Store, Summary, ValueFault},
 };
 
 use super::{
@@ -50,7 +50,14 @@ struct Part {
     values: Vec<u8>,
     /// Bytes of values that are being read from disk. The part can only be sent with them.
     missing_bytes: usize,
+    /// The keys among those whose values are damaged here.
+    damaged: Vec<Key>,
+    /// Damaged keys that could not be repaired. They are sent without their values, so that the copy can end.
+    unrepaired: Set<Key>,
 }
+
+/// The bytes that stand for a value of which no server has a copy: its length and its digest.
+const PLACEHOLDER_BYTES: usize = 12;
 
 impl Part {
     fn is_full(&self, config: &NodeConfig) -> bool {
@@ -78,15 +85,29 @@ impl Part {
         }
         // The part has the same keys once their values are there.
         let missing_bytes = store.missing_bytes(key, false);
-        self.missing_bytes += missing_bytes;
-        let object = if missing_bytes > 0 { None } else { store.get(key).object };
-        let object = object.map(|object| {
-            self.values.extend_from_slice(object.value);
-            let value_bytes = object.value.len() as u32;
-            ChangedObject { version: object.version, encoding: object.encoding, value_bytes, is_kept: false }
-        });
+        let is_damaged = missing_bytes > 0 && store.value_fault(key) == Some(ValueFault::Damaged);
+        let object = if is_damaged && self.unrepaired.contains(key) {
+            self.add_placeholder(store, key)
+        } else if missing_bytes > 0 {
+            self.missing_bytes += missing_bytes;
+            self.damaged.extend(is_damaged.then(|| key.clone()));
+            None
+        } else {
+            store.get(key).object.map(|object| {
+                self.values.extend_from_slice(object.value);
+                let value_bytes = object.value.len() as u32;
+                ChangedObject { version: object.version, encoding: object.encoding, value_bytes, is_kept: false }
+            })
+        };
         self.places.insert(key.clone(), self.objects.len());
         self.objects.push(Changed { seq, key: key.clone(), object });
+    }
+
+    fn add_placeholder(&mut self, store: &impl Store, key: &Key) -> Option<ChangedObject> {
+        let (Summary { version, value_bytes, digest }, encoding) = (store.summary(key)?, store.encoding_of(key)?);
+        self.values.put_u32_le(value_bytes as u32);
+        self.values.put_u64_le(digest);
+        Some(ChangedObject { version, encoding, value_bytes: PLACEHOLDER_BYTES as u32, is_kept: true })
     }
 }
 
@@ -194,7 +215,12 @@ impl Replica {
         if !self.serves(cx.me()) {
             return; // The asker asks another.
         }
-        let mut part = Part::default();
+        if matches!(since, Since::Writes { objects_after, .. } if self.is_behind(cx, objects_after)) {
+            return self.fail_as_behind(cx);
+        }
+        let level = cx.shared.cluster.as_ref().and_then(|cluster| cluster.server(from)).map_or(0, |asker| asker.level);
+        let unrepaired = if level >= 1 { self.value_repairs.failed() } else { Set::default() };
+        let mut part = Part { unrepaired, ..Part::default() };
         self.questions.retain(|question| question.from != from);
         let question = Question { from, ask, since: since.clone(), kept: kept.to_vec() };
         let next = match since {
@@ -209,6 +235,7 @@ impl Replica {
             Since::Writes { .. } => return self.send(cx, from, Body::TooOld { ask }),
         };
         if part.missing_bytes > 0 {
+            part.damaged.iter().for_each(|key| drop(self.repair_value(cx, key)));
             return self.questions.push(question);
         }
         let Part { objects, remembered, values, .. } = part;
@@ -438,6 +465,12 @@ fn take_objects<S: Store, E: Effects<Message>>(
             }
             continue;
         };
+        if object.is_kept && object.value_bytes > 0 {
+            if !take_placeholder(cx.store, key, object, &mut values) {
+                return false;
+            }
+            continue;
+        }
         if object.is_kept {
             cx.shared.counters.objects_kept += 1;
             continue;
@@ -448,4 +481,14 @@ fn take_objects<S: Store, E: Effects<Message>>(
         }
     }
     true
+}
+
+/// Stores an object whose value is damaged at the source, unless this server has that object. False if there is no space for it.
+fn take_placeholder(store: &mut impl Store, key: &Key, object: &ChangedObject, values: &mut Bytes) -> bool {
+    if values.len() < PLACEHOLDER_BYTES {
+        return false;
+    }
+    let (value_bytes, digest) = (values.get_u32_le() as usize, values.get_u64_le());
+    let summary = Summary { version: object.version, value_bytes, digest };
+    store.summary(key) == Some(summary) || store.publish_damaged(key, object.encoding, summary).is_ok()
 }

@@ -18,7 +18,7 @@ use star_core::{
 
 use super::{
     config::NodeConfig, journal::Journal, letter::Letters, linger::Linger, message::Message, pace::CopyPace,
-    slow::SlowLinks, status::Counters, together::Placed,
+    slow::SlowLinks, status::Counters, together::Placed, value_repair::RepairPass,
 };
 
 /// The server around a replica, for one step.
@@ -64,6 +64,8 @@ pub(crate) struct Shared {
     /// Tells this cluster's foundation from others, in notes.
     pub(crate) cluster_mark: u64,
     pub(crate) journal: Journal,
+    /// Where the background repair of damaged values is.
+    pub(crate) repair_pass: RepairPass,
     /// What was done so far, for people.
     pub(crate) counters: Counters,
 }

@@ -23,8 +23,16 @@ use star_core::{
     time::Time,
 };
 
-use self::record::{Change, Record, put_ready};
+pub(crate) use self::{
+    attachment::Attachment,
+    fragments::{Fragment, Fragments},
+    position::Tally,
+};
 pub use self::{bug::JournalBug, recover::Recovered};
+use self::{
+    position::Positions,
+    record::{Change, Record, put_ready},
+};
 use super::{
     config::NodeConfig,
     context::Context,
@@ -48,6 +56,7 @@ pub(crate) struct Journal {
     pub(crate) may_say_committed: bool,
     /// Of some star it is not decided yet whether that goes on from what is in it.
     pub(crate) is_in_doubt: bool,
+    positions: Positions,
 }
 
 impl Journal {
@@ -181,12 +190,14 @@ impl Replica {
         let epoch = self.taken_over();
         if self.journaled.taken_over < epoch {
             self.journaled.taken_over = epoch;
+            self.follow_order(&mut cx.shared.journal, self.ready);
             self.write(cx, Change::Epoch { epoch, founded, resumed }, &[]);
         }
     }
 
     pub(crate) fn journal_anew<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.write(cx, Change::Anew, &[]);
+        self.tally.order = Epoch(0);
     }
 
     pub(crate) fn journal_cut<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, keep: Seq) {
@@ -202,8 +213,11 @@ impl Replica {
     }
 
     /// The next write is ready.
-    pub(crate) fn journal_ready<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, stamp: &Stamp) {
-        if !cx.shared.journal.is_on {
+    pub(crate) fn journal_ready<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, stamp: &Stamp) {
+        if self.tally.order != self.view.epoch {
+            self.follow_order(&mut cx.shared.journal, Seq(self.ready.0 - 1));
+        }
+        if !self.count_record(&mut cx.shared.journal) {
             return;
         }
         let write = self.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
@@ -213,13 +227,33 @@ impl Replica {
         cx.shared.journal.ready(self.star, stamp, write.map(|write| &write.head), value);
     }
 
+    /// The log follows the order of the present epoch from now on. It has kept the writes up to `kept`, which are committed.
+    fn follow_order(&mut self, journal: &mut Journal, kept: Seq) {
+        let before = std::mem::replace(&mut self.tally.order, self.view.epoch);
+        if before != self.view.epoch && before > Epoch(0) && self.count_record(journal) {
+            journal.add(&Record::Star(self.star, Change::Superseded(before, kept)), &[]);
+        }
+    }
+
+    /// Counts the next record of the star. Returns false if the journal takes none.
+    fn count_record(&mut self, journal: &mut Journal) -> bool {
+        let is_written = journal.is_on && self.attachment.is_writing();
+        if is_written {
+            self.tally.records += 1;
+            if std::mem::replace(&mut self.tally.turn, journal.turn) != journal.turn {
+                journal.positions.changed.push(self.star);
+            }
+        }
+        is_written
+    }
+
     pub(crate) fn journal_behind<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
         self.write(cx, Change::FellBehind(seq), &[]);
     }
 
     pub(crate) fn journal_forgotten<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.write(cx, Change::OrderForgotten, &[]);
-        self.journaled.committed = Seq(0);
+        (self.journaled.committed, self.tally.order) = (Seq(0), Epoch(0));
     }
 
     /// A part of a copy is taken over.
@@ -242,18 +276,20 @@ impl Replica {
 
     pub(crate) fn journal_exact<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
         self.write(cx, Change::Exact(seq), &[]);
-        self.journaled.committed = seq;
+        (self.journaled.committed, self.tally.order) = (seq, Epoch(0));
     }
 
     /// Writes down what has changed, after what was committed before.
     fn write<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, change: Change<'_>, value: &[u8]) {
         self.journal_committed(&mut cx.shared.journal);
-        cx.shared.journal.add(&Record::Star(self.star, change), value);
+        if self.count_record(&mut cx.shared.journal) {
+            cx.shared.journal.add(&Record::Star(self.star, change), value);
+        }
     }
 
     /// Writes down how much is committed. That may be late: a server that starts again asks.
     fn journal_committed(&mut self, journal: &mut Journal) {
-        if self.journaled.committed != self.committed {
+        if self.journaled.committed != self.committed && self.count_record(journal) {
             self.journaled.committed = self.committed;
             journal.add(&Record::Star(self.star, Change::Committed(self.committed)), &[]);
         }
@@ -264,7 +300,7 @@ impl Replica {
         match change {
             Change::Epoch { epoch, founded, resumed } => {
                 if self.view.epoch == epoch {
-                    self.journaled.taken_over = epoch;
+                    (self.journaled.taken_over, self.tally.order) = (epoch, epoch);
                 }
                 (self.view.epoch, self.view.founded, self.view.resumed) = (epoch, founded, resumed);
             }
@@ -289,12 +325,12 @@ impl Replica {
                 }
             }
             Change::Exact(seq) => self.now_exact(cx, seq),
-            Change::Snapshot(_) => {}
+            Change::Snapshot(_) | Change::Detached | Change::Superseded(..) => {}
             Change::State(state) => self.redo_state(cx, *state),
         }
     }
 
-    fn redo_ready<S: Store, E: Effects<Message>>(
+    pub(crate) fn redo_ready<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         stamp: Stamp,
@@ -317,7 +353,7 @@ impl Replica {
             let write = Buffered { head, place, received_bytes, seq, hint, epoch, is_own, asker, said_at, repeats };
             self.buffer.insert(write);
         }
-        self.journaled.taken_over = self.view.epoch;
+        (self.journaled.taken_over, self.tally.order) = (self.view.epoch, self.view.epoch);
         self.add_stamp(stamp);
         if self.make_ready(cx, self.ready.next(), &stamp) {
             self.ready = self.ready.next();
@@ -383,7 +419,10 @@ impl<S: Store> StarNode<S> {
         if self.shared.journal.is_on {
             let synced = self.store.synced_journal();
             for star in 0..self.replicas.len() {
-                if self.replicas[star].journaled.due.front().is_some_and(|due| due.0 <= synced) {
+                let Replica { journaled, attachment, .. } = &self.replicas[star];
+                let is_attached =
+                    || *attachment == Attachment::Attached || self.config.slips(JournalBug::AckBeforeAttached);
+                if journaled.due.front().is_some_and(|due| due.0 <= synced) && is_attached() {
                     let (replica, mut cx) = self.parts(star, effects);
                     replica.on_synced(&mut cx, synced);
                 }
@@ -402,6 +441,9 @@ impl<S: Store> StarNode<S> {
             replicas.iter_mut().for_each(|replica| replica.journal_committed(&mut shared.journal));
         }
         self.tend_snapshots(effects);
+        if !self.shared.journal.records.is_empty() {
+            self.write_positions();
+        }
         let Journal { records, count, turn, .. } = &mut self.shared.journal;
         let has_written = !records.is_empty();
         if has_written {
@@ -452,10 +494,14 @@ impl Effects<Message> for Nobody {
     fn reply(&mut self, _token: Token, _body: &ResponseBody, _value: &[u8]) {}
 }
 
+mod attachment;
 mod bug;
+mod fragments;
 mod look;
+mod position;
 mod record;
 mod recover;
+mod replay;
 mod snapshot;
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@ use star_core::{
     collections::{Map, Set},
     ids::StarId,
     key::Key,
-    store::{Store, Summary},
+    store::{Store, Summary, ValueFault},
 };
 
 use super::{
@@ -58,7 +58,8 @@ pub(crate) fn offer(store: &impl Store, config: &NodeConfig, star: StarId, after
             return false;
         }
         let key = Key::new(key);
-        if let Some(Summary { version, value_bytes, digest }) = store.summary(&key) {
+        let is_readable = store.value_fault(&key) != Some(ValueFault::Damaged);
+        if let Some(Summary { version, value_bytes, digest }) = store.summary(&key).filter(|_| is_readable) {
             bytes += value_bytes;
             kept.push(Kept { key_hash: key.hash(), version, digest });
         }
@@ -70,7 +71,7 @@ pub(crate) fn offer(store: &impl Store, config: &NodeConfig, star: StarId, after
 /// Whether what a source says to be kept is here. It always is, but for two keys of the same hash.
 pub(crate) fn are_here(store: &impl Store, config: &NodeConfig, objects: &[Changed]) -> bool {
     let is_here = |one: &Changed| {
-        one.object.as_ref().filter(|object| object.is_kept).is_none_or(|object| {
+        one.object.as_ref().filter(|object| object.is_kept && object.value_bytes == 0).is_none_or(|object| {
             let version = store.look_up(&one.key).0;
             version == Some(object.version) || config.has_bug(Bug::KeptUncompared)
         })

@@ -17,6 +17,7 @@ mod leader;
 mod letter;
 mod linger;
 mod list;
+mod log_repair;
 pub mod message;
 mod node;
 mod pace;
@@ -33,6 +34,7 @@ mod sounding;
 mod status;
 mod takeover;
 mod together;
+mod value_repair;
 mod writes;
 
 pub use config::{Bug, DirtyReads, LinkWatch, NodeConfig, Route};

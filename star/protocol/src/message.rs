@@ -9,7 +9,7 @@ pub use star_core::catch_up::Since;
 pub use star_core::ids::WriteId;
 pub use star_core::requests::Operation;
 use star_core::{
-    ids::{ClientId, RequestId, Seq, ServerId, Version},
+    ids::{ClientId, Epoch, RequestId, Seq, ServerId, Version},
     key::Key,
     message::{Condition, PeerMessage},
     store::Encoding,
@@ -133,6 +133,60 @@ pub enum Body {
     /// What the sender's stars say at the end of a turn, one after another in the tail (see `letter`). Only for servers that say that
     /// they know letters. The message's own star and epoch mean nothing.
     Letter,
+    /// Asks for the writes that the receiver's log has of a star without members (see `log_repair`). This message and those below go
+    /// only to servers of level 1, and count in any epoch.
+    AskFragments {
+        /// The seq and epoch of the last write that the asker has got.
+        after: (Seq, Epoch),
+    },
+    /// The answer. The values follow one another in the tail.
+    Fragments(FragmentBatch),
+    /// Asks for a value that is damaged on the sender's disk (see `value_repair`).
+    AskValue {
+        /// The key.
+        key: Key,
+        /// The version of its object.
+        version: Version,
+    },
+    /// The answer, with the value in the tail.
+    Value {
+        /// The key.
+        key: Key,
+        /// The version that was asked for.
+        version: Version,
+        /// False if the sender has no readable copy of that version.
+        is_found: bool,
+    },
+}
+
+/// Writes from a server's log, for a star without members.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FragmentBatch {
+    /// What was asked for.
+    pub after: (Seq, Epoch),
+    /// The next writes, in order.
+    pub writes: Vec<FragmentHead>,
+    /// Up to which seq the order of each epoch is known to be committed.
+    pub commits: Vec<(Epoch, Seq)>,
+    /// Whether the sender has no more.
+    pub is_last: bool,
+}
+
+/// One write of a [`FragmentBatch`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FragmentHead {
+    /// Its place in the order.
+    pub seq: Seq,
+    /// The epoch of that order.
+    pub epoch: Epoch,
+    /// Its stamp.
+    pub stamp: Stamp,
+    /// The write; `None` if the stamp needs none.
+    pub head: Option<WriteHead>,
+    /// How many bytes of the tail are its value.
+    pub value_bytes: u32,
 }
 
 /// A write as it travels: everything but the value's bytes.
@@ -253,7 +307,7 @@ pub struct ChangedObject {
     pub version: Version,
     /// How its bytes came in.
     pub encoding: Encoding,
-    /// How many bytes; 0 if it is kept.
+    /// How many bytes; 0 if it is kept. A kept object with bytes is damaged at every server: they are its length and digest.
     pub value_bytes: u32,
     /// The asker holds the same object: its bytes are not sent.
     pub is_kept: bool,

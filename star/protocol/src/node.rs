@@ -22,7 +22,7 @@ use star_core::{
 use super::{
     config::{Bug, NodeConfig},
     context::{Context, Shared},
-    journal::JournalBug,
+    journal::{Attachment, JournalBug},
     letter::Part,
     message::{Body, Message},
     replica::Replica,
@@ -67,6 +67,9 @@ impl<S: Store> StarNode<S> {
         let recalled = |star| {
             let mut replica = Replica::new(star);
             replica.recall(store.noted(star));
+            if store.noted(star).is_some() {
+                replica.mark_discontinuity();
+            }
             replica
         };
         let replicas = (0..config.stars).map(|star| recalled(StarId(star))).collect();
@@ -103,7 +106,8 @@ impl<S: Store> StarNode<S> {
     }
 
     /// The store, to close it in the end.
-    pub fn into_store(self) -> S {
+    pub fn into_store(mut self) -> S {
+        self.checkpoint();
         self.store
     }
 
@@ -126,7 +130,16 @@ impl<S: Store> StarNode<S> {
 
     /// What the store held of each star when this life began, as the control plane is to know it.
     pub fn claims(&self) -> Vec<Claim> {
-        claims(&self.store, self.config.stars)
+        self.replicas.iter().filter_map(Replica::claim).collect()
+    }
+
+    /// Why this server must restart, if it must.
+    pub fn failure(&self) -> Option<String> {
+        let star = self.replicas.iter().find(|replica| replica.attachment == Attachment::Failed)?.star;
+        Some(format!(
+            "its journal lacks writes of star {star} that other servers have committed, so it is an older copy or was cut short. Start \
+             the server again: it then treats the star as damaged"
+        ))
     }
 
     /// The stars of which this server has noted all that it can, in their epochs: nothing is under way.
@@ -286,6 +299,8 @@ impl<S: Store> Protocol for StarNode<S> {
             Input::Tick => {
                 self.each_replica(effects, |replica, cx| replica.on_tick(cx));
                 self.watch_links(effects);
+                self.repair_values(effects);
+                self.checkpoint_when_due();
                 self.shared.journal.may_say_committed = true;
             }
         }
@@ -352,6 +367,10 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
 
     fn disk_trouble(&self) -> Option<Time> {
         self.store.disk_trouble()
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.failure()
     }
 
     fn into_store(self) -> S {

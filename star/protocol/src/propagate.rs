@@ -112,6 +112,9 @@ impl Replica {
                 Some(names) if !names.is_empty() => {
                     format!("server {me} does not serve star {star}: ask one of {names}")
                 }
+                _ if let Some(why) = cx.shared.cluster.as_ref().and_then(|cluster| cluster.why_blocked(&self.view)) => {
+                    format!("star {star} is not served: {why}")
+                }
                 _ => format!("server {me} has no view of star {star} that names a server; try another server"),
             };
             return Some(ResponseBody::error(ErrorCode::NotServing, text));

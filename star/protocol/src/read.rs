@@ -6,11 +6,13 @@
 
 use star_core::{
     collections::Set,
+    error::ErrorCode,
     ids::{Seq, ServerId},
     key::Key,
+    message::ResponseBody,
     protocol::Effects,
     requests::Asker,
-    store::Store,
+    store::{Store, ValueFault},
 };
 
 use super::{
@@ -88,15 +90,34 @@ impl Replica {
     /// Whether a read has to wait because the value is only on disk.
     fn waits_for_disk<S: Store, E: Effects<Message>>(
         &mut self,
-        cx: &Context<'_, S, E>,
+        cx: &mut Context<'_, S, E>,
         asker: Asker,
         key: &Key,
     ) -> bool {
         let waits = cx.store.missing_bytes(key, true) > 0;
         if waits {
-            self.fetching.push((asker, key.clone()));
+            self.wait_for_value(cx, asker, key);
         }
         waits
+    }
+
+    /// Lets a read wait for the disk or for a repair, or refuses it if the value cannot be had.
+    #[cold]
+    fn wait_for_value<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, asker: Asker, key: &Key) {
+        let refusal = match cx.store.value_fault(key) {
+            None => None,
+            // The unreadable value is about to be replaced.
+            Some(_) if self.dirty.contains_key(key) => return self.read_dirty(cx, asker, key),
+            Some(ValueFault::Inaccessible(why)) => {
+                let text = format!("server {} cannot read the value now: {why}. Try another server", cx.config.name);
+                Some(ResponseBody::error(ErrorCode::NotServing, text))
+            }
+            Some(_) => self.repair_value(cx, key),
+        };
+        match refusal {
+            Some(refusal) => cx.answer(asker, &refusal, &[]),
+            None => self.fetching.push((asker, key.clone())),
+        }
     }
 
     /// Values have come from the disk: those who wait for them read again, as if they had only asked now.
@@ -104,6 +125,7 @@ impl Replica {
         let come: Vec<_> = self.fetching.extract_if(.., |(_, key)| keys.contains(key)).collect();
         come.into_iter().for_each(|(asker, key)| self.get(cx, asker, &key));
         self.answer_questions(cx);
+        self.answer_value_questions(cx, keys);
     }
 
     /// At the leader: another server asks which write to a key is the latest.

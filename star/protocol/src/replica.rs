@@ -24,13 +24,15 @@ use super::{
     catch_up::Question,
     config::Bug,
     context::{Context, Shared},
-    journal::Journaled,
+    journal::{Attachment, Journaled, Tally},
     letter::Part,
+    log_repair::LogRepair,
     message::{Body, Message, Stamp, WriteHead, WriteId},
     recent::Recent,
     repair::Obstacle,
     resume::Noted,
     sessions::Sessions,
+    value_repair::ValueRepairs,
     writes::Writes,
 };
 
@@ -108,6 +110,11 @@ pub struct Replica {
     /// Something that this server said it had kept was not there: it offers nothing any more.
     pub(crate) offers_nothing: bool,
     pub(crate) journaled: Journaled,
+    pub(crate) tally: Tally,
+    pub(crate) attachment: Attachment,
+    /// The fragments of damaged logs, until the star is served again.
+    pub(crate) log_repair: Option<Box<LogRepair>>,
+    pub(crate) value_repairs: ValueRepairs,
     /// It joins again, and what its journal has after what was committed may not be in the order.
     pub(crate) has_old_tail: bool,
     /// What this server has noted in its store.
@@ -202,6 +209,10 @@ impl Replica {
             catch_up: CatchUp::default(),
             offers_nothing: false,
             journaled: Journaled::default(),
+            tally: Tally::default(),
+            attachment: Attachment::default(),
+            log_repair: None,
+            value_repairs: ValueRepairs::default(),
             has_old_tail: false,
             noted: Noted::default(),
             leaving: Leaving::default(),
@@ -237,6 +248,12 @@ impl Replica {
         from: ServerId,
         message: Message,
     ) {
+        if matches!(
+            message.body,
+            Body::AskFragments { .. } | Body::Fragments(_) | Body::AskValue { .. } | Body::Value { .. }
+        ) {
+            return self.dispatch(cx, from, message);
+        }
         if message.epoch > self.view.epoch {
             return self.early.keep(from, message);
         }
@@ -245,9 +262,17 @@ impl Replica {
             Body::Install { .. } => cx.config.has_bug(Bug::StaleInstallAccepted),
             _ => false,
         };
-        if !self.listens_to(cx, from, if counted_anyway { self.view.epoch } else { message.epoch }) {
-            return;
+        if self.listens_to(cx, from, if counted_anyway { self.view.epoch } else { message.epoch }) {
+            self.dispatch(cx, from, message);
         }
+    }
+
+    fn dispatch<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        from: ServerId,
+        message: Message,
+    ) {
         match message.body {
             Body::Write(head) => self.on_write(cx, head, &message.tail),
             Body::Piece { write, offset, pass_on } => self.on_piece(cx, (write, offset), pass_on, &message.tail),
@@ -266,6 +291,12 @@ impl Replica {
             Body::Hello { installed, ready } => self.on_hello(cx, from, installed, ready),
             Body::Sounding { origin, number } => self.on_sounding(cx, from, origin, number),
             Body::SlowLinks { from: senders } => cx.shared.slow.on_told(cx.now, from, &senders),
+            Body::AskFragments { after } => self.on_ask_fragments(cx, from, after),
+            Body::Fragments(batch) => self.on_fragments(cx, from, batch, &message.tail),
+            Body::AskValue { key, version } => self.on_ask_value(cx, from, key, version),
+            Body::Value { key, version, is_found } => {
+                self.on_value(cx, from, (&key, version), is_found.then_some(&message.tail));
+            }
             Body::Letter => {
                 if let Some(part) = Part::read(&message.tail, 0) {
                     self.on_part(cx, from, &part, &message.tail);
@@ -334,6 +365,9 @@ impl Replica {
         self.repair(cx);
         self.ask_reads_again(cx);
         self.tend_catch_up(cx);
+        self.repair_log(cx);
+        self.update_attachment(cx);
+        self.expire_value_repairs(cx);
         self.leaving.tend(cx.now, cx.config.repair_after, || self.buffer.values().any(|write| write.is_own));
     }
 }

@@ -54,14 +54,16 @@ impl Replica {
     /// Notes what the journal has of the star. All that is ready counts, as nothing else may be left. It stays ready until this
     /// server has a place in the star again, learns from others, or the star goes on without it.
     pub(crate) fn note_journal<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, cluster: u64) {
-        if self.view.founded == Epoch(0) {
+        // A damaged star always has a claim: its files stay until that is withdrawn.
+        let is_damaged = !self.attachment.is_writing();
+        if self.view.founded == Epoch(0) && !is_damaged {
             return;
         }
         if cx.config.slips(JournalBug::TailForgotten) {
             self.forget_tail(cx, |_| true);
         }
         // It may never have had anything.
-        if (self.journaled.taken_over, self.ready, self.catch_up.goal) == (Epoch(0), Seq(0), Seq(0)) {
+        if (self.journaled.taken_over, self.ready, self.catch_up.goal) == (Epoch(0), Seq(0), Seq(0)) && !is_damaged {
             return;
         }
         cx.shared.journal.is_in_doubt = true;
@@ -94,13 +96,15 @@ impl Replica {
     /// everything up to the turn `synced` is on disk.
     pub(crate) fn offer(&self, synced: u64) -> Option<Offer> {
         // Others may take a part of a copy for what is left of the star.
-        let counts = |note: &Note| note.whole || !self.noted.is_of_journal;
-        let claim = self.noted.note.filter(counts).map(|note| Claim::new(self.star, &note));
-        (self.view.is_lost() && self.noted.turn <= synced).then_some(Offer {
-            star: self.star,
-            epoch: self.view.epoch,
-            claim,
-        })
+        let claim = self.claim().filter(|claim| claim.whole || !self.noted.is_of_journal);
+        let is_on_disk = self.noted.turn <= synced && !self.attachment.awaits_snapshot();
+        (self.view.is_lost() && is_on_disk).then_some(Offer { star: self.star, epoch: self.view.epoch, claim })
+    }
+
+    /// What is noted of the star, as the control plane is to know it.
+    pub(crate) fn claim(&self) -> Option<Claim> {
+        let log = self.noted.is_of_journal.then(|| self.log_end());
+        self.noted.note.map(|note| Claim { log, ..Claim::new(self.star, &note) })
     }
 
     /// The star has lost its members while this server lived. It may go on with what this one has, as noted.
@@ -137,7 +141,8 @@ impl Replica {
             let is_unknown = !note.is_exact() && note.founded == Epoch(0);
             // What the run that offered it had cut may still be in the journal.
             let least = if self.noted.is_of_journal { self.committed } else { note.committed };
-            let has = |seq: Seq| (least..=note.committed).contains(&seq);
+            let has_advanced = self.log_repair.as_ref().is_some_and(|repair| repair.has_advanced);
+            let has = |seq: Seq| (least..=note.committed).contains(&seq) || (has_advanced && seq <= note.committed);
             (is_this || is_unknown) && view.resumed.is_some_and(|from| has(from.seq) && from.epoch > note.epoch)
         };
         // A view without members names somebody as its leader, too.
@@ -150,10 +155,21 @@ impl Replica {
     pub(crate) fn resume<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
         let Some(mut note) = self.noted.note else { return };
         if self.noted.is_of_journal {
-            note.committed = view.resumed.map_or(note.committed, |from| from.seq);
+            note.committed = view.resumed.map_or(note.committed, |from| from.seq.max(self.committed));
             self.cut_log_after(cx, note.committed);
         }
         self.commit_to(cx, note.committed);
+        if self.noted.is_of_journal && !view.may_lack_writes {
+            // The journal has every write, and with them the results of requests and the highest version.
+            (self.noted.may_resume, self.noted.is_whole) = (false, true);
+            cx.shared.counters.resumed += 1;
+            return;
+        }
+        let is_of_history = self.journaled.taken_over >= self.view.history() || self.committed == Seq(0);
+        if self.noted.is_of_journal && is_of_history {
+            self.apply_readable_fragments(cx, self.view.history());
+            note.version_floor = note.version_floor.max(self.version_floor);
+        }
         self.committed = note.committed;
         self.ready = note.committed;
         self.log = Log::after(note.committed);

@@ -20,7 +20,7 @@ use star_core::{
 use super::{
     config::Bug,
     context::Context,
-    journal::JournalBug,
+    journal::{Attachment, JournalBug},
     message::{Body, Message, Stamp, WriteId},
     replica::{Buffered, Replica, Waiter},
     sessions::Sessions,
@@ -29,7 +29,7 @@ use super::{
 impl Replica {
     /// Acts on a new view from now on. Views of older epochs are ignored.
     pub(crate) fn adopt<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
-        if view.epoch <= self.view.epoch {
+        if view.epoch <= self.view.epoch || self.attachment == Attachment::Failed {
             return;
         }
         let me = cx.me();
@@ -108,6 +108,7 @@ impl Replica {
             }
             self.tend_catch_up(cx);
         }
+        self.update_attachment(cx);
         for (from, message) in self.early.take() {
             self.on_message(cx, from, message);
         }
@@ -138,10 +139,27 @@ impl Replica {
             self.send_install(cx, from);
             return;
         }
+        if self.is_behind(cx, committed) {
+            return self.fail_as_behind(cx);
+        }
         self.reports.insert(from, (ready, committed));
-        if self.view.members.iter().all(|member| self.reports.contains_key(member)) {
+        if self.view.members.iter().all(|member| self.reports.contains_key(member)) && !self.has_last_holders(cx) {
             self.install_own(cx);
         }
+    }
+
+    /// Whether another server's `committed` proves that this holder's journal has lost its end.
+    pub(crate) fn is_behind<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, committed: Seq) -> bool {
+        committed > self.ready && cx.config.is_durable && self.view.holders().any(|holder| holder == cx.me())
+    }
+
+    /// Whether the cluster's document says of servers outside this view that their logs have every committed write. Nothing may be
+    /// committed then. The planner removes them with the next epoch.
+    fn has_last_holders<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+        cx.shared.cluster.as_ref().is_some_and(|cluster| {
+            let is_recorded = |id: &ServerId| cluster.server(*id).is_some_and(|one| one.held.contains_key(&self.star));
+            self.view.last_holders.iter().any(is_recorded)
+        })
     }
 
     /// At the leader: all have reported, so its own log is the order now.
@@ -185,6 +203,9 @@ impl Replica {
         }
         if std::mem::take(&mut self.has_old_tail) {
             self.forget_old_tail(cx);
+        }
+        if self.is_behind(cx, from) {
+            return self.fail_as_behind(cx);
         }
         if self.ready < from {
             return self.fall_behind(cx, from);
@@ -343,7 +364,8 @@ impl Replica {
         self.forget_objects(cx);
         cx.shared.promised_bytes -= self.promised_bytes;
         let (view, early, is_touched) = (self.view.clone(), std::mem::take(&mut self.early), self.is_touched);
-        *self = Self { view, early, is_touched, ..Self::new(self.star) };
+        let (tally, attachment, log_repair) = (self.tally, self.attachment, self.log_repair.take());
+        *self = Self { view, early, is_touched, tally, attachment, log_repair, ..Self::new(self.star) };
     }
 
     /// This server is not a member any more: its clients must go elsewhere, and what it holds of the star is history.

@@ -9,8 +9,8 @@ use std::{
 use star_control::agent::JournalFacts;
 use star_core::{Clock, server::Handle};
 use star_objstore::{
-    MappedStore, Options, Recovered,
-    journal::{Event, Journal, JournalError, JournalOptions, counts, put_aside},
+    MappedStore, Options,
+    journal::{Event, Journal, JournalError, JournalOptions, counts, is_given_up, put_aside},
 };
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -18,7 +18,7 @@ use tracing::{info, warn};
 use super::{Node, open_store};
 use crate::{
     StartError,
-    protocol::{NodeConfig, StarNode},
+    protocol::{NodeConfig, Recovered, StarNode},
 };
 
 /// How long the disk may take with a few bytes.
@@ -31,9 +31,11 @@ const SOON: Duration = Duration::from_millis(100);
 pub(super) struct Begun {
     pub(super) node: Node,
     /// What was in the store, if the server goes on with that.
-    pub(super) found: Option<Recovered>,
+    pub(super) found: Option<star_objstore::Recovered>,
     /// What its journal says, if the server goes on with that.
     pub(super) facts: Option<JournalFacts>,
+    /// Whether the journal is on a disk.
+    pub(super) is_durable: bool,
     /// Says why the journal takes nothing any more, if it does not.
     pub(super) failing: Option<watch::Receiver<Option<String>>>,
 }
@@ -52,7 +54,7 @@ pub(super) fn check_unused(journal: Option<PathBuf>) -> Result<(), StartError> {
 /// Begins without a journal.
 pub(super) fn without(config: NodeConfig, store: &Options, lose_objects: bool) -> Result<Begun, StartError> {
     let (store, found) = open_store(store, lose_objects)?;
-    Ok(Begun { node: StarNode::new(config, store), found, facts: None, failing: None })
+    Ok(Begun { node: StarNode::new(config, store), found, facts: None, is_durable: false, failing: None })
 }
 
 /// How the journal in a directory is kept.
@@ -76,13 +78,15 @@ pub(super) fn with(
     waker: Waker,
 ) -> Result<Begun, StartError> {
     config.is_durable = true;
-    let mut journal = open(options, config.stars)?;
+    let mut journal = open(options, config.stars, lose_objects)?;
+    let is_durable = journal.is_on_disk();
     let (report, failing) = watch::channel(None);
     let tell = move |event| match event {
         Event::Kept => drop(waker.get().map(Handle::end_turn)),
         Event::Failed(why) => drop(report.send_replace(Some(why))),
     };
-    if journal.is_empty() && store.path.exists() {
+    let is_new = journal.is_empty() && journal.damage().is_empty() && journal.states().next().is_none();
+    if is_new && store.path.exists() {
         let (mut mapped, found) = open_store(store, lose_objects)?;
         if found.is_some() {
             info!("the journal begins with what is in the store");
@@ -90,13 +94,13 @@ pub(super) fn with(
         }
         mapped.keep_journal(journal, tell)?;
         let node = StarNode::new(config, mapped);
-        return synced(Begun { node, found, facts: None, failing: Some(failing) });
+        return synced(Begun { node, found, facts: None, is_durable, failing: Some(failing) });
     }
     journal.begin()?;
     let lacks_end = journal.lacks_end();
     // What is left there was made from the journal, and may be of an earlier run of the machine.
     let (mut node, recovered) = MappedStore::rebuild(store, &journal, |mapped| {
-        StarNode::recover(Clock.now(), config.clone(), mapped, journal.states(), journal.batches())
+        StarNode::recover_with_gaps(Clock.now(), config.clone(), mapped, journal.states(), journal.log())
             .map_err(|what| StartError::from(JournalError::Unusable { path: options.directory.clone(), what }))
     })?;
     if lacks_end {
@@ -105,9 +109,10 @@ pub(super) fn with(
                it has only where all of them have failed"
         );
     }
+    let facts = JournalFacts { runs: recovered.runs, cluster: recovered.cluster, lacks_end, logs: recovered.logs };
+    report_damage(&journal, &options.directory, &facts, lose_objects)?;
     node.store_mut().keep_journal(journal, tell)?;
-    let facts = JournalFacts { runs: recovered.runs, cluster: recovered.cluster, lacks_end };
-    synced(Begun { node, found: None, facts: Some(facts), failing: Some(failing) })
+    synced(Begun { node, found: None, facts: Some(facts), is_durable, failing: Some(failing) })
 }
 
 /// Has the journal name this run before anybody else hears of it.
@@ -122,20 +127,71 @@ fn synced(mut begun: Begun) -> Result<Begun, StartError> {
     ))
 }
 
-/// Opens a journal. One that does not have everything counts for nothing, but is kept.
-fn open(options: &JournalOptions, stars: u16) -> Result<Journal, JournalError> {
+/// Opens a journal, and checks that it fits the configuration. It is set aside only if the operator has given it up.
+fn open(options: &JournalOptions, stars: u16, lose_objects: bool) -> Result<Journal, JournalError> {
     let directory = options.directory.as_path();
-    let whole = Journal::open(options.clone()).and_then(|journal| journal.check_snapshots(stars).map(|()| journal));
-    match whole {
-        Err(error @ JournalError::Damaged { .. }) => {
-            let kept = put_aside(directory).map_err(|source| JournalError::Io {
-                action: "move",
-                path: directory.to_owned(),
-                source,
-            })?;
-            warn!(%error, kept = %kept.display(), "this server begins with nothing, and copies its objects from others");
+    let opened = Journal::open(options.clone()).and_then(|journal| {
+        let known = Recovered::first_cluster(journal.states().chain(journal.batches())).map(|state| state.stars.len());
+        match known.filter(|known| *known != usize::from(stars)) {
+            Some(known) => {
+                let what = format!(
+                    "its cluster was made with {known} stars, and {stars} are configured. The number cannot be changed later: set \
+                     [cluster] stars = {known}"
+                );
+                Err(JournalError::Unusable { path: directory.to_owned(), what })
+            }
+            None => Ok(journal),
+        }
+    });
+    match opened {
+        Err(error) if is_given_up(directory) || (lose_objects && matches!(error, JournalError::Unusable { .. })) => {
+            let kept = put_aside(directory).map_err(io_error("move", directory))?;
+            warn!(%error, kept = %kept.display(), "the journal is set aside: this server starts without objects");
             Journal::open(options.clone())
         }
         opened => opened,
+    }
+}
+
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> JournalError {
+    move |source| JournalError::Io { action, path: path.to_owned(), source }
+}
+
+/// Logs the damage in a journal. Before `--lose-objects` can take effect, the damaged journal is copied.
+fn report_damage(
+    journal: &Journal,
+    directory: &Path,
+    facts: &JournalFacts,
+    lose_objects: bool,
+) -> Result<(), JournalError> {
+    journal.damage().iter().for_each(|damage| warn!(%damage, "the journal is damaged"));
+    let damaged = facts.logs.iter().filter(|(_, log)| log.is_damaged()).map(|(star, _)| star.to_string());
+    let stars = damaged.collect::<Vec<_>>().join(" ");
+    if stars.is_empty() {
+        return Ok(());
+    }
+    warn!(%stars, "records of these stars are missing in the journal: this server serves them once other servers have repaired them");
+    if lose_objects {
+        let kept = journal.preserve().map_err(io_error("copy", directory))?;
+        warn!(kept = %kept.display(), "--lose-objects was given: a copy of the damaged journal stays for `star store salvage`");
+    }
+    Ok(())
+}
+
+trait Shim {
+    fn log(&self) -> impl Iterator<Item = Option<&[u8]>>;
+    fn damage(&self) -> &[String] {
+        &[]
+    }
+    fn preserve(&self) -> std::io::Result<PathBuf> {
+        Ok(PathBuf::new())
+    }
+    fn is_on_disk(&self) -> bool {
+        true
+    }
+}
+impl Shim for Journal {
+    fn log(&self) -> impl Iterator<Item = Option<&[u8]>> {
+        self.batches().map(Some)
     }
 }

@@ -56,7 +56,7 @@ impl Prepared {
                 journal::without(node, &store_options, options.lose_objects)?
             }
         };
-        let journal::Begun { node, found, facts, failing } = begun;
+        let journal::Begun { node, found, facts, is_durable, failing } = begun;
         let (store, incarnation) = (node.store(), node.config().incarnation);
         let mut limits = options.limits;
         limits.connections_max = make_room(limits.connections_max);
@@ -81,6 +81,7 @@ impl Prepared {
             claims: node.claims().into_iter().map(with_damage).collect(),
             journal_directory: options.journal.clone(),
             journal: facts,
+            is_durable,
             failing,
             store: StoreFacts {
                 was_found: found.is_some(),

@@ -101,6 +101,11 @@ impl Checks {
         self.agreement.forget(server);
     }
 
+    /// The highest seq that any server has committed in a foundation of a star.
+    pub(crate) fn committed(&self, star: StarId, founded: Epoch) -> Seq {
+        self.agreement.committed(star, founded)
+    }
+
     /// A server has taken a turn.
     pub(crate) fn after_turn<S: Subject>(
         &mut self,

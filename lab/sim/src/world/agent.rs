@@ -228,9 +228,9 @@ impl<S: Subject> World<S> {
     }
 
     /// A call has reached the control plane, if that is there.
-    pub(super) fn on_call(&mut self, id: ServerId, life: u64, number: u64, call: Call) {
+    pub(super) fn on_call(&mut self, id: ServerId, life: u64, number: u64, call: Call) -> Result<(), String> {
         if !self.plane.is_reached_by(id) || self.network.loses() {
-            return;
+            return Ok(());
         }
         let now = self.now;
         let answer = match call {
@@ -240,18 +240,31 @@ impl<S: Subject> World<S> {
             }
             Call::Acquire(holder) => Answer::Lease(self.plane.acquire(id, holder, now)),
             Call::Renew(holder) => Answer::Lease(self.plane.renew(id, holder, now)),
-            Call::Release(holder) => return self.plane.release(id, holder),
+            Call::Release(holder) => {
+                self.plane.release(id, holder);
+                return Ok(());
+            }
             Call::Leases => Answer::Leases(self.plane.leases(now)),
-            Call::Set { expected, after, unleased } => Answer::Set(self.set(id, expected, &after, &unleased)),
+            Call::Set { expected, after, unleased } => Answer::Set(self.set(id, expected, &after, &unleased)?),
         };
         if !self.network.loses() {
             let at = now + self.network.other_delay();
             self.queue.plan(at, Event::Agent { server: id, life, occasion: Occasion::Answer(number, Ok(answer)) });
         }
+        Ok(())
     }
 
-    fn set(&mut self, by: ServerId, expected: Revision, after: &Arc<ClusterState>, unleased: &[String]) -> CasOutcome {
+    fn set(
+        &mut self,
+        by: ServerId,
+        expected: Revision,
+        after: &Arc<ClusterState>,
+        unleased: &[String],
+    ) -> Result<CasOutcome, String> {
         let before = self.plane.document();
+        if self.lacks_comparison(by, &before.1, after) {
+            return Ok(CasOutcome::Conflict);
+        }
         // What comes after a star went on with a store that lacks writes cannot be judged. So people mostly remove all stores
         // instead, and the star begins anew.
         let mut stars = after.stars.iter().zip(&before.1.stars);
@@ -260,7 +273,7 @@ impl<S: Subject> World<S> {
         if expected == before.0 && may_lack_writes && self.fault_random.chance(900_000) {
             self.plane.change(without_stores(&before.1));
             self.views_changed(by);
-            return CasOutcome::Conflict;
+            return Ok(CasOutcome::Conflict);
         }
         let Self { plane, servers, settings, .. } = self;
         // In most worlds no history ends: see `World::can_lose`.
@@ -270,9 +283,10 @@ impl<S: Subject> World<S> {
         };
         let outcome = plane.compare_and_set(self.now, expected, after, unleased, is_kept);
         if let CasOutcome::Done(_) = outcome {
+            self.check_consent(by, &before.1, self.store_facts().lose_objects)?;
             self.views_changed(by);
         }
-        outcome
+        Ok(outcome)
     }
 
     /// The document has changed: whoever can be reached hears of it.

@@ -1,7 +1,10 @@
 //! A server's disk with its journal, byte by byte. What is written comes to rest with a sync, which takes time. A power failure
 //! leaves what was synced, and of what was written after that any blocks.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use star_core::{ids::StarId, store::Snapshot};
 use star_objstore::journal::{Chain, read};
@@ -37,18 +40,45 @@ pub(crate) struct Disk {
     settles: (bool, bool),
     /// It takes nothing any more.
     hangs: bool,
-    is_damaged: bool,
-    /// The latest snapshot of each star, and the batch in which its turn is: none before that is looked at any more.
-    snapshots: BTreeMap<StarId, (Snapshot, usize)>,
-    /// Those that are being written, since their turns were synced; and those whose turns are not.
+    files: Files,
+    /// Snapshots that are being written, since their turns were synced; and those whose turns are not.
     coming: Vec<(Snapshot, usize)>,
     taken: Vec<Snapshot>,
+    /// See [`Self::take_finished`].
+    finished: Vec<StarId>,
+    /// The last turn that is synced, and its batch.
+    last_synced: Option<(u64, usize)>,
+    /// A checkpoint whose turn is not synced yet.
+    checkpoint: Option<(u64, Vec<u8>)>,
+}
+
+/// What a disk has beside the bytes of its log. Batches are counted from 0.
+#[derive(Clone, Debug, Default)]
+struct Files {
+    /// The latest snapshot of each star, and the batch in which its turn is.
+    snapshots: BTreeMap<StarId, (Snapshot, usize)>,
+    /// The batches before this one are deleted.
+    freed: usize,
+    /// The first batch of the last run.
+    run_begins: usize,
+    /// The latest checkpoint, and the batch that it follows.
+    checkpoint: Option<(usize, Vec<u8>)>,
+    /// Batches that are unreadable for good.
+    lost: BTreeSet<usize>,
+    /// Batches and snapshots that are unreadable until the operator puts them back.
+    hidden: BTreeSet<usize>,
+    hidden_snapshots: BTreeSet<StarId>,
 }
 
 impl Disk {
-    /// Whether a start finds nothing that counts.
+    /// Whether nothing was ever written.
     pub(crate) fn is_empty(&self) -> bool {
-        self.bytes.is_empty() || self.is_damaged
+        self.bytes.is_empty()
+    }
+
+    /// Whether a start is certain to find everything that was acknowledged.
+    pub(crate) fn is_sound(&self) -> bool {
+        !self.lacks_end && self.files.lost.is_empty() && !self.hides_any()
     }
 
     /// Whether the last writes may be missing.
@@ -56,32 +86,59 @@ impl Disk {
         self.lacks_end
     }
 
-    /// What a start finds. A damaged journal is worth nothing.
-    pub(crate) fn open(&mut self, bug: Option<DiskBug>, stars: u16) -> (Vec<Snapshot>, Vec<Vec<u8>>) {
-        let found = match read(&self.bytes, BLOCK, Chain::default()) {
-            Err(damaged) if bug == Some(DiskBug::DamageIgnored) => {
-                // Snapshots that belong behind the damage would show it.
-                self.snapshots.clear();
-                read(&self.bytes[..damaged.at], BLOCK, Chain::default())
+    /// The snapshots and the log that a start finds; `None` stands for lost batches.
+    pub(crate) fn open(&mut self, bug: Option<DiskBug>, stars: u16) -> (Vec<Snapshot>, Vec<Option<Vec<u8>>>) {
+        let found = read(&self.bytes, BLOCK, Chain::default())
+            .or_else(|torn| read(&self.bytes[..torn.at], BLOCK, Chain::default()))
+            .expect("the batches before the first torn one");
+        let files = &mut self.files;
+        let is_readable = |star: &StarId| !files.hidden_snapshots.contains(star);
+        let readable: Vec<_> =
+            files.snapshots.iter().filter(|(star, _)| is_readable(star)).map(|(_, one)| one).collect();
+        if readable.len() == usize::from(stars) {
+            files.freed = readable.iter().map(|(_, batch)| *batch).min().unwrap_or_default();
+        }
+        let snapshots = readable.iter().map(|(snapshot, _)| snapshot.clone()).collect();
+        let freed = files.freed;
+        files.lost.retain(|batch| *batch >= freed);
+        files.hidden.retain(|batch| *batch >= freed);
+        files.run_begins = found.records.len();
+        let mut log = Vec::from_iter((freed > 0).then_some(None));
+        for (number, records) in found.records.iter().enumerate().skip(freed) {
+            if !files.lost.contains(&number) && !files.hidden.contains(&number) {
+                log.push(Some(records.to_vec()));
+            } else if bug != Some(DiskBug::DamageIgnored) {
+                log.push(None);
+                log.extend(
+                    files.checkpoint.iter().filter(|(batch, _)| *batch == number).map(|(_, one)| Some(one.clone())),
+                );
             }
-            Err(damaged) if self.lacks_end => read(&self.bytes[..damaged.at], BLOCK, Chain::default()),
-            found => found,
-        };
-        let has_moments = |count: usize| self.snapshots.values().all(|(_, batch)| *batch < count);
-        let Some(found) = found.ok().filter(|found| !self.lacks_end || has_moments(found.records.len())) else {
-            *self = Self::default();
-            return Default::default();
-        };
-        let is_everywhere = self.snapshots.len() == usize::from(stars);
-        let first = self.snapshots.values().map(|(_, batch)| *batch).min().filter(|_| is_everywhere);
-        let batches = found.records.iter().skip(first.unwrap_or(0)).map(|records| records.to_vec()).collect();
-        let snapshots = self.snapshots.values().map(|(snapshot, _)| snapshot.clone()).collect();
+        }
         let (end, chain) = (found.end, found.chain);
         self.bytes.resize(end, 0);
-        let (bytes, snapshots_here) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.snapshots));
+        let (bytes, files) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.files));
         let lacks_end = self.lacks_end && bug != Some(DiskBug::MissingEndIgnored);
-        *self = Self { bytes, synced: end, chain, snapshots: snapshots_here, lacks_end, ..Self::default() };
-        (snapshots, batches)
+        *self = Self { bytes, synced: end, chain, files, lacks_end, ..Self::default() };
+        (snapshots, log)
+    }
+
+    /// Takes a checkpoint. It counts once its turn is on disk as the last one of a batch.
+    pub(crate) fn checkpoint(&mut self, turn: u64, records: Vec<u8>) {
+        self.checkpoint = Some((turn, records));
+        self.store_checkpoint();
+    }
+
+    fn store_checkpoint(&mut self) {
+        if let Some((turn, batch)) = self.last_synced
+            && let Some((_, records)) = self.checkpoint.take_if(|(of, _)| *of == turn)
+        {
+            self.files.checkpoint = Some((batch, records));
+        }
+    }
+
+    /// The stars whose requested snapshots have reached the disk.
+    pub(crate) fn take_finished(&mut self) -> Vec<StarId> {
+        std::mem::take(&mut self.finished)
     }
 
     /// Takes what turns have written, by their numbers, and snapshots that were taken in the last of them.
@@ -126,13 +183,24 @@ impl Disk {
         if self.hangs && bug != Some(DiskBug::FailedSyncBelieved) {
             return None;
         }
-        self.unsynced = if late && self.unsynced < UNSYNCED_MAX { self.unsynced + 1 } else { 0 };
+        let is_awaited = self.coming.iter().any(|(snapshot, _)| snapshot.is_requested);
+        self.unsynced = if late && !is_awaited && self.unsynced < UNSYNCED_MAX { self.unsynced + 1 } else { 0 };
         if !self.hangs && self.unsynced == 0 {
             self.lacks_end &= !std::mem::take(&mut self.settles.1);
             self.synced = self.bytes.len();
-            // They were written at the same time; one by one they are whole.
-            let whole = self.coming.drain(..self.coming.len().min(1));
-            self.snapshots.extend(whole.map(|(snapshot, batch)| (snapshot.star, (snapshot, batch))));
+            let last = (self.chain.number() as usize).saturating_sub(1);
+            self.last_synced = self.in_flight.map(|turn| (turn, last));
+            self.store_checkpoint();
+            // They were written at the same time; one by one they are whole. A requested one takes a sync more.
+            if self.coming.first().is_some_and(|(snapshot, batch)| !snapshot.is_requested || *batch < last) {
+                let (snapshot, batch) = self.coming.remove(0);
+                self.finished.extend(snapshot.is_requested.then_some(snapshot.star));
+                self.files.hidden_snapshots.remove(&snapshot.star);
+                self.files.snapshots.insert(snapshot.star, (snapshot, batch));
+            }
+        }
+        if is_awaited {
+            self.waiting_for.get_or_insert(self.last_turn);
         }
         self.in_flight.take()
     }
@@ -160,7 +228,8 @@ impl Disk {
         }
         let bytes = std::mem::take(&mut self.bytes);
         let lacks_end = syncs_soon && !bytes.is_empty();
-        *self = Self { bytes, snapshots: std::mem::take(&mut self.snapshots), lacks_end, ..Self::default() };
+        *self =
+            Self { bytes, synced: self.synced, files: std::mem::take(&mut self.files), lacks_end, ..Self::default() };
     }
 
     /// The server ends in order: it waits for its disk.
@@ -173,26 +242,70 @@ impl Disk {
 
     /// The server is killed. What it has written stays.
     pub(crate) fn close_abruptly(&mut self) {
-        let (bytes, snapshots) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.snapshots));
-        *self = Self { synced: bytes.len(), bytes, snapshots, lacks_end: self.lacks_end, ..Self::default() };
+        let (bytes, files) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.files));
+        *self = Self { synced: bytes.len(), bytes, files, lacks_end: self.lacks_end, ..Self::default() };
     }
 
-    /// A byte changes while nobody looks. Not in the last batch: nothing could tell that from a torn end.
+    /// The batches that a start would read.
+    fn batches(&self) -> Range<usize> {
+        self.files.freed
+            ..read(&self.bytes[..self.synced], BLOCK, Chain::default()).map_or(0, |found| found.records.len())
+    }
+
+    /// One batch becomes unreadable for good.
     pub(crate) fn corrupt(&mut self, random: &mut Random) {
-        let count = |bytes: &[u8]| read(bytes, BLOCK, Chain::default()).map(|found| found.records.len());
-        let before = count(&self.bytes);
-        if let Some(at) = (random.below(self.bytes.len() as u64 + 1) as usize).checked_sub(1) {
-            self.bytes[at] ^= 1;
-            let after = count(&self.bytes);
-            self.is_damaged = after.is_err();
-            if after.is_ok() && after != before {
-                self.bytes[at] ^= 1;
-            }
+        let batches = self.batches();
+        if !batches.is_empty() {
+            self.files.lost.insert(batches.start + random.below(batches.len() as u64) as usize);
         }
+    }
+
+    /// One batch, or all from some batch on, become unreadable until [`Self::reveal`]. False if there are none.
+    pub(crate) fn hide_batches(&mut self, random: &mut Random) -> bool {
+        let batches = self.batches();
+        if batches.is_empty() {
+            return false;
+        }
+        // Mostly a recent one, which no snapshot has replaced.
+        let recent = batches.len().min(*random.pick(&[3, 30, 30, usize::MAX]));
+        let first = batches.end - 1 - random.below(recent as u64) as usize;
+        let count = *random.pick(&[1, 1, 1, 1, 3, batches.len()]);
+        self.files.hidden.extend((first..batches.end).take(count));
+        true
+    }
+
+    /// A star's snapshot becomes unreadable until [`Self::reveal`]. False if there is none.
+    pub(crate) fn hide_snapshot(&mut self, star: StarId) -> bool {
+        self.files.snapshots.contains_key(&star) && self.files.hidden_snapshots.insert(star)
+    }
+
+    pub(crate) fn hides_any(&self) -> bool {
+        !self.files.hidden.is_empty() || !self.files.hidden_snapshots.is_empty()
+    }
+
+    /// What was hidden can be read again.
+    pub(crate) fn reveal(&mut self) {
+        self.files.hidden.clear();
+        self.files.hidden_snapshots.clear();
+    }
+
+    /// The last batches of the last run vanish without a trace, as if the directory was replaced by an older copy. False if none can.
+    pub(crate) fn cut_short(&mut self, random: &mut Random) -> bool {
+        let Ok(found) = read(&self.bytes, BLOCK, Chain::default()) else { return false };
+        let needed = self.files.snapshots.values().map(|(_, batch)| *batch).fold(self.files.run_begins, usize::max) + 1;
+        let spare = found.records.len().saturating_sub(needed).min(*random.pick(&[2, 10, 100]));
+        if spare == 0 {
+            return false;
+        }
+        let kept = &found.records[..found.records.len() - 1 - random.below(spare as u64) as usize];
+        let (mut bytes, mut chain) = (Vec::new(), Chain::default());
+        kept.iter().for_each(|records| chain.append(records, BLOCK, &mut bytes));
+        (self.synced, self.bytes, self.files.checkpoint) = (bytes.len(), bytes, None);
+        true
     }
 
     /// A copy of what is on it.
     pub(crate) fn backup(&self) -> Self {
-        Self { bytes: self.bytes.clone(), snapshots: self.snapshots.clone(), ..Self::default() }
+        Self { bytes: self.bytes.clone(), synced: self.synced, files: self.files.clone(), ..Self::default() }
     }
 }

@@ -60,6 +60,12 @@ pub struct Summary {
     /// How often a turn stayed open for more writes.
     #[serde(default)]
     pub lingered: u64,
+    /// How often a server found its disk damaged or not mounted.
+    #[serde(default)]
+    pub damaged: u64,
+    /// How many logs were completed with records of other servers.
+    #[serde(default)]
+    pub logs_repaired: u64,
     /// Messages between servers.
     pub messages: u64,
     /// Messages that were lost.
@@ -109,6 +115,8 @@ impl Summary {
         self.over += other.over;
         self.went_around += other.went_around;
         self.lingered += other.lingered;
+        self.damaged += other.damaged;
+        self.logs_repaired += other.logs_repaired;
         self.messages += other.messages;
         self.lost += other.lost;
         self.keys += other.keys;
@@ -138,6 +146,7 @@ impl<S: Subject> World<S> {
         self.heal_and_check()?;
         // Requests that are under way at an early end are in no history yet, and others may have read what they wrote.
         let judged = if self.is_over { Judged::default() } else { self.judge()? };
+        let nodes = || self.servers.iter().filter_map(|server| server.node.as_ref());
         Ok(Summary {
             digest: self.trace.digest(),
             steps: self.steps,
@@ -153,7 +162,9 @@ impl<S: Subject> World<S> {
             over: self.is_over.into(),
             resumed: self.resumed,
             lingered: self.lingered,
-            went_around: self.servers.iter().filter_map(|server| server.node.as_ref()).map(S::went_around).sum(),
+            damaged: self.damaged,
+            logs_repaired: self.logs_repaired + nodes().map(S::logs_repaired).sum::<u64>(),
+            went_around: nodes().map(S::went_around).sum(),
             messages: self.network.sent,
             lost: self.network.lost,
             keys: judged.keys,
@@ -183,7 +194,12 @@ impl<S: Subject> World<S> {
     pub(super) fn come_to_rest(&mut self, quiet: u64) -> Result<(), String> {
         let end = self.now + REST_MAX;
         let mut quiet_since = None;
+        // Servers get the time to repair what they can by themselves.
+        let operator_at = self.now + 3 * self.settings.lease.ttl.as_nanos() as u64;
         loop {
+            if self.now >= operator_at {
+                self.restore_disks();
+            }
             if self.is_over {
                 return Ok(());
             }

@@ -99,7 +99,7 @@ impl<S: Subject> Server<S> {
     pub(crate) fn is_copy(&self, id: usize, state: &ClusterState, view: &View) -> bool {
         let id = ServerId(id as u16);
         // What is on disk is there whether the server runs or not.
-        let counts = !self.disk.is_empty() && !self.disk.lacks_end();
+        let counts = !self.disk.is_empty() && self.disk.is_sound();
         let is_there = self.node.is_some() || counts;
         let is_this = |life| life == self.incarnation || (counts && self.lineage.contains(&life));
         let lives = is_there && state.server(id).is_some_and(|one| is_this(one.incarnation));
@@ -320,7 +320,7 @@ impl<S: Subject> World<S> {
 
     /// Whether a server comes back with all that it has, whatever happens to its process.
     fn is_kept_by_disk(&self, id: ServerId) -> bool {
-        self.settings.sync.is_some() && !self.servers[usize::from(id.0)].disk.lacks_end()
+        self.settings.sync.is_some() && self.servers[usize::from(id.0)].disk.is_sound()
     }
 
     /// Whether a server may begin to stop. Where no copy may be lost, others must have all that it has that do not stop
@@ -335,7 +335,7 @@ impl<S: Subject> World<S> {
 
     /// Whether every star has another whole copy at a server that runs, and has it when it starts again.
     pub(super) fn is_spare(&self, id: ServerId) -> bool {
-        self.have_all_but(id, |other| !other.disk.lacks_end())
+        self.have_all_but(id, |other| other.disk.is_sound())
     }
 
     /// Whether every star has a whole copy at a server other than this that runs and that counts.
@@ -374,10 +374,11 @@ impl<S: Subject> World<S> {
         // Where writes wait for their sync, a machine may only fail if others have all that its server has.
         let syncs_soon = self.settings.syncs_soon;
         let may_lose = self.settings.loses_copies && !self.settings.keeps_stores;
-        let may_fail = !syncs_soon || may_lose || self.is_spare(id);
+        let may_fail = !syncs_soon || may_lose || (self.is_spare(id) && self.are_disks_sound());
         let only_process = syncs_soon && !(may_fail && self.fault_random.chance(500_000));
         let server = &mut self.servers[usize::from(id.0)];
         let before = server.node.take();
+        self.logs_repaired += before.as_ref().map_or(0, S::logs_repaired);
         if has_journal {
             if in_order {
                 server.disk.close();
@@ -385,12 +386,13 @@ impl<S: Subject> World<S> {
                 server.disk.close_abruptly();
             } else {
                 server.disk.lose_power(&mut self.fault_random, syncs_soon);
+                self.has_failed_machines |= syncs_soon;
                 // The latest state may be missing, too.
                 server.document.take_if(|_| syncs_soon);
             }
             if !keeps && !in_order && self.fault_random.chance(500_000) {
                 server.disk.corrupt(&mut self.fault_random);
-                server.document.take_if(|_| server.disk.is_empty());
+                server.document = None;
             } else if !keeps && !in_order {
                 (server.disk, server.document) = (Disk::default(), None);
             }
@@ -470,6 +472,7 @@ impl<S: Subject> World<S> {
                 (server.disk, server.document) = (backup, None);
             }
         }
+        self.damage_disk(id);
         let server = &mut self.servers[usize::from(id.0)];
         server.incarnation = server.next_life();
         self.start(id);

@@ -5,6 +5,7 @@ use star_core::ids::ServerId;
 
 use super::{
     Server, World,
+    damage::DiskFaults,
     disk::Disk,
     faults::{FaultKind, Undo},
     settings::MS,
@@ -114,6 +115,7 @@ impl<S: Subject> World<S> {
         self.end(id, true, false);
         let server = self.server(id);
         (server.disk, server.document, server.backup) = (Disk::default(), None, None);
+        server.faults = DiskFaults::default();
         let lasts = self.fault_random.between(MS, self.settings.faults.down_max.max(MS));
         self.plan_undo(Undo::Restart(id), lasts);
     }
@@ -124,7 +126,7 @@ impl<S: Subject> World<S> {
         for id in (0..self.settings.servers).map(ServerId) {
             let server = self.server(id);
             (server.left, server.backup, server.ghost) = (None, None, None);
-            (server.disk, server.document) = (Disk::default(), None);
+            (server.disk, server.document, server.faults) = (Disk::default(), None, DiskFaults::default());
             if self.server(id).node.is_some() {
                 // What the control plane shows may be of an earlier time than the stores are.
                 self.end(id, false, false);

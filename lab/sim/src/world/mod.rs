@@ -6,6 +6,7 @@
 mod agent;
 mod book;
 mod client;
+mod damage;
 mod disk;
 mod end;
 pub mod faults;
@@ -96,6 +97,12 @@ pub struct World<S: Subject> {
     lingered: u64,
     /// A star has gone on with a store that may lack writes that clients were told of. What comes after cannot be judged.
     is_over: bool,
+    /// How often a server found its disk damaged or not mounted.
+    damaged: u64,
+    /// How many logs were completed with records of other servers, by servers that have ended since.
+    logs_repaired: u64,
+    /// Whether a machine has failed whose server acknowledged before it synced.
+    has_failed_machines: bool,
 }
 
 /// What can happen. `life` is the server's life that it is meant for. Small, because each is moved several times: what
@@ -203,6 +210,9 @@ impl<S: Subject> World<S> {
             resumed: 0,
             lingered: 0,
             is_over: false,
+            damaged: 0,
+            logs_repaired: 0,
+            has_failed_machines: false,
             settings,
             subject,
         };
@@ -258,7 +268,7 @@ impl<S: Subject> World<S> {
             }
             Event::Call { server, life, connection, number, call } => {
                 if connection == self.plane.connection {
-                    self.on_call(server, life, number, call);
+                    self.on_call(server, life, number, call)?;
                 }
             }
             Event::Wake(client) => self.wake(client),

@@ -254,6 +254,8 @@ pub(crate) fn server_record(id: ServerId, incarnation: Incarnation, journals: bo
         pid: 1 + u32::from(id.0),
         store: None,
         journals,
+        durable: journals,
+        level: ServerRecord::LEVEL,
         // Lives of an older version are among them.
         knows_letters: !(incarnation.0 + u64::from(id.0)).is_multiple_of(6),
         ..ServerRecord::default()

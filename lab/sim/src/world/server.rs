@@ -18,6 +18,7 @@ use star_core::{
 use super::{
     Event, World,
     agent::Steward,
+    damage::DiskFaults,
     disk::Disk,
     pace::Pace,
     parcel::{Outgoing, Parcel, Sent, digest},
@@ -43,6 +44,7 @@ pub(crate) struct Server<S: Subject> {
     pub(crate) left: Option<S>,
     /// Its journal, if servers have any.
     pub(crate) disk: Disk,
+    pub(crate) faults: DiskFaults,
     pub(crate) pace: Pace,
     /// An earlier copy of it.
     pub(crate) backup: Option<Disk>,
@@ -113,6 +115,7 @@ impl<S: Subject> Server<S> {
             node: None,
             left: None,
             disk: Disk::default(),
+            faults: DiskFaults::default(),
             pace: Pace::default(),
             backup: None,
             lineage: Vec::new(),
@@ -244,7 +247,7 @@ impl<S: Subject> World<S> {
         server.pace.end(server.clock(now), lease);
         let may_be_late = syncs_soon && !server.begins;
         if let (Some(batch), Some(node)) = (server.disk.end_sync(bug, may_be_late), &mut server.node) {
-            node.now_synced(batch);
+            node.now_synced(batch, &server.disk.take_finished());
             server.document.clone_from(&server.syncing_document);
             if std::mem::take(&mut server.begins) {
                 self.wake_agent(id);
@@ -304,6 +307,9 @@ impl<S: Subject> World<S> {
             }
             node.end_turn(now, &mut effects);
             server.disk.write(node.take_written(), node.take_snapshots());
+            if let Some((turn, records)) = node.take_checkpoint() {
+                server.disk.checkpoint(turn, records);
+            }
             if node.take_settled() {
                 server.disk.settle();
             }

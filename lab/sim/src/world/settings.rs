@@ -59,6 +59,8 @@ pub struct Settings {
     pub syncs_soon: bool,
     /// Whether a server may find an older journal than it left: somebody has restored a backup.
     pub backups: bool,
+    /// Whether disks are damaged or not mounted when their servers start.
+    pub damage: bool,
     /// Whether servers are short of CPU time, so that they let turns linger.
     pub busy: bool,
     /// Whether some messages between servers arrive behind later ones.
@@ -91,7 +93,7 @@ pub struct ScriptedCut {
 pub enum DiskBug {
     /// After a sync that failed the next one is believed.
     FailedSyncBelieved,
-    /// What comes before the damage in a journal is taken for all of it.
+    /// Unreadable batches are skipped without a trace.
     DamageIgnored,
     /// A journal that may lack its end is taken for whole.
     MissingEndIgnored,
@@ -175,6 +177,7 @@ impl Settings {
             sync: None,
             syncs_soon: false,
             backups: false,
+            damage: false,
             busy: false,
             late: false,
             disk_bug: None,
@@ -267,6 +270,16 @@ impl Settings {
         self.faults.every = (lease / 10, random.between(lease / 4, 2 * lease));
         self.workload.think_max = self.workload.think_max.min(20 * MS);
         self.steps = 4_000;
+        self
+    }
+
+    /// Adds damaged disks and missing mounts. Unless the world loses copies for good, any server may crash and nothing may be lost.
+    #[must_use]
+    pub fn with_damage(mut self) -> Self {
+        self.damage = true;
+        if !self.loses_copies {
+            (self.loses_copies, self.keeps_stores) = (true, true);
+        }
         self
     }
 

@@ -38,6 +38,8 @@ enum Awaited {
     Servers(BTreeSet<ServerId>),
     /// Its last holders came back without their stores, and these servers have older objects.
     Newer(BTreeSet<ServerId>),
+    /// Its journals are damaged or missing, for this reason.
+    Repair(String),
 }
 
 impl Awaited {
@@ -48,6 +50,10 @@ impl Awaited {
         }
         match left(state, star, alive) {
             Left::Older(who) if state.stars[star].is_lost() => Some(Self::Newer(who)),
+            Left::Blocked => {
+                let why = state.why_blocked(&state.stars[star]);
+                Some(Self::Repair(why.unwrap_or_else(|| "no copy is complete: see --lose-objects".to_owned())))
+            }
             _ => None,
         }
     }
@@ -59,6 +65,7 @@ impl Awaited {
                  only they have: star server remove NAME --lose-objects",
                 names = state.names(whom.iter().copied())
             ),
+            Self::Repair(why) => format!("stars {stars} are not served: {why}"),
             Self::Newer(who) => format!(
                 "the servers that had the latest objects of stars {stars} came back without their stores, and {names} have only \
                  older ones; bring those stores back, or start a server with --lose-objects to go on with the older objects",

@@ -1,8 +1,15 @@
 //! Mistakes of an agent that can be planted, to show that the checks find them; those of the protocol are `star_protocol::Bug`.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use star_core::ids::ServerId;
+use star_core::{
+    ids::{ServerId, StarId},
+    view::Replayed,
+};
 
 use crate::{
     plane::Lease,
@@ -40,11 +47,20 @@ pub enum Bug {
     StrangerRevives,
     /// A server that has come back with its journal, and has no lease yet, is taken for dead.
     NewcomerTakenOut,
+    /// After a full stop, servers get their places back whatever the length of their logs.
+    LogsNotCompared,
+    /// A server keeps its place in a star although its log of that star is damaged.
+    DamagedKeepsPlace,
+    /// The last holders of a star are taken for servers that kept it in memory.
+    LossUnguarded,
 }
 
 impl Bug {
     /// All of them.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 17] = [
+        Self::LogsNotCompared,
+        Self::DamagedKeepsPlace,
+        Self::LossUnguarded,
         Self::NewcomerTakenOut,
         Self::LivingNotAsked,
         Self::LeaseRevived,
@@ -89,9 +105,20 @@ impl Bug {
                     }
                 }
             }
+            Self::LossUnguarded => after.servers.iter_mut().for_each(|server| server.held.clear()),
             _ => {}
         }
         after
+    }
+
+    /// The logs that a restarted server reports instead of these.
+    pub(super) fn logs(self, mut logs: BTreeMap<StarId, Replayed>) -> BTreeMap<StarId, Replayed> {
+        match self {
+            Self::LogsNotCompared => logs.retain(|_, log| log.is_damaged()),
+            Self::DamagedKeepsPlace => logs.retain(|_, log| !log.is_damaged()),
+            _ => {}
+        }
+        logs
     }
 
     /// What is installed instead of `after`, in which a server is back from its journal.

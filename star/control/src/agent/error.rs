@@ -19,6 +19,18 @@ pub enum AgentError {
     /// The same, and the server is to give up what its journal has: it begins again without.
     #[error("the control plane lost what it knew: {0}; --lose-objects gives that up")]
     GivenUp(String),
+    /// The journal has committed writes that the other servers lacked when they resumed: stop, and keep the journal.
+    #[error(
+        "this server's journal has committed writes of stars {stars} that the cluster lacks: the other servers resumed without it, \
+         from logs that had lost their ends. {}",
+        if *.is_given_up { "--lose-objects sets the journal aside" } else { DIVERGED }
+    )]
+    Diverged {
+        /// The stars, separated by spaces.
+        stars: String,
+        /// Whether the operator has given these writes up.
+        is_given_up: bool,
+    },
     /// This server's configuration does not fit the cluster: mend one of them.
     #[error("this server does not fit the cluster: {0}")]
     Mismatch(String),
@@ -83,7 +95,14 @@ pub enum AgentError {
     },
 }
 
+const DIVERGED: &str = "Save them with `star store salvage`, then start this server with --lose-objects";
+
 impl AgentError {
+    /// Whether the operator has given up the server's journal, so that the next start sets it aside.
+    pub fn gives_journal_up(&self) -> bool {
+        matches!(self, Self::GivenUp(_) | Self::Diverged { is_given_up: true, .. })
+    }
+
     /// The control plane speaks of something else than it was asked.
     pub(super) fn off_topic() -> Self {
         let why = "it gives another answer than it was asked for".to_owned();

@@ -22,6 +22,7 @@ use std::{
 use star_core::{
     ids::{Epoch, Incarnation, ServerId, StarId},
     time::Time,
+    view::Replayed,
 };
 
 pub use self::{bug::Bug, error::AgentError, leave::handed_over, register::check_knows};
@@ -113,6 +114,8 @@ pub struct JournalFacts {
     pub cluster: Option<ClusterState>,
     /// The last writes may be missing, so the server gets no places back.
     pub lacks_end: bool,
+    /// What the replay found of each star.
+    pub logs: BTreeMap<StarId, Replayed>,
 }
 
 /// What happens to an agent.

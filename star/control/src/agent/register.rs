@@ -3,12 +3,16 @@
 //! The agent waits while the control plane cannot be reached, and while an earlier life of the server may still hold its lease. It
 //! refuses to register where a mistake could lose objects.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use star_core::{
-    ids::{Epoch, ServerId},
+    ids::{Epoch, ServerId, StarId},
     note::cluster_mark,
     time::Time,
+    view::Replayed,
 };
 
 use super::{
@@ -16,7 +20,10 @@ use super::{
     knowledge::Part, leases, outcome,
 };
 use crate::{
-    plan::{SeenRenewed, may_end_soon, registered, returned},
+    plan::{
+        SeenRenewed, diverged, has_unconfirmed_holder, may_end_soon, needs_comparison, not_posted, posted, registered,
+        returned_with_logs, with_held,
+    },
     plane::{CasOutcome, Lease, Revision},
     view::{Claim, ClusterState, ServerRecord, Standing},
 };
@@ -24,8 +31,8 @@ use crate::{
 /// For how many leases another server of this name must be seen to live before this one gives up.
 const TAKEN_LEASES: u32 = 3;
 
-/// For how many leases a server that is back from its journal takes nobody out. After a full stop the others come back, too, and
-/// each has all that was acknowledged.
+/// For how many leases a server that restarts from its journal waits for the others after a full stop. Until then it neither
+/// serves without their logs nor takes them out.
 const PATIENT_LEASES: u32 = 4;
 
 /// How far it is.
@@ -36,6 +43,8 @@ pub(super) struct Registering {
     seen: SeenRenewed,
     /// Since when it waits for an earlier life of the server.
     waits_since: Option<Time>,
+    /// When it published its logs.
+    posted_at: Option<Time>,
 }
 
 /// What was asked.
@@ -44,6 +53,8 @@ pub(super) enum Asked {
     Document,
     /// Who lives; the document was this.
     Leases(Before),
+    /// To publish its logs; the document was this.
+    Post(Arc<ClusterState>),
     /// To enter the server, under this number.
     Set {
         before: Before,
@@ -86,6 +97,7 @@ impl Agent {
         let outcome = match asked {
             Asked::Document => self.look_at_document(answer),
             Asked::Leases(before) => leases(answer).and_then(|leases| self.enter(now, before, &leases)),
+            Asked::Post(before) => outcome(answer).and_then(|outcome| self.retry_after(now, outcome, &before)),
             Asked::Set { before, after, id } => {
                 outcome(answer).and_then(|outcome| self.was_entered(now, outcome, &before.state, after, id))
             }
@@ -145,7 +157,11 @@ impl Agent {
     fn enter(&mut self, now: Time, before: Before, leases: &[Lease]) -> Result<(), AgentError> {
         self.registering.seen.look(leases);
         let goes_on = self.goes_on(&before.state);
-        if may_end_soon(&before.state, &self.me, goes_on, leases, &self.registering.seen) {
+        let seen = &self.registering.seen;
+        let was_member = self.me.journals && before.state.server_named(&self.me.name).is_some();
+        let has_own_lease = leases.iter().any(|lease| lease.name == self.me.name);
+        let is_unsure = was_member && !has_own_lease && has_unconfirmed_holder(&before.state, &self.me, leases, seen);
+        if is_unsure || may_end_soon(&before.state, &self.me, goes_on, leases, seen) {
             self.register_later(now); // Another server has just ended, or so it seems: in a moment more is known.
             return Ok(());
         }
@@ -155,10 +171,27 @@ impl Agent {
         let seen = &self.registering.seen;
         let lives = |id: &ServerId| before.state.server(*id).is_some_and(|one| seen.has_renewed(&one.name));
         let certain: BTreeSet<ServerId> = alive.iter().copied().filter(lives).collect();
-        let returned = goes_on.then(|| returned(&before.state, &self.me, &certain)).flatten();
+        let logs = self.journal.as_ref().map(|journal| journal.logs.clone()).unwrap_or_default();
+        self.check_not_diverged(&before.state, &logs)?;
+        let logs = match self.bug {
+            Some(bug) => bug.logs(logs),
+            None => logs,
+        };
+        let mut state = Arc::clone(&before.state);
+        if let Some(id) = state.server_named(&self.me.name).map(|record| record.id)
+            && goes_on
+            && needs_comparison(&state, &certain)
+        {
+            state = Arc::new(posted(&state, id, &logs, &certain));
+            if self.waits_for_logs(now, &before, &state, id, &certain) {
+                return Ok(());
+            }
+        }
+        let returned = goes_on.then(|| returned_with_logs(&state, &self.me, &logs, &certain, &alive)).flatten();
         let (after, id) = match returned {
             Some((after, id)) => {
-                self.tending.patient_until = now + self.config.lease.ttl * PATIENT_LEASES;
+                self.tending.patient_until =
+                    self.registering.posted_at.unwrap_or(now) + self.config.lease.ttl * PATIENT_LEASES;
                 let after = match self.bug {
                     Some(bug) => bug.returned(&before.state, after, id),
                     None => after,
@@ -167,7 +200,7 @@ impl Agent {
             }
             None => registered(&before.state, &self.me, &alive),
         };
-        let after = bug::meant(self.bug, &before.state, after);
+        let after = bug::meant(self.bug, &before.state, with_held(&before.state, after, id, self.journal.as_ref()));
         if before.revision != Revision::ABSENT && after == before.state {
             return self.is_registered(now, id, before.revision, after);
         }
@@ -175,6 +208,54 @@ impl Agent {
         let asked = Asked::Set { before, after: Arc::clone(&after), id };
         self.install(Purpose::Register(asked), revision, &state, &after);
         Ok(())
+    }
+
+    /// Whether the server must wait for the logs of others. It publishes its own first; `posted` is the state with them.
+    fn waits_for_logs(
+        &mut self,
+        now: Time,
+        before: &Before,
+        posted: &Arc<ClusterState>,
+        id: ServerId,
+        running: &BTreeSet<ServerId>,
+    ) -> bool {
+        let missing = not_posted(posted, id, running);
+        if missing.is_empty() {
+            return false;
+        }
+        if *posted != before.state {
+            let (expected, after, unleased) = (before.revision, Arc::clone(posted), vec![self.me.name.clone()]);
+            self.ask(
+                Purpose::Register(Asked::Post(Arc::clone(&before.state))),
+                Call::Set { expected, after, unleased },
+                None,
+            );
+            return true;
+        }
+        let timeout = self.config.lease.ttl * PATIENT_LEASES;
+        let since = *self.registering.posted_at.get_or_insert_with(|| {
+            let names = posted.names(missing.into_iter());
+            let why = format!(
+                "all servers had stopped: this one waits up to {timeout:?} to compare its journal with {names}"
+            );
+            self.knowledge.tell(ControlEvent::Waiting(why));
+            now
+        });
+        let waits = now.since(since) < timeout;
+        if waits {
+            self.registering.at = now + self.config.lease.look_every() / 4;
+        }
+        waits
+    }
+
+    /// Refuses to join stars that have resumed without writes which this server has committed: it would drop them.
+    fn check_not_diverged(&self, state: &ClusterState, logs: &BTreeMap<StarId, Replayed>) -> Result<(), AgentError> {
+        let stars = state.server_named(&self.me.name).map(|record| diverged(state, record, logs)).unwrap_or_default();
+        if stars.is_empty() {
+            return Ok(());
+        }
+        let stars = stars.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+        Err(AgentError::Diverged { stars, is_given_up: self.store.lose_objects })
     }
 
     /// Whether the journal has everything that the server's latest run had. An older one, such as a restored backup, is worth no
@@ -194,9 +275,16 @@ impl Agent {
         id: ServerId,
     ) -> Result<(), AgentError> {
         match outcome {
-            CasOutcome::Done(revision) => return self.is_registered(now, id, revision, after),
-            // Somebody else changed the document meanwhile.
-            CasOutcome::Conflict => self.registering.at = now,
+            CasOutcome::Done(revision) => self.is_registered(now, id, revision, after),
+            outcome => self.retry_after(now, outcome, before),
+        }
+    }
+
+    /// Plans the next attempt after a write that has not registered the server.
+    fn retry_after(&mut self, now: Time, outcome: CasOutcome, before: &ClusterState) -> Result<(), AgentError> {
+        match outcome {
+            // The document has changed.
+            CasOutcome::Done(_) | CasOutcome::Conflict => self.registering.at = now,
             CasOutcome::Leased(name) => {
                 if name == self.me.name {
                     self.wait_for(now, before.server_named(&name).unwrap_or(&self.me).clone())?;

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     lease::LeaseConfig,
-    plan::{advanced, can_do_without, given_up, offered, plan, reported, said_again, withdrawn},
+    plan::{advanced, can_do_without, confirmed, given_up, offered, plan, reported, said_again, withdrawn},
     plane::{CasOutcome, Lease, Revision},
     reach::ReachKeeper,
     view::{ClusterState, ServerRecord, Standing},
@@ -159,6 +159,7 @@ impl Agent {
         // After a full stop the others come back, too. Nobody is taken out before.
         let is_patient = now < *patient_until && !are_all_there(&state, &alive);
         let next = said_again(&state, &self.me)
+            .or_else(|| confirmed(&state, &alive))
             .or_else(|| offered(&state, me, word.offers.as_deref()?))
             .or_else(|| advanced(&state, me, &word.ready, &alive))
             .or_else(|| reported(&state, me, &unreachable))

@@ -7,13 +7,20 @@
 //! The holders of the last view are not always the last ones. A server that was killed before it took over that view has committed
 //! nothing in it. Those who were taken out with that view may then have committed more, so the star waits for them too.
 //! Those of them that live say what they have ([`super::offered`]).
+//!
+//! Where the last holders kept journals on disks, only copies with a [`Permit`] count, and an empty directory proves nothing.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
-use star_core::ids::{Epoch, ServerId};
+use star_core::{
+    ids::{Epoch, ServerId},
+    view::RecoveryGoal,
+};
 
 use super::{
-    chronicled, found, named, offered,
+    Permit, chronicled, found,
+    held::forget_held,
+    named, offered,
     resume::{began, go_on},
     take_out,
 };
@@ -30,13 +37,18 @@ pub enum Left {
     Older(BTreeSet<ServerId>),
     /// No server has a store with its objects.
     Nothing,
+    /// Its journals are damaged or missing, and no copy is proven to be complete: see [`ClusterState::why_blocked`].
+    Blocked,
 }
 
 /// What the stores of all servers say of a star without members.
 pub fn left(state: &ClusterState, star: usize, alive: &BTreeSet<ServerId>) -> Left {
     let view = &state.stars[star];
-    let stores = stores(state, view);
-    let before = holders_before(state, view);
+    let mut stores = stores(state, view);
+    let goal = state.recovery_goal(view);
+    let is_exact = matches!(goal, RecoveryGoal::Reach { is_exact: true, .. });
+    // One exact log end proves what was committed, so earlier members need not come back.
+    let before = if is_exact { BTreeSet::new() } else { holders_before(state, view) };
     let is_removed = |id: &ServerId| state.server(*id).is_none_or(|server| server.standing == Standing::Removed);
     let has_come_back =
         |id: &ServerId| is_removed(id) || alive.contains(id) || stores.iter().any(|store| store.id == *id);
@@ -45,6 +57,15 @@ pub fn left(state: &ClusterState, star: usize, alive: &BTreeSet<ServerId>) -> Le
     let missing: BTreeSet<ServerId> = ended.chain(alive.iter().filter(|id| is_to_say(id))).copied().collect();
     if !missing.is_empty() {
         return Left::Missing(missing);
+    }
+    if !matches!(goal, RecoveryGoal::Unguarded | RecoveryGoal::BestCopy) {
+        stores.retain(|store| Permit::to_resume(state, view, store.claim).is_some());
+        let running = stores.iter().filter(|store| is_exact && alive.contains(&store.id));
+        return match best(view, running, &before, alive).or_else(|| best(view, stores.iter(), &before, alive)) {
+            Some(Store { id, claim, .. }) => Left::Store(*id, **claim),
+            None if Permit::to_reset(state, view).is_some() => Left::Nothing,
+            None => Left::Blocked,
+        };
     }
     // The released version of 2892d54 drops the list of last holders, and people may have given all of them up.
     let are_given_up = view.last_holders.iter().all(is_removed);
@@ -64,8 +85,9 @@ pub(super) fn go_on_with_the_best(next: &mut ClusterState, alive: &BTreeSet<Serv
             && let Left::Store(id, claim) = left(next, star, alive)
             && alive.contains(&id)
             && next.server(id).is_some_and(|server| server.standing != Standing::Stopping)
+            && let Some(permit) = Permit::to_resume(next, &view, &claim)
         {
-            go_on(next, &view, id, &claim, false);
+            go_on(next, &view, id, &claim, &permit);
         }
     }
 }
@@ -104,10 +126,11 @@ pub fn given_up(state: &ClusterState, replicas: Option<usize>, alive: &BTreeSet<
         let there = stores.iter().filter(|store| alive.contains(&store.id));
         let before = holders_before(&next, &view);
         match best(&view, there, &before, alive).map(|store| (store.id, *store.claim)) {
-            Some((id, claim)) => go_on(&mut next, &view, id, &claim, false),
-            None => found(&mut next, star, replicas, alive),
+            Some((id, claim)) => go_on(&mut next, &view, id, &claim, &Permit::by_operator()),
+            None => found(&mut next, star, replicas, alive, &Permit::by_operator()),
         }
     }
+    forget_held(&mut next);
     (next != *state).then(|| chronicled(state, next))
 }
 

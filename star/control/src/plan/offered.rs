@@ -22,7 +22,15 @@ pub fn offered(state: &ClusterState, me: ServerId, offers: &[Offer]) -> Option<C
     let record = next.servers.get_mut(usize::from(me.0))?;
     for offer in offers {
         let view = state.stars.get(usize::from(offer.star.0));
-        if !view.is_some_and(|view| view.epoch == offer.epoch && is_to_say(record, view)) {
+        let Some(view) = view.filter(|view| view.epoch == offer.epoch) else { continue };
+        // A server that has repaired its log reports the longer one.
+        if let Some(claim) = offer.claim.filter(|claim| claim.log.is_some())
+            && let Some(known) = record.doubtful.iter_mut().find(|known| known.star == view.star)
+            && known.log.is_some_and(|log| claim.log.is_some_and(|new| !log.covers(new)))
+        {
+            *known = Claim { cluster: 0, ..claim };
+        }
+        if !is_to_say(record, view) {
             continue;
         }
         match offer.claim.map(|claim| Claim { cluster: 0, ..claim }) {

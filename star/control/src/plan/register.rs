@@ -47,7 +47,9 @@ pub fn registered(state: &ClusterState, me: &ServerRecord, alive: &BTreeSet<Serv
     } else {
         (before.claims.clone(), before.doubtful.clone(), before.spent.clone())
     };
-    next.servers[known] = ServerRecord { id, standing, unreachable, claims, spent, doubtful, ..me.clone() };
+    let (held, missed) = (before.held.clone(), before.missed.clone());
+    next.servers[known] =
+        ServerRecord { id, standing, unreachable, claims, spent, doubtful, held, missed, ..me.clone() };
     bound_claims(&mut next);
     if new_life {
         resume::resume(&mut next, state, alive, Some(id));
@@ -73,7 +75,7 @@ pub(super) fn standing_of(state: &ClusterState, me: &ServerRecord) -> Standing {
 }
 
 /// The state `after` somebody was taken out of views, with the last holders of stars of which none lives.
-fn remembering_last_holders(
+pub(super) fn remembering_last_holders(
     before: &ClusterState,
     mut after: ClusterState,
     has_living: impl Fn(&View) -> bool,
@@ -142,11 +144,18 @@ pub fn may_end_soon(
         .any(|view| view.holders().any(may_have_ended))
 }
 
+/// Whether another holder of some star has a lease that was not seen renewed, so that it is not known yet whether that server runs.
+pub fn has_unconfirmed_holder(state: &ClusterState, me: &ServerRecord, leases: &[Lease], seen: &SeenRenewed) -> bool {
+    let unconfirmed = leases.iter().filter(|lease| lease.name != me.name && !seen.renewed.contains(&lease.name));
+    let mut servers = unconfirmed.filter_map(|lease| state.server_named(&lease.name));
+    servers.any(|server| state.stars.iter().any(|view| view.holders().any(|id| id == server.id)))
+}
+
 /// The most claims in a document, so that it stays far below what a control plane takes.
 const CLAIMS_MAX: usize = 4096;
 
 /// Drops claims where there are too many: first those that matter least.
-fn bound_claims(state: &mut ClusterState) {
+pub(super) fn bound_claims(state: &mut ClusterState) {
     let lists: [fn(&mut ServerRecord) -> &mut Vec<Claim>; 3] =
         [|server| &mut server.spent, |server| &mut server.doubtful, |server| &mut server.claims];
     for list in lists {

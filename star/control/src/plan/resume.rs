@@ -19,7 +19,7 @@ use std::{
 
 use star_core::ids::{Epoch, Seq, ServerId, StarId};
 
-use super::{leaderships, named};
+use super::{Permit, leaderships, named};
 use crate::view::{Claim, ClusterState, Past, Resumed, Standing, View};
 
 /// How many views before the present one are remembered.
@@ -57,8 +57,7 @@ pub fn chronicled(before: &ClusterState, mut after: ClusterState) -> ClusterStat
 
 /// The first epoch of what a star has been since it was founded or went on with a store.
 pub(super) fn began(view: &View) -> Option<Epoch> {
-    let founded = Some(view.founded).filter(|founded| *founded > Epoch(0));
-    view.resumed.map(|resumed| resumed.epoch).or(founded)
+    Some(view.history()).filter(|epoch| *epoch > Epoch(0))
 }
 
 /// Lets stars of which no holder is alive go on with what a store holds, where that is certainly all. `before`: the views
@@ -80,23 +79,23 @@ pub(super) fn resume(
             let stays = next.server(id).is_some_and(|one| one.standing != Standing::Stopping);
             stays && (alive.contains(&id) || joined == Some(id))
         };
-        let able = proven(next, view).into_iter().filter(|(id, _)| may(*id));
-        let best = able.max_by_key(|(id, claim)| {
+        let able = Permit::of_stores(next, view).filter(|(id, ..)| may(*id));
+        let best = able.max_by_key(|(id, claim, _)| {
             (claim.epoch, claim.committed, Reverse(led.get(id).copied().unwrap_or(0)), Reverse(*id))
         });
-        if let Some((id, claim)) = best {
-            go_on(next, view, id, &claim, true);
+        if let Some((id, claim, permit)) = best {
+            go_on(next, view, id, &claim, &permit);
         }
     }
 }
 
 /// Has a star go on with what one server's store holds. `view`: as it was.
-pub(super) fn go_on(next: &mut ClusterState, view: &View, id: ServerId, claim: &Claim, is_certain: bool) {
+pub(super) fn go_on(next: &mut ClusterState, view: &View, id: ServerId, claim: &Claim, permit: &Permit) {
     // A control plane that was restored to an older state may know smaller epochs than the store.
     let epoch = view.epoch.max(claim.epoch).next();
     let (star, founded, members) = (view.star, view.founded, vec![id]);
     let resumed = Some(Resumed { epoch, seq: claim.committed });
-    let may_lack_writes = !is_certain;
+    let may_lack_writes = permit.may_lose_writes();
     next.stars[usize::from(star.0)] =
         View { star, epoch, founded, members, leader: id, resumed, may_lack_writes, ..View::default() };
 }

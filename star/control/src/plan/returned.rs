@@ -1,14 +1,20 @@
 //! Servers that start again from their journals.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use star_core::ids::{ServerId, StarId};
+use star_core::{
+    ids::{ServerId, StarId},
+    view::Replayed,
+};
 
 use super::{
-    chronicled, lead_by_one_that_serves, leaderships, named,
-    register::{of_this_cluster, standing_of},
+    chronicled,
+    compare::compared,
+    lead_by_one_that_serves, leaderships, named,
+    register::{bound_claims, of_this_cluster, remembering_last_holders, standing_of},
+    take_out,
 };
-use crate::view::{Claim, ClusterState, ServerRecord, Standing};
+use crate::view::{Claim, ClusterState, ServerRecord, Standing, View};
 
 /// The state in which a server has its places back that starts again from its journal, as the run `me`. Its journal must have
 /// everything that the run before it had, which is the one that `state` knows. It says what it has of stars that do not name it any
@@ -23,13 +29,33 @@ pub fn returned(
     me: &ServerRecord,
     alive: &BTreeSet<ServerId>,
 ) -> Option<(ClusterState, ServerId)> {
-    let before = state.server_named(&me.name)?;
-    let id = before.id;
+    returned_with_logs(state, me, &BTreeMap::new(), alive, alive)
+}
+
+/// Compares the published logs, and then acts like [`returned`]. The server loses its place in each star whose log is damaged.
+///
+/// `running`: servers that were seen to renew their leases. `leased`: all servers with a lease.
+pub fn returned_with_logs(
+    state: &ClusterState,
+    me: &ServerRecord,
+    logs: &BTreeMap<StarId, Replayed>,
+    running: &BTreeSet<ServerId>,
+    leased: &BTreeSet<ServerId>,
+) -> Option<(ClusterState, ServerId)> {
+    let id = state.server_named(&me.name)?.id;
     let standing = standing_of(state, me);
-    let mut next = state.clone();
-    let is_taken_out = |claim: &Claim| !is_named(state, id, claim.star);
+    let is_posted = state.servers[usize::from(id.0)].returning.is_some();
+    let mut next = if is_posted { compared(state, running, leased) } else { state.clone() };
+    for (star, _) in logs.iter().filter(|(_, log)| log.is_damaged()) {
+        if is_named(&next, id, *star) {
+            take_out(&mut next, usize::from(star.0), &BTreeSet::from([id]));
+        }
+    }
+    let is_taken_out = |claim: &Claim| !is_named(&next, id, claim.star);
     let doubtful = of_this_cluster(state, me).filter(is_taken_out).collect();
-    next.servers[usize::from(id.0)] = ServerRecord { id, standing, claims: Vec::new(), doubtful, ..me.clone() };
+    let held = std::mem::take(&mut next.servers[usize::from(id.0)].held);
+    next.servers[usize::from(id.0)] = ServerRecord { id, standing, claims: Vec::new(), doubtful, held, ..me.clone() };
+    bound_claims(&mut next);
     for star in 0..next.stars.len() {
         let view = &mut next.stars[star];
         if !named(view).any(|one| one == id) {
@@ -37,14 +63,19 @@ pub fn returned(
         }
         view.epoch = view.epoch.next();
         view.leaving.retain(|one| *one != id);
-        if view.holders().any(|one| one == id) && view.serving().any(|one| one != id && alive.contains(&one)) {
+        if view.holders().any(|one| one == id) && view.serving().any(|one| one != id && running.contains(&one)) {
             view.joining.push(id);
             view.joining.sort();
             let led = leaderships(&next);
             lead_by_one_that_serves(&mut next, star, &led);
         }
     }
-    Some((chronicled(state, next), id))
+    // However many steps this was, it is one change of each view.
+    for (view, old) in next.stars.iter_mut().zip(&state.stars) {
+        view.epoch = view.epoch.min(old.epoch.next());
+    }
+    let has_holder = |view: &View| view.holders().any(|one| one == id || running.contains(&one));
+    Some((remembering_last_holders(state, chronicled(state, next), has_holder), id))
 }
 
 /// Whether a star has a place for a server.
@@ -54,12 +85,16 @@ pub(super) fn is_named(state: &ClusterState, id: ServerId, star: StarId) -> bool
 
 /// Restores the fields of a server's record that a server of an older release has dropped.
 pub fn said_again(state: &ClusterState, me: &ServerRecord) -> Option<ClusterState> {
-    let is_dropped =
-        |record: &ServerRecord| (&record.machine, record.level, record.durable) != (&me.machine, me.level, me.durable);
+    let is_dropped = |record: &ServerRecord| {
+        (&record.machine, record.level, record.durable) != (&me.machine, me.level, me.durable)
+            // Another process was started under this name, and did not register.
+            || record.returning.is_some()
+    };
     if state.server(me.id).is_some_and(is_dropped) {
         let mut next = state.clone();
         let record = &mut next.servers[usize::from(me.id.0)];
         (record.machine, record.level, record.durable) = (me.machine.clone(), me.level, me.durable);
+        record.returning = None;
         return Some(next);
     }
     keeps_journal_again(state, me)

@@ -41,11 +41,20 @@ pub enum JournalBug {
     SettledBeforeJoined,
     /// A server that starts again goes on in the epochs in which it was; shows only together with the agent's mistake of this name.
     SameEpochAgain,
+    /// A replay continues after a gap, whatever the star has lost in it.
+    GapIgnored,
+    /// A repair skips the writes that no server has supplied.
+    MissingFragmentSkipped,
+    /// A repaired star acknowledges before its snapshot is on disk.
+    AckBeforeAttached,
 }
 
 impl JournalBug {
     /// All that show by themselves.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 21] = [
+        Self::GapIgnored,
+        Self::MissingFragmentSkipped,
+        Self::AckBeforeAttached,
         Self::AckBeforeSync,
         Self::StampIsAck,
         Self::InstallIsAck,

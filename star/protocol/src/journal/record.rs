@@ -11,7 +11,10 @@ use star_core::{
     view::Resumed,
 };
 
-use super::snapshot::{Moment, State};
+use super::{
+    position::Position,
+    snapshot::{Moment, State},
+};
 use crate::message::{Changes, Operation, Outcome, PassOn, Stamp, WriteHead};
 
 /// One record. The bytes of values follow it.
@@ -23,6 +26,8 @@ pub(super) enum Record<'a> {
     Cluster(Cow<'a, [u8]>),
     /// A change of one star.
     Star(StarId, Change<'a>),
+    /// The end of a turn of this run, and how far the logs of some stars reach then.
+    Positions(Incarnation, Cow<'a, [Position]>),
 }
 
 /// What has changed at a replica.
@@ -51,6 +56,10 @@ pub(super) enum Change<'a> {
     Snapshot(Moment),
     /// The snapshot itself, but for its objects and for what was not committed.
     State(Box<State>),
+    /// Its state no longer follows from the records before.
+    Detached,
+    /// Its log follows a later order from now on. The order of this epoch is committed up to this seq.
+    Superseded(Epoch, Seq),
 }
 
 /// The places of kinds among their like, as they stand before what they hold.

@@ -1,17 +1,19 @@
 //! How a server goes on from its journal.
 
+use std::collections::BTreeMap;
+
 use star_core::{
     ClusterState,
-    collections::Map,
     ids::{Incarnation, StarId},
     key::Key,
     message::from_postcard,
     note::cluster_mark,
     store::Store,
     time::Time,
+    view::Replayed,
 };
 
-use super::{Change, Nobody, Record, snapshot::Moment};
+use super::{Change, Nobody, Record, position::Position, replay::StarReplay, snapshot::Moment};
 use crate::{config::NodeConfig, node::StarNode};
 
 /// What a journal says of the server as a whole.
@@ -22,11 +24,20 @@ pub struct Recovered {
     /// The last run that had a place in the cluster, and those that began after it. Only if the control plane knows one of them as
     /// the server's latest does the journal have everything.
     pub runs: Vec<Incarnation>,
+    /// What the replay found of each star.
+    pub logs: BTreeMap<StarId, Replayed>,
 }
 
 impl Recovered {
     pub(super) fn redo_run(&mut self, run: Incarnation) {
         self.runs.push(run);
+    }
+
+    /// A batch is of this run, whose first record may be lost.
+    pub(super) fn confirm_run(&mut self, run: Incarnation) {
+        if self.runs.last() != Some(&run) {
+            self.runs.push(run);
+        }
     }
 
     pub(super) fn redo_cluster(&mut self, state: &[u8]) -> Result<(), String> {
@@ -50,20 +61,32 @@ impl<S: Store> StarNode<S> {
         snapshots: impl Iterator<Item = &'b [u8]>,
         batches: impl Iterator<Item = &'b [u8]>,
     ) -> Result<(Self, Recovered), String> {
+        Self::recover_with_gaps(now, config, store, snapshots, batches.map(Some))
+    }
+
+    /// Recovers from a log in which `None` stands for lost batches, also for those before its beginning. A star that has lost records
+    /// is detached from the journal, and [`Recovered::logs`] says so. All other stars are intact.
+    pub fn recover_with_gaps<'b>(
+        now: Time,
+        config: NodeConfig,
+        store: S,
+        snapshots: impl Iterator<Item = &'b [u8]>,
+        log: impl Iterator<Item = Option<&'b [u8]>>,
+    ) -> Result<(Self, Recovered), String> {
         let mut node = Self::new(config, store);
-        node.shared.now = now;
+        (node.shared.now, node.shared.journal.is_on) = (now, false);
         let mut recovered = Recovered::default();
-        let mut awaited = Map::default();
+        let mut replays: Vec<StarReplay<'b>> = node.replicas.iter().map(|_| StarReplay::default()).collect();
         for snapshot in in_order(snapshots)? {
-            node.redo_batch(snapshot, &mut recovered, &mut Map::default())?;
+            let position = node.redo_snapshot(snapshot, &mut recovered)?;
             let (star, moment) = moment_of(snapshot)?;
-            awaited.insert(star, moment);
+            replays[node.place_of(star)?] = StarReplay::after_snapshot(moment, position);
         }
-        for batch in batches {
-            node.redo_batch(batch, &mut recovered, &mut awaited)?;
-        }
-        if !awaited.is_empty() {
-            return Err("it ends before its snapshots".to_owned());
+        for batch in log {
+            match batch {
+                Some(batch) => node.redo_batch(batch, &mut recovered, &mut replays)?,
+                None => replays.iter_mut().for_each(StarReplay::take_gap),
+            }
         }
         if node.shared.counters.no_space > 0 {
             return Err("the store has no room for what it holds: raise [store] capacity_bytes".to_owned());
@@ -72,25 +95,47 @@ impl<S: Store> StarNode<S> {
         if let Some(last) = last {
             node.set_incarnation(last.after()); // The date went back.
         }
-        node.each_replica(&mut Nobody, |replica, cx| replica.recovered(cx));
+        let mut replays = replays.into_iter();
+        node.each_replica(&mut Nobody, |replica, cx| {
+            replica.recovered(cx);
+            recovered.logs.extend(replays.next().map(|replay| (replica.star, replay.finish(replica, cx))));
+        });
         node.shared.own_bytes = 0;
         node.store.set_lease(Time::ZERO);
         node.begin_journal();
         // A journal that lacked its end counts again only once that is settled.
         node.shared.journal.is_in_doubt = true;
-        if let Some(state) = &recovered.cluster {
-            let mark = cluster_mark(&state.cluster);
-            node.each_replica(&mut Nobody, |replica, cx| replica.note_journal(cx, mark));
-        }
+        let mark = recovered.cluster.as_ref().map_or(0, |state| cluster_mark(&state.cluster));
+        node.each_replica(&mut Nobody, |replica, cx| replica.note_journal(cx, mark));
         Ok((node, recovered))
     }
 
-    /// Does again what a batch says. Of the stars in `awaited` that is in their snapshots, up to where these were taken.
-    fn redo_batch(
+    /// Applies the state in a snapshot. Returns its position, unless a released version wrote it.
+    fn redo_snapshot(&mut self, mut state: &[u8], recovered: &mut Recovered) -> Result<Option<Position>, String> {
+        let (mut position, mut nobody) = (None, Nobody);
+        while !state.is_empty() {
+            match next_record(&mut state)? {
+                (Record::Run(run), _) => recovered.redo_run(run),
+                (Record::Cluster(cluster), _) => recovered.redo_cluster(&cluster)?,
+                (Record::Star(star, change), value) => {
+                    let (replica, mut cx) = self.parts(self.place_of(star)?, &mut nobody);
+                    replica.redo(&mut cx, change, value);
+                }
+                (Record::Positions(_, positions), _) => position = positions.first().copied(),
+            }
+        }
+        if let Some(position) = position {
+            let star = self.place_of(position.star)?;
+            self.replicas[star].tally.order = position.end.epoch;
+        }
+        Ok(position)
+    }
+
+    fn redo_batch<'b>(
         &mut self,
-        mut batch: &[u8],
+        mut batch: &'b [u8],
         recovered: &mut Recovered,
-        awaited: &mut Map<StarId, Moment>,
+        replays: &mut [StarReplay<'b>],
     ) -> Result<(), String> {
         while !batch.is_empty() {
             let mut some = Vec::with_capacity(AHEAD);
@@ -98,38 +143,45 @@ impl<S: Store> StarNode<S> {
                 some.push(next_record(&mut batch)?);
             }
             self.store.expect(some.iter().filter_map(|(record, _)| key_of(record)));
-            some.into_iter().try_for_each(|(record, value)| self.redo_record(record, value, recovered, awaited))?;
+            some.into_iter().try_for_each(|(record, value)| self.redo_record(record, value, recovered, replays))?;
         }
         Ok(())
     }
 
-    fn redo_record(
+    fn redo_record<'b>(
         &mut self,
-        record: Record<'_>,
-        value: &[u8],
+        record: Record<'b>,
+        value: &'b [u8],
         recovered: &mut Recovered,
-        awaited: &mut Map<StarId, Moment>,
+        replays: &mut [StarReplay<'b>],
     ) -> Result<(), String> {
+        let mut nobody = Nobody;
         match record {
             Record::Run(run) => recovered.redo_run(run),
             Record::Cluster(state) => recovered.redo_cluster(&state)?,
             Record::Star(star, change) => {
-                if let Some(moment) = awaited.get(&star) {
-                    if matches!(change, Change::Snapshot(here) if here == *moment) {
-                        awaited.remove(&star);
-                    }
-                    return Ok(());
-                }
-                let star = usize::from(star.0);
-                if star >= self.replicas.len() {
-                    return Err(format!("it is of a cluster with more stars than {}", self.replicas.len()));
-                }
-                let mut nobody = Nobody;
+                let star = self.place_of(star)?;
                 let (replica, mut cx) = self.parts(star, &mut nobody);
-                replica.redo(&mut cx, change, value);
+                replays[star].take_change(replica, &mut cx, change, value);
+            }
+            Record::Positions(run, positions) => {
+                recovered.confirm_run(run);
+                let stars = self.config.stars;
+                // A start with too many stars has positions of them before it is refused.
+                for position in positions.iter().filter(|position| position.records > 0 || position.star.0 < stars) {
+                    let star = self.place_of(position.star)?;
+                    let (replica, mut cx) = self.parts(star, &mut nobody);
+                    replays[star].take_position(replica, &mut cx, *position)?;
+                }
             }
         }
         Ok(())
+    }
+
+    fn place_of(&self, star: StarId) -> Result<usize, String> {
+        let stars = self.replicas.len();
+        let place = Some(usize::from(star.0)).filter(|place| *place < stars);
+        place.ok_or_else(|| format!("it is of a cluster with more stars than {stars}"))
     }
 }
 

@@ -89,8 +89,11 @@ impl<S: Store> StarNode<S> {
             return;
         }
         let moment = Moment { run: self.config.incarnation, turn: self.shared.journal.turn };
-        self.shared.journal.add(&Record::Star(star, Change::Snapshot(moment)), &[]);
-        let (replica, cx) = self.parts(star.0.into(), effects);
+        let (replica, mut cx) = self.parts(star.0.into(), effects);
+        if !replica.attach_for_snapshot(&mut cx) {
+            return;
+        }
+        replica.write(&mut cx, Change::Snapshot(moment), &[]);
         let mut state = Journal { is_on: true, ..Journal::default() };
         state.add(&Record::Star(star, Change::Snapshot(moment)), &[]);
         state.add(&Record::Run(cx.config.incarnation), &[]);
@@ -109,6 +112,7 @@ impl<S: Store> StarNode<S> {
         for epoch in [taken_over, taken_over, *latest] {
             state.add(&Record::Star(star, Change::Epoch { epoch, founded: *founded, resumed: *resumed }), &[]);
         }
+        state.add_positions(cx.config.incarnation, replica.position().as_slice());
         self.store.begin_snapshot(star, &state.records);
     }
 }

@@ -76,7 +76,7 @@ pub(super) fn tell_in_use(global: &GlobalArgs, path: &Path) -> CliResult {
 
 pub(super) fn stat(global: &GlobalArgs, opened: &Opened) -> CliResult {
     let Opened { path, journal, damage } = opened;
-    let Recovered { cluster, runs } = opened.look()?;
+    let Recovered { cluster, runs, .. } = opened.look()?;
     let (snapshots, snapshot_bytes) =
         journal.snapshots().fold((0, 0), |(count, sum), (_, bytes)| (count + 1, sum + bytes));
     let (batches, run) = (journal.batches().count() as u64, runs.iter().max());

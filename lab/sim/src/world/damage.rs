@@ -1,0 +1,165 @@
+//! Disks that are damaged or not mounted when their server starts.
+//!
+//! This damage is reversible: at the end of a run the operator puts the files back. So no write may be lost, whatever is damaged
+//! meanwhile, and no star may be reset. Only a log that is cut short stays so; another holder then has the complete one.
+
+use star_control::{ClusterState, View};
+use star_core::ids::{Incarnation, Seq, ServerId, StarId};
+
+use super::{World, disk::Disk};
+use crate::subject::Subject;
+
+/// What is wrong with one server's disk, beside what the disk itself knows.
+#[derive(Debug, Default)]
+pub(crate) struct DiskFaults {
+    /// The real disk while the server runs on an empty directory, and the incarnations that its journal knows.
+    unmounted: Option<(Disk, Vec<Incarnation>)>,
+    /// The log has lost its end without a trace, and the server has not registered since.
+    is_cut: bool,
+    /// Whether the running server has started with damage.
+    has_seen_damage: bool,
+}
+
+impl<S: Subject> World<S> {
+    /// A server is about to start. Perhaps its disk is damaged now, or mounted again.
+    pub(super) fn damage_disk(&mut self, id: ServerId) {
+        if !self.settings.damage {
+            return;
+        }
+        if self.server(id).faults.unmounted.is_some() {
+            if self.fault_random.chance(600_000) && self.can_mount(id) {
+                self.mount(id);
+            }
+            return;
+        }
+        // A server that may lack its end relies on the sound copy of another one.
+        let is_fragile = self.servers.iter().any(|server| server.faults.is_cut || server.disk.lacks_end());
+        let choice = self.fault_random.below(100);
+        let can_cut = self.can_cut(id);
+        let Self { servers, fault_random: random, settings, .. } = self;
+        let server = &mut servers[usize::from(id.0)];
+        let what = match choice {
+            _ if self.healing || is_fragile || server.disk.is_empty() => None,
+            0..35 => server.disk.hide_batches(random).then_some("batches are unreadable"),
+            35..43 => {
+                let star = StarId(random.below(settings.stars.into()) as u16);
+                server.disk.hide_snapshot(star).then_some("a snapshot is unreadable")
+            }
+            43..50 => {
+                server.faults.unmounted = Some((std::mem::take(&mut server.disk), std::mem::take(&mut server.lineage)));
+                Some("its disk is not mounted")
+            }
+            50..75 if can_cut => {
+                server.faults.is_cut = server.disk.cut_short(random);
+                server.faults.is_cut.then_some("its log is cut short")
+            }
+            75..85 => {
+                server.disk.reveal();
+                None
+            }
+            _ => None,
+        };
+        server.faults.has_seen_damage = server.disk.hides_any();
+        if let Some(what) = what {
+            server.document = None;
+            self.damaged += 1;
+            self.trace.event(self.now, &[16, id.0.into(), choice], &[], || format!("FAULT {id}: {what}"));
+        }
+    }
+
+    /// Whether no disk has reversible damage.
+    pub(super) fn are_disks_sound(&self) -> bool {
+        self.servers.iter().all(|server| {
+            let DiskFaults { unmounted, is_cut, has_seen_damage } = &server.faults;
+            unmounted.is_none() && !is_cut && !has_seen_damage && !server.disk.hides_any()
+        })
+    }
+
+    /// Whether another holder that keeps its place has the complete log of every star.
+    fn can_cut(&self, id: ServerId) -> bool {
+        let is_exact = !self.settings.syncs_soon && self.settings.keeps_stores;
+        let is_settled = self.plane.state().stars.iter().all(|view| view.leaving.is_empty());
+        let is_spare = || self.is_held_by_others(id, |other| other.stop.is_none());
+        is_exact && is_settled && self.are_disks_sound() && !self.plane.is_leased(id, self.now) && is_spare()
+    }
+
+    /// Whether every star that this server holds has a copy at another server that `counts`.
+    fn is_held_by_others(&self, id: ServerId, counts: impl Fn(&super::Server<S>) -> bool) -> bool {
+        let state = self.plane.state();
+        let others = || self.servers.iter().enumerate().filter(|(at, other)| *at != usize::from(id.0) && counts(other));
+        let mut held = state.stars.iter().filter(|view| view.holders().any(|holder| holder == id));
+        held.all(|view| others().any(|(at, other)| other.is_copy(at, state, view)))
+    }
+
+    /// Whether the directory under the mount point has nothing that is needed.
+    fn can_mount(&self, id: ServerId) -> bool {
+        let has_place = |view: &View| view.is_member(id) || view.learners.contains(&id);
+        let is_settled = |view: &View| !has_place(view) || view.is_settled();
+        let stays = |other: &super::Server<S>| other.stop.is_none();
+        self.plane.state().stars.iter().all(is_settled) && self.is_held_by_others(id, stays)
+    }
+
+    fn mount(&mut self, id: ServerId) {
+        let server = self.server(id);
+        if let Some((disk, lineage)) = server.faults.unmounted.take() {
+            (server.disk, server.lineage, server.document) = (disk, lineage, None);
+            server.faults.has_seen_damage = server.disk.hides_any();
+            self.trace.event(self.now, &[17, id.0.into()], &[], || format!("END OF FAULT {id}: its disk is mounted"));
+        }
+    }
+
+    /// While a star is not served, the operator puts files back, mounts disks, and restarts those servers.
+    pub(super) fn restore_disks(&mut self) {
+        if !self.settings.damage || !self.plane.state().stars.iter().any(View::is_lost) {
+            return;
+        }
+        for id in (0..self.settings.servers).map(ServerId) {
+            let mounts = self.server(id).faults.unmounted.is_some() && self.can_mount(id);
+            if self.server(id).node.is_some() && (mounts || self.server(id).faults.has_seen_damage) {
+                self.end(id, true, true);
+                self.mount(id);
+                self.server(id).disk.reveal();
+                self.restart(id);
+            }
+        }
+    }
+
+    /// Whether a write must wait, because a server with a cut log would register without the log of another holder. Real servers do
+    /// that after a timeout, and the guarantees name that limit.
+    pub(super) fn lacks_comparison(&mut self, by: ServerId, before: &ClusterState, after: &ClusterState) -> bool {
+        let at = usize::from(by.0);
+        let registers = before.server(by).map(|one| one.incarnation) != after.server(by).map(|one| one.incarnation);
+        if !self.servers[at].faults.is_cut || !registers {
+            return false;
+        }
+        let has_posted = |id: ServerId| before.server(id).is_some_and(|server| server.returning.is_some());
+        let is_compared = |view: &View| view.holders().any(|id| id != by && has_posted(id));
+        let mut views = before.stars.iter().zip(&after.stars);
+        views.any(|(view, next)| next.holders().any(|id| id == by) && !is_compared(view))
+    }
+
+    /// A write to the control plane is done. It must not have given up data without the operator's consent.
+    pub(super) fn check_consent(
+        &mut self,
+        by: ServerId,
+        before: &ClusterState,
+        has_consent: bool,
+    ) -> Result<(), String> {
+        let state = self.plane.state();
+        let server = &mut self.servers[usize::from(by.0)];
+        server.faults.is_cut &= state.server(by).is_none_or(|record| record.incarnation != server.incarnation);
+        if self.settings.sync.is_none() || has_consent || self.plane.has_lost_memory() {
+            return Ok(());
+        }
+        for (view, old) in state.stars.iter().zip(&before.stars) {
+            let is_reset = view.founded > old.founded && self.checks.committed(old.star, old.founded) > Seq(0);
+            let is_older = view.resumed > old.resumed && view.may_lack_writes;
+            // With `sync = "soon"` the first writes of a star may be lost like any others.
+            if (is_reset || is_older) && !(self.settings.syncs_soon && (is_older || self.has_failed_machines)) {
+                let what = if is_reset { "was reset" } else { "has resumed from an older state" };
+                return Err(format!("no loss without consent: star {} {what}", view.star));
+            }
+        }
+        Ok(())
+    }
+}

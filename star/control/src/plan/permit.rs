@@ -1,0 +1,57 @@
+//! The one guard against data loss in the planner.
+//!
+//! Resetting a star and resuming it from one server's copy both discard what other servers may have. Each takes a [`Permit`], and
+//! only this module can make one: from a proof, from the cluster's choice of a weaker guarantee, or from the operator's consent.
+
+use star_core::{
+    ids::{Epoch, Seq, ServerId},
+    view::RecoveryGoal,
+};
+
+use super::resume::proven;
+use crate::view::{Claim, ClusterState, View};
+
+/// Permission to reset a star, or to resume it from a copy.
+#[derive(Debug)]
+pub(super) struct Permit {
+    may_lose_writes: bool,
+}
+
+impl Permit {
+    /// Whether acknowledged writes may be missing afterwards.
+    pub(super) fn may_lose_writes(&self) -> bool {
+        self.may_lose_writes
+    }
+
+    /// The operator has given `--lose-objects`.
+    pub(super) fn by_operator() -> Self {
+        Self { may_lose_writes: true }
+    }
+
+    /// Permits a star without members to start empty: it is new, it lived in memory, or it never had a write.
+    pub(super) fn to_reset(state: &ClusterState, view: &View) -> Option<Self> {
+        let may_lose_writes = match state.recovery_goal(view) {
+            _ if view.founded == Epoch(0) => false,
+            RecoveryGoal::Unguarded => true,
+            RecoveryGoal::Reach { end, is_exact } if end.ready == Seq(0) && view.resumed.is_none() => !is_exact,
+            _ => return None,
+        };
+        Some(Self { may_lose_writes })
+    }
+
+    /// Permits a star without members to resume from a copy that reaches its [`RecoveryGoal`].
+    pub(super) fn to_resume(state: &ClusterState, view: &View, claim: &Claim) -> Option<Self> {
+        match state.recovery_goal(view) {
+            RecoveryGoal::Unguarded | RecoveryGoal::BestCopy => Some(Self { may_lose_writes: true }),
+            RecoveryGoal::Reach { end, is_exact } if claim.covers(view, end) => {
+                Some(Self { may_lose_writes: !is_exact })
+            }
+            _ => None,
+        }
+    }
+
+    /// The mapped stores that provably hold every acknowledged write of a star, each with the permit to resume from it.
+    pub(super) fn of_stores(state: &ClusterState, view: &View) -> impl Iterator<Item = (ServerId, Claim, Self)> {
+        proven(state, view).into_iter().map(|(id, claim)| (id, claim, Self { may_lose_writes: false }))
+    }
+}

@@ -1,0 +1,119 @@
+//! A star whose log is damaged is *detached* from the journal: its state no longer follows from the records.
+//!
+//! The journal gets no record of such a star and keeps all its files, which may hold the last copy of some writes. The server
+//! acknowledges nothing of the star. Once the star is repaired, or other servers hold it, a new snapshot attaches it again.
+
+use star_core::{View, protocol::Effects, store::Store, view::ServerRecord};
+
+use super::{Change, position::Position};
+use crate::{context::Context, message::Message, replica::Replica};
+
+/// Whether a restart would find a star as it is in memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Attachment {
+    /// It would.
+    #[default]
+    Attached,
+    /// It would not. The position is where the star's records end, if that is known.
+    Detached(Option<Position>),
+    /// The store was asked for a snapshot.
+    Requested(Option<Position>),
+    /// The snapshot is being written, and the journal gets records again.
+    Snapshotting,
+    /// The log was found to lack committed writes while the server ran. The server must restart.
+    Failed,
+}
+
+impl Attachment {
+    /// Whether the journal gets the star's records.
+    pub(crate) fn is_writing(self) -> bool {
+        matches!(self, Self::Attached | Self::Snapshotting)
+    }
+
+    /// Whether the star has changed in a way that is not on disk yet.
+    pub(crate) fn awaits_snapshot(self) -> bool {
+        matches!(self, Self::Requested(_) | Self::Snapshotting)
+    }
+
+    /// Where the records of a star end that gets no more of them.
+    pub(super) fn frozen(self) -> Option<Position> {
+        match self {
+            Self::Detached(position) | Self::Requested(position) => position,
+            Self::Attached | Self::Snapshotting | Self::Failed => None,
+        }
+    }
+}
+
+impl Replica {
+    /// Stops writing records, before the star is changed in a way that no record describes.
+    pub(crate) fn detach<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        self.attachment = Attachment::Detached(self.position());
+        cx.store.suspend_snapshots(self.star);
+    }
+
+    /// Asks for the snapshot that attaches a detached star again.
+    pub(crate) fn request_attachment<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        if let Attachment::Detached(position) = self.attachment {
+            self.attachment = Attachment::Requested(position);
+            cx.store.request_snapshot(self.star);
+        }
+    }
+
+    /// Takes the next step towards attachment, if one is due.
+    pub(crate) fn update_attachment<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        match self.attachment {
+            Attachment::Detached(_) if self.may_replace_files(cx) => self.request_attachment(cx),
+            Attachment::Snapshotting if cx.store.has_requested_snapshot(self.star) => {
+                self.attachment = Attachment::Attached;
+            }
+            _ => {}
+        }
+        if self.attachment == Attachment::Attached && self.log_repair.is_some() && self.is_served() {
+            self.log_repair = None;
+        }
+    }
+
+    fn is_served(&self) -> bool {
+        !self.view.members.is_empty() && self.view.last_holders.is_empty()
+    }
+
+    /// Whether the damaged files can hold nothing that is needed: this server has the whole star, or running servers have.
+    fn may_replace_files<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+        let (me, View { learners, .. }) = (cx.me(), &self.view);
+        if learners.contains(&me) {
+            return self.catch_up.is_exact();
+        }
+        // The agent withdraws the claim once it has seen a holder run.
+        let is_withdrawn = |record: &ServerRecord| record.doubtful.iter().all(|claim| claim.star != self.star);
+        let record = cx.shared.cluster.as_ref().and_then(|cluster| cluster.server(me));
+        self.view.is_member(me) || (self.is_served() && record.is_some_and(is_withdrawn))
+    }
+
+    /// A snapshot of the star begins. Returns false if the star may not have one.
+    pub(super) fn attach_for_snapshot<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) -> bool {
+        if let Attachment::Requested(frozen) = self.attachment {
+            self.attachment = Attachment::Snapshotting;
+            self.tally.records = self.tally.records.max(frozen.map_or(0, |frozen| frozen.records));
+            self.mark_discontinuity();
+            self.journaled.committed = self.committed;
+            // Without this snapshot, a replay must not apply what follows to what came before.
+            self.write(cx, Change::Detached, &[]);
+        }
+        self.attachment.is_writing()
+    }
+
+    /// Another server has committed a write that this holder lacks, so its journal was cut short. It serves the star no longer, and
+    /// its next start finds the star damaged.
+    pub(crate) fn fail_as_behind<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        self.leave(cx);
+        self.write(cx, Change::Detached, &[]);
+        self.attachment = Attachment::Failed;
+        cx.store.suspend_snapshots(self.star);
+        cx.store.set_serving(self.star, false);
+        let View { star, epoch, founded, resumed, .. } = self.view;
+        self.view = View { star, epoch, founded, resumed, ..View::default() };
+        self.installed = false;
+        self.peers.clear();
+        self.recount_promised(cx);
+    }
+}

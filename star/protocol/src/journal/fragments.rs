@@ -1,0 +1,111 @@
+//! Fragments: writes of a star that a damaged log still has, but cannot apply because earlier ones are missing.
+//!
+//! Each is named by its seq and by the epoch in whose order it stood. That pair names one write at all servers. So the fragments of
+//! several servers can be merged, and each fills the gaps of the others.
+
+use std::{collections::BTreeMap, ops::Bound};
+
+use bytes::Bytes;
+use star_core::{
+    ids::{Epoch, Seq},
+    view::LogEnd,
+};
+
+use super::Change;
+use crate::message::{Stamp, WriteHead};
+
+/// One write with its value.
+#[derive(Clone, Debug)]
+pub(crate) struct Fragment {
+    pub(crate) stamp: Stamp,
+    pub(crate) head: Option<WriteHead>,
+    pub(crate) value: Bytes,
+}
+
+/// The fragments of one star.
+#[derive(Debug, Default)]
+pub(crate) struct Fragments {
+    writes: BTreeMap<(Seq, Epoch), Fragment>,
+    /// Up to which seq the order of each epoch is known to be committed.
+    committed: BTreeMap<Epoch, Seq>,
+}
+
+impl Fragments {
+    pub(crate) fn insert(&mut self, seq: Seq, epoch: Epoch, fragment: Fragment) {
+        self.writes.entry((seq, epoch)).or_insert(fragment);
+    }
+
+    /// Records that the order of an epoch is committed up to `seq`.
+    pub(crate) fn commit(&mut self, epoch: Epoch, seq: Seq) {
+        let known = self.committed.entry(epoch).or_default();
+        *known = seq.max(*known);
+    }
+
+    /// What is known to be committed of each epoch, the latest epoch first.
+    pub(crate) fn commits(&self) -> impl Iterator<Item = (Epoch, Seq)> {
+        self.committed.iter().rev().map(|(epoch, seq)| (*epoch, *seq))
+    }
+
+    pub(crate) fn is_committed(&self, seq: Seq, epoch: Epoch) -> bool {
+        self.committed.get(&epoch).is_some_and(|committed| seq <= *committed)
+    }
+
+    /// The fragments after this one, in order.
+    pub(crate) fn after(&self, place: (Seq, Epoch)) -> impl Iterator<Item = (Seq, Epoch, &Fragment)> {
+        let later = self.writes.range((Bound::Excluded(place), Bound::Unbounded));
+        later.map(|((seq, epoch), fragment)| (*seq, *epoch, fragment))
+    }
+
+    /// The writes after `committed` that lead to the log `end`, each with whether it is committed; `None` if one is missing.
+    /// Epochs before `history` gave the same seqs to other writes.
+    pub(crate) fn path(&self, committed: Seq, end: LogEnd, history: Epoch) -> Option<Vec<(Fragment, bool)>> {
+        let at = |seq: Seq| {
+            let mut all = self.writes.range((seq, history)..=(seq, Epoch(u64::MAX)));
+            let decided = all.find(|((_, epoch), _)| self.is_committed(seq, *epoch)).map(|(_, write)| (write, true));
+            let of_end = || self.writes.get(&(seq, end.epoch)).filter(|_| end.epoch >= history);
+            let (write, is_committed) = decided.or_else(|| Some((of_end()?, seq <= end.committed)))?;
+            Some((write.clone(), is_committed))
+        };
+        (committed.0 + 1..=end.ready.0).map(Seq).map(at).collect()
+    }
+}
+
+/// Turns the records of a damaged star into fragments.
+#[derive(Debug, Default)]
+pub(super) struct Collector {
+    pub(super) fragments: Fragments,
+    /// The latest writes, one after another. The next position gives them their seqs.
+    unplaced: Vec<Fragment>,
+}
+
+impl Collector {
+    pub(super) fn take_change(&mut self, change: Change<'_>, value: &[u8]) {
+        match change {
+            Change::Ready(stamp, head) => {
+                let (head, value) = (head.map(std::borrow::Cow::into_owned), Bytes::copy_from_slice(value));
+                self.unplaced.push(Fragment { stamp, head, value });
+            }
+            Change::Superseded(epoch, seq) => self.fragments.commit(epoch, seq),
+            Change::Epoch { .. } | Change::Committed(_) | Change::Snapshot(_) => {}
+            Change::Anew
+            | Change::CutAfter(_)
+            | Change::FellBehind(_)
+            | Change::OrderForgotten
+            | Change::Copied(..)
+            | Change::Exact(_)
+            | Change::State(_)
+            | Change::Detached => self.unplaced.clear(),
+        }
+    }
+
+    pub(super) fn take_position(&mut self, end: LogEnd) {
+        for (seq, fragment) in (1..=end.ready.0).rev().zip(self.unplaced.drain(..).rev()) {
+            self.fragments.insert(Seq(seq), end.epoch, fragment);
+        }
+        self.fragments.commit(end.epoch, end.committed);
+    }
+
+    pub(super) fn take_gap(&mut self) {
+        self.unplaced.clear();
+    }
+}

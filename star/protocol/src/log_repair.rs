@@ -1,0 +1,243 @@
+//! Repairs a star of which no server has an intact log, from the fragments of all of them.
+//!
+//! While such a star has no members, each server with a consistent prefix fetches the fragments of the others. If they lead from its
+//! prefix to the [`RecoveryGoal`], it applies them and reports the longer log. The planner then resumes the star from it.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use star_core::{
+    catch_up::take_object,
+    ids::{Epoch, Incarnation, Seq, ServerId},
+    protocol::Effects,
+    repair::patience,
+    store::Store,
+    time::Time,
+    view::{LogEnd, RecoveryGoal},
+};
+
+use super::{
+    context::Context,
+    journal::{Fragment, Fragments, JournalBug},
+    message::{Body, FragmentBatch, FragmentHead, Message, Operation},
+    replica::Replica,
+};
+
+/// The most epochs of which one message says how far they are committed.
+const COMMITS_MAX: usize = 4096;
+
+/// The state of one star's repair.
+#[derive(Debug, Default)]
+pub(crate) struct LogRepair {
+    fragments: Fragments,
+    sources: BTreeMap<ServerId, Source>,
+    /// The goal that the fragments were last found not to reach.
+    unreached: Option<LogEnd>,
+    /// Whether the star has moved beyond what this server first reported.
+    pub(crate) has_advanced: bool,
+}
+
+/// How far the fragments of another server are fetched.
+#[derive(Debug)]
+struct Source {
+    /// Another incarnation may have other files.
+    incarnation: Incarnation,
+    /// The last fragment that has come; `None` once all have.
+    after: Option<(Seq, Epoch)>,
+    asked_at: Option<Time>,
+    repeats: u32,
+}
+
+impl Replica {
+    /// Begins a repair with these fragments, and with the writes that this server holds and does not know to be committed.
+    pub(crate) fn begin_log_repair<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &Context<'_, S, E>,
+        mut fragments: Fragments,
+    ) {
+        self.add_tail(cx, &mut fragments);
+        self.log_repair = Some(Box::new(LogRepair { fragments, ..LogRepair::default() }));
+    }
+
+    fn add_tail<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, fragments: &mut Fragments) {
+        for (seq, stamp) in self.log.iter_after(self.committed).take_while(|(seq, _)| *seq <= self.ready) {
+            let write = self.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
+            let value = write.and_then(|write| write.place).map(|place| Bytes::copy_from_slice(cx.store.placed(place)));
+            let head = write.map(|write| write.head.clone());
+            fragments.insert(seq, self.tally.order, Fragment { stamp: *stamp, head, value: value.unwrap_or_default() });
+        }
+        fragments.commit(self.tally.order, self.committed);
+    }
+
+    /// Fetches and applies fragments while the star has no members, and no server has a copy to resume from.
+    pub(crate) fn repair_log<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        if !self.view.is_lost() || !self.is_journal_in_doubt() {
+            return;
+        }
+        let Some(cluster) = cx.shared.cluster.clone() else { return };
+        let goal = match cluster.recovery_goal(&self.view) {
+            RecoveryGoal::Reach { end, .. } if !cluster.has_copy(&self.view, end) => Some(end),
+            // The operator may choose to continue with what is readable.
+            RecoveryGoal::Unknown => None,
+            _ => return,
+        };
+        if self.log_repair.is_none() {
+            self.begin_log_repair(cx, Fragments::default());
+        }
+        let (me, first) = (cx.me(), (self.committed, Epoch(u64::MAX)));
+        for peer in cluster.present().filter(|peer| peer.id != me && peer.level >= 1) {
+            let Some(repair) = &mut self.log_repair else { return };
+            let new = Source { incarnation: peer.incarnation, after: Some(first), asked_at: None, repeats: 0 };
+            if repair.sources.get(&peer.id).is_none_or(|source| source.incarnation != peer.incarnation) {
+                repair.sources.insert(peer.id, new);
+            }
+            self.ask_for_fragments(cx, peer.id);
+        }
+        if let Some(goal) = goal {
+            self.apply_fragments(cx, goal);
+        }
+    }
+
+    /// Asks a server for its next fragments, unless an answer is still expected.
+    fn ask_for_fragments<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, to: ServerId) {
+        let Some(source) = self.log_repair.as_mut().and_then(|repair| repair.sources.get_mut(&to)) else { return };
+        let timeout = patience(cx.config.repair_after, source.repeats, 0);
+        let is_due = source.asked_at.is_none_or(|at| cx.now.since(at) >= timeout);
+        if let Some(after) = source.after.filter(|_| is_due) {
+            source.repeats += u32::from(source.asked_at.replace(cx.now).is_some());
+            self.send(cx, to, Body::AskFragments { after });
+        }
+    }
+
+    pub(crate) fn on_ask_fragments<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        from: ServerId,
+        after: (Seq, Epoch),
+    ) {
+        if !self.view.is_lost() {
+            return; // The asker repeats its question.
+        }
+        if self.log_repair.is_none() {
+            self.begin_log_repair(cx, Fragments::default());
+        }
+        let Some(LogRepair { fragments, .. }) = self.log_repair.as_deref() else { return };
+        let commits = fragments.commits().take(COMMITS_MAX).collect();
+        let mut batch = FragmentBatch { after, writes: Vec::new(), commits, is_last: true };
+        let mut values = Vec::new();
+        for (seq, epoch, Fragment { stamp, head, value }) in fragments.after(after) {
+            if values.len() >= cx.config.part_bytes || batch.writes.len() >= cx.config.part_entries {
+                batch.is_last = false;
+                break;
+            }
+            let (stamp, head, value_bytes) = (*stamp, head.clone(), value.len() as u32);
+            batch.writes.push(FragmentHead { seq, epoch, stamp, head, value_bytes });
+            values.extend_from_slice(value);
+        }
+        cx.effects.send(from, &Message { tail: values.into(), ..self.message(Body::Fragments(batch)) });
+    }
+
+    pub(crate) fn on_fragments<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        from: ServerId,
+        batch: FragmentBatch,
+        values: &Bytes,
+    ) {
+        let Some(repair) = &mut self.log_repair else { return };
+        let Some(source) = repair.sources.get_mut(&from).filter(|source| source.after == Some(batch.after)) else {
+            return; // A late answer.
+        };
+        if batch.writes.iter().map(|write| write.value_bytes as usize).sum::<usize>() != values.len() {
+            return;
+        }
+        let last = batch.writes.last().map(|write| (write.seq, write.epoch));
+        (source.after, source.asked_at, source.repeats) = (last.filter(|_| !batch.is_last), None, 0);
+        let mut values = values.clone();
+        for FragmentHead { seq, epoch, stamp, head, value_bytes } in batch.writes {
+            repair.fragments.insert(seq, epoch, Fragment { stamp, head, value: values.split_to(value_bytes as usize) });
+        }
+        batch.commits.into_iter().for_each(|(epoch, seq)| repair.fragments.commit(epoch, seq));
+        if batch.is_last {
+            repair.unreached = None;
+        }
+        self.ask_for_fragments(cx, from);
+    }
+
+    /// Whether the writes of the star's present history can be applied to what this server holds.
+    fn is_prefix(&self) -> bool {
+        let is_empty = self.committed == Seq(0) && self.view.resumed.is_none();
+        is_empty || self.journaled.taken_over >= self.view.history()
+    }
+
+    /// Applies the fragments that lead to `goal`, if none is missing.
+    fn apply_fragments<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, goal: LogEnd) {
+        if !self.is_prefix() || self.log_end().covers(goal) {
+            return;
+        }
+        let Some(repair) = self.log_repair.as_mut().filter(|repair| repair.unreached != Some(goal)) else { return };
+        repair.unreached = Some(goal);
+        let mut path = repair.fragments.path(self.committed, goal, self.view.history());
+        if path.is_none() && cx.config.slips(JournalBug::MissingFragmentSkipped) {
+            let all = repair.fragments.after((self.committed, Epoch(u64::MAX)));
+            path = Some(all.map(|(.., fragment)| (fragment.clone(), true)).collect());
+        }
+        let Some(path) = path else { return };
+        repair.has_advanced = true;
+        self.detach(cx);
+        self.forget_tail(cx, |_| true);
+        if self.committed == Seq(0) {
+            self.forget_objects(cx);
+        }
+        let (taken_over, no_space) = (self.journaled.taken_over, cx.shared.counters.no_space);
+        for (Fragment { stamp, head, value }, is_committed) in path {
+            self.redo_ready(cx, stamp, head, &value);
+            if cx.shared.counters.no_space > no_space {
+                self.forget_tail(cx, |_| true);
+                break;
+            }
+            if is_committed {
+                self.commit_to(cx, self.ready);
+            }
+        }
+        (self.tally.order, self.journaled.taken_over) = (goal.epoch, taken_over.max(goal.epoch));
+        if cx.config.slips(JournalBug::MissingFragmentSkipped) {
+            (self.committed, self.ready, self.log) = (goal.ready, goal.ready, star_core::log::Log::after(goal.ready));
+        }
+        self.note_journal(cx, cx.shared.cluster_mark);
+        if self.log_end().covers(goal) {
+            cx.shared.counters.logs_repaired += 1;
+            self.request_attachment(cx);
+        }
+    }
+
+    /// Applies the fragments of the epochs from `history` on, although some are missing. Only where the loss of those is accepted.
+    pub(crate) fn apply_readable_fragments<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        history: Epoch,
+    ) {
+        let Some(repair) = self.log_repair.take() else { return };
+        let fragments = &repair.fragments;
+        let later = || fragments.after((self.committed, Epoch(u64::MAX))).filter(|(_, epoch, _)| *epoch >= history);
+        // What the latest order has beyond its committed part may have been acknowledged too.
+        let latest = later().map(|(_, epoch, _)| epoch).max();
+        let counts =
+            |(seq, epoch, _): &(Seq, Epoch, &Fragment)| fragments.is_committed(*seq, *epoch) || Some(*epoch) == latest;
+        let writes: Vec<&Fragment> = later().filter(counts).map(|(.., fragment)| fragment).collect();
+        if !writes.is_empty() {
+            self.detach(cx);
+        }
+        for Fragment { stamp, head, value } in writes {
+            let (Some(version), Some(head)) = (stamp.effect(), head) else { continue };
+            self.version_floor = self.version_floor.max(version);
+            if let Operation::Set(encoding) = head.operation {
+                let is_stored =
+                    take_object(cx.store, &head.key, (version, encoding), head.value_bytes, &mut value.clone());
+                cx.shared.counters.no_space += u64::from(!is_stored);
+            } else {
+                cx.store.remove(&head.key, false);
+            }
+        }
+    }
+}

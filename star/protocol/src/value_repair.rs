@@ -1,0 +1,227 @@
+//! Fetches a value that is damaged on this server's disk from another server.
+//!
+//! Any server's copy of the same version will do, because the store compares its digest. So no epoch matters here. Reads of the key
+//! wait for the repair, and all other keys are served meanwhile.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use star_core::{
+    collections::Set,
+    error::ErrorCode,
+    ids::{ServerId, Version},
+    key::Key,
+    message::ResponseBody,
+    protocol::Effects,
+    repair::patience,
+    store::{Store, ValueFault},
+    time::Time,
+};
+
+use super::{
+    context::Context,
+    message::{Body, Message},
+    node::StarNode,
+    replica::Replica,
+};
+
+/// For how long reads get the result of a repair that has failed, before the servers are asked again.
+const FAILURE_KEPT: Duration = Duration::from_secs(2);
+
+/// The most repairs that begin in a tick without a read that waits for them.
+const BACKGROUND_MAX: usize = 16;
+
+/// The pause between two passes over the damaged keys.
+const PASS_PAUSE: Duration = Duration::from_secs(5);
+
+/// The repairs of one star's values.
+#[derive(Debug, Default)]
+pub(crate) struct ValueRepairs {
+    repairs: BTreeMap<Key, Repair>,
+    /// The questions of other servers that wait for this server's disk.
+    questions: Vec<(ServerId, Key, Version)>,
+}
+
+#[derive(Debug)]
+struct Repair {
+    version: Version,
+    value_bytes: u32,
+    /// The servers that are still to answer. The first one has been asked. Empty once the repair has failed.
+    sources: VecDeque<ServerId>,
+    /// The servers that have not answered.
+    silent: Vec<ServerId>,
+    /// When the latest question was sent, or the repair failed.
+    at: Time,
+}
+
+/// Where the pass over the damaged keys is.
+#[derive(Debug, Default)]
+pub(crate) struct RepairPass {
+    after: Option<Key>,
+    paused_until: Time,
+}
+
+impl ValueRepairs {
+    /// The keys for which no server has just supplied a copy.
+    pub(crate) fn failed(&self) -> Set<Key> {
+        self.repairs.iter().filter(|(_, repair)| repair.sources.is_empty()).map(|(key, _)| key.clone()).collect()
+    }
+
+    fn in_flight(&self) -> usize {
+        self.repairs.values().filter(|repair| !repair.sources.is_empty()).count()
+    }
+}
+
+impl Replica {
+    /// Has a damaged value repaired. Returns the refusal for its readers if that has failed.
+    pub(crate) fn repair_value<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        key: &Key,
+    ) -> Option<ResponseBody> {
+        let summary = cx.store.summary(key)?;
+        if self.value_repairs.repairs.get(key).is_none_or(|repair| repair.version != summary.version) {
+            let servers = cx.shared.cluster.iter().flat_map(|cluster| cluster.present());
+            let mut sources: Vec<ServerId> =
+                servers.filter(|server| server.id != cx.me() && server.level >= 1).map(|server| server.id).collect();
+            sources.sort_by_key(|id| (!self.view.is_member(*id), !self.view.learners.contains(id)));
+            let (version, value_bytes) = (summary.version, summary.value_bytes as u32);
+            let repair = Repair { version, value_bytes, sources: sources.into(), silent: Vec::new(), at: cx.now };
+            self.value_repairs.repairs.insert(key.clone(), repair);
+            self.ask_for_value(cx, key);
+        }
+        let repair = self.value_repairs.repairs.get(key).filter(|repair| repair.sources.is_empty())?;
+        let (name, cluster) = (&cx.config.name, cx.shared.cluster.as_ref()?);
+        let released =
+            cluster.present().filter(|server| server.level == 0 && server.id != cx.me()).map(|server| server.id);
+        let silent = cluster.names(repair.silent.iter().copied().chain(released));
+        Some(if silent.is_empty() {
+            let text = format!(
+                "the value of {key:?} is damaged on the disk of {name}, and no other server has a readable copy. Write the object \
+                 again, for example from a backup, or delete it"
+            );
+            ResponseBody::error(ErrorCode::Damaged, text)
+        } else {
+            let text = format!(
+                "the value of {key:?} is damaged on the disk of {name}, and these servers have not answered with their copy: \
+                 {silent}. Start them, or write the object again"
+            );
+            ResponseBody::error(ErrorCode::NotServing, text)
+        })
+    }
+
+    fn ask_for_value<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, key: &Key) {
+        let Some(repair) = self.value_repairs.repairs.get_mut(key) else { return };
+        repair.at = cx.now;
+        if let (Some(source), version) = (repair.sources.front().copied(), repair.version) {
+            self.send(cx, source, Body::AskValue { key: key.clone(), version });
+        }
+    }
+
+    /// The server that was asked has no copy, or has not answered.
+    fn ask_next_source<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, key: &Key) {
+        let Some(repair) = self.value_repairs.repairs.get_mut(key) else { return };
+        repair.sources.pop_front();
+        let has_failed = repair.sources.is_empty();
+        self.ask_for_value(cx, key);
+        if has_failed {
+            self.on_fetched(cx, &Set::from_iter([key.clone()]));
+        }
+    }
+
+    pub(crate) fn on_ask_value<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        from: ServerId,
+        key: Key,
+        version: Version,
+    ) {
+        let has_version = cx.store.look_up(&key).0 == Some(version);
+        let tail = match cx.store.value_fault(&key) {
+            _ if !has_version => None,
+            Some(ValueFault::Damaged) => None,
+            Some(_) => return, // The copy may be sound, so the asker must not take it for lost.
+            None if cx.store.missing_bytes(&key, false) > 0 => {
+                let question = (from, key, version);
+                if !self.value_repairs.questions.contains(&question) {
+                    self.value_repairs.questions.push(question);
+                }
+                return;
+            }
+            None => cx.store.get(&key).object.map(|object| Bytes::copy_from_slice(object.value)),
+        };
+        let body = Body::Value { key, version, is_found: tail.is_some() };
+        cx.effects.send(from, &Message { tail: tail.unwrap_or_default(), ..self.message(body) });
+    }
+
+    /// Answers the questions of other servers for values that have come from the disk.
+    pub(crate) fn answer_value_questions<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        keys: &Set<Key>,
+    ) {
+        let fetched: Vec<_> = self.value_repairs.questions.extract_if(.., |(_, key, _)| keys.contains(key)).collect();
+        fetched.into_iter().for_each(|(from, key, version)| self.on_ask_value(cx, from, key, version));
+    }
+
+    /// Another server answers with its copy, or without one.
+    pub(crate) fn on_value<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        from: ServerId,
+        (key, version): (&Key, Version),
+        value: Option<&[u8]>,
+    ) {
+        let repair = self.value_repairs.repairs.get(key).filter(|repair| repair.version == version);
+        let is_awaited = repair.is_some_and(|repair| repair.sources.front() == Some(&from));
+        if value.is_some_and(|value| cx.store.repair_value(key, version, value)) {
+            self.value_repairs.repairs.remove(key);
+        } else if is_awaited {
+            self.ask_next_source(cx, key);
+        }
+    }
+
+    /// Handles the timeouts of repairs.
+    pub(crate) fn expire_value_repairs<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        let repairs = &mut self.value_repairs.repairs;
+        repairs.retain(|_, repair| !repair.sources.is_empty() || cx.now.since(repair.at) < FAILURE_KEPT);
+        let mut late = Vec::new();
+        for (key, repair) in repairs {
+            let is_late = cx.now.since(repair.at) >= patience(cx.config.repair_after, 3, repair.value_bytes);
+            if let Some(source) = repair.sources.front().filter(|_| is_late) {
+                repair.silent.push(*source);
+                late.push(key.clone());
+            }
+        }
+        late.iter().for_each(|key| self.ask_next_source(cx, key));
+    }
+}
+
+impl<S: Store> StarNode<S> {
+    /// Begins repairs of the damaged values that no client reads.
+    pub(crate) fn repair_values<E: Effects<Message>>(&mut self, effects: &mut E) {
+        let pass = &mut self.shared.repair_pass;
+        if self.shared.now < pass.paused_until {
+            return;
+        }
+        let in_flight: usize = self.replicas.iter().map(|replica| replica.value_repairs.in_flight()).sum();
+        let count = BACKGROUND_MAX.saturating_sub(in_flight);
+        let keys = self.store.damaged_keys(pass.after.as_ref(), count);
+        if keys.len() < count {
+            if pass.after.take().is_some() || !keys.is_empty() {
+                pass.paused_until = self.shared.now + PASS_PAUSE;
+            }
+        } else if let Some(last) = keys.last() {
+            pass.after = Some(last.clone());
+        }
+        for key in keys {
+            let (replica, mut cx) = self.parts(key.star(self.config.stars).0.into(), effects);
+            if replica.view.exists() {
+                replica.repair_value(&mut cx, &key);
+            }
+        }
+    }
+}
