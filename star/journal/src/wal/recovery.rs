@@ -263,6 +263,11 @@ impl Recovered {
         if last < first {
             return;
         }
+        if place.is_none() && self.damaged.is_empty() {
+            // Snapshots have replaced these batches, and any checkpoint among them.
+            self.last = last;
+            return self.push_gap();
+        }
         if let Some(place) = place {
             let what =
                 if first == last { format!("batch {first} is") } else { format!("batches {first} to {last} are") };
