@@ -39,6 +39,8 @@ mod snapshot;
 mod snapshot_writer;
 mod space;
 mod start;
+#[cfg(test)]
+mod tests;
 mod value_log;
 mod wal;
 mod wal_writer;
