@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
 use clap::builder::styling::Style;
+use serde::Serialize;
 use star_core::{
     status::ServerStatus,
     store::{JournalUsage, ReaderIo, ReadersUsage},
@@ -14,7 +15,7 @@ use crate::{
     connection,
     error::{CliResult, Exit},
     output, settings,
-    status::{self, ClusterStatus, ServerLine, UP},
+    status::{self, ClusterStatus, Health, ServerLine, UP},
 };
 
 const EXAMPLES: &str = "\
@@ -22,7 +23,8 @@ States of a server: up, starting (no views yet), joining (not serving all of its
 no lease (answers no reads), no answer (it listens, but says nothing), down.
 Where a server copies stars from others it is said how many objects it has, of how many that others have in as many stars.
 On disk and sync: what the journal takes of its disk, and how long it took lately to bring writes there.
-Exit code 1: no server answers.";
+Below the tables: damaged journals, repairs, the last scrub pass, and why a star is not served.
+Exit code 1: no server answers, or a star that once had members has none.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -35,14 +37,24 @@ pub(crate) struct StatusArgs {
     timeout: Duration,
 }
 
+/// The output of `--json`.
+#[derive(Serialize)]
+struct Report<'a> {
+    #[serde(flatten)]
+    cluster: &'a ClusterStatus,
+    #[serde(flatten)]
+    health: &'a Health,
+}
+
 pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let config = settings::load(global)?;
     let known = connection::servers(&args.connect, &config);
     let mut cluster = connection::runtime()?.block_on(status::gather(&known, args.timeout));
     // Those that were asked for by address are shown in any case.
     let strangers = if args.connect.is_empty() { cluster.take_out_strangers() } else { Vec::new() };
+    let health = Health::of(&cluster);
     if global.json {
-        output::json_line(&cluster)?;
+        output::json_line(&Report { cluster: &cluster, health: &health })?;
     } else {
         print(&cluster)?;
         if !strangers.is_empty() {
@@ -51,7 +63,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
         }
     }
     if cluster.servers.iter().any(|server| server.own.is_some()) {
-        return Ok(Exit::Done);
+        return Ok(if health.has_lost_star() { Exit::Error } else { Exit::Done });
     }
     output::note("no server answers: is the cluster running? `star up` starts one");
     Ok(Exit::Error)
@@ -96,7 +108,8 @@ pub(super) fn print(cluster: &ClusterStatus) -> std::io::Result<()> {
         ))?;
     }
     let noted = cluster.servers.iter().filter_map(|server| Some((&server.name, server.note.as_ref()?)));
-    noted.into_iter().try_for_each(|(name, note)| output::line(format!("{name}: {note}")))
+    noted.into_iter().try_for_each(|(name, note)| output::line(format!("{name}: {note}")))?;
+    Health::of(cluster).lines().into_iter().try_for_each(output::line)
 }
 
 /// How the servers answer reads, which is nearly always the same way.

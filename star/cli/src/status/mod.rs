@@ -1,6 +1,7 @@
 //! What servers say of themselves, and the picture of the cluster that it gives.
 
 mod arrivals;
+mod health;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -15,6 +16,7 @@ use star_core::{
 use tokio::task::JoinSet;
 
 pub use self::arrivals::Arrival;
+pub(crate) use self::health::Health;
 
 /// The cluster in the form of `star status --json`.
 #[derive(Clone, Debug, Serialize)]
@@ -266,7 +268,7 @@ fn sort_by_machine(lines: &mut [ServerLine]) {
 }
 
 /// The newest view of each star that any server knows.
-fn stars(lines: &[ServerLine]) -> Vec<StarLine> {
+fn newest_views(lines: &[ServerLine]) -> impl Iterator<Item = (&ClusterState, &View)> {
     let mut newest: BTreeMap<u16, (&ClusterState, &View)> = BTreeMap::new();
     for cluster in states(lines) {
         for view in &cluster.stars {
@@ -276,8 +278,11 @@ fn stars(lines: &[ServerLine]) -> Vec<StarLine> {
             }
         }
     }
-    newest
-        .into_values()
+    newest.into_values()
+}
+
+fn stars(lines: &[ServerLine]) -> Vec<StarLine> {
+    newest_views(lines)
         .map(|(cluster, view)| {
             let name = |id: &ServerId| cluster.server(*id).map_or_else(|| id.to_string(), |server| server.name.clone());
             let names = |ids: &[ServerId]| {
