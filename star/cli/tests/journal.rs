@@ -67,10 +67,10 @@ fn a_journal_is_shown_checked_and_dumped_and_not_changed() {
         damaged.stdout.contains("log-1 is damaged: ") && damaged.stdout.contains(" 1 damaged places"),
         "{damaged:#?}"
     );
-    assert!(damaged.stderr.contains("copies its objects from others"), "{damaged:#?}");
+    assert!(damaged.stderr.contains("repairs the rest from other servers"), "{damaged:#?}");
     assert_eq!(damaged.stdout.matches(" 0 damaged places").count(), 2, "{damaged:#?}");
     assert!(place.run(&["store", "stat", path]).expect(0).stdout.contains("damaged: "));
-    place.run(&["store", "dump", path]).expect(1);
+    assert!(place.run(&["store", "dump", path]).expect(1).stderr.contains("star store salvage"));
 
     let no_journal = place.run(&["store", "stat", "."]).expect(1);
     assert!(no_journal.stderr.contains("a journal is a directory"), "{no_journal:#?}");

@@ -486,7 +486,7 @@ impl<S: Store> StarNode<S> {
 }
 
 /// While a journal is read back, nobody hears anything.
-struct Nobody;
+pub(crate) struct Nobody;
 
 impl Effects<Message> for Nobody {
     fn send(&mut self, _to: ServerId, _message: &Message) {}

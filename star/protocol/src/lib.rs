@@ -28,6 +28,7 @@ mod repair;
 pub mod replica;
 mod resume;
 mod ring;
+pub mod salvage;
 mod sessions;
 mod slow;
 mod sounding;

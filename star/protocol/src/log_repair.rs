@@ -29,7 +29,7 @@ const COMMITS_MAX: usize = 4096;
 /// The state of one star's repair.
 #[derive(Debug, Default)]
 pub(crate) struct LogRepair {
-    fragments: Fragments,
+    pub(crate) fragments: Fragments,
     sources: BTreeMap<ServerId, Source>,
     /// The goal that the fragments were last found not to reach.
     unreached: Option<LogEnd>,

@@ -1,6 +1,8 @@
 //! Journals of servers that are stopped.
 
 use std::{
+    borrow::Cow,
+    collections::BTreeMap,
     io::ErrorKind,
     path::{Path, PathBuf},
     time::{Duration, UNIX_EPOCH},
@@ -10,9 +12,10 @@ use serde_json::json;
 use star::protocol::{NodeConfig, Recovered, StarNode};
 use star_core::{
     Clock, Incarnation, ServerId,
-    store::{MemoryStore, Store},
+    key::Key,
+    store::{MemoryStore, Object, Store, Summary},
 };
-use star_objstore::journal::{Journal, JournalError};
+use star_objstore::journal::{Body, Entry, Journal, JournalError};
 
 use super::print_object;
 use crate::{
@@ -23,6 +26,8 @@ use crate::{
 
 /// What a server does with a journal that does not count.
 const IGNORED: &str = "a server drops it, and goes on with its mapped store, or with copies from others";
+
+const SALVAGE: &str = "`star store salvage DIR... FILE` writes what the cluster's journals still have as a backup";
 
 /// A journal that no server uses meanwhile.
 pub(super) struct Opened {
@@ -37,25 +42,104 @@ impl Opened {
         Ok(Self { path: path.to_owned(), journal, damage })
     }
 
+    pub(super) fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    /// Returns the name of its directory, which is the server's name unless it was copied.
+    pub(super) fn name(&self) -> String {
+        self.path.file_stem().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
+    /// Returns false if writes may be missing at the end although the log shows no gap.
+    pub(super) fn has_end(&self) -> bool {
+        let is_given_up = self.damage.len() > self.journal.damage().len();
+        !(self.journal.lacks_end() || self.journal.is_incomplete() || is_given_up)
+    }
+
     /// What it says of its server. Where something is damaged, what the rest says.
-    fn look(&self) -> Result<Recovered, JournalError> {
+    pub(super) fn look(&self) -> Result<Recovered, JournalError> {
         Recovered::look(self.journal.states().chain(self.journal.batches())).map_err(|what| self.damaged(what))
     }
 
-    /// The objects, as a server finds them that goes on from the journal.
-    fn objects(&self) -> Result<MemoryStore, JournalError> {
-        let stars = self.look()?.cluster.map_or(1, |cluster| cluster.stars.len() as u16);
-        self.journal.check_snapshots(stars)?;
+    /// Replays the journal as a server does. Values in value files stay there: the store has only their digests, as for damaged values.
+    pub(super) fn replay(&self, stars: u16) -> Result<(StarNode<MemoryStore>, Recovered), JournalError> {
         let mut store = MemoryStore::new(stars, u64::MAX);
-        self.journal.restore_to(&mut store)?;
+        for entry in self.journal.objects().flat_map(|(_, objects)| objects) {
+            let Entry { key, encoding, version, body } = entry?;
+            let stored = match body {
+                Body::Here(value) => store.place(&key, encoding, value.len()).map(|place| {
+                    store.fill(place, 0, value);
+                    store.publish(&key, place, version, false);
+                }),
+                Body::Stored(stored) => {
+                    store.publish_damaged(&key, encoding, Summary { version, value_bytes: 0, digest: stored.digest })
+                }
+            };
+            stored.map_err(|_| self.journal.no_room(u64::MAX))?;
+        }
         let config = NodeConfig { is_durable: true, ..NodeConfig::new(ServerId::default(), "", Incarnation(1), stars) };
-        let recovered = StarNode::recover(Clock.now(), config, store, self.journal.states(), self.journal.batches());
-        Ok(recovered.map_err(|what| self.damaged(what))?.0.into_store())
+        StarNode::recover_with_gaps(Clock.now(), config, store, self.journal.states(), self.journal.log())
+            .map_err(|what| self.damaged(what))
+    }
+
+    fn contents(&self) -> Result<Contents<'_>, JournalError> {
+        let stars = self.look()?.cluster.map(|cluster| cluster.stars.len() as u16);
+        if stars.is_none() && !self.damage.is_empty() {
+            return Err(self.damaged("it has no readable record of its cluster".to_owned()));
+        }
+        let (node, recovered) = self.replay(stars.unwrap_or(1))?;
+        let damaged_stars = recovered.logs.iter().filter(|(_, log)| log.is_damaged()).map(|(star, _)| star.0).collect();
+        let entries = self.journal.objects().flat_map(|(_, objects)| objects).flatten();
+        let stored = entries.filter(|entry| matches!(entry.body, Body::Stored(_)));
+        let stored = stored.map(|entry| (entry.key.clone(), entry)).collect();
+        Ok(Contents { journal: &self.journal, store: node.into_store(), stored, damaged_stars })
     }
 
     fn damaged(&self, what: String) -> JournalError {
         JournalError::Damaged { path: self.path.clone(), what }
     }
+}
+
+/// The objects of a replayed journal.
+struct Contents<'j> {
+    journal: &'j Journal,
+    store: MemoryStore,
+    /// The snapshots' objects whose values are in value files.
+    stored: BTreeMap<Key, Entry<'j>>,
+    /// The stars that have lost records.
+    damaged_stars: Vec<u16>,
+}
+
+impl Contents<'_> {
+    /// Returns an object's value; `None` if it is unreadable.
+    fn value(&self, key: &Key) -> Option<Cow<'_, [u8]>> {
+        if self.store.value_fault(key).is_none() {
+            return self.store.get(key).object.map(|object| Cow::Borrowed(object.value));
+        }
+        let summary = self.store.summary(key)?;
+        let is_current = |entry: &&Entry<'_>| (entry.version, digest_of(entry)) == (summary.version, summary.digest);
+        self.journal.value_of(self.stored.get(key).filter(is_current)?).ok()
+    }
+
+    /// Reads every value, and returns the keys of the unreadable ones.
+    fn damaged_values(&self) -> Vec<String> {
+        let keys = self.store.objects().map(|(key, ..)| key);
+        keys.filter(|key| self.value(key).is_none()).map(|key| key.as_str().to_owned()).collect()
+    }
+}
+
+/// Returns the digest of a snapshot's object without reading a value file.
+pub(super) fn digest_of(entry: &Entry<'_>) -> u64 {
+    match entry.body {
+        Body::Here(value) => Object { value, encoding: entry.encoding, version: entry.version }.digest(),
+        Body::Stored(stored) => stored.digest,
+    }
+}
+
+fn lost_records(stars: &[u16]) -> String {
+    let stars: Vec<String> = stars.iter().map(u16::to_string).collect();
+    format!("stars with lost records: {}", stars.join(" "))
 }
 
 /// Why a journal cannot be opened, and what may help.
@@ -80,14 +164,21 @@ pub(super) fn stat(global: &GlobalArgs, opened: &Opened) -> CliResult {
     let (snapshots, snapshot_bytes) =
         journal.snapshots().fold((0, 0), |(count, sum), (_, bytes)| (count + 1, sum + bytes));
     let (batches, run) = (journal.batches().count() as u64, runs.iter().max());
+    // Only damage is worth a replay. A deleted snapshot is in no list of damage.
+    let stars = cluster.as_ref().map_or(0, |cluster| cluster.stars.len() as u16);
+    let is_suspect = !journal.is_incomplete() && (!damage.is_empty() || journal.check_snapshots(stars).is_err());
+    let damaged_stars =
+        if is_suspect { opened.contents().ok().map(|found| found.damaged_stars) } else { Some(Vec::new()) };
+    let is_intact = damage.is_empty() && damaged_stars.as_ref().is_some_and(Vec::is_empty);
     if global.json {
         output::json_line(&json!({
             "journal": path.display().to_string(),
             "in_use": false,
-            "counts": !journal.is_incomplete() && damage.is_empty(),
+            "counts": !journal.is_incomplete() && is_intact,
             "incomplete": journal.is_incomplete(),
             "lacks_end": journal.lacks_end(),
-            "damaged": !damage.is_empty(),
+            "damaged": !is_intact,
+            "damaged_stars": damaged_stars,
             "cluster": cluster.as_ref().map(|cluster| &cluster.cluster),
             "stars": cluster.as_ref().map(|cluster| cluster.stars.len()),
             "incarnation": run.map(|run| run.0),
@@ -110,7 +201,10 @@ pub(super) fn stat(global: &GlobalArgs, opened: &Opened) -> CliResult {
     output::line(format!("  log {} in {} batches", output::bytes(journal.log_bytes()), output::count(batches)))?;
     output::line(format!("  snapshots {}, of {snapshots} stars", output::bytes(snapshot_bytes)))?;
     output::line(format!("  large values {}", output::bytes(journal.value_bytes())))?;
-    output::line(match (journal.is_incomplete(), damage.is_empty()) {
+    if let Some(stars) = damaged_stars.filter(|stars| !stars.is_empty()) {
+        output::line(format!("  {}", lost_records(&stars)))?;
+    }
+    output::line(match (journal.is_incomplete(), is_intact) {
         (true, _) => format!("  does not count (it has the file `incomplete`): {IGNORED}"),
         (false, false) => "  damaged: `star store verify` says where".to_owned(),
         (false, true) if journal.lacks_end() => {
@@ -130,32 +224,53 @@ fn date(run: Incarnation) -> String {
 pub(super) fn verify(global: &GlobalArgs, opened: &Opened) -> CliResult {
     let Opened { path, journal, damage } = opened;
     let mut damage: Vec<String> = damage.iter().map(ToString::to_string).collect();
-    let mut objects = None;
-    if damage.is_empty() && !journal.is_incomplete() {
-        match opened.objects() {
-            Ok(store) => objects = Some(store.usage().objects),
-            Err(error) => damage.push(error.to_string()),
+    let (mut objects, mut stars, mut values, mut is_replayed) = (None, Vec::new(), Vec::new(), true);
+    if !journal.is_incomplete() {
+        match opened.contents() {
+            Ok(contents) => {
+                values = contents.damaged_values();
+                stars = contents.damaged_stars;
+                if damage.is_empty() && !stars.is_empty() {
+                    damage.push("a snapshot or a part of the log is missing".to_owned());
+                }
+                damage.extend(values.iter().map(|key| format!("the value of {key:?} cannot be read")));
+                objects = damage.is_empty().then(|| contents.store.usage().objects);
+            }
+            Err(error) => {
+                is_replayed = false;
+                damage.push(error.to_string());
+            }
         }
     }
     let (path, batches) = (path.display().to_string(), journal.batches().count() as u64);
     if global.json {
-        let incomplete = journal.is_incomplete();
-        let line = json!({"journal": path, "objects": objects, "batches": batches, "incomplete": incomplete, "damage": damage});
-        output::json_line(&line)?;
+        output::json_line(&json!({
+            "journal": path,
+            "objects": objects,
+            "batches": batches,
+            "incomplete": journal.is_incomplete(),
+            "damage": damage,
+            "damaged_stars": stars,
+            "damaged_values": values,
+        }))?;
     } else {
         let objects = objects.map(|objects| format!("{} objects and ", output::count(objects))).unwrap_or_default();
         let batches = output::count(batches);
         output::line(format!("{path}: {objects}{batches} batches whole, {} damaged places", damage.len()))?;
         damage.iter().try_for_each(|one| output::line(format!("  {one}")))?;
+        if !stars.is_empty() {
+            output::line(format!("  {}", lost_records(&stars)))?;
+        }
     }
     if journal.is_incomplete() {
         output::note(format!("the journal does not count: {IGNORED}"));
-    } else if !opened.damage.is_empty() {
-        output::note(format!(
-            "a server that starts with the journal puts it aside as {path}.damaged-N, and copies its objects from others"
-        ));
+    } else if !is_replayed {
+        output::note(format!("keep the journal. If no other server has its objects, {SALVAGE}"));
     } else if !damage.is_empty() {
-        output::note("move the journal away before its server starts: the server then copies its objects from others");
+        output::note(format!(
+            "start its server: it keeps the journal, serves the intact stars, and repairs the rest from other servers. If that \
+             fails, {SALVAGE}"
+        ));
     }
     Ok(if damage.is_empty() { Exit::Done } else { Exit::Error })
 }
@@ -166,13 +281,23 @@ pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult 
         let message = format!("the journal {} does not have all objects: it has the file `incomplete`", path.display());
         return Err(CliError::new(message).hint("the mapped store of its server has them: star store dump FILE"));
     }
+    let refuse = |error: JournalError| CliError::from(error).hint(SALVAGE);
     if !opened.damage.is_empty() {
-        return Err(CliError::from(opened.damage.remove(0)).hint("`star store verify` names all damage"));
+        return Err(refuse(opened.damage.remove(0)));
     }
-    let store = opened.objects()?;
-    for (key, version, value) in store.objects().filter(|(key, ..)| key.as_str().starts_with(prefix)) {
-        let encoding = store.get(key).object.map_or_else(Default::default, |object| object.encoding);
-        print_object(global, key.as_str(), value, encoding, version)?;
+    let contents = opened.contents().map_err(refuse)?;
+    if !contents.damaged_stars.is_empty() {
+        return Err(refuse(opened.damaged(lost_records(&contents.damaged_stars))));
+    }
+    let unreadable = |key: &str| refuse(opened.damaged(format!("the value of {key:?} cannot be read")));
+    // A partial dump could be taken for a whole one, so all values are checked first.
+    if let Some(key) = contents.damaged_values().first() {
+        return Err(unreadable(key));
+    }
+    let store = &contents.store;
+    for (key, version, _) in store.objects().filter(|(key, ..)| key.as_str().starts_with(prefix)) {
+        let value = contents.value(key).ok_or_else(|| unreadable(key.as_str()))?;
+        print_object(global, key.as_str(), &value, store.encoding_of(key).unwrap_or_default(), version)?;
     }
     let open = store.dirty_keys().filter(|key| key.as_str().starts_with(prefix)).count() as u64;
     if open > 0 {

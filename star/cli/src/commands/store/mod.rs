@@ -2,6 +2,7 @@
 
 mod journal;
 mod mapped;
+mod salvage;
 
 use std::{
     fs, io,
@@ -25,8 +26,9 @@ Examples:
   star store verify /dev/shm/star/star/a        checksums of all objects; exit code 1 if something is damaged
   star store verify .star/journal/star/a        the journal of a server that is stopped
   star store dump /dev/shm/star/star/a --json   every object, as `star get --json` shows it
-A FILE that is a directory is a journal. Its server must be stopped, and cannot start meanwhile. To verify or dump a journal
-takes as much memory as its objects have bytes.
+  star store salvage .star/journal/star/* FILE  a backup of what damaged journals still have
+A FILE that is a directory is a journal. Its server must be stopped, and cannot start meanwhile. Reading a journal takes memory
+for its log and snapshots, but not for its value files.
 A mapped file can be looked at while its server runs. What it shows is what this server has: not the linearizable answer, which
 `star get` gives.";
 
@@ -45,6 +47,8 @@ enum StoreCommand {
     Verify(FilesArgs),
     /// Print every object: version, bytes and key; with --json also its value
     Dump(DumpArgs),
+    /// Write what stopped, possibly damaged journals still have as a backup, and list what is missing
+    Salvage(salvage::SalvageArgs),
 }
 
 #[derive(Debug, Args)]
@@ -68,6 +72,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &StoreArgs) -> CliResult {
         StoreCommand::Verify(args) => each(global, args, mapped::verify, journal::verify),
         StoreCommand::Dump(DumpArgs { file, prefix }) if file.is_dir() => journal::dump(global, file, prefix),
         StoreCommand::Dump(DumpArgs { file, prefix }) => mapped::dump(global, file, prefix),
+        StoreCommand::Salvage(args) => salvage::run(global, args),
     }
 }
 
@@ -119,7 +124,7 @@ fn files_of_cluster(global: &GlobalArgs) -> Result<Vec<PathBuf>, CliError> {
     files.retain(|path| path.is_file() && path.extension().is_none_or(|extension| extension != "tmp"));
     files.sort_unstable();
     let journals = config.journal_directory().join(&config.cluster.name);
-    // A damaged one that a server has put aside has an extension, and no server's name has a dot.
+    // An archived journal has an extension, and no server's name has a dot.
     files.extend(entries(&journals).into_iter().filter(|path| path.is_dir() && path.extension().is_none()));
     if files.is_empty() {
         let stores = config.store.directory.join(&config.cluster.name);

@@ -1,0 +1,167 @@
+//! Damaged journals: `star status` reports them, and `star store salvage` brings their objects to a new cluster.
+
+mod support;
+
+use std::{collections::BTreeMap, fs, path::PathBuf};
+
+use bytes::Bytes;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use star::{BlockingClient, Options};
+use support::{Place, Running, wait_until};
+
+type Objects = BTreeMap<String, String>;
+
+const JOURNALS: [&str; 3] = [".star/journal/test/a", ".star/journal/test/b", ".star/journal/test/c"];
+
+/// A value that can be found in any file without knowing the format.
+fn value(key: &str, bytes: usize) -> String {
+    format!("<#{key}#>{}", ".".repeat(bytes))
+}
+
+fn connect(place: &Place) -> BlockingClient {
+    BlockingClient::connect(&place.addrs, Options::default()).expect("a server answers")
+}
+
+/// Writes the keys one by one, so that each has its own batch.
+fn write(client: &BlockingClient, objects: &mut Objects, keys: impl Iterator<Item = String>, bytes: usize) {
+    for key in keys {
+        let value = value(&key, bytes);
+        client.set_many(&[(key.as_str(), Bytes::from(value.clone()))]).expect("it is written");
+        objects.insert(key, value);
+    }
+}
+
+fn stop(mut servers: Running) {
+    while !servers.0.is_empty() {
+        servers.end_first(Signal::TERM);
+    }
+}
+
+/// The files of a journal whose names begin with `prefix`, with their bytes.
+fn files(place: &Place, journal: &str, prefix: &str) -> BTreeMap<PathBuf, Vec<u8>> {
+    let entries = fs::read_dir(place.path().join(journal)).expect("a journal").flatten();
+    let entries = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
+    entries.filter_map(|entry| Some((entry.path(), fs::read(entry.path()).ok()?))).collect()
+}
+
+/// Overwrites the start of a key's value in these files.
+fn damage(place: &Place, journal: &str, prefix: &str, key: &str) {
+    let (marker, mut is_found) = (value(key, 0), false);
+    for (path, mut bytes) in files(place, journal, prefix) {
+        if let Some(at) = String::from_iter(bytes.iter().map(|byte| char::from(byte & 0x7f))).find(&marker) {
+            bytes[at..at + marker.len()].fill(b'!');
+            fs::write(path, bytes).expect("written");
+            is_found = true;
+        }
+    }
+    assert!(is_found, "{journal} has no {key} in {prefix}*");
+}
+
+/// Salvages all journals, checks that the backup restores exactly these objects, and returns the report.
+#[track_caller]
+fn salvage(place: &Place, code: i32, objects: &Objects) -> Value {
+    let args = [&["store", "salvage", "--json"][..], &JOURNALS, &["saved.bak"]].concat();
+    let report = place.run(&args).expect(code).json();
+    assert_eq!(report["objects"], objects.len(), "{report}");
+    let new = Place::new(1);
+    let _server = Running::serve(&new);
+    new.run(&["restore", place.path().join("saved.bak").to_str().expect("UTF-8")]).expect(0);
+    let (client, keys) = (connect(&new), new.run(&["ls"]).expect(0).stdout);
+    let read = |key: &str| client.get(key).expect("an answer").expect("an object").value.to_vec();
+    let restored: Objects = keys.lines().map(|key| (key.into(), String::from_utf8(read(key)).expect("text"))).collect();
+    assert!(restored == *objects, "other objects were restored: {:?}", restored.keys());
+    report
+}
+
+#[test]
+fn journals_fill_each_others_gaps_and_a_common_gap_is_reported() {
+    let place = Place::new(3);
+    let servers = Running::serve(&place);
+    let (client, mut objects) = (connect(&place), Objects::new());
+    write(&client, &mut objects, (0..60).map(|number| format!("key-{number}")), 20);
+    place.run(&["del", "key-1"]).expect(0);
+    objects.remove("key-1");
+    write(&client, &mut objects, ["key-2".to_owned()].into_iter(), 30);
+    stop(servers);
+
+    let before = files(&place, JOURNALS[0], "");
+    assert_eq!(salvage(&place, 0, &objects)["status"], "OK");
+    place.run(&["store", "salvage", JOURNALS[0], &format!("{}/log-1", JOURNALS[0])]).expect(2);
+    assert!(files(&place, JOURNALS[0], "") == before, "salvage changes nothing");
+
+    // Each journal loses another write of the same star, so none of them has all of it.
+    let star_of = |key: &str| star_core::key::Key::new(key).star(8).0;
+    let all: Vec<String> = (3..60).map(|number| format!("key-{number}")).collect();
+    let of_star = |star| all.iter().filter(|key| star_of(key) == star).collect::<Vec<_>>();
+    let keys = (0..8).map(of_star).max_by_key(Vec::len).expect("a star");
+    let star = star_of(keys[0]);
+    JOURNALS.iter().zip(&keys).for_each(|(journal, key)| damage(&place, journal, "log-", key));
+    let verified = place.run(&["store", "verify", "--json", JOURNALS[1]]).expect(1).json();
+    assert!(verified["damaged_stars"].as_array().expect("stars").contains(&json!(star)), "{verified}");
+    salvage(&place, 0, &objects);
+
+    for journal in JOURNALS {
+        damage(&place, journal, "log-", keys[4]);
+    }
+    objects.remove(keys[4]);
+    let report = salvage(&place, 1, &objects);
+    let (loss, losses) = (&report["stars"][0], report["stars"].as_array().map(Vec::len));
+    assert_eq!((&loss["star"], &loss["end_unknown"], losses), (&json!(star), &json!(false), Some(1)), "{report}");
+    let seq = &loss["missing"][0][0];
+    assert_eq!(loss["missing"], json!([[seq, seq]]), "{report}");
+    let text = place.run(&[&["store", "salvage"][..], &JOURNALS, &["saved.bak"]].concat()).expect(1).stdout;
+    assert!(text.contains(&format!("star {star}: no journal has write {seq}\n")), "{text}");
+}
+
+#[test]
+fn values_and_snapshots_come_from_any_journal_that_has_them() {
+    let place = Place::new(3);
+    let servers = Running::serve_with(&place, |_, command| {
+        command.env("TEST_STAR_SEGMENT_BYTES", "262144");
+        command.args(["--set", "store.capacity_bytes=1048576", "--set", "limits.value_bytes_max=65536"]);
+    });
+    let (client, mut objects) = (connect(&place), Objects::new());
+    write(&client, &mut objects, (0..200).map(|number| format!("key-{number}")), 8_000);
+    wait_until("snapshots have replaced the first log file", || {
+        write(&client, &mut objects, (0..20).map(|number| format!("later-{number}")), 8_000);
+        JOURNALS.iter().all(|journal| !place.path().join(journal).join("log-1").exists())
+    });
+    stop(servers);
+
+    for (journal, key) in JOURNALS.iter().zip(["key-0", "key-1", "key-2"]) {
+        damage(&place, journal, "values-", key);
+        damage(&place, journal, "values-", "key-3");
+    }
+    let verified = place.run(&["store", "verify", "--json", JOURNALS[0]]).expect(1).json();
+    assert_eq!(verified["damaged_values"], json!(["key-0", "key-3"]), "{verified}");
+    assert_eq!(place.run(&["store", "dump", JOURNALS[0]]).expect(1).stdout, "");
+    fs::remove_file(place.path().join(JOURNALS[2]).join("star-0")).expect("a snapshot");
+    objects.remove("key-3");
+    let report = salvage(&place, 1, &objects);
+    assert_eq!((&report["unreadable_keys"], &report["stars"]), (&json!(["key-3"]), &json!([])), "{report}");
+
+    let alone = place.run(&["store", "salvage", "--json", JOURNALS[2], "alone.bak"]).expect(1).json();
+    assert_eq!((&alone["stars"][0]["star"], &alone["stars"][0]["snapshot_lost"]), (&json!(0), &json!(true)), "{alone}");
+}
+
+#[test]
+fn status_says_why_a_star_is_not_served() {
+    let place = Place::new(1);
+    let mut servers = Running::serve(&place);
+    write(&connect(&place), &mut Objects::new(), (0..20).map(|number| format!("key-{number}")), 20);
+    assert_eq!(place.run(&["status", "--json"]).expect(0).json()["unserved"], json!([]));
+    servers.end_first(Signal::TERM);
+    let _ = fs::remove_dir_all(place.path().join("stores"));
+    damage(&place, JOURNALS[0], "log-", "key-5");
+
+    servers.start_last(&place);
+    let star = star_core::key::Key::new("key-5").star(8).0;
+    wait_until("status names the star", || {
+        assert!(!servers.has_last_ended(), "{:?}", fs::read_to_string(place.path().join("a.log")));
+        place.run(&["status"]).stdout.contains(&format!("star {star} is not served: the journals of a are damaged"))
+    });
+    let status = place.run(&["status", "--json"]).expect(1).json();
+    let is_named = |group: &Value| group["stars"] == json!([star]) && group["lost"] == true;
+    assert!(status["unserved"].as_array().expect("groups").iter().any(is_named), "{status}");
+}

@@ -1,0 +1,263 @@
+//! Merges what the journals of stopped servers still have, and reports what is missing from all of them.
+//!
+//! Each star starts from the best prefix in any journal. The fragments of all journals follow in order, and missing ones are skipped.
+
+use std::{collections::BTreeMap, ops::RangeInclusive};
+
+use star_core::{
+    ClusterState, View,
+    ids::{Epoch, Seq, StarId, Version},
+    key::Key,
+    store::{Encoding, MemoryStore, Object, Store},
+    view::{LogEnd, RecoveryGoal},
+};
+
+use crate::{
+    journal::{Fragment, Fragments, Recovered},
+    message::Operation,
+    node::StarNode,
+    replica::Replica,
+};
+
+/// One replayed journal.
+pub struct Source {
+    name: String,
+    node: StarNode<MemoryStore>,
+    recovered: Recovered,
+    has_end: bool,
+}
+
+/// An object that the journals have.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Found<'a> {
+    /// Its version.
+    pub version: Version,
+    /// How its value is encoded.
+    pub encoding: Encoding,
+    /// Its value, or the [digest](Object::digest) of a value that the replay did not have in memory.
+    pub value: Result<&'a [u8], u64>,
+}
+
+/// What is missing of one star.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Loss {
+    /// The star.
+    pub star: StarId,
+    /// The seqs of the writes that no journal has.
+    pub missing: Vec<RangeInclusive<u64>>,
+    /// No journal proves where the log ended, so later writes may be missing.
+    pub is_end_unknown: bool,
+    /// The result rests on an unfinished copy, or on data from before the star last resumed.
+    pub is_base_uncertain: bool,
+}
+
+/// The result of a merge.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Merged<'a> {
+    /// The objects of all stars.
+    pub objects: BTreeMap<Key, Found<'a>>,
+    /// The stars that are not provably complete.
+    pub losses: Vec<Loss>,
+    stars: u16,
+    deleted: BTreeMap<Key, Version>,
+    sources: &'a [Source],
+    /// The values of all fragments, including those that were not applied.
+    logged: BTreeMap<(Key, Version), Vec<&'a [u8]>>,
+}
+
+impl std::fmt::Debug for Source {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Source").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+impl Source {
+    /// Takes the result of [`StarNode::recover_with_gaps`]. `name` is the server's likely name.
+    /// `has_end` is false if the journal may lack its last writes without showing a gap.
+    pub fn new(name: String, mut node: StarNode<MemoryStore>, recovered: Recovered, has_end: bool) -> Self {
+        node.each_replica(&mut crate::journal::Nobody, |replica, cx| {
+            if replica.log_repair.is_none() {
+                replica.begin_log_repair(cx, Fragments::default());
+            }
+        });
+        Self { name, node, recovered, has_end }
+    }
+
+    fn replica(&self, star: StarId) -> &Replica {
+        &self.node.replicas[usize::from(star.0)]
+    }
+
+    /// Returns whether this journal must have every acknowledged write of the view, and shows where its log ends.
+    fn proves_end(&self, cluster: &ClusterState, view: &View) -> bool {
+        let mut servers: Vec<_> =
+            cluster.servers.iter().filter(|server| self.recovered.runs.contains(&server.incarnation)).collect();
+        // Servers that start in the same millisecond have the same incarnation.
+        if servers.iter().any(|server| server.name == self.name) {
+            servers.retain(|server| server.name == self.name);
+        }
+        let holders = if view.members.is_empty() { &view.last_holders } else { &view.members };
+        let is_holder = servers.iter().all(|server| holders.contains(&server.id) && !view.joining.contains(&server.id));
+        let has_end = self.has_end && self.recovered.logs.get(&view.star).is_some_and(|log| log.end().is_some());
+        has_end && is_holder && !servers.is_empty()
+    }
+}
+
+/// Returns the last seq that an epoch's order shares with the star's present history.
+fn last_valid(view: &View, epoch: Epoch) -> Seq {
+    match view.resumed {
+        _ if epoch < view.founded => Seq(0),
+        Some(resumed) if epoch < resumed.epoch => resumed.seq,
+        _ => Seq(u64::MAX),
+    }
+}
+
+fn is_whole(replica: &Replica) -> bool {
+    replica.ready >= replica.catch_up.goal
+}
+
+impl<'a> Merged<'a> {
+    /// Merges journals of one cluster. All must have been replayed with its number of stars.
+    pub fn of(sources: &'a [Source]) -> Self {
+        let stars = sources.first().map_or(0, |source| source.node.config.stars);
+        let mut merged = Self { stars, sources, ..Self::default() };
+        let mut views = BTreeMap::<StarId, (&ClusterState, &View)>::new();
+        for cluster in sources.iter().filter_map(|source| source.recovered.cluster.as_ref()) {
+            for view in &cluster.stars {
+                if views.get(&view.star).is_none_or(|(_, known)| view.epoch > known.epoch) {
+                    views.insert(view.star, (cluster, view));
+                }
+            }
+        }
+        // The record of the latest view may be lost while a snapshot or a later record of the star is readable.
+        let histories: Vec<&View> = (0..stars)
+            .map(StarId)
+            .filter_map(|star| {
+                let replayed = sources.iter().map(|source| &source.replica(star).view);
+                replayed.chain(views.get(&star).map(|(_, view)| *view)).max_by_key(|view| view.history())
+            })
+            .collect();
+        let bases: Vec<Option<usize>> = histories.iter().map(|history| merged.best_prefix(history)).collect();
+        for (index, source) in sources.iter().enumerate() {
+            let store = &source.node.store;
+            for (key, version, value) in store.objects() {
+                if bases[usize::from(key.star(stars).0)] == Some(index) {
+                    let absent = store.value_fault(key).and_then(|_| store.summary(key));
+                    let value = absent.map_or(Ok(value), |summary| Err(summary.digest));
+                    let encoding = store.encoding_of(key).unwrap_or_default();
+                    merged.objects.insert(key.clone(), Found { version, encoding, value });
+                }
+            }
+        }
+        for (history, base) in histories.into_iter().zip(bases) {
+            let base = base.map(|index| sources[index].replica(history.star));
+            merged.finish_star(history, base, views.get(&history.star).copied());
+        }
+        merged
+    }
+
+    /// Returns the source whose committed objects of a star are the best start.
+    fn best_prefix(&self, history: &View) -> Option<usize> {
+        let replicas = self.sources.iter().map(|source| source.replica(history.star)).enumerate();
+        let has_data = |replica: &Replica| replica.committed.max(replica.catch_up.goal) > Seq(0);
+        let rank = |replica: &Replica| {
+            (is_whole(replica), replica.journaled.taken_over >= history.history(), replica.committed)
+        };
+        replicas
+            .filter(|(_, replica)| replica.view.founded == history.founded && has_data(replica))
+            .max_by_key(|(_, replica)| rank(replica))
+            .map(|(index, _)| index)
+    }
+
+    /// Applies the fragments that follow a star's prefix, and records what is missing.
+    fn finish_star(&mut self, history: &View, base: Option<&Replica>, newest: Option<(&ClusterState, &View)>) {
+        let (star, sources) = (history.star, self.sources);
+        let logs = sources.iter().filter_map(|source| source.recovered.logs.get(&star));
+        let mut ends: Vec<LogEnd> = logs.map(|log| log.reached()).collect();
+        let mut last = history.resumed.map_or(Seq(0), |resumed| resumed.seq);
+        let is_end_known = newest.is_some_and(|(cluster, view)| {
+            last = last.max(cluster.committed_floor(view));
+            match view.is_lost().then(|| cluster.recovery_goal(view)) {
+                Some(RecoveryGoal::Reach { end, is_exact }) => {
+                    ends.push(end);
+                    is_exact
+                }
+                Some(RecoveryGoal::Unknown) => false,
+                _ => view.founded == Epoch(0) || sources.iter().any(|source| source.proves_end(cluster, view)),
+            }
+        });
+
+        let mut commits = Fragments::default();
+        let mut writes = BTreeMap::<(Seq, Epoch), &'a Fragment>::new();
+        for repair in sources.iter().filter_map(|source| source.replica(star).log_repair.as_deref()) {
+            repair.fragments.commits().for_each(|(epoch, seq)| commits.commit(epoch, seq));
+            for (seq, epoch, fragment) in repair.fragments.after((Seq(0), Epoch(0))) {
+                if let (Some(version), Some(head)) = (fragment.stamp.effect(), &fragment.head) {
+                    self.logged.entry((head.key.clone(), version)).or_default().push(&fragment.value);
+                } else if fragment.stamp.effect().is_some() {
+                    continue;
+                }
+                if seq <= last_valid(history, epoch) {
+                    writes.insert((seq, epoch), fragment);
+                }
+            }
+        }
+        ends.iter().for_each(|end| commits.commit(end.epoch, end.committed));
+        // What the latest order has beyond its committed part may have been acknowledged too.
+        let reached = ends.iter().map(|end| end.rank()).chain(writes.keys().map(|(seq, epoch)| (*epoch, *seq)));
+        let (latest, ready) = reached.max().unwrap_or_default();
+        for (epoch, seq) in commits.commits().chain([(latest, ready)]) {
+            last = last.max(seq.min(last_valid(history, epoch)));
+        }
+
+        let mut done = base.map_or(Seq(0), |base| base.committed);
+        let mut is_base_uncertain =
+            base.is_some_and(|base| !is_whole(base) || base.journaled.taken_over < history.history());
+        let mut missing = Vec::new();
+        for ((seq, epoch), fragment) in writes {
+            if seq > done && (epoch == latest || commits.is_committed(seq, epoch)) {
+                missing.extend((seq > done.next()).then(|| done.0 + 1..=seq.0 - 1));
+                is_base_uncertain |= epoch < history.history();
+                self.apply(fragment);
+                done = seq;
+            }
+        }
+        missing.extend((last > done).then(|| done.0 + 1..=last.0));
+        if !missing.is_empty() || !is_end_known || is_base_uncertain {
+            self.losses.push(Loss { star, missing, is_end_unknown: !is_end_known, is_base_uncertain });
+        }
+    }
+
+    fn apply(&mut self, fragment: &'a Fragment) {
+        let (Some(version), Some(head)) = (fragment.stamp.effect(), &fragment.head) else { return };
+        if let Operation::Set(encoding) = head.operation {
+            self.objects.insert(head.key.clone(), Found { version, encoding, value: Ok(&fragment.value) });
+        } else {
+            self.objects.remove(&head.key);
+            self.deleted.insert(head.key.clone(), version);
+        }
+    }
+
+    /// Adds an object from the readable part of a damaged snapshot, if its star has no prefix and its key has no later write.
+    pub fn add_remnant(&mut self, key: &Key, version: Version, encoding: Encoding, digest: u64) {
+        let star = key.star(self.stars);
+        let loss = self.losses.iter().find(|loss| loss.star == star);
+        let has_no_prefix = loss.and_then(|loss| loss.missing.first()).is_some_and(|first| *first.start() == 1);
+        let known = self.objects.get(key).map(|found| found.version).max(self.deleted.get(key).copied());
+        if has_no_prefix && known < Some(version) {
+            self.objects.insert(key.clone(), Found { version, encoding, value: Err(digest) });
+        }
+    }
+
+    /// Returns the value with this digest, if the replay of any journal has it in memory.
+    pub fn copy_of(&self, key: &Key, found: Found<'_>, digest: u64) -> Option<&'a [u8]> {
+        let Found { version, encoding, .. } = found;
+        let stores = self.sources.iter().map(|source| &source.node.store);
+        let stored = stores.filter(|store| store.value_fault(key).is_none()).filter_map(|store| store.get(key).object);
+        let logged = self.logged.get(&(key.clone(), version)).into_iter().flatten().copied();
+        let mut copies = stored.map(|object| object.value).chain(logged);
+        copies.find(|value| Object { value, encoding, version }.digest() == digest)
+    }
+}
