@@ -49,7 +49,7 @@ fn files(place: &Place, journal: &str, prefix: &str) -> BTreeMap<PathBuf, Vec<u8
 fn damage(place: &Place, journal: &str, prefix: &str, key: &str) {
     let (marker, mut is_found) = (value(key, 0), false);
     for (path, mut bytes) in files(place, journal, prefix) {
-        if let Some(at) = String::from_iter(bytes.iter().map(|byte| char::from(byte & 0x7f))).find(&marker) {
+        if let Some(at) = bytes.windows(marker.len()).position(|window| window == marker.as_bytes()) {
             bytes[at..at + marker.len()].fill(b'!');
             fs::write(path, bytes).expect("written");
             is_found = true;

@@ -254,8 +254,8 @@ impl<'a> Merged<'a> {
     /// Returns the value with this digest, if the replay of any journal has it in memory.
     pub fn copy_of(&self, key: &Key, found: Found<'_>, digest: u64) -> Option<&'a [u8]> {
         let Found { version, encoding, .. } = found;
-        let stores = self.sources.iter().map(|source| &source.node.store);
-        let stored = stores.filter(|store| store.value_fault(key).is_none()).filter_map(|store| store.get(key).object);
+        let all = self.sources.iter().map(|source| &source.node.store);
+        let stored = all.filter(|store| store.value_fault(key).is_none()).filter_map(|store| store.get(key).object);
         let logged = self.logged.get(&(key.clone(), version)).into_iter().flatten().copied();
         let mut copies = stored.map(|object| object.value).chain(logged);
         copies.find(|value| Object { value, encoding, version }.digest() == digest)
