@@ -130,7 +130,7 @@ impl Campaign {
             (settings.backups, settings.syncs_soon, subject.is_durable) = (self.backups, self.soon, true);
             subject.values_on_disk = random.chance(300_000);
             if self.damage && random.chance(666_000) {
-                settings = settings.with_damage();
+                settings = settings.with_damage(&mut random);
                 settings.backups = false;
             }
         }

@@ -10,7 +10,7 @@ use star_core::{
     store::{MemoryStore, Snapshot},
     time::Time,
 };
-use star_protocol::{Bug, Control, DirtyReads, JournalBug, LinkWatch, NodeConfig, Route, StarNode};
+use star_protocol::{Bug, Control, DirtyReads, JournalBug, LinkWatch, NodeConfig, Recovered, Route, StarNode};
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -166,7 +166,8 @@ impl Subject for StarNode<MemoryStore> {
         let (states, log) = (snapshots.iter().map(|snapshot| &*snapshot.state), log.iter().map(Option::as_deref));
         let (node, found) =
             Self::recover_with_gaps(now, config(settings, identity), store, states, log).expect("its own records");
-        Some((node, JournalFacts { runs: found.runs, cluster: found.cluster, lacks_end, logs: found.logs }))
+        let Recovered { runs, cluster, lineage, logs } = found;
+        Some((node, JournalFacts { runs, cluster, lacks_end, lineage, logs }))
     }
 
     fn shown(message: &Self::Message) -> String {

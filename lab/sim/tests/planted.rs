@@ -85,8 +85,18 @@ const SYNCED_SOON: [(Bug, Mode, &str, u64); 3] = [
     (Bug::Journal(Journal::TailForgotten), Mode::Kills, "committed on all members", 10),
 ];
 
+/// The bugs that need damaged disks to show.
+const WITH_DAMAGE: [(Bug, Mode, &str, u64); 5] = [
+    (Bug::Control(Control::LogsNotCompared), Mode::Kills, "committed on all members", 100),
+    (Bug::Control(Control::DamagedKeepsPlace), Mode::Kills, "committed on all members", 20),
+    (Bug::Control(Control::LossUnguarded), Mode::Kills, "no loss without consent", 60),
+    (Bug::Journal(Journal::GapIgnored), Mode::Kills, "agreement", 200),
+    (Bug::Journal(Journal::MissingFragmentSkipped), Mode::Kills, "version monotone", 100),
+];
+
 /// Those that hardly any seed shows; `star_protocol::journal` has their histories as tests.
-const HISTORIES: [Bug; 5] = [
+const HISTORIES: [Bug; 6] = [
+    Bug::Journal(Journal::AckBeforeAttached),
     Bug::Star(Star::OlderSourceTaken),
     Bug::Journal(Journal::JoiningKeepsTail),
     Bug::Journal(Journal::GoalNotInJournal),
@@ -125,9 +135,20 @@ fn each_planted_bug_of_journals_is_found_by_its_check() {
 }
 
 #[test]
+fn each_planted_bug_of_recovery_is_found_by_its_check() {
+    are_found(&WITH_DAMAGE, Campaign { journals: true, damage: true, ..Campaign::default() });
+}
+
+#[test]
 fn every_bug_is_stated() {
-    let stated: Vec<Bug> =
-        STATED.iter().chain(&WITH_JOURNALS).chain(&SYNCED_SOON).map(|(stated, ..)| *stated).chain(HISTORIES).collect();
+    let stated: Vec<Bug> = STATED
+        .iter()
+        .chain(&WITH_JOURNALS)
+        .chain(&SYNCED_SOON)
+        .chain(&WITH_DAMAGE)
+        .map(|(stated, ..)| *stated)
+        .chain(HISTORIES)
+        .collect();
     for bug in Bug::all() {
         assert!(stated.contains(&bug), "{bug:?} has no check");
     }

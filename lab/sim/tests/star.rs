@@ -122,6 +122,27 @@ fn servers_go_on_from_their_journals_after_power_failures() {
     }
 }
 
+/// Runs seeds as `sim` does by default: with journals, damaged disks and missing mounts.
+fn run_with_damage(mode: Mode, soon: bool, seeds: std::ops::Range<u64>) -> Summary {
+    let total = run_seeds(Campaign { mode, journals: true, damage: true, soon, ..Campaign::default() }, seeds.clone());
+    assert!(total.damaged > seeds.end / 2, "{total:?}");
+    total
+}
+
+#[test]
+fn damaged_journals_are_repaired_and_nothing_is_lost() {
+    let totals = [(Mode::Kills, 0..600), (Mode::Churn, 0..500), (Mode::Links, 0..200), (Mode::Slow, 0..100)]
+        .map(|(mode, seeds)| run_with_damage(mode, false, seeds));
+    assert!(totals.iter().all(|total| total.founded_again == 0 && total.over == 0), "{totals:?}");
+    assert!(totals.iter().map(|total| total.logs_repaired).sum::<u64>() > 20, "{totals:?}");
+}
+
+#[test]
+fn journals_are_damaged_while_copies_are_lost_or_synced_soon() {
+    run_with_damage(Mode::Loss, false, 0..300);
+    run_with_damage(Mode::Kills, true, 0..300);
+}
+
 #[test]
 fn the_same_seed_is_the_same_run() {
     let campaign = Campaign { mode: Mode::Churn, ..Campaign::default() };

@@ -109,7 +109,8 @@ pub(super) fn with(
                it has only where all of them have failed"
         );
     }
-    let facts = JournalFacts { runs: recovered.runs, cluster: recovered.cluster, lacks_end, logs: recovered.logs };
+    let Recovered { runs, cluster, lineage, logs } = recovered;
+    let facts = JournalFacts { runs, cluster, lacks_end, lineage, logs };
     report_damage(&journal, &options.directory, &facts, lose_objects)?;
     node.store_mut().keep_journal(journal, tell)?;
     synced(Begun { node, found: None, facts: Some(facts), is_durable, failing: Some(failing) })
@@ -176,22 +177,4 @@ fn report_damage(
         warn!(kept = %kept.display(), "--lose-objects was given: a copy of the damaged journal stays for `star store salvage`");
     }
     Ok(())
-}
-
-trait Shim {
-    fn log(&self) -> impl Iterator<Item = Option<&[u8]>>;
-    fn damage(&self) -> &[String] {
-        &[]
-    }
-    fn preserve(&self) -> std::io::Result<PathBuf> {
-        Ok(PathBuf::new())
-    }
-    fn is_on_disk(&self) -> bool {
-        true
-    }
-}
-impl Shim for Journal {
-    fn log(&self) -> impl Iterator<Item = Option<&[u8]>> {
-        self.batches().map(Some)
-    }
 }

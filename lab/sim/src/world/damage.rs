@@ -23,7 +23,8 @@ pub(crate) struct DiskFaults {
 impl<S: Subject> World<S> {
     /// A server is about to start. Perhaps its disk is damaged now, or mounted again.
     pub(super) fn damage_disk(&mut self, id: ServerId) {
-        if !self.settings.damage {
+        // Only its journal tells a server that the control plane has lost its memory.
+        if !self.settings.damage || self.plane.has_lost_memory() {
             return;
         }
         if self.server(id).faults.unmounted.is_some() {
@@ -34,7 +35,7 @@ impl<S: Subject> World<S> {
         }
         // A server that may lack its end relies on the sound copy of another one.
         let is_fragile = self.servers.iter().any(|server| server.faults.is_cut || server.disk.lacks_end());
-        let choice = self.fault_random.below(100);
+        let choice = if self.settings.only_cuts { 50 } else { self.fault_random.below(100) };
         let can_cut = self.can_cut(id);
         let Self { servers, fault_random: random, settings, .. } = self;
         let server = &mut servers[usize::from(id.0)];
@@ -133,7 +134,8 @@ impl<S: Subject> World<S> {
             return false;
         }
         let has_posted = |id: ServerId| before.server(id).is_some_and(|server| server.returning.is_some());
-        let is_compared = |view: &View| view.holders().any(|id| id != by && has_posted(id));
+        // It is the only holder once a comparison has found its log to be the longest.
+        let is_compared = |view: &View| view.holders().any(|id| id != by && has_posted(id)) || view.holders().eq([by]);
         let mut views = before.stars.iter().zip(&after.stars);
         views.any(|(view, next)| next.holders().any(|id| id == by) && !is_compared(view))
     }

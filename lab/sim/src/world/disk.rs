@@ -107,7 +107,16 @@ impl Disk {
         for (number, records) in found.records.iter().enumerate().skip(freed) {
             if !files.lost.contains(&number) && !files.hidden.contains(&number) {
                 log.push(Some(records.to_vec()));
-            } else if bug != Some(DiskBug::DamageIgnored) {
+            } else if bug == Some(DiskBug::DamageIgnored) {
+                // Snapshots that belong behind the damage would show it.
+                if freed == 0 {
+                    let (mut bytes, mut chain) = (Vec::new(), Chain::default());
+                    found.records[..number].iter().for_each(|records| chain.append(records, BLOCK, &mut bytes));
+                    *self = Self { bytes, ..Self::default() };
+                    return self.open(None, stars);
+                }
+                log.push(None);
+            } else {
                 log.push(None);
                 log.extend(
                     files.checkpoint.iter().filter(|(batch, _)| *batch == number).map(|(_, one)| Some(one.clone())),

@@ -61,6 +61,8 @@ pub struct Settings {
     pub backups: bool,
     /// Whether disks are damaged or not mounted when their servers start.
     pub damage: bool,
+    /// Whether that damage is only logs that are cut short. Other damage would mostly rule those out.
+    pub only_cuts: bool,
     /// Whether servers are short of CPU time, so that they let turns linger.
     pub busy: bool,
     /// Whether some messages between servers arrive behind later ones.
@@ -93,7 +95,7 @@ pub struct ScriptedCut {
 pub enum DiskBug {
     /// After a sync that failed the next one is believed.
     FailedSyncBelieved,
-    /// Unreadable batches are skipped without a trace.
+    /// What comes before the damage in a journal is taken for all of it.
     DamageIgnored,
     /// A journal that may lack its end is taken for whole.
     MissingEndIgnored,
@@ -178,6 +180,7 @@ impl Settings {
             syncs_soon: false,
             backups: false,
             damage: false,
+            only_cuts: false,
             busy: false,
             late: false,
             disk_bug: None,
@@ -275,8 +278,8 @@ impl Settings {
 
     /// Adds damaged disks and missing mounts. Unless the world loses copies for good, any server may crash and nothing may be lost.
     #[must_use]
-    pub fn with_damage(mut self) -> Self {
-        self.damage = true;
+    pub fn with_damage(mut self, random: &mut Random) -> Self {
+        (self.damage, self.only_cuts) = (true, !self.syncs_soon && random.chance(250_000));
         if !self.loses_copies {
             (self.loses_copies, self.keeps_stores) = (true, true);
         }

@@ -114,6 +114,8 @@ pub struct JournalFacts {
     pub cluster: Option<ClusterState>,
     /// The last writes may be missing, so the server gets no places back.
     pub lacks_end: bool,
+    /// Every run of which the journal has a record.
+    pub lineage: BTreeSet<Incarnation>,
     /// What the replay found of each star.
     pub logs: BTreeMap<StarId, Replayed>,
 }

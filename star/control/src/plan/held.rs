@@ -44,7 +44,7 @@ pub fn with_held(
             known
         };
         let Some(mut held) = held else { continue };
-        if let Some(journal) = journal.filter(|journal| journal.runs.contains(&held.incarnation)) {
+        if let Some(journal) = journal.filter(|journal| journal.lineage.contains(&held.incarnation)) {
             held.incarnation = new.incarnation;
             let end = journal.logs.get(&view.star).and_then(|log| log.end()).map(|end| of_history(end, view));
             let found = (!journal.lacks_end, end.map(LogEnd::rank));

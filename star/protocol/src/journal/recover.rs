@@ -1,6 +1,6 @@
 //! How a server goes on from its journal.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use star_core::{
     ClusterState,
@@ -24,6 +24,8 @@ pub struct Recovered {
     /// The last run that had a place in the cluster, and those that began after it. Only if the control plane knows one of them as
     /// the server's latest does the journal have everything.
     pub runs: Vec<Incarnation>,
+    /// Every run of which the journal has a record.
+    pub lineage: BTreeSet<Incarnation>,
     /// What the replay found of each star.
     pub logs: BTreeMap<StarId, Replayed>,
 }
@@ -31,12 +33,13 @@ pub struct Recovered {
 impl Recovered {
     pub(super) fn redo_run(&mut self, run: Incarnation) {
         self.runs.push(run);
+        self.lineage.insert(run);
     }
 
     /// A batch is of this run, whose first record may be lost.
     pub(super) fn confirm_run(&mut self, run: Incarnation) {
         if self.runs.last() != Some(&run) {
-            self.runs.push(run);
+            self.redo_run(run);
         }
     }
 

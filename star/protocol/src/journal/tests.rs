@@ -1,5 +1,7 @@
 //! Histories that random worlds hardly ever come to.
 
+mod repair;
+
 use star_core::{
     catch_up::Since,
     collections::Map,

@@ -1,0 +1,231 @@
+//! Histories with damaged logs and values.
+
+use star_core::{
+    ErrorCode,
+    message::RequestBody,
+    store::ValueFault,
+    view::{Held, LogEnd, Replayed},
+};
+
+use super::*;
+use crate::message::{FragmentBatch, FragmentHead};
+
+const B: ServerId = ServerId(1);
+const ALL: [&[u16]; 3] = [&[0, 1, 2], &[], &[]];
+
+fn from(server: ServerId, epoch: u64, body: Body, tail: &[u8]) -> Input<Message, Control> {
+    let message = Message { star: StarId(0), epoch: Epoch(epoch), body, tail: Bytes::copy_from_slice(tail) };
+    Input::Message { from: server, message }
+}
+
+/// The state of [`view`] with servers of this version, after a change.
+fn state(run: u64, epoch: u64, roles: [&[u16]; 3], change: impl FnOnce(&mut ClusterState)) -> Input<Message, Control> {
+    let Input::Control(Control::Cluster(state)) = view(run, epoch, roles) else { panic!("it is a state") };
+    let mut state = ClusterState::clone(&state);
+    state.servers.iter_mut().for_each(|server| server.level = ServerRecord::LEVEL);
+    change(&mut state);
+    Input::Control(Control::Cluster(state.into()))
+}
+
+/// The write with this seq. It sets `k<seq>` to "value".
+fn write(seq: u64) -> (WriteHead, Stamp) {
+    let id = WriteId { origin: A, number: seq };
+    let head = WriteHead {
+        id,
+        request_id: RequestId::Unnamed,
+        key: Key::new(format!("k{seq}")),
+        operation: Operation::Set(Encoding::Raw),
+        condition: Condition::Always,
+        value_bytes: 5,
+        behind: 0,
+        pass_on: PassOn::No,
+    };
+    (head, Stamp { write: id, outcome: Outcome::Written(Version(1)), repeat: false })
+}
+
+/// Server c with a lease and three committed writes, each in a batch of its own. Returns the batch of the second.
+fn with_three_writes(bug: Option<JournalBug>) -> (Server, usize) {
+    let mut c = Server::start(1, Vec::new(), bug);
+    let lease = Input::Control(Control::Lease { until: Time(u64::MAX) });
+    c.turn(vec![state(1, 1, ALL, |_| {}), lease, said(1, Body::Install { from: Seq(0), stamps: Vec::new() }, b"")]);
+    let second = c.disk.len() + 1;
+    for seq in 1..=3 {
+        let (head, stamp) = write(seq);
+        let stamps = Body::Stamps { first: Seq(seq), stamps: vec![stamp] };
+        c.turn(vec![said(1, Body::Write(head), b"value"), said(1, stamps, b"")]);
+        c.turn([A, B].map(|server| from(server, 1, Body::Ack { ready: Seq(seq), hurry: false }, b"")).into());
+    }
+    (c, second)
+}
+
+/// Server c in its second run. It has lost the batch of the second write.
+fn with_a_gap(bug: Option<JournalBug>) -> (Server, Replayed) {
+    let (Server { disk, .. }, lost) = with_three_writes(bug);
+    let config = NodeConfig { is_durable: true, journal_bug: bug, ..NodeConfig::new(C, "c", Incarnation(2), 1) };
+    let log = disk.iter().enumerate().map(|(at, batch)| (at != lost).then_some(batch.as_slice()));
+    let (node, found) =
+        StarNode::recover_with_gaps(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
+            .expect("its own records");
+    (Server { node, effects: Vec::new(), disk }, found.logs[&StarId(0)])
+}
+
+impl Server {
+    /// Takes what the server has sent since the last call.
+    fn sent(&mut self) -> Vec<(ServerId, Body, Bytes)> {
+        let sent = self.effects.extract_if(.., |effect| matches!(effect, Effect::Send { .. }));
+        sent.filter_map(|effect| match effect {
+            Effect::Send { to, message } => Some((to, message.body, message.tail)),
+            Effect::Reply { .. } => None,
+        })
+        .collect()
+    }
+
+    fn get(&mut self, key: &str) {
+        let request = RequestBody::Get { key: Key::new(key) }.into();
+        self.turn(vec![Input::Request { token: Token { connection: 1, request: 1 }, request }]);
+    }
+
+    /// Takes the last answer to a client: the value, or the error's code.
+    fn answer(&mut self) -> Option<Result<Bytes, ErrorCode>> {
+        self.effects.extract_if(.., |effect| matches!(effect, Effect::Reply { .. })).last().map(|effect| match effect {
+            Effect::Reply { body: ResponseBody::Error(failure), .. } => Err(failure.code),
+            Effect::Reply { value, .. } => Ok(value),
+            Effect::Send { .. } => unreachable!("only replies were taken"),
+        })
+    }
+
+    fn finish_snapshot(&mut self) {
+        assert_eq!(self.node.store_mut().take_snapshots().len(), 1);
+        self.node.store_mut().finish_requested_snapshot(StarId(0));
+        self.turn(vec![Input::Tick]);
+    }
+}
+
+/// The star has no members. Server c was its last holder, and its log ended with the third write.
+fn lost() -> Input<Message, Control> {
+    state(2, 5, [&[], &[], &[]], |state| {
+        let mut held = Held::default();
+        (held.end, held.is_exact) = (Some(LogEnd::new(Epoch(1), Seq(3), Seq(2))), true);
+        state.servers[2].held.insert(StarId(0), held);
+        state.stars[0].last_holders = vec![C];
+    })
+}
+
+#[test]
+fn a_gap_ends_the_replay_and_the_end_of_the_log_is_still_known() {
+    let (c, replayed) = with_a_gap(None);
+    assert!(replayed.is_damaged());
+    assert_eq!(replayed.end().map(|end| end.ready), Some(Seq(3)));
+    assert_eq!(c.node.claims()[0].log.map(|log| log.ready), Some(Seq(1)));
+    assert_eq!(c.value("k3"), None);
+}
+
+#[test]
+fn another_servers_record_fills_a_gap() {
+    let (mut c, _) = with_a_gap(None);
+    c.turn(vec![lost()]);
+    c.turn(vec![Input::Tick]);
+    let asked = c.sent().into_iter().find_map(|(to, body, _)| match body {
+        Body::AskFragments { after } if to == A => Some(after),
+        _ => None,
+    });
+    let reported = |c: &Server| c.node.offers().first().and_then(|offer| offer.claim?.log).map(|log| log.ready);
+    assert_eq!(reported(&c), Some(Seq(1)), "the third write alone is of no use");
+    let (head, stamp) = write(2);
+    let writes = vec![FragmentHead { seq: Seq(2), epoch: Epoch(1), stamp, head: Some(head), value_bytes: 5 }];
+    let batch = FragmentBatch { after: asked.expect("a question"), writes, commits: Vec::new(), is_last: true };
+    c.turn(vec![from(A, 5, Body::Fragments(batch), b"value"), Input::Tick]);
+    assert_eq!(reported(&c), None, "a restart would not find the repair yet");
+    c.finish_snapshot();
+    assert_eq!(reported(&c), Some(Seq(3)));
+    assert_eq!(c.value("k2"), Some(&b"value"[..]));
+}
+
+#[test]
+fn with_consent_the_writes_after_a_gap_are_kept() {
+    let (mut c, _) = with_a_gap(None);
+    c.turn(vec![lost()]);
+    c.turn(vec![state(2, 6, [&[2], &[], &[]], |state| {
+        let view = &mut state.stars[0];
+        (view.leader, view.resumed, view.may_lack_writes) = (C, Some(Resumed { epoch: Epoch(6), seq: Seq(1) }), true);
+    })]);
+    assert_eq!(["k1", "k2", "k3"].map(|key| c.value(key).is_some()), [true, false, true]);
+}
+
+/// Server c has copied what its damaged log lacks, and no snapshot has that yet.
+fn joins_before_its_snapshot(bug: Option<JournalBug>) -> bool {
+    let (mut c, _) = with_a_gap(bug);
+    let (next, committed) = (Since::Writes { after: Seq(3), objects_after: Seq(1) }, Seq(3));
+    let (objects, remembered, evicted) = (Vec::new(), Vec::new(), Evicted::default());
+    let changes =
+        Changes { next, committed, forgotten: Seq(0), version_floor: Version(0), objects, remembered, evicted };
+    c.turn(vec![
+        state(2, 5, [&[0, 1], &[], &[2]], |_| {}),
+        said(5, Body::Changes { ask: 1, changes }, b""),
+        Input::Tick,
+    ]);
+    let is_early = !c.node.may_advance().is_empty();
+    c.finish_snapshot();
+    assert!(!c.node.may_advance().is_empty(), "now it may join");
+    is_early
+}
+
+#[test]
+fn a_repaired_star_counts_only_with_its_snapshot() {
+    assert!(joins_before_its_snapshot(Some(JournalBug::AckBeforeAttached)), "the history shows the mistake");
+    assert!(!joins_before_its_snapshot(None));
+}
+
+#[test]
+fn a_holder_that_learns_of_a_commit_beyond_its_log_stops_serving() {
+    let mut c = with_three_writes(None).0.starts_again(2, None);
+    c.turn(vec![state(2, 4, ALL, |_| {}), said(4, Body::Install { from: Seq(4), stamps: Vec::new() }, b"")]);
+    assert!(!c.node.replicas()[0].serves(C) && c.node.failure().is_some());
+    let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(3), 1) };
+    let (store, batches) = (MemoryStore::new(1, 1 << 20), c.disk.iter().map(Vec::as_slice));
+    let (_, found) = StarNode::recover(Time::ZERO, config, store, [].into_iter(), batches).expect("its own records");
+    assert_eq!(found.logs[&StarId(0)].end(), None, "the next start does not trust the log either");
+}
+
+fn value(server: ServerId, bytes: Option<&[u8]>) -> Input<Message, Control> {
+    let body = Body::Value { key: Key::new("k2"), version: Version(1), is_found: bytes.is_some() };
+    from(server, 1, body, bytes.unwrap_or_default())
+}
+
+fn with_a_damaged_value() -> Server {
+    let (mut c, _) = with_three_writes(None);
+    c.node.store_mut().damage_value(&Key::new("k2"));
+    c.sent();
+    c.get("k2");
+    assert_eq!(c.answer(), None, "the read waits");
+    assert!(matches!(c.sent()[..], [(A, Body::AskValue { .. }, _)]));
+    c
+}
+
+#[test]
+fn a_damaged_value_is_fetched_and_checked() {
+    let mut c = with_a_damaged_value();
+    c.turn(vec![value(A, Some(b"wrong"))]);
+    assert_eq!(c.answer(), None);
+    c.turn(vec![value(B, Some(b"value"))]);
+    assert_eq!(c.answer(), Some(Ok(Bytes::from_static(b"value"))));
+}
+
+#[test]
+fn a_value_without_a_sound_copy_costs_only_its_key() {
+    let mut c = with_a_damaged_value();
+    c.turn(vec![value(A, None), value(B, None)]);
+    assert_eq!(c.answer(), Some(Err(ErrorCode::Damaged)));
+    c.get("k3");
+    assert_eq!(c.answer(), Some(Ok(Bytes::from_static(b"value"))));
+
+    // A learner gets the star with that key as damaged, not as missing.
+    let since = Since::Objects { begun: None, after: None };
+    c.turn(vec![from(A, 1, Body::CatchUp { ask: 1, since, kept: Vec::new() }, b"")]);
+    let (_, part, values) = c.sent().pop().expect("an answer");
+    let mut learner = Server::start(1, Vec::new(), None);
+    learner.turn(vec![state(1, 1, [&[0, 1], &[], &[2]], |_| {}), from(A, 1, part, &values)]);
+    let learner = learner.starts_again(2, None);
+    assert_eq!(learner.node.store().value_fault(&Key::new("k2")), Some(ValueFault::Damaged));
+    assert_eq!(learner.value("k3"), Some(&b"value"[..]));
+}
