@@ -221,13 +221,22 @@ impl Default for StoreConfig {
 }
 
 /// `[journal]`: what of a server outlives its machine's memory.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct JournalConfig {
     /// When a write comes to the disk.
     pub sync: SyncMode,
     /// The journals are in `<directory>/<cluster>/<server>`. Empty: in `journal` in the directory of `[service]`.
     pub directory: PathBuf,
+    /// How fast the scrubber reads the journal to find damage. 0 turns it off.
+    #[serde(deserialize_with = "units::bytes")]
+    pub scrub_bytes_per_second: u64,
+}
+
+impl Default for JournalConfig {
+    fn default() -> Self {
+        Self { sync: SyncMode::default(), directory: PathBuf::new(), scrub_bytes_per_second: 8 << 20 }
+    }
 }
 
 /// When a write comes to the disks of the members.

@@ -52,6 +52,8 @@ pub struct ServerOptions {
     pub journal: Option<PathBuf>,
     /// Whether writes are acknowledged before they are on disk, and synced soon after.
     pub syncs_soon: bool,
+    /// How fast the scrubber reads the journal. 0 turns it off.
+    pub scrub_bytes_per_second: u64,
     /// If it keeps none: where one would be, which an earlier run may have left.
     pub unused_journal: Option<PathBuf>,
     /// Whether the store stays when the server ends and nobody takes over from it, so that a start goes on with it.
@@ -109,6 +111,7 @@ impl ServerOptions {
             store_huge_pages: config.store.huge_pages,
             journal: journal.clone().filter(|_| matches!(config.journal.sync, SyncMode::Always | SyncMode::Soon)),
             syncs_soon: config.journal.sync == SyncMode::Soon,
+            scrub_bytes_per_second: config.journal.scrub_bytes_per_second,
             unused_journal: journal.filter(|_| config.journal.sync == SyncMode::Off),
             keeps_store: config.store.keep,
             lose_objects: false,

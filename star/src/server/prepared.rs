@@ -48,7 +48,8 @@ impl Prepared {
         let waker = journal::Waker::default();
         let begun = match &options.journal {
             Some(directory) => {
-                let journal = journal::options(directory, options.syncs_soon);
+                let mut journal = journal::options(directory, options.syncs_soon);
+                journal.scrub_bytes_per_second = options.scrub_bytes_per_second;
                 journal::with(&journal, node, &store_options, options.lose_objects, Arc::clone(&waker))?
             }
             None => {
