@@ -185,10 +185,10 @@ fn read_all(template: &Template, cluster: &Cluster<'_>, excuses: &Excuses<'_>) -
             }
         }
     }
-    let (excused, missing): (Vec<&str>, Vec<&str>) =
+    let (refused, missing): (Vec<&str>, Vec<&str>) =
         keys.iter().filter(|key| !served.contains(*key)).partition(|key| excuses.refused.contains(*key));
     let unserved = missing.first().map(|key| {
         format!("{} keys with a sound copy are not served, such as {key}: {:?}", missing.len(), refusals.get(key))
     });
-    Ok(Round { refused: excused.len(), open: unserved.or(open) })
+    Ok(Round { refused: refused.len(), open: unserved.or(open) })
 }
