@@ -99,14 +99,9 @@ fn what_has_no_room_in_memory_is_on_disk_and_a_damaged_value_is_never_shown() {
         fs::write(path, bytes).expect("values");
     }
     running.start_last(&place);
-    wait_until("c has met the damage", || {
-        c_has_all(&place, COUNT);
-        running.has_last_ended()
-    });
+    wait_until("c serves every value", || c_has_all(&place, COUNT));
+    assert!(!running.has_last_ended());
     let log = fs::read_to_string(place.path().join("c.log")).expect("a log");
-    assert!(log.contains("its checksum is wrong") && log.contains("puts its journal aside"), "{log}");
-    running.0.pop();
-    running.start_last(&place);
-    wait_until("c has copied everything", || c_has_all(&place, COUNT));
-    assert!(journal.with_file_name("c.damaged-1").exists());
+    assert!(log.contains("its checksum is wrong"), "{log}");
+    assert!(!journal.with_file_name("c.damaged-1").exists());
 }

@@ -19,6 +19,7 @@ use crate::{
 
 pub(crate) const STARS: u16 = 8;
 pub(crate) const LEASE: Duration = Duration::from_millis(1_200);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The size of log files and value files. Snapshots begin when the log is three times as long.
 const SEGMENT_BYTES: usize = 256 << 10;
@@ -42,6 +43,19 @@ pub(crate) fn place_for(cell: Cell) -> Place {
 /// The directory of a server's `journal`, or of its part of the `control` plane.
 pub(crate) fn directory(root: &std::path::Path, kind: &str, server: usize) -> PathBuf {
     root.join(kind).join("test").join(char::from(b'a' + server as u8).to_string())
+}
+
+pub(crate) fn log(place: &Place, server: usize) -> String {
+    fs::read_to_string(place.path().join(format!("{}.log", place.names[server]))).unwrap_or_default()
+}
+
+/// The last lines of each server's log.
+pub(crate) fn log_ends(place: &Place) -> String {
+    let end = |server: usize| {
+        let lines: Vec<String> = log(place, server).lines().map(|line| format!("    {line:.300}\n")).collect();
+        lines[lines.len().saturating_sub(12)..].concat()
+    };
+    (0..place.names.len()).map(end).collect()
 }
 
 /// The servers of a place. They are killed when this is dropped.

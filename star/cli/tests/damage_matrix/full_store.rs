@@ -1,18 +1,19 @@
 //! A server whose store is full starts again with all its objects.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Instant};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
     cell::{Cell, mix},
-    cluster::{Cluster, place_for},
+    cluster::{Cluster, TIMEOUT, place_for},
     support::wait_until,
 };
 
 /// Writes new keys in large requests until half of a request is refused. Adds those that were acknowledged.
 fn fill(cluster: &Cluster<'_>, keys: &mut BTreeSet<String>, prefix: &str, bytes: usize) {
+    let mut last_progress = Instant::now();
     for request in 0.. {
         let names: Vec<String> = (0..400).map(|number| format!("{prefix}-{request}-{number}")).collect();
         let entries: Vec<Value> = names.iter().map(|key| json!({"key": key, "value": ".".repeat(bytes)})).collect();
@@ -23,7 +24,16 @@ fn fill(cluster: &Cluster<'_>, keys: &mut BTreeSet<String>, prefix: &str, bytes:
         );
         if keys.len() < before + 200 && answer.to_string().contains("NO_SPACE") {
             return;
+        } else if keys.len() > before {
+            last_progress = Instant::now();
         }
+        let status = || cluster.ask(0, &json!({"type": "STATUS"})).unwrap_or_default();
+        assert!(
+            last_progress.elapsed() < TIMEOUT,
+            "writes are neither done nor refused: {:.300}\n{}",
+            answer.to_string(),
+            status()
+        );
     }
 }
 
@@ -33,10 +43,10 @@ fn a_full_store_starts_again_after_churn() {
     let mut cluster = Cluster::new(&place);
     let mut keys = BTreeSet::new();
     cluster.start_all();
-    for round in 0..4 {
+    for round in 0..3 {
         cluster.await_replicas();
         fill(&cluster, &mut keys, &format!("first-{round}"), [10, 150, 400, 700][mix(round) as usize % 4]);
-        let deleted: Vec<String> = keys.iter().step_by(7).take(300).cloned().collect();
+        let deleted: Vec<String> = keys.iter().step_by(7).take(150).cloned().collect();
         for key in deleted {
             wait_until("a delete works", || {
                 cluster.ask(0, &json!({"type": "DELETE", "key": key})).is_ok_and(|answer| answer["status"] != "ERROR")

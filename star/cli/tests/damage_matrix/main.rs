@@ -42,7 +42,9 @@ fn run(cells: &[Cell], seed: u64) {
                 let outcome = catch_unwind(AssertUnwindSafe(|| verdict::run(&template, *cell, seed)));
                 let outcome = outcome.unwrap_or_else(|_| Err("the test panicked".to_owned()));
                 let mut results = results.lock().unwrap();
-                let text = outcome.clone().unwrap_or_else(|why| format!("FAILED: {why}\n{}", template.log_ends()));
+                let text = outcome
+                    .clone()
+                    .unwrap_or_else(|why| format!("FAILED: {why}\n{}", cluster::log_ends(&template.place)));
                 println!("[{}/{}] {cell} ({:.1?}): {text}", results.len() + 1, cells.len(), begin.elapsed());
                 results.push((*cell, outcome));
             }

@@ -1,6 +1,6 @@
 //! A stopped cluster with snapshots, several log files and evicted values, which each cell copies.
 
-use std::{collections::BTreeMap, fs, path::Path, path::PathBuf, process::Command};
+use std::{collections::BTreeMap, fs, path::Path, path::PathBuf, process::Command, slice, time::Instant};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -8,9 +8,9 @@ use star_core::Key;
 
 use crate::{
     cell::{Cell, When},
-    cluster::{Cluster, STARS, directory, place_for},
+    cluster::{Cluster, STARS, TIMEOUT, directory, log_ends, place_for},
     damage::numbered_files,
-    support::{Place, wait_until},
+    support::{Place, pause, wait_until},
 };
 
 /// The last write of a key. Writes are numbered in the order of their acknowledgments.
@@ -109,20 +109,6 @@ impl Template {
         copy_tree(&self.place.path().join("stopped"), &self.live());
         self.place.names.iter().for_each(|name| drop(fs::remove_file(self.place.path().join(format!("{name}.log")))));
     }
-
-    pub(crate) fn log(&self, server: usize) -> String {
-        fs::read_to_string(self.place.path().join(format!("{}.log", self.place.names[server]))).unwrap_or_default()
-    }
-
-    /// The last lines of each server's log.
-    pub(crate) fn log_ends(&self) -> String {
-        let end = |server: usize| {
-            let log = self.log(server);
-            let lines: Vec<String> = log.lines().map(|line| format!("    {server}: {line:.300}\n")).collect();
-            lines[lines.len().saturating_sub(8)..].concat()
-        };
-        (0..self.place.names.len()).map(end).collect()
-    }
 }
 
 struct Load<'c> {
@@ -164,10 +150,18 @@ impl Load<'_> {
     /// Repeats a request until a server of the star has acknowledged all of it.
     fn insist(&self, star: usize, request: &Value) {
         let mut servers = self.replicas[star].iter().copied().chain(self.cluster.servers().cycle());
-        wait_until("a write is acknowledged", || {
-            let answer = self.cluster.ask(servers.next().expect("a cycle"), request).unwrap_or_default();
+        let begin = Instant::now();
+        loop {
+            let answer = self.cluster.ask(servers.next().expect("a cycle"), request);
             let is_done = |result: &Value| result["status"] == "OK" || result["status"] == "NOT_FOUND";
-            answer["results"].as_array().map_or_else(|| is_done(&answer), |results| results.iter().all(is_done))
-        });
+            let results =
+                answer.as_ref().map(|all| all["results"].as_array().map_or(slice::from_ref(all), Vec::as_slice));
+            if results.is_ok_and(|results| results.iter().all(is_done)) {
+                return;
+            }
+            let place = self.cluster.place;
+            assert!(begin.elapsed() < TIMEOUT, "write {} fails: {answer:?}\n{}", self.writes.len(), log_ends(place));
+            pause();
+        }
     }
 }

@@ -11,12 +11,10 @@ use serde_json::json;
 
 use crate::{
     cell::{Cell, Fault, File, When},
-    cluster::{Cluster, LEASE, directory},
+    cluster::{Cluster, LEASE, TIMEOUT, directory, log},
     damage::{Damage, Loss},
     template::{Template, star_of},
 };
-
-const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A refusal is watched for this many leases: the planner waits four before it acts without a server.
 const REFUSAL_LEASES: u32 = 6;
@@ -118,7 +116,9 @@ fn watch(
     loop {
         for server in cluster.servers() {
             let Some(status) = cluster.take_exit(server) else { continue };
-            if status.code().is_none_or(|code| code == 0 || code == 101) || !template.log(server).contains("error") {
+            if status.code().is_none_or(|code| code == 0 || code == 101)
+                || !log(cluster.place, server).contains("error")
+            {
                 return Err(format!("server {server} ended without an error message: {status}"));
             }
             exits[server] += 1;
