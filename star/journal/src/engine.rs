@@ -168,11 +168,6 @@ impl Engine {
         &self.shared.options
     }
 
-    /// Returns the free bytes of the journal's file system; `u64::MAX` if it has no limit. This makes a system call.
-    pub fn free_bytes(&self) -> io::Result<u64> {
-        Ok(self.shared.directory.fs.volume(&self.shared.directory.path)?.free_bytes)
-    }
-
     /// Keeps so many more bytes free, for values that snapshots must write before the log can get shorter.
     pub fn reserve_for_values(&self, bytes: u64) {
         self.shared.gauges.unstored_bytes.store(bytes, Ordering::Relaxed);

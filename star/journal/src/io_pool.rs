@@ -1,7 +1,6 @@
 //! The threads that write and read values, so that a server's thread waits for neither.
 
 use std::{
-    io,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -32,9 +31,6 @@ const READERS: usize = 4;
 pub enum Job {
     /// Writes a new record: the key, then the value.
     Write(Spot, Vec<u8>),
-    /// Copies a value to a new location. A damaged one is copied as it is, and reported by [`IoPool::take_verified`]
-    /// with the new location. The job waits while the old file is inaccessible.
-    Copy(ValueRead, Spot),
     /// Removes a file that nothing needs.
     Remove(u32),
 }
@@ -44,7 +40,6 @@ impl Job {
     fn bytes(&self) -> u64 {
         match self {
             Self::Write(_, record) => record.len() as u64,
-            Self::Copy(from, _) => from.stored.record_bytes(from.key.len()) as u64,
             Self::Remove(_) => 0,
         }
     }
@@ -78,7 +73,7 @@ pub struct IoPool {
     work: Arc<Work>,
     writer: OnceLock<Sender<Job>>,
     reader: OnceLock<Sender<ValueRead>>,
-    verifier: OnceLock<Sender<ValueRead>>,
+    checker: OnceLock<Sender<ValueRead>>,
     running: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -101,8 +96,8 @@ impl IoPool {
     pub(crate) fn new(journal: Arc<Shared>) -> Self {
         let (fetched, verified, waiting_bytes, is_over) = Default::default();
         let work = Arc::new(Work { journal, fetched, verified, waiting_bytes, is_over });
-        let (writer, reader, verifier, running) = Default::default();
-        Self { work, writer, reader, verifier, running }
+        let (writer, reader, checker, running) = Default::default();
+        Self { work, writer, reader, checker, running }
     }
 
     /// Returns the value files.
@@ -138,18 +133,13 @@ impl IoPool {
 
     /// Checks a value on the disk itself, bypassing the page cache. [`IoPool::take_verified`] has the result.
     pub fn verify(&self, read: ValueRead) {
-        let _ = self.verifier.get_or_init(|| self.spawn(1, Work::verify)).send(read);
+        let _ = self.checker.get_or_init(|| self.spawn(1, Work::verify)).send(read);
     }
 
-    /// Returns the checks that have finished since the last call, and the damaged values that a [`Job::Copy`] has met.
+    /// Returns the checks that have finished since the last call.
     /// A result is out of date if the object has another location by now.
     pub fn take_verified(&self) -> Vec<ValueRead> {
         std::mem::take(&mut self.work.verified.lock())
-    }
-
-    /// Ends the server, because it cannot continue without a value. The journal stays as it is.
-    pub fn fail(&self, why: &str) {
-        self.work.journal.fail("cannot be read", &why);
     }
 
     /// Starts threads that call `run` for each job until it returns false.
@@ -180,8 +170,9 @@ impl Work {
     fn write(&self, job: Job) -> bool {
         let bytes = job.bytes();
         let done = match job {
-            Job::Write(spot, record) => self.append(spot, &record),
-            Job::Copy(from, to) => self.copy(from, to),
+            Job::Write(spot, record) => {
+                self.journal.retry(|| self.is_over(), || self.journal.values.write(spot, &record))
+            }
             Job::Remove(number) => {
                 if let Err(error) = self.journal.values.remove(number) {
                     let directory = self.journal.directory.path.display();
@@ -195,38 +186,6 @@ impl Work {
         }
         self.waiting_bytes.fetch_sub(bytes, Relaxed);
         done.is_ok()
-    }
-
-    fn append(&self, spot: Spot, record: &[u8]) -> io::Result<()> {
-        self.journal.retry(|| self.is_over(), || self.journal.values.write(spot, record))
-    }
-
-    fn copy(&self, from: ValueRead, to: Spot) -> io::Result<()> {
-        let (values, ValueRead { key, version, encoding, stored, .. }) = (&self.journal.values, &from);
-        let (mut record, mut has_warned) = (vec![0; stored.record_bytes(key.len())], false);
-        let read = loop {
-            match values.read_record(stored.spot, &mut record) {
-                // The old file is removed after the copy, so an intact value must not be skipped.
-                Err(ValueFault::Inaccessible(why)) if self.is_over() => return Err(io::Error::other(why)),
-                Err(ValueFault::Inaccessible(why)) => {
-                    if !std::mem::replace(&mut has_warned, true) {
-                        warn!(
-                            why,
-                            "compaction and eviction wait for a value file; check its permissions and the limit of open files"
-                        );
-                    }
-                    std::thread::park_timeout(RETRY_PAUSE);
-                }
-                read => break read,
-            }
-        };
-        if let Err(fault) = read.and_then(|()| values.check(key, *version, *encoding, *stored, &record)) {
-            self.finish(
-                &self.verified,
-                ValueRead { stored: Stored { spot: to, ..*stored }, value: Err(fault), ..from },
-            );
-        }
-        self.append(to, &record)
     }
 
     /// Waits until a value's own write is done. Returns false if it never will be.
@@ -267,7 +226,7 @@ impl Work {
 impl Drop for IoPool {
     fn drop(&mut self) {
         self.work.is_over.store(true, Relaxed);
-        (self.writer, self.reader, self.verifier) = Default::default();
+        (self.writer, self.reader, self.checker) = Default::default();
         for thread in self.running.get_mut().drain(..) {
             if thread.join().is_err() {
                 warn!("a thread for values on disk panicked");

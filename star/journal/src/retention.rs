@@ -80,9 +80,9 @@ impl Retention {
         self.current < self.current_min
     }
 
-    pub(crate) fn found_snapshot(&mut self, star: StarId, needed_from: u64, stat: Stat, values: BTreeSet<u32>) {
+    pub(crate) fn found_snapshot(&mut self, star: StarId, needed_from: u64, file: Stat, values: BTreeSet<u32>) {
         let star = self.star(star);
-        (star.snapshot, star.needed_from, star.values) = (Some(stat), needed_from, values);
+        (star.snapshot, star.needed_from, star.values) = (Some(file), needed_from, values);
     }
 
     pub(crate) fn begin_snapshot(&mut self, star: StarId) -> Ticket {
@@ -97,8 +97,8 @@ impl Retention {
     }
 
     /// Records a durable snapshot.
-    pub(crate) fn end_snapshot(&mut self, ticket: Ticket, stat: Stat, values: BTreeSet<u32>) {
-        self.found_snapshot(ticket.star, ticket.needed_from, stat, values);
+    pub(crate) fn end_snapshot(&mut self, ticket: Ticket, file: Stat, values: BTreeSet<u32>) {
+        self.found_snapshot(ticket.star, ticket.needed_from, file, values);
         let counts = ticket.serial >= self.serial_min;
         let star = self.star(ticket.star);
         star.snapshot.take_if(|_| !counts);

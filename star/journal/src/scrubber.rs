@@ -134,11 +134,11 @@ impl Scrubber {
         Ok(bad.map(|offset| start + offset))
     }
 
-    fn verify_snapshot(&mut self, star: StarId, stat: Stat) -> io::Result<Option<u64>> {
+    fn verify_snapshot(&mut self, star: StarId, known: Stat) -> io::Result<Option<u64>> {
         let directory = self.shared.directory.clone();
         let path = directory.path_of(Name::Snapshot(star));
-        let mut reader = Uncached::open(&*directory.fs, &path, 0..stat.bytes, |bytes| self.pace(bytes))?;
-        batch::verify(&mut reader, stat.bytes, snapshot::ALIGNMENT, Chain::default())
+        let mut reader = Uncached::open(&*directory.fs, &path, 0..known.bytes, |bytes| self.pace(bytes))?;
+        batch::verify(&mut reader, known.bytes, snapshot::ALIGNMENT, Chain::default())
     }
 }
 
@@ -184,9 +184,9 @@ fn report_log(shared: &Shared, number: u64, cause: &str) {
 }
 
 /// Marks a snapshot as damaged, unless it was replaced meanwhile.
-fn report_snapshot(shared: &Shared, star: StarId, stat: Stat, cause: &str) {
+fn report_snapshot(shared: &Shared, star: StarId, known: Stat, cause: &str) {
     let marked = shared.update(|retention| {
-        (retention.trusted_snapshot(star) == Some(stat)).then(|| retention.snapshot_is_damaged(star))
+        (retention.trusted_snapshot(star) == Some(known)).then(|| retention.snapshot_is_damaged(star))
     });
     if marked.is_some() {
         report(shared, Name::Snapshot(star), cause);

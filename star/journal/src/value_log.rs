@@ -248,7 +248,7 @@ impl ValueLog {
         self.check(key, version, encoding, stored, &record)
     }
 
-    pub(crate) fn read_record(&self, spot: Spot, record: &mut [u8]) -> Result<(), ValueFault> {
+    fn read_record(&self, spot: Spot, record: &mut [u8]) -> Result<(), ValueFault> {
         if spot.file == 0 {
             return Err(ValueFault::Damaged);
         }
@@ -263,7 +263,7 @@ impl ValueLog {
         read.map_err(|error| if is_damage(&error) { self.damaged(spot, &error) } else { inaccessible(error) })
     }
 
-    pub(crate) fn check(
+    fn check(
         &self,
         key: &Key,
         version: Version,

@@ -232,7 +232,7 @@ fn a_server_continues_after_a_crash_at_any_call_and_survives_the_next() {
 #[test]
 fn an_error_at_any_call_loses_nothing_and_looks_like_no_damage() {
     // Most of the time goes to the engine's pauses between attempts.
-    const THREADS: usize = 12;
+    const THREADS: usize = 32;
     for (name, scenario) in SERVERS {
         let calls = record(scenario, None).state().calls;
         let inject = move |call: u64, error: usize| {
@@ -250,7 +250,7 @@ fn an_error_at_any_call_loses_nothing_and_looks_like_no_damage() {
         std::thread::scope(|scope| {
             for first in 1..=THREADS as u64 {
                 scope.spawn(move || {
-                    (first..=calls).step_by(THREADS).for_each(|call| (0..2).for_each(|error| inject(call, error)))
+                    (first..=calls).step_by(THREADS).for_each(|call| (0..2).for_each(|error| inject(call, error)));
                 });
             }
         });

@@ -19,6 +19,8 @@ use crate::{
     fs::{BLOCK, FileSystem},
 };
 
+type Spoil<'a> = &'a dyn Fn(&SimFs);
+
 pub(super) fn start(fs: &SimFs) -> Engine {
     open(fs).unwrap().start(1, Vec::new(), |_| {}).unwrap()
 }
@@ -100,7 +102,7 @@ fn a_flipped_bit_in_the_log_costs_at_most_its_batch() {
 fn missing_short_foreign_and_unreadable_log_files_are_gaps() {
     let (sound, other) = (journal(LETTERS), journal(LETTERS));
     let cut = |fs: &SimFs, file, bytes| fs.edit(&path(file), |file| file.truncate(bytes));
-    let cases: [(&dyn Fn(&SimFs), &str); 14] = [
+    let cases: [(Spoil<'_>, &str); 14] = [
         (&|fs| remove(fs, &["log-1"]), "_ghijklmno"),
         (&|fs| remove(fs, &["log-2"]), "abcdef_mno"),
         (&|fs| remove(fs, &["log-3"]), "abcdefghijkl_"),

@@ -79,7 +79,7 @@ fn in_old_formats_stale_values_that_look_like_batches_are_no_damage() {
     for number in [12, 3_000] {
         let fs = old_journal(b'2', BLOCK);
         fs.edit(&path("log-2"), |file| {
-            file.extend([&[7; 9][..], &foreign_heads(Chain::chained(number, 0), 1 << 20)].concat())
+            file.extend([&[7; 9][..], &foreign_heads(Chain::chained(number, 0), 1 << 20)].concat());
         });
         let journal = open(&fs).unwrap();
         assert_eq!((summary(&journal).as_str(), journal.damage()), ("abcdefgh", &[][..]));

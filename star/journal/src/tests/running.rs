@@ -144,7 +144,7 @@ fn next(take: impl Fn() -> Vec<ValueRead>) -> ValueRead {
 }
 
 #[test]
-fn checks_and_copies_report_damaged_values_and_the_server_continues() {
+fn checks_and_reads_report_damaged_values_and_the_server_continues() {
     let fs = SimFs::new();
     let engine = start(&fs);
     let pool = engine.io_pool();
@@ -154,11 +154,7 @@ fn checks_and_copies_report_damaged_values_and_the_server_continues() {
     fs.flip(&path("values-1"), 1_000);
     pool.verify(value());
     assert_eq!(next(|| pool.take_verified()).value, Err(ValueFault::Damaged));
-    let to = Cursor::after(1).take(2_003);
-    pool.submit(Job::Copy(value(), to));
-    let report = next(|| pool.take_verified());
-    assert_eq!((report.stored.spot, &report.value), (to, &Err(ValueFault::Damaged)));
-    pool.fetch(report);
+    pool.fetch(value());
     assert_eq!(next(|| pool.take_fetched()).value, Err(ValueFault::Damaged));
     write(&engine, "a");
 }

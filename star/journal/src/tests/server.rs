@@ -14,7 +14,7 @@ use star_core::{
 };
 
 use super::{TIMEOUT, open, options, sim_fs::SimFs, wait_until};
-use crate::{Body, Cursor, Engine, Entry, IoPool, Job, Journal, JournalOptions, Piece, Stored, ValueRead, batch::word};
+use crate::{Body, Cursor, Engine, Entry, IoPool, Job, Journal, JournalOptions, Piece, Stored, batch::word};
 
 pub(super) const STARS: u16 = 2;
 const KEYS: u64 = 14;
@@ -80,8 +80,8 @@ impl Promise {
         require(snapshots.values().all(|write| *write <= log_end), "a snapshot is ahead of the log")?;
         require(self.may_lack_end || !journal.lacks_end(), "it doubts its end")?;
         require(!self.is_closed || journal.checkpoint.watermark == journal.log.last, "the checkpoint is stale")?;
-        let least = if journal.lacks_end() { self.durable } else { self.acknowledged };
-        require((least..=self.written).contains(&last), &format!("it ends with write {last}")).map(|()| last)
+        let promised = if journal.lacks_end() { self.durable } else { self.acknowledged };
+        require((promised..=self.written).contains(&last), &format!("it ends with write {last}")).map(|()| last)
     }
 
     /// Checks a journal after a crash.
@@ -216,9 +216,7 @@ impl Server<'_> {
                     .filter(|known| self.pool.files().lengths().contains_key(&known.spot.file));
                 let stored = known.filter(|known| Some(known.spot.file) != leaving).unwrap_or_else(|| {
                     let spot = self.cursor.take(record.len());
-                    let copy =
-                        known.map(|known| Job::Copy(ValueRead::new(key.clone(), version, encoding, known), spot));
-                    self.pool.submit(copy.unwrap_or(Job::Write(spot, record)));
+                    self.pool.submit(Job::Write(spot, record));
                     Stored { spot, value_bytes: value.len() as u32, digest }
                 });
                 self.stored.insert(write, stored);
