@@ -80,7 +80,7 @@ fn no_journal_gives_wrong_answers_whatever_became_of_it() {
         set_all(&place, &(number + 2).to_string());
         power_fails(running, &place);
     }
-    assert!(c.with_file_name("c.damaged-1").exists(), "what was damaged is kept");
+    assert!(!c.with_file_name("c.damaged-1").exists(), "a damaged journal is repaired, not set aside");
 }
 
 /// Servers acknowledge before they sync. All processes end, and nothing is lost. Then all machines fail, and two of three disks lack

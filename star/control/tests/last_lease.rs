@@ -79,6 +79,7 @@ impl Start {
             committed: Seq(committed),
             whole: true,
             damaged: false,
+            log: None,
             star: StarId(0),
         };
         let me =

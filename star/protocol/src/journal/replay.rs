@@ -100,9 +100,8 @@ impl<'b> StarReplay<'b> {
             }
             // The batch in which the snapshot was taken is lost.
             Mode::Skipping(_) if self.is_counted && position.records == self.records => self.mode = Mode::Applying,
-            Mode::Skipping(_) => self.mode = Mode::Collecting,
             Mode::Unsure if is_complete || cx.config.slips(JournalBug::GapIgnored) => self.mode = Mode::Applying,
-            Mode::Unsure => self.mode = Mode::Collecting,
+            Mode::Skipping(_) | Mode::Unsure => self.mode = Mode::Collecting,
             Mode::Applying if self.is_counted && !is_complete && cx.config.journal_bug.is_none() => {
                 let star = position.star;
                 return Err(format!(
