@@ -84,7 +84,9 @@ impl<P: FnMut(usize) -> io::Result<()>> Uncached<P> {
         let file = match fs.open(path, Mode::ReadDirect) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => fs.open(path, Mode::Read),
             file => file,
-        }?;
+        };
+        // An I/O error from `open` says nothing about the file's bytes: the whole disk may be offline.
+        let file = file.map_err(|error| if is_damage(&error) { io::Error::other(error) } else { error })?;
         Ok(Self { file, buffer: Vec::new(), at: range.start, end: range.end, ready: 0..0, pace })
     }
 }

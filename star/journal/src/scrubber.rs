@@ -21,7 +21,7 @@ use crate::{
     batch::{self, Chain},
     contents::Uncached,
     files::Name,
-    fs::{Stat, if_found, is_damage},
+    fs::{Mode, Stat, if_found, is_damage},
     shared::Shared,
     snapshot,
     wal::{
@@ -97,9 +97,12 @@ impl Scrubber {
         let shared = Arc::clone(&self.shared);
         let current = shared.log.lock().extent();
         let mut is_complete = current.is_ok();
+        let is_online =
+            || if_found(shared.directory.fs.open(&shared.directory.path_of(Name::Lock), Mode::Read)).is_ok();
         let mut judge = |result: io::Result<Option<u64>>| match result {
             Ok(offset) => offset.map(|offset| format!("the checksum at byte {offset} is wrong")),
-            Err(error) if is_damage(&error) => Some(error.to_string()),
+            // A disk that goes offline during a read fails every call, and its files may be intact.
+            Err(error) if is_damage(&error) && is_online() => Some(error.to_string()),
             Err(error) => {
                 // A missing file was freed meanwhile, or the next check reports it.
                 is_complete &= error.kind() == io::ErrorKind::NotFound;

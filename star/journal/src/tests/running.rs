@@ -67,6 +67,24 @@ fn damaged_and_removed_files_are_replaced_through_snapshots() {
 }
 
 #[test]
+fn the_scrubber_blames_no_file_while_the_disk_refuses_to_open_files() {
+    for (refused, is_unreadable) in [("log-1", false), ("lock", true)] {
+        let fs = SimFs::new();
+        let engine =
+            Journal::open_on(Arc::new(fs.clone()), scrubbing(options())).unwrap().start(1, Vec::new(), |_| {}).unwrap();
+        write(&engine, "a");
+        fs.state().refused = Some((refused, Errno::IO));
+        if is_unreadable {
+            fs.make_unreadable(&path("log-1"), 2);
+        }
+        // Only the scrubber makes calls now, and a pass takes fewer than ten.
+        let calls = fs.state().calls;
+        wait_until(|| fs.state().calls > calls + 50);
+        assert_eq!(engine.usage().damaged_files, 0);
+    }
+}
+
+#[test]
 fn a_suspended_star_keeps_its_files_and_holds_up_nothing_else() {
     let fs = SimFs::new();
     let mut machine = Machine::new(fs.clone());
