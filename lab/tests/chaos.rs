@@ -139,7 +139,10 @@ fn writes_are_lost_on_redis_without_syncs_when_power_fails() {
     // The logs of a run that failed stay there.
     let run = Run::of(&command.env("TMPDIR", place.path()).output().expect("the program runs"));
     let report = run.expect(1).json();
-    assert!(report["lost_to_power"].as_u64() > Some(0), "{report:#}");
+    // Where a whole journal is gone, the servers notice it themselves: its stars stay without members.
+    let is_refused = report["surprises"][0].as_str().is_some_and(|first| first.contains("members , joining"));
+    assert!(report["power_failures"].as_u64() > Some(0), "{report:#}");
+    assert!(report["lost_to_power"].as_u64() > Some(0) || is_refused, "{report:#}");
 }
 
 #[test]

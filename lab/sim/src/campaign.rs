@@ -96,6 +96,17 @@ impl Bug {
         protocol.chain(ControlBug::ALL.into_iter().map(Self::Control)).chain(DiskBug::ALL.into_iter().map(Self::Disk))
     }
 
+    /// Whether the bug leaves one holder with a short log. Comparing logs after a full stop repairs that, so it is switched off too.
+    fn is_masked_by_comparison(self) -> bool {
+        use JournalBug::{GreetingBeforeSync, InstallIsAck, ServesBeforeSync, StampIsAck};
+        matches!(
+            self,
+            Self::Journal(StampIsAck | InstallIsAck | GreetingBeforeSync | ServesBeforeSync)
+                | Self::Control(ControlBug::AnyJournalTrusted)
+                | Self::Disk(DiskBug::DamageIgnored)
+        )
+    }
+
     /// Its name as an option.
     pub fn name(self) -> String {
         match self {
@@ -144,6 +155,7 @@ impl Campaign {
             Some(Bug::Disk(bug)) => settings.disk_bug = Some(bug),
             None => {}
         }
+        settings.hides_log_ends = self.bug.is_some_and(Bug::is_masked_by_comparison);
         if settings.replicas.is_some() {
             settings.workload.weights[4] = 0;
         }

@@ -74,7 +74,8 @@ impl<S: Subject> World<S> {
         let me = ServerRecord { claims, ..server_record(id, server.incarnation, self.settings.sync.is_some()) };
         let store = StoreFacts { was_found: objects > 0, objects, ..self.store_facts() };
         let mut steward = Steward::new(self.now, &self.settings, me, store);
-        if let Some(journal) = journal {
+        if let Some(mut journal) = journal {
+            journal.logs.retain(|_, log| log.is_damaged() || !self.settings.hides_log_ends);
             steward.agent.know_journal(journal);
         }
         self.server(id).steward = steward;

@@ -6,7 +6,7 @@
 use star_control::{ClusterState, View};
 use star_core::ids::{Incarnation, Seq, ServerId, StarId};
 
-use super::{World, disk::Disk};
+use super::{World, disk::Disk, settings::ControlBug};
 use crate::subject::Subject;
 
 /// What is wrong with one server's disk, beside what the disk itself knows.
@@ -130,7 +130,9 @@ impl<S: Subject> World<S> {
     pub(super) fn lacks_comparison(&mut self, by: ServerId, before: &ClusterState, after: &ClusterState) -> bool {
         let at = usize::from(by.0);
         let registers = before.server(by).map(|one| one.incarnation) != after.server(by).map(|one| one.incarnation);
-        if !self.servers[at].faults.is_cut || !registers {
+        let is_compared = self.settings.control_bug == Some(ControlBug::LogsNotCompared)
+            && before.server(by).and_then(|one| one.returning.as_ref()).is_some_and(|post| post.is_compared);
+        if !self.servers[at].faults.is_cut || !registers || is_compared {
             return false;
         }
         let has_posted = |id: ServerId| before.server(id).is_some_and(|server| server.returning.is_some());

@@ -109,13 +109,10 @@ impl Disk {
                 log.push(Some(records.to_vec()));
             } else if bug == Some(DiskBug::DamageIgnored) {
                 // Snapshots that belong behind the damage would show it.
-                if freed == 0 {
-                    let (mut bytes, mut chain) = (Vec::new(), Chain::default());
-                    found.records[..number].iter().for_each(|records| chain.append(records, BLOCK, &mut bytes));
-                    *self = Self { bytes, ..Self::default() };
-                    return self.open(None, stars);
-                }
-                log.push(None);
+                let (mut bytes, mut chain) = (Vec::new(), Chain::default());
+                found.records[..number].iter().for_each(|records| chain.append(records, BLOCK, &mut bytes));
+                *self = Self { bytes, ..Self::default() };
+                return self.open(None, stars);
             } else {
                 log.push(None);
                 log.extend(
@@ -302,7 +299,7 @@ impl Disk {
     pub(crate) fn cut_short(&mut self, random: &mut Random) -> bool {
         let Ok(found) = read(&self.bytes, BLOCK, Chain::default()) else { return false };
         let needed = self.files.snapshots.values().map(|(_, batch)| *batch).fold(self.files.run_begins, usize::max) + 1;
-        let spare = found.records.len().saturating_sub(needed).min(*random.pick(&[2, 10, 100]));
+        let spare = found.records.len().saturating_sub(needed).min(*random.pick(&[3, 30, 300]));
         if spare == 0 {
             return false;
         }

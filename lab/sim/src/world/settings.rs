@@ -67,6 +67,8 @@ pub struct Settings {
     pub busy: bool,
     /// Whether some messages between servers arrive behind later ones.
     pub late: bool,
+    /// Whether servers keep the ends of their intact logs from their agents. The comparison of logs would mask some planted bugs.
+    pub hides_log_ends: bool,
     /// A mistake of the disks' keepers, put in on purpose.
     pub disk_bug: Option<DiskBug>,
     /// A mistake of the agents, put in on purpose.
@@ -183,6 +185,7 @@ impl Settings {
             only_cuts: false,
             busy: false,
             late: false,
+            hides_log_ends: false,
             disk_bug: None,
             control_bug: None,
             workload: Workload::random(random, delay_max),
