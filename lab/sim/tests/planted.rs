@@ -79,23 +79,23 @@ const WITH_JOURNALS: [(Bug, Mode, &str, u64); 22] = [
 ];
 
 /// The same with servers that acknowledge before they sync.
-const SYNCED_SOON: [(Bug, Mode, &str, u64); 3] = [
-    (Bug::Control(Control::NewcomerTakenOut), Mode::Kills, "committed on all members", 200),
-    (Bug::Disk(Disk::MissingEndIgnored), Mode::Churn, "committed on all members", 40),
+const SYNCED_SOON: [(Bug, Mode, &str, u64); 2] = [
+    (Bug::Disk(Disk::MissingEndIgnored), Mode::Churn, "committed on all members", 400),
     (Bug::Journal(Journal::TailForgotten), Mode::Kills, "committed on all members", 10),
 ];
 
 /// The bugs that need damaged disks to show.
 const WITH_DAMAGE: [(Bug, Mode, &str, u64); 5] = [
     (Bug::Control(Control::LogsNotCompared), Mode::Kills, "committed on all members", 100),
-    (Bug::Control(Control::DamagedKeepsPlace), Mode::Kills, "committed on all members", 20),
+    (Bug::Control(Control::DamagedKeepsPlace), Mode::Kills, "committed on all members", 100),
     (Bug::Control(Control::LossUnguarded), Mode::Kills, "no loss without consent", 60),
     (Bug::Journal(Journal::GapIgnored), Mode::Kills, "agreement", 200),
     (Bug::Journal(Journal::MissingFragmentSkipped), Mode::Kills, "version monotone", 100),
 ];
 
-/// Those that hardly any seed shows; `star_protocol::journal` has their histories as tests.
-const HISTORIES: [Bug; 6] = [
+/// Those that hardly any seed shows; `star_protocol::journal` and `star/control/tests/newcomer.rs` have their histories as tests.
+const HISTORIES: [Bug; 7] = [
+    Bug::Control(Control::NewcomerTakenOut),
     Bug::Journal(Journal::AckBeforeAttached),
     Bug::Star(Star::OlderSourceTaken),
     Bug::Journal(Journal::JoiningKeepsTail),

@@ -1,0 +1,96 @@
+//! A server that has returned from its journal keeps its place until its first lease. Random worlds hardly ever show the need.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use star_control::{
+    Agent, AgentConfig, CasOutcome, ClusterState, Lease, LeaseConfig, PlanConfig, Revision, ServerRecord, View, Word,
+    agent::{Answer, Bug, Call, Effect, Found, Input},
+    plan::returned,
+};
+use star_core::{Epoch, Incarnation, ServerId, Time};
+
+/// The agent of server a, and a control plane that answers at once.
+struct Scene {
+    agent: Agent,
+    now: Time,
+    revision: Revision,
+    state: Arc<ClusterState>,
+    leased: Vec<&'static str>,
+    /// The call that waits for a change of the document, and the revision that it knows.
+    follows: Option<(u64, Revision)>,
+}
+
+impl Scene {
+    fn document(&self) -> Answer {
+        Answer::Document(Some(Found { revision: self.revision, state: Ok(Arc::clone(&self.state)) }))
+    }
+
+    fn answer(&mut self, number: u64, call: Call) -> Option<Answer> {
+        let lease =
+            |name: &&str| Lease { name: (*name).into(), holder: Incarnation(1), remaining: Duration::from_millis(50) };
+        Some(match call {
+            Call::Get => self.document(),
+            Call::Changed(known) => {
+                self.follows = Some((number, known));
+                return None;
+            }
+            Call::Set { after, .. } => {
+                (self.revision, self.state) = (self.revision.next(), after);
+                Answer::Set(CasOutcome::Done(self.revision))
+            }
+            Call::Acquire(_) | Call::Renew(_) => Answer::Lease(true),
+            Call::Release(_) => Answer::Released,
+            Call::Leases => Answer::Leases(self.leased.iter().map(lease).collect()),
+        })
+    }
+
+    fn run_for(&mut self, millis: u64) {
+        for _ in 0..millis / 10 {
+            self.now = self.now + Duration::from_millis(10);
+            let (revision, mut inputs) = (self.revision, vec![Input::Look]);
+            if let Some((number, _)) = self.follows.take_if(|(_, known)| *known != revision) {
+                inputs.push(Input::Answer(number, Ok(self.document())));
+            }
+            while let Some(input) = inputs.pop() {
+                for effect in self.agent.step(self.now, &Word::default(), input) {
+                    if let Effect::Ask { number, call, .. } = effect {
+                        inputs.extend(self.answer(number, call).map(|answer| Input::Answer(number, Ok(answer))));
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Whether b is still a member so long after it has registered. It never gets a lease.
+fn is_member_after(millis: u64, bug: Option<Bug>) -> bool {
+    let record = |id, name: &str, incarnation| ServerRecord {
+        id: ServerId(id),
+        name: name.into(),
+        incarnation: Incarnation(incarnation),
+        journals: name == "b",
+        ..ServerRecord::default()
+    };
+    let mut state =
+        ClusterState { servers: vec![record(0, "a", 1), record(1, "b", 1)], ..ClusterState::new("test-1", 1) };
+    state.stars[0] =
+        View { epoch: Epoch(5), founded: Epoch(1), members: vec![ServerId(0), ServerId(1)], ..View::default() };
+    let plan = PlanConfig { stars: 1, initial_servers: 2, replicas: None, follow_alive: true };
+    let mut agent =
+        Agent::new(record(0, "a", 1), AgentConfig { cluster: "test".into(), plan, lease: LeaseConfig::default() });
+    agent.plant(bug);
+    let (state, leased) = (Arc::new(state), vec!["a", "b"]);
+    let mut scene = Scene { agent, now: Time::ZERO, revision: Revision(1), state, leased, follows: None };
+    scene.run_for(500);
+    let (back, _) = returned(&scene.state, &record(1, "b", 2), &BTreeSet::new()).expect("b is known");
+    (scene.revision, scene.state, scene.leased) = (scene.revision.next(), Arc::new(back), vec!["a"]);
+    scene.run_for(millis);
+    scene.state.stars[0].is_member(ServerId(1))
+}
+
+#[test]
+fn a_returned_server_keeps_its_place_until_its_first_lease_is_due() {
+    assert!(!is_member_after(400, Some(Bug::NewcomerTakenOut)), "the history shows the mistake");
+    assert!(is_member_after(400, None));
+    assert!(!is_member_after(1_000, None), "by then it has a lease, or has ended");
+}
