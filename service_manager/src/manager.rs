@@ -137,6 +137,9 @@ impl Manager {
             self.take_back(&mut record, &started, control_before).await;
             return Err(error);
         }
+        if service == Service::Objstore {
+            objstore::end_consent(&self.settings)?;
+        }
         let result = if started.is_empty() { Change::AlreadyRunning } else { Change::Started };
         Ok(outcome(&record, result, began))
     }

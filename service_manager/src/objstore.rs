@@ -3,6 +3,7 @@
 use std::{
     env,
     ffi::OsString,
+    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -34,7 +35,7 @@ pub(crate) fn launches(settings: &Settings, control: Control, lose_objects: bool
             let directory = serde_json::Value::from(directory);
             args.extend(["--set".into(), format!("service.directory={directory}").into()]);
         }
-        if lose_objects {
+        if lose_objects || consent(settings).exists() {
             args.push("--lose-objects".into());
         }
         let others = (1..settings.config.server.writers).map(|number| neighbour_name(&server.name, number));
@@ -55,8 +56,25 @@ pub(crate) fn launches(settings: &Settings, control: Control, lose_objects: bool
     Ok(settings.local_servers()?.into_iter().map(launch).collect())
 }
 
-/// Removes the stores of the servers of this machine, none of which runs.
+/// The file that carries the consent of `stop --lose-objects` to the next start. Without it the stars would wait for their journals.
+fn consent(settings: &Settings) -> PathBuf {
+    settings.directory.path().join("lose-objects")
+}
+
+/// Ends the consent of an earlier `stop --lose-objects`: the servers are ready, so it has taken effect.
+pub(crate) fn end_consent(settings: &Settings) -> Result<(), ServiceError> {
+    let path = consent(settings);
+    if path.exists() { fs::remove_file(&path).map_err(ServiceError::io("remove", path)) } else { Ok(()) }
+}
+
+/// Removes the stores and journals of the servers of this machine, none of which runs.
 pub(crate) fn remove_stores(settings: &Settings) -> Result<(), ServiceError> {
+    // It is no consent to lose what servers of other machines have.
+    let are_all_here = settings.local_servers()?.len() == settings.config.cluster.servers.len();
+    if are_all_here && has_journals(settings) && settings.directory.path().exists() {
+        let path = consent(settings);
+        fs::write(&path, "").map_err(ServiceError::io("write", path))?;
+    }
     for server in settings.local_servers()? {
         let beside = |path: &Path| neighbours_beside(path).map_err(ServiceError::io("look beside", path));
         // Before the first is removed, and its directory with it.
