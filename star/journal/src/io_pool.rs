@@ -7,11 +7,12 @@ use std::{
         mpsc::{self, Receiver, Sender},
     },
     thread::JoinHandle,
+    time::Duration,
 };
 
 use parking_lot::Mutex;
 use star_core::{
-    Key, Version,
+    Clock, Key, Version,
     store::{Encoding, ValueFault},
 };
 use tracing::warn;
@@ -24,6 +25,9 @@ use crate::{
 
 /// So many values are read at a time.
 const READERS: usize = 4;
+
+/// The pause after a search that could not open a file.
+const SEARCH_RETRY: Duration = Duration::from_secs(30);
 
 /// A change of the value files.
 #[derive(Debug)]
@@ -74,6 +78,7 @@ pub struct IoPool {
     writer: OnceLock<Sender<Job>>,
     reader: OnceLock<Sender<ValueRead>>,
     checker: OnceLock<Sender<ValueRead>>,
+    searcher: OnceLock<Sender<Vec<ValueRead>>>,
     running: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -81,6 +86,7 @@ struct Work {
     journal: Arc<Shared>,
     fetched: Mutex<Vec<ValueRead>>,
     verified: Mutex<Vec<ValueRead>>,
+    located: Mutex<Option<Vec<ValueRead>>>,
     /// Bytes that are still to be written.
     waiting_bytes: AtomicU64,
     is_over: AtomicBool,
@@ -94,10 +100,10 @@ impl std::fmt::Debug for IoPool {
 
 impl IoPool {
     pub(crate) fn new(journal: Arc<Shared>) -> Self {
-        let (fetched, verified, waiting_bytes, is_over) = Default::default();
-        let work = Arc::new(Work { journal, fetched, verified, waiting_bytes, is_over });
-        let (writer, reader, checker, running) = Default::default();
-        Self { work, writer, reader, checker, running }
+        let (fetched, verified, located, waiting_bytes, is_over) = Default::default();
+        let work = Arc::new(Work { journal, fetched, verified, located, waiting_bytes, is_over });
+        let (writer, reader, checker, searcher, running) = Default::default();
+        Self { work, writer, reader, checker, searcher, running }
     }
 
     /// Returns the value files.
@@ -140,6 +146,16 @@ impl IoPool {
     /// A result is out of date if the object has another location by now.
     pub fn take_verified(&self) -> Vec<ValueRead> {
         std::mem::take(&mut self.work.verified.lock())
+    }
+
+    /// Searches all files for values [without a location](Stored::without_bytes). One search may be in flight at a time.
+    pub fn search(&self, wanted: Vec<ValueRead>) {
+        let _ = self.searcher.get_or_init(|| self.spawn(1, Work::search)).send(wanted);
+    }
+
+    /// Returns the result of the search once it has ended. Values that were found have their locations.
+    pub fn take_searched(&self) -> Option<Vec<ValueRead>> {
+        self.work.located.lock().take()
     }
 
     /// Starts threads that call `run` for each job until it returns false.
@@ -217,6 +233,23 @@ impl Work {
         is_wanted
     }
 
+    /// Repeats the search until every file could be opened, because its result lets the store remove files.
+    #[allow(clippy::disallowed_methods, reason = "this thread does nothing else")]
+    fn search(&self, mut wanted: Vec<ValueRead>) -> bool {
+        while let Err(error) = self.journal.values.search(&mut wanted, || self.is_over()) {
+            if self.is_over() {
+                return false;
+            }
+            warn!(%error, "the value files cannot be searched for lost values. Check permissions and `ulimit -n`");
+            let retry_at = Clock.now() + SEARCH_RETRY;
+            while Clock.now() < retry_at && !self.is_over() {
+                std::thread::sleep(RETRY_PAUSE);
+            }
+        }
+        *self.located.lock() = Some(wanted);
+        true
+    }
+
     fn finish(&self, results: &Mutex<Vec<ValueRead>>, read: ValueRead) {
         results.lock().push(read);
         (self.journal.tell)(Event::Kept);
@@ -226,7 +259,7 @@ impl Work {
 impl Drop for IoPool {
     fn drop(&mut self) {
         self.work.is_over.store(true, Relaxed);
-        (self.writer, self.reader, self.checker) = Default::default();
+        (self.writer, self.reader, self.checker, self.searcher) = Default::default();
         for thread in self.running.get_mut().drain(..) {
             if thread.join().is_err() {
                 warn!("a thread for values on disk panicked");

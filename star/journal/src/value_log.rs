@@ -3,6 +3,7 @@
 //! Snapshots name the location of a value instead of repeating it. That also lets the store evict a value and read it back.
 
 mod location;
+mod search;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},

@@ -34,6 +34,7 @@ mod files;
 mod leaving;
 mod returning;
 mod scrub;
+mod search;
 mod walk;
 
 use compaction::Compaction;
@@ -41,6 +42,7 @@ use faults::Faults;
 pub(super) use files::LOG_RESERVE_BYTES;
 use returning::{AtHand, InFlight, Purpose};
 use scrub::Scrubber;
+use search::Search;
 use walk::Walk;
 
 /// The time between two reviews of the disk's free space and of the value files.
@@ -73,6 +75,7 @@ pub(super) struct Cold {
     compaction: Compaction,
     pub(super) scrubber: Scrubber,
     pub(super) faults: Faults,
+    search: Search,
     /// Keys that became readable since the server last asked for fetched keys.
     repaired: Vec<Key>,
     /// Objects that readers do not see: those that rest, and those that are away.
@@ -230,7 +233,10 @@ impl MappedStore {
             for file in self.cold.files().map(ValueLog::take_lost).unwrap_or_default() {
                 self.found_lost(file);
             }
-            self.review_files(now);
+            self.search_values();
+            if !self.cold.search.is_pending() {
+                self.review_files(now);
+            }
         }
         is_due
     }
@@ -288,6 +294,7 @@ impl MappedStore {
     fn count_evicted(&mut self, key: &Key, stored: Stored) {
         self.count_hidden();
         self.cold.need(stored, key.len());
+        self.cold.search.add(key, stored);
         self.cold.away += 1;
     }
 

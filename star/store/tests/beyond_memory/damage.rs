@@ -212,6 +212,20 @@ fn an_object_without_bytes_is_kept_until_its_repair() {
 }
 
 #[test]
+fn a_value_that_arrives_as_damaged_is_found_in_the_files_of_a_lost_snapshot() {
+    let (mut server, key) = (filled(), Key::new("key-3"));
+    let summary = server.store.summary(&key).unwrap();
+    // A replay without the snapshot leaves the store like this: the bytes are in a file, and no object names them.
+    server.store.suspend_snapshots(key.star(STARS));
+    server.store.remove(&key, false);
+    server.store.publish_damaged(&key, Encoding::Raw, summary).unwrap();
+    assert_eq!(server.store.value_fault(&key), Some(ValueFault::Damaged));
+    server.idle_until("the search ends", |server| server.store.value_fault(&key).is_none());
+    snapshot_all(&mut server);
+    server.stop().start().read_all();
+}
+
+#[test]
 fn a_repair_does_not_end_the_suspension_of_its_star() {
     let (mut server, key) = (filled_with(Settings { scrubs: true, ..Settings::default() }), Key::new("key-3"));
     let before = snapshot_of(&server, &key);

@@ -154,7 +154,7 @@ impl MappedStore {
         true
     }
 
-    fn count_repair(&mut self, key: &Key) {
+    pub(super) fn count_repair(&mut self, key: &Key) {
         self.cold.faults.repairs += 1;
         self.cold.faults.outdated_snapshots.insert(key.star(self.geometry.stars));
     }
