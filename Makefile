@@ -106,7 +106,8 @@ chaos: ## Break clusters under load for MINUTES=5 on each control plane; prove t
 
 damage: ## Damage the files of real servers in every way of the damage matrix; CELLS=3/snapshot or ONE_IN=20 runs a part
 	scripts/need.sh cc
-	DAMAGE_CELLS=$(CELLS) DAMAGE_ONE_IN=$(ONE_IN) DAMAGE_SEED=$(SEED) DAMAGE_JOBS=$(JOBS) \
+	$(CARGO) build --release --package star-cli
+	DAMAGE_CELLS=$(CELLS) DAMAGE_ONE_IN=$(ONE_IN) DAMAGE_SEED=$(SEED) DAMAGE_JOBS=$(JOBS) TEST_STAR_PROGRAM=$(abspath $(TARGET))/star \
 		$(CARGO) test --package star-cli --test damage_matrix -- --ignored --nocapture
 
 sanitize: ## Run the tests of the mapped store under the address sanitizer (needs a nightly compiler)

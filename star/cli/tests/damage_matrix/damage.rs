@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    cell::{Cell, Extent, Fault, File},
+    cell::{Cell, Extent, Fault, File, When},
     cluster::directory,
     template::{Template, copy_tree, star_of, writes_in},
 };
@@ -102,7 +102,9 @@ impl Damage {
         for server in servers {
             let targets = targets(template, cell.file, server);
             if targets.is_empty() {
-                assert!(cell.file == File::ControlPlane, "server {server} has no such file");
+                // A running server may just have freed its older logs.
+                let is_freed = (cell.file, cell.when) == (File::OlderLog, When::Running);
+                assert!(cell.file == File::ControlPlane || is_freed, "server {server} has no such file");
                 continue;
             }
             // Values that are still current come first. The last write of a file is left to the fault `LastBit`.

@@ -12,7 +12,8 @@ use serde_json::json;
 use crate::{
     cell::{Cell, Fault, File, When},
     cluster::{Cluster, LEASE, TIMEOUT, directory, log},
-    damage::{Damage, Loss},
+    damage::{Damage, Loss, numbered_files},
+    support::wait_until,
     template::{Template, star_of},
 };
 
@@ -81,6 +82,9 @@ pub(crate) fn run(template: &Template, cell: Cell, seed: u64) -> Result<String, 
     if cell.when == When::Running {
         cluster.start_all();
         cluster.await_replicas();
+        if cell.file == File::OlderLog {
+            write_until_logs_rotate(template, &cluster);
+        }
     }
     let damage = Damage::inflict(template, cell, seed);
     let excuses = Excuses::of(template, cell, &damage);
@@ -102,6 +106,21 @@ pub(crate) fn run(template: &Template, cell: Cell, seed: u64) -> Result<String, 
         outcome += "; everything served once the files were back";
     }
     Ok(outcome)
+}
+
+/// Overwrites keys of every star until each server has an older log again: the snapshots after a start may have freed all.
+fn write_until_logs_rotate(template: &Template, cluster: &Cluster<'_>) {
+    let has_older_log = |server| numbered_files(&directory(&template.live(), "journal", server), "log-").len() > 1;
+    let mut keys = (0..32).cycle().map(|number| format!("filler-{number}"));
+    wait_until("every server has an older log", || {
+        let key = keys.next().expect("a cycle has no end");
+        let request = json!({"type": "SET", "key": key, "value": ".".repeat(8_000)});
+        let is_done = cluster.servers().all(has_older_log);
+        if !is_done {
+            cluster.servers().for_each(|server| drop(cluster.ask(server, &request)));
+        }
+        is_done
+    });
 }
 
 /// Reads all objects until each is served or excused. If some are refused, it keeps reading for `refusals_for`.
@@ -168,7 +187,10 @@ fn read_all(template: &Template, cluster: &Cluster<'_>, excuses: &Excuses<'_>) -
                 let result = answer["results"].get(index).unwrap_or(&answer);
                 if result["status"] == "ERROR" {
                     let is_final = ["NOT_SERVING", "DAMAGED", "NO_LEASE"].iter().any(|code| result["code"] == *code);
+                    // A server that cannot open a file sends clients to another one, which must serve the key.
+                    let is_redirect = excuses.down.contains(&server) && result["code"] == "NOT_SERVING";
                     if serving[star_of(key)]
+                        && !is_redirect
                         && !(excuses.refused.contains(key) && (is_final || !excuses.down.is_empty()))
                     {
                         open = Some(format!("server {server} serves the star of {key}, but answers {result}"));

@@ -22,7 +22,9 @@ const PATIENCE: Duration = Duration::from_mins(1);
 pub(crate) fn star(directory: &Path, args: &[&str]) -> Command {
     // The tests of other packages find it beside their own program, where `cargo test --workspace` puts it.
     let beside = || std::env::current_exe().expect("this program").ancestors().nth(2).expect("a profile").join("star");
-    let mut command = Command::new(option_env!("CARGO_BIN_EXE_star").map_or_else(beside, PathBuf::from));
+    let built = || option_env!("CARGO_BIN_EXE_star").map_or_else(beside, PathBuf::from);
+    // Long runs use an optimized program.
+    let mut command = Command::new(std::env::var_os("TEST_STAR_PROGRAM").map_or_else(built, PathBuf::from));
     command.args(args).current_dir(directory).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("STAR_")) {
         command.env_remove(name);
