@@ -141,8 +141,13 @@ impl ClusterState {
                     view.star, before.epoch, view.epoch
                 ));
             }
-            // The released version of 2892d54 drops these two fields when it writes the document.
-            let as_released = |view: &View| View { last_holders: Vec::new(), may_lack_writes: false, ..view.clone() };
+            // Released versions drop these fields when they write the document.
+            let as_released = |view: &View| View {
+                last_holders: Vec::new(),
+                may_lack_writes: false,
+                resumed_order: None,
+                ..view.clone()
+            };
             if view.epoch == before.epoch && as_released(view) != as_released(before) {
                 return Err(format!("star {} has another view in the same epoch {}", view.star, view.epoch));
             }

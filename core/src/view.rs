@@ -246,6 +246,9 @@ pub struct View {
     /// When the star went on last with what a store held after all its holders had ended, if ever since it was founded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed: Option<Resumed>,
+    /// The epoch whose order the copy followed from which the star [resumed](Self::resumed). `None` if it was no journal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumed_order: Option<Epoch>,
     /// The latest views before this one, in order; none is missing between the first of them and this.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub past: Vec<Past>,

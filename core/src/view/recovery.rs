@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Claim, ClusterState, ServerRecord, Standing, View};
+use super::{Claim, ClusterState, Resumed, ServerRecord, Standing, View};
 use crate::ids::{Epoch, Incarnation, Seq, StarId};
 
 /// Where one server's log of a star ends.
@@ -148,6 +148,23 @@ impl View {
     pub fn history(&self) -> Epoch {
         self.resumed.map_or(self.founded, |resumed| resumed.epoch)
     }
+
+    /// The log from which the star resumed without loss, if that is known. A copy that covers it is a prefix of the present history.
+    pub fn resumed_log(&self) -> Option<LogEnd> {
+        Some(LogEnd::new(self.resumed_order?, self.resumed?.seq, Seq(0))).filter(|_| !self.may_lack_writes)
+    }
+
+    /// The log that a last holder served, and whether that is exact. The server that a star resumes from serves reads at once, so its
+    /// journal may end before it records the resumption.
+    fn served_by(&self, held: &Held) -> Option<(LogEnd, bool)> {
+        let end = held.end?;
+        let is_earlier =
+            |resumed: &Resumed| end.epoch < resumed.epoch && (end.epoch > Epoch(0) || end.committed <= resumed.seq);
+        let Some(Resumed { seq, .. }) = self.resumed.filter(is_earlier) else { return Some((end, held.is_exact)) };
+        let served =
+            if end.committed < seq { LogEnd::new(self.resumed_order.unwrap_or_default(), seq, Seq(0)) } else { end };
+        Some((served, held.is_exact && !self.may_lack_writes))
+    }
 }
 
 impl Claim {
@@ -155,6 +172,13 @@ impl Claim {
     pub fn covers(&self, view: &View, end: LogEnd) -> bool {
         let is_of_history = self.may_be_of(view) && self.epoch >= view.history().min(end.epoch);
         self.whole && is_of_history && self.log.is_some_and(|log| log.covers(end))
+    }
+}
+
+impl ServerRecord {
+    /// Whether a star waits for a journal that this server has started without, for example on a disk that is not mounted.
+    pub fn lacks_journal(&self) -> bool {
+        self.held.values().any(|held| held.incarnation != self.incarnation)
     }
 }
 
@@ -190,8 +214,8 @@ impl ClusterState {
             return RecoveryGoal::Unguarded;
         }
         let ends = |is_exact| {
-            let held = held.clone().filter(move |(_, held)| held.is_exact == is_exact);
-            held.filter_map(|(server, held)| Some((server, held.end?)))
+            let served = held.clone().filter_map(|(server, held)| Some((server, view.served_by(held)?)));
+            served.filter(move |(_, served)| served.1 == is_exact).map(|(server, (end, _))| (server, end))
         };
         let floor = self.committed_floor(view);
         let exact = ends(true).map(|(_, end)| end).filter(|end| end.ready >= floor);

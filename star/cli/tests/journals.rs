@@ -8,7 +8,7 @@ use std::{
     process::Command,
 };
 
-use support::{Place, Running};
+use support::{Place, Running, wait_until};
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -126,6 +126,50 @@ fn lose_last_batch(journal: &Path) {
     let last = (BLOCK..bytes.len()).step_by(BLOCK).rfind(begins).expect("a batch");
     bytes[last..].fill(0);
     fs::write(path, bytes).expect("a log");
+}
+
+/// Kills the only server, takes its journal away, and starts it on the mapped store that it left. Returns where the journal is.
+fn start_without_the_disk(place: &Place) -> PathBuf {
+    let mut running = Running::serve(place);
+    set_all(place, "here");
+    running.kill_last();
+    let disk = place.path().join("disk");
+    fs::rename(journal(place, "a"), &disk).expect("a journal");
+    running.start_last(place);
+    wait_until("the server waits for its disk", || place.run(&["status"]).stdout.contains("journals of a are missing"));
+    place.run(&["status"]).expect(1);
+    assert_eq!(running.end_first(rustix::process::Signal::TERM), Some(0));
+    disk
+}
+
+#[test]
+fn a_mapped_store_does_not_outdate_a_disk_that_is_mounted_late() {
+    let place = Place::new(1);
+    let disk = start_without_the_disk(&place);
+    copy(&disk, &journal(&place, "a"));
+    let _running = Running::serve(&place);
+    all_have(&place, "here", "a late mount");
+}
+
+#[test]
+fn with_consent_a_mapped_store_replaces_a_lost_journal() {
+    let place = Place::new(1);
+    start_without_the_disk(&place);
+    let _running = Running::serve_with(&place, |_, command| {
+        command.arg("--lose-objects");
+    });
+    wait_until("all stars are served", || KEYS.iter().all(|key| place.run(&["get", key]).code == Some(0)));
+    all_have(&place, "here", "the loss of the journal");
+}
+
+#[test]
+fn a_server_stops_reporting_its_wait_once_the_logs_are_compared() {
+    let place = Place::new(3);
+    let running = Running::serve(&place);
+    set_all(&place, "0");
+    power_fails(running, &place);
+    let _running = Running::serve(&place);
+    wait_until("no server reports a wait", || !place.run(&["status"]).stdout.contains("to compare its journal"));
 }
 
 #[test]

@@ -188,6 +188,8 @@ fn take_out(state: &mut ClusterState, star: usize, gone: &BTreeSet<ServerId>) {
             epoch: view.epoch,
             founded: view.founded,
             resumed: view.resumed,
+            resumed_order: view.resumed_order,
+            may_lack_writes: view.may_lack_writes && view.resumed_order.is_some(),
             ..View::default()
         };
         return;
@@ -285,6 +287,8 @@ fn named(view: &View) -> impl Iterator<Item = ServerId> + '_ {
 mod cases;
 #[cfg(test)]
 mod full_stops;
+#[cfg(test)]
+mod journals;
 #[cfg(test)]
 mod settles;
 #[cfg(test)]

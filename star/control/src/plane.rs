@@ -17,7 +17,8 @@ pub const VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// What people can do about a control plane that lost what it knew.
 pub(crate) const WAY_OUT: &str = "nothing is read or written until its latest data are restored: then all goes on by itself; \
-     where they are lost, stop all servers, empty it, and start them again with --lose-objects: all objects are lost then";
+     where they are lost, stop all servers, empty it, and start them again with --lose-objects, which begins without objects. \
+     To keep the objects, run `star store salvage` on the journals before that start, and `star restore` after it";
 
 /// A document at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,13 +13,12 @@ use std::{
     collections::{BTreeSet, VecDeque},
 };
 
-use bytes::Bytes;
 use star_core::{
     ClusterState, View,
     ids::{Epoch, Incarnation, Seq, ServerId, StarId},
     message::{ResponseBody, to_postcard},
     protocol::{Effects, Protocol, Token},
-    store::{Hint, Store},
+    store::Store,
     time::Time,
 };
 
@@ -36,10 +35,9 @@ use self::{
 use super::{
     config::NodeConfig,
     context::Context,
-    message::{Changes, Message, Operation, Stamp, WriteHead},
+    message::{Changes, Message, Stamp, WriteHead},
     node::StarNode,
-    replica::{Buffered, Replica},
-    sessions::Sessions,
+    replica::Replica,
 };
 
 /// The records of the turn under way.
@@ -57,6 +55,9 @@ pub(crate) struct Journal {
     /// Of some star it is not decided yet whether that goes on from what is in it.
     pub(crate) is_in_doubt: bool,
     positions: Positions,
+    /// The incarnations that this journal continues, until the server has registered. Each batch repeats them, because one gap can
+    /// hide all batches of the incarnation that the control plane knows.
+    earlier: Vec<Incarnation>,
 }
 
 impl Journal {
@@ -86,6 +87,7 @@ impl Journal {
 
     /// The server acts on a new state of the cluster.
     pub(crate) fn cluster(&mut self, state: &ClusterState) {
+        self.earlier.clear();
         if self.is_on {
             self.add(&Record::Cluster(state.encode().to_vec().into()), &[]);
         }
@@ -294,104 +296,6 @@ impl Replica {
             journal.add(&Record::Star(self.star, Change::Committed(self.committed)), &[]);
         }
     }
-
-    /// Does a change again that a run before has written down.
-    fn redo<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, change: Change<'_>, value: &[u8]) {
-        match change {
-            Change::Epoch { epoch, founded, resumed } => {
-                if self.view.epoch == epoch {
-                    (self.journaled.taken_over, self.tally.order) = (epoch, epoch);
-                }
-                (self.view.epoch, self.view.founded, self.view.resumed) = (epoch, founded, resumed);
-            }
-            Change::Anew => self.begin_anew(cx),
-            Change::CutAfter(keep) => {
-                let dirty: Vec<_> = self.dirty.keys().cloned().collect();
-                self.cut_log_after(cx, keep);
-                let mut cut: Vec<_> =
-                    self.buffer.iter().filter(|(_, write)| write.seq.is_none()).map(|(id, _)| id).collect();
-                cut.sort_unstable();
-                cut.into_iter().for_each(|id| self.drop_write(cx, id));
-                dirty.iter().filter(|key| !self.dirty.contains_key(*key)).for_each(|key| cx.store.mark_clean(key));
-            }
-            Change::Ready(stamp, head) => self.redo_ready(cx, stamp, head.map(Cow::into_owned), value),
-            Change::Committed(seq) => self.commit_to(cx, seq),
-            Change::FellBehind(seq) => self.leave_order(cx, seq),
-            Change::OrderForgotten => self.forget_order(cx),
-            Change::Copied(since, changes) => {
-                self.catch_up.since = since;
-                if !self.take_part(cx, changes.into_owned(), &Bytes::copy_from_slice(value)) {
-                    cx.shared.counters.no_space += 1;
-                }
-            }
-            Change::Exact(seq) => self.now_exact(cx, seq),
-            Change::Snapshot(_) | Change::Detached | Change::Superseded(..) => {}
-            Change::State(state) => self.redo_state(cx, *state),
-        }
-    }
-
-    pub(crate) fn redo_ready<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        stamp: Stamp,
-        head: Option<WriteHead>,
-        value: &[u8],
-    ) {
-        if let Some(head) = head {
-            let encoding = if let Operation::Set(encoding) = head.operation { Some(encoding) } else { None };
-            let place = encoding.and_then(|encoding| {
-                let place = cx.store.place(&head.key, encoding, value.len()).ok();
-                match place {
-                    Some(place) => cx.store.fill(place, 0, value),
-                    None => cx.shared.counters.no_space += 1,
-                }
-                place
-            });
-            let (received_bytes, epoch) = (head.value_bytes, self.view.epoch);
-            // Its client has gone with the run that took it.
-            let (is_own, seq, hint, asker, said_at, repeats) = (false, None, Hint::default(), None, cx.now, 0);
-            let write = Buffered { head, place, received_bytes, seq, hint, epoch, is_own, asker, said_at, repeats };
-            self.buffer.insert(write);
-        }
-        (self.journaled.taken_over, self.tally.order) = (self.view.epoch, self.view.epoch);
-        self.add_stamp(stamp);
-        if self.make_ready(cx, self.ready.next(), &stamp) {
-            self.ready = self.ready.next();
-        }
-    }
-
-    /// All is read back. This server waits for a view that is newer than all that an earlier run acted in.
-    fn recovered<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        if cx.config.slips(JournalBug::ReadyNotInJournal) {
-            self.redo(cx, Change::CutAfter(self.committed), &[]);
-        }
-        if cx.config.slips(JournalBug::ReadyTakenForCommitted) {
-            self.commit_to(cx, self.ready);
-        }
-        if cx.config.slips(JournalBug::ResultsNotInJournal) {
-            self.sessions = Sessions::default();
-        }
-        if cx.config.slips(JournalBug::FloorNotInJournal) {
-            self.version_floor = star_core::ids::Version(0);
-        }
-        if cx.config.slips(JournalBug::OwnWritesStayOwn) {
-            let me = cx.me();
-            self.buffer.values_mut().filter(|write| write.head.id.origin == me).for_each(|write| write.is_own = true);
-        }
-        if cx.config.slips(JournalBug::GoalNotInJournal) {
-            self.catch_up.forget();
-        }
-        self.catch_up = self.catch_up.after_restart();
-        let View { star, mut epoch, founded, resumed, .. } = self.view;
-        if cx.config.slips(JournalBug::SameEpochAgain) {
-            epoch = Epoch(epoch.0.saturating_sub(1));
-        }
-        self.view = View { star, epoch, founded, resumed, ..View::default() };
-        let taken_over = self.journaled.taken_over;
-        self.journaled = Journaled { committed: self.committed, taken_over, ..Journaled::default() };
-        self.missing.clear();
-        cx.store.set_serving(self.star, false);
-    }
 }
 
 impl<S: Store> StarNode<S> {
@@ -408,9 +312,10 @@ impl<S: Store> StarNode<S> {
         self.shared.journal.add(&Record::Run(incarnation), &[]);
     }
 
-    /// From now on changes are written down, if the settings say so.
-    pub(crate) fn begin_journal(&mut self) {
-        self.shared.journal = Journal { is_on: self.config.is_durable, turn: 1, ..Journal::default() };
+    /// Starts to write records, if the settings ask for a journal. See [`Journal::earlier`].
+    pub(crate) fn begin_journal(&mut self, earlier: &[Incarnation]) {
+        let (is_on, earlier) = (self.config.is_durable, earlier.to_vec());
+        self.shared.journal = Journal { is_on, turn: 1, earlier, ..Journal::default() };
         self.shared.journal.add(&Record::Run(self.config.incarnation), &[]);
     }
 
@@ -478,7 +383,9 @@ impl<S: Store> StarNode<S> {
             let (replica, mut cx) = self.parts(star.0.into(), effects);
             replica.end_doubt(&mut cx);
         }
-        if !self.replicas.iter().any(Replica::is_journal_in_doubt) {
+        // The next start would take a last holder's log end for exact, also that of an empty log.
+        let is_last_holder = me.is_some_and(|me| !me.held.is_empty());
+        if !is_last_holder && !self.replicas.iter().any(Replica::is_journal_in_doubt) {
             self.shared.journal.is_in_doubt = false;
             self.store.settle_journal();
         }
@@ -501,6 +408,7 @@ mod look;
 mod position;
 mod record;
 mod recover;
+mod redo;
 mod replay;
 mod snapshot;
 #[cfg(test)]

@@ -164,20 +164,31 @@ impl Replica {
         self.ask_for_fragments(cx, from);
     }
 
-    /// Whether the writes of the star's present history can be applied to what this server holds.
-    fn is_prefix(&self) -> bool {
+    /// Whether this server's log is of the star's present history.
+    fn is_of_history(&self) -> bool {
         let is_empty = self.committed == Seq(0) && self.view.resumed.is_none();
         is_empty || self.journaled.taken_over >= self.view.history()
     }
 
+    /// The seq after which the writes of the star's present history can be applied to this server's log.
+    fn prefix_end(&self) -> Option<Seq> {
+        if self.is_of_history() {
+            return Some(self.committed);
+        }
+        let start = self.view.resumed_log()?;
+        let is_same_order = self.log_end().covers(start) && self.journaled.taken_over >= start.epoch;
+        (is_same_order && self.committed <= start.ready).then_some(start.ready)
+    }
+
     /// Applies the fragments that lead to `goal`, if none is missing.
     fn apply_fragments<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, goal: LogEnd) {
-        if !self.is_prefix() || self.log_end().covers(goal) {
+        let Some(from) = self.prefix_end() else { return };
+        if self.is_of_history() && self.log_end().covers(goal) {
             return;
         }
         let Some(repair) = self.log_repair.as_mut().filter(|repair| repair.unreached != Some(goal)) else { return };
         repair.unreached = Some(goal);
-        let mut path = repair.fragments.path(self.committed, goal, self.view.history());
+        let mut path = repair.fragments.path(from, goal, self.view.history());
         if path.is_none() && cx.config.slips(JournalBug::MissingFragmentSkipped) {
             let all = repair.fragments.after((self.committed, Epoch(u64::MAX)));
             path = Some(all.map(|(.., fragment)| (fragment.clone(), true)).collect());
@@ -185,6 +196,7 @@ impl Replica {
         let Some(path) = path else { return };
         repair.has_advanced = true;
         self.detach(cx);
+        self.commit_to(cx, from);
         self.forget_tail(cx, |_| true);
         if self.committed == Seq(0) {
             self.forget_objects(cx);

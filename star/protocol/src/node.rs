@@ -76,7 +76,7 @@ impl<S: Store> StarNode<S> {
         let mut shared = Shared { last_write: config.incarnation.first_number(), ..Shared::default() };
         shared.slow.last_sounding = config.incarnation.first_number();
         let mut node = Self { config, shared, store, replicas, plane: None };
-        node.begin_journal();
+        node.begin_journal(&[]);
         node
     }
 

@@ -143,6 +143,7 @@ impl Replica {
             let least = if self.noted.is_of_journal { self.committed } else { note.committed };
             let has_advanced = self.log_repair.as_ref().is_some_and(|repair| repair.has_advanced);
             let has = |seq: Seq| (least..=note.committed).contains(&seq) || (has_advanced && seq <= note.committed);
+            let has = |seq: Seq| has(seq) && (seq <= self.ready || !self.noted.is_of_journal);
             (is_this || is_unknown) && view.resumed.is_some_and(|from| has(from.seq) && from.epoch > note.epoch)
         };
         // A view without members names somebody as its leader, too.
@@ -156,7 +157,7 @@ impl Replica {
         let Some(mut note) = self.noted.note else { return };
         if self.noted.is_of_journal {
             note.committed = view.resumed.map_or(note.committed, |from| from.seq.max(self.committed));
-            self.cut_log_after(cx, note.committed);
+            self.discard_after(cx, note.committed);
         }
         self.commit_to(cx, note.committed);
         if self.noted.is_of_journal && !view.may_lack_writes {

@@ -48,6 +48,10 @@ impl Replica {
         // What it did in the view before is noted before anybody hears of it, whatever comes in the same turn.
         self.note_turn(cx);
         self.journaled.taken_over = self.taken_over();
+        // The planner may still choose the log that this server has reported. So it stays as it is until the server joins again.
+        let is_named = view.is_member(me) || view.learners.contains(&me);
+        let keeps_log = self.is_journal_in_doubt() && !is_named && !view.is_lost() && view.founded == self.view.founded;
+        let resumed = if keeps_log { self.view.resumed } else { view.resumed };
         if is_to_resume {
             self.resume(cx, view);
         } else if view.founded > self.view.founded && !may_keep {
@@ -55,7 +59,7 @@ impl Replica {
             if view.holders().any(|holder| holder == me) {
                 self.note_founding(cx, view);
             }
-        } else if begins_with_a_store && self.view.exists() && !(view.is_lost() && self.is_in_doubt()) {
+        } else if resumed > self.view.resumed && self.view.exists() && !(view.is_lost() && self.is_in_doubt()) {
             self.forget_what_was_not_resumed(cx);
         }
         // What a journal has after what was committed is the order only of a server that held the star all the time since. Who is
@@ -63,7 +67,7 @@ impl Replica {
         let comes_back =
             cx.config.is_durable && !self.view.is_member(me) && !cx.config.slips(JournalBug::JoiningKeepsTail);
         self.has_old_tail = (comes_back || self.has_old_tail) && view.joining.contains(&me);
-        self.view = view.clone();
+        self.view = View { resumed, ..view.clone() };
         if self.has_old_tail && cx.config.slips(JournalBug::TailForgotten) {
             self.forget_old_tail(cx);
         }

@@ -88,13 +88,15 @@ pub(super) fn with(
     let is_new = journal.is_empty() && journal.damage().is_empty() && journal.states().next().is_none();
     if is_new && store.path.exists() {
         let (mut mapped, found) = open_store(store, lose_objects)?;
+        // Without these facts the agent takes the journal for missing, if the last incarnation had one.
+        let facts = journal.is_incomplete().then(JournalFacts::default);
         if found.is_some() {
             info!("the journal begins with what is in the store");
             journal.import()?;
         }
         mapped.keep_journal(journal, tell)?;
         let node = StarNode::new(config, mapped);
-        return synced(Begun { node, found, facts: None, is_durable, failing: Some(failing) });
+        return synced(Begun { node, found, facts, is_durable, failing: Some(failing) });
     }
     journal.begin()?;
     let lacks_end = journal.lacks_end();

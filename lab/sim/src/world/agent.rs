@@ -14,7 +14,7 @@ use super::{
     plane::server_record,
     server::{Arrival, Stop},
     settings::Settings,
-    trace::view_line,
+    trace::{recovery_lines, view_line},
 };
 use crate::subject::Subject;
 
@@ -295,7 +295,8 @@ impl<S: Subject> World<S> {
         let Self { trace, plane, .. } = self;
         trace.event(self.now, &[12, by.0.into()], &[], || {
             let views: Vec<String> = plane.state().stars.iter().map(view_line).collect();
-            format!("VIEWS {}", views.join("  "))
+            let lost = plane.state().stars.iter().flat_map(|view| recovery_lines(plane.state(), view));
+            lost.fold(format!("VIEWS {}", views.join("  ")), |text, line| format!("{text}\n{:>17}{line}", ""))
         });
         self.views += 1;
         let resumed = self.foundations.note_resumed(self.plane.state());

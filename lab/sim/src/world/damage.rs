@@ -28,7 +28,8 @@ impl<S: Subject> World<S> {
             return;
         }
         if self.server(id).faults.unmounted.is_some() {
-            if self.fault_random.chance(600_000) && self.can_mount(id) {
+            // While its lease runs, a plan may still give it a star.
+            if self.fault_random.chance(600_000) && self.can_mount(id) && !self.plane.is_leased(id, self.now) {
                 self.mount(id);
             }
             return;
@@ -96,7 +97,9 @@ impl<S: Subject> World<S> {
     fn can_mount(&self, id: ServerId) -> bool {
         let has_place = |view: &View| view.is_member(id) || view.learners.contains(&id);
         let is_settled = |view: &View| !has_place(view) || view.is_settled();
-        let stays = |other: &super::Server<S>| other.stop.is_none();
+        // A server that is registering may have seen this one run, and then gives up its place as a holder.
+        let is_registering = |other: &super::Server<S>| other.node.is_some() && other.steward.state().is_none();
+        let stays = |other: &super::Server<S>| other.stop.is_none() && !is_registering(other);
         self.plane.state().stars.iter().all(is_settled) && self.is_held_by_others(id, stays)
     }
 
@@ -129,6 +132,13 @@ impl<S: Subject> World<S> {
     /// that after a timeout, and the guarantees name that limit.
     pub(super) fn lacks_comparison(&mut self, by: ServerId, before: &ClusterState, after: &ClusterState) -> bool {
         let at = usize::from(by.0);
+        // The cut may come between a plan and its write. That plan must not leave the cut log as the only one.
+        let is_unposted = |id: ServerId| before.server(id).is_some_and(|server| server.returning.is_none());
+        let is_cut = |id: ServerId| id != by && self.servers[usize::from(id.0)].faults.is_cut && is_unposted(id);
+        let has_only_cut = |view: &View| view.holders().next().is_some() && view.holders().all(is_cut);
+        if before.stars.iter().zip(&after.stars).any(|(view, next)| has_only_cut(next) && !has_only_cut(view)) {
+            return true;
+        }
         let registers = before.server(by).map(|one| one.incarnation) != after.server(by).map(|one| one.incarnation);
         let is_compared = self.settings.control_bug == Some(ControlBug::LogsNotCompared)
             && before.server(by).and_then(|one| one.returning.as_ref()).is_some_and(|post| post.is_compared);

@@ -63,7 +63,7 @@ struct Files {
     run_begins: usize,
     /// The latest checkpoint, and the batch that it follows.
     checkpoint: Option<(usize, Vec<u8>)>,
-    /// Batches that are unreadable for good.
+    /// Batches that are permanently unreadable.
     lost: BTreeSet<usize>,
     /// Batches and snapshots that are unreadable until the operator puts them back.
     hidden: BTreeSet<usize>,
@@ -258,7 +258,7 @@ impl Disk {
             ..read(&self.bytes[..self.synced], BLOCK, Chain::default()).map_or(0, |found| found.records.len())
     }
 
-    /// One batch becomes unreadable for good.
+    /// One batch becomes permanently unreadable.
     pub(crate) fn corrupt(&mut self, random: &mut Random) {
         let batches = self.batches();
         if !batches.is_empty() {

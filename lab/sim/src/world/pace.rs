@@ -1,4 +1,4 @@
-//! How fast a server's disk is, and what the server says of that: as `star/store/src/journal/trouble.rs` does, with a lease for the
+//! How fast a server's disk is, and what the server says of that: as `star/journal/src/disk_health.rs` does, with a lease for the
 //! longest time that a sync may take.
 
 use std::time::Duration;
@@ -22,7 +22,8 @@ impl Pace {
     }
 
     pub(crate) fn end(&mut self, now: Time, lease: Duration) {
-        let late = self.late(now, lease);
+        // A real server probes a slow disk every second, so it notices the recovery also without writes.
+        let late = self.late(now, lease).filter(|_| self.slowed_by > 0);
         self.begun = None;
         self.slow_since = late.map(|begun| self.slow_since.unwrap_or(begun));
     }

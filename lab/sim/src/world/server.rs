@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use star_control::{Claim, ClusterState, StoreFacts};
+use star_control::{Claim, ClusterState, StoreFacts, agent::JournalFacts};
 use star_core::{
     ids::{Incarnation, ServerId, StarId},
     message::Request,
@@ -206,6 +206,12 @@ impl<S: Subject> World<S> {
         server.cut = (0..self.settings.servers).map(|other| (ServerId(other), clock)).collect();
         server.cut.remove(&id);
         let first_tick = self.now + server.turn_random.between(0, TICK_MS * MS);
+        if let Some(JournalFacts { logs, runs, lacks_end, .. }) = &journal {
+            let incarnation = identity.incarnation;
+            self.trace.event(self.now, &[18, id.0.into()], &[], || {
+                format!("{id}  starts as {incarnation} after {runs:?}, lacks end: {lacks_end}, logs {logs:?}")
+            });
+        }
         self.checks.forget(id);
         self.queue.plan(first_tick, Event::Tick { server: id, life });
         self.start_agent(id, journal);

@@ -2,7 +2,7 @@
 
 use std::{fmt, io::Write};
 
-use star_control::View;
+use star_control::{ClusterState, View};
 use xxhash_rust::xxh3::Xxh3;
 
 /// Takes every event of a run.
@@ -49,6 +49,20 @@ impl fmt::Debug for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Trace({:016x})", self.digest())
     }
+}
+
+/// What decides how a star without members resumes: its goal, and each server's records of it. Empty for other stars.
+pub(crate) fn recovery_lines(state: &ClusterState, view: &View) -> Vec<String> {
+    if !view.is_lost() {
+        return Vec::new();
+    }
+    let (star, goal) = (view.star, state.recovery_goal(view));
+    let head = format!("star {star}: last holders {:?}, {:?}, {goal:?}", view.last_holders, view.resumed);
+    let servers = state.servers.iter().map(|server| {
+        let logs: Vec<_> = server.doubtful.iter().filter(|claim| claim.star == star).map(|claim| claim.log).collect();
+        format!("  server {}: {:?}, logs {logs:?}", server.id, server.held.get(&star))
+    });
+    std::iter::once(head).chain(servers).collect()
 }
 
 /// A view in a line: `star 0 epoch 7 leader 2 of 0 1 2 joining 1 learners 3`.

@@ -73,7 +73,7 @@ impl Health {
             if damaged_values + damaged_files > 0 {
                 lines.push(format!(
                     "{server}: its journal has {damaged_values} damaged values and {damaged_files} damaged files. Keep all \
-                     servers running, so that it can repair them"
+                     servers running, so that it can repair them. Write objects again that still answer DAMAGED"
                 ));
             }
         }

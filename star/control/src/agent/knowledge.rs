@@ -141,12 +141,17 @@ impl Knowledge {
     }
 
     pub(super) fn waiting(&mut self, holder: &ServerRecord, ttl: Duration) {
-        self.told = Some(Trouble::Waiting);
-        self.tell(ControlEvent::Waiting(format!(
+        self.report_wait(format!(
             "server {:?} was process {} at {} before, and its lease may still run; if that process is gone this takes \
              about {ttl:?}, else stop it",
             holder.name, holder.pid, holder.addr
-        )));
+        ));
+    }
+
+    /// Reports why the registration waits. [`Self::fine`] withdraws the report.
+    pub(super) fn report_wait(&mut self, why: String) {
+        self.told = Some(Trouble::Waiting);
+        self.tell(ControlEvent::Waiting(why));
     }
 
     pub(super) fn tell(&mut self, event: ControlEvent) {

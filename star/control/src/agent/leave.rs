@@ -104,6 +104,17 @@ impl Agent {
         }
     }
 
+    /// The stars in which the server may take its next step. With a journal on disk there are none just after it was told to stop:
+    /// servers that were told so at the same time must first have recorded that.
+    pub(super) fn steps<'w>(&self, now: Time, word: &'w Word) -> &'w [(StarId, Epoch)] {
+        let lease = self.config.lease;
+        match self.leaving {
+            _ if !self.me.durable => &word.ready,
+            Leaving::HandsOver { until, .. } if now + lease.ttl * HAND_OVER_LEASES < until + lease.look_every() => &[],
+            _ => &word.ready,
+        }
+    }
+
     /// Whether the server has come to rest in the latest views of the stars that it still holds.
     fn has_noted_all(&self, word: &Word) -> bool {
         let (Some(settled), Some((_, state))) = (&word.settled, self.knowledge.known()) else { return true };
@@ -119,7 +130,7 @@ impl Agent {
         answer: Result<Answer, AgentError>,
     ) {
         let is_over = match asked {
-            Asked::Leases => leases(answer).map(|leases| self.hand_over_more(word, &leases)),
+            Asked::Leases => leases(answer).map(|leases| self.hand_over_more(now, word, &leases)),
             Asked::Set(after, is_last) => match outcome(answer) {
                 Ok(CasOutcome::Done(revision)) => self.was_installed(revision, after).map(|()| Some(is_last)),
                 Ok(CasOutcome::Conflict | CasOutcome::Leased(_)) => Ok(Some(is_last)),
@@ -154,10 +165,10 @@ impl Agent {
     }
 
     /// Takes the next step out of the views. Whether there is none any more; `None` if that is not known yet.
-    fn hand_over_more(&mut self, word: &Word, leases: &[Lease]) -> Option<bool> {
+    fn hand_over_more(&mut self, now: Time, word: &Word, leases: &[Lease]) -> Option<bool> {
         let Some((revision, state)) = self.knowledge.known() else { return Some(true) };
         let (state, alive) = (Arc::clone(state), self.alive(state, leases));
-        let (next, is_last) = handed_over(&state, self.me.id, &word.ready, &alive);
+        let (next, is_last) = handed_over(&state, self.me.id, self.steps(now, word), &alive);
         let Some(next) = next else { return Some(is_last) };
         let next = bug::meant(self.bug, &state, next);
         self.install(Purpose::HandOver(Asked::Set(Arc::clone(&next), is_last)), revision, &state, &next);

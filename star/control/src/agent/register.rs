@@ -9,7 +9,7 @@ use std::{
 };
 
 use star_core::{
-    ids::{Epoch, ServerId, StarId},
+    ids::{Epoch, Incarnation, ServerId, StarId},
     note::cluster_mark,
     time::Time,
     view::Replayed,
@@ -156,6 +156,7 @@ impl Agent {
 
     fn enter(&mut self, now: Time, before: Before, leases: &[Lease]) -> Result<(), AgentError> {
         self.registering.seen.look(leases);
+        self.doubt_store_of_missing_journal(&before.state);
         let goes_on = self.goes_on(&before.state);
         let seen = &self.registering.seen;
         let was_member = self.me.journals && before.state.server_named(&self.me.name).is_some();
@@ -210,6 +211,15 @@ impl Agent {
         Ok(())
     }
 
+    /// Keeps stars from resuming from a mapped store whose journal is missing. Their writes would go to a directory that a late mount
+    /// hides, and the real journal would be out of date. The operator can still choose the store with `--lose-objects`.
+    fn doubt_store_of_missing_journal(&mut self, state: &ClusterState) {
+        let was_durable = state.relies_on_journals() && state.server_named(&self.me.name).is_some_and(|me| me.durable);
+        if was_durable && self.me.journals && self.journal.is_none() {
+            self.me.claims.iter_mut().for_each(|claim| claim.life = Incarnation(0));
+        }
+    }
+
     /// Whether the server must wait for the logs of others. It publishes its own first; `posted` is the state with them.
     fn waits_for_logs(
         &mut self,
@@ -238,7 +248,7 @@ impl Agent {
             let why = format!(
                 "all servers had stopped: this one waits up to {timeout:?} to compare its journal with {names}"
             );
-            self.knowledge.tell(ControlEvent::Waiting(why));
+            self.knowledge.report_wait(why);
             now
         });
         let waits = now.since(since) < timeout;

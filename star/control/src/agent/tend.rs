@@ -65,12 +65,13 @@ impl Tending {
     fn newcomers(&mut self, now: Time, state: &ClusterState, patience: Duration) -> BTreeSet<ServerId> {
         let is_first_look = self.lives.is_empty();
         let mut newcomers = BTreeSet::new();
-        for ServerRecord { id, incarnation, journals, .. } in &state.servers {
+        for ServerRecord { id, incarnation, journals, returning, .. } in &state.servers {
             let life = self.lives.entry(*id).or_default();
             if life.0 != *incarnation {
                 *life = (*incarnation, (!is_first_look).then_some(now));
             }
-            if *journals && life.1.is_some_and(|since| now.since(since) < patience) {
+            // Published logs are of a later start, so the registered incarnation has ended.
+            if *journals && returning.is_none() && life.1.is_some_and(|since| now.since(since) < patience) {
                 newcomers.insert(*id);
             }
         }
@@ -147,6 +148,7 @@ impl Agent {
         let (me, state, alive) = (self.me.id, Arc::clone(state), self.alive(state, leases));
         let may_withdraw = self.journal.is_some() && now >= self.tending.knows_others_at;
         let newcomers = self.tending.newcomers(now, &state, self.config.lease.ttl);
+        let steps = self.steps(now, word);
         let Tending { reach, awaiting, patient_until, .. } = &mut self.tending;
         if awaiting.look(now, self.config.lease.ttl, &state, &alive) {
             self.knowledge.tell(ControlEvent::Awaited(awaiting.told.clone()));
@@ -161,7 +163,7 @@ impl Agent {
         let next = said_again(&state, &self.me)
             .or_else(|| confirmed(&state, &alive))
             .or_else(|| offered(&state, me, word.offers.as_deref()?))
-            .or_else(|| advanced(&state, me, &word.ready, &alive))
+            .or_else(|| advanced(&state, me, steps, &alive))
             .or_else(|| reported(&state, me, &unreachable))
             .or_else(|| may_withdraw.then(|| withdrawn(&state, me, &alive)).flatten())
             .or_else(|| {
@@ -236,6 +238,9 @@ mod tests {
         assert_eq!(tending.newcomers(at(0), &state([1, 1, 1]), ttl), none, "nobody knows when those began");
         assert_eq!(tending.newcomers(at(100), &state([1, 2, 2]), ttl), BTreeSet::from([ServerId(1)]));
         assert_eq!(tending.newcomers(at(399), &state([1, 2, 2]), ttl), BTreeSet::from([ServerId(1)]));
+        let mut restarted = state([1, 2, 2]);
+        restarted.servers[1].returning = Some(star_core::view::Returning::default());
+        assert_eq!(tending.newcomers(at(399), &restarted, ttl), none, "it has started once more");
         assert_eq!(tending.newcomers(at(400), &state([1, 2, 2]), ttl), none, "by then it has a lease, or has ended");
     }
 }

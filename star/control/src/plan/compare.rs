@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use star_core::{
-    ids::{Seq, ServerId, StarId},
+    ids::{Epoch, Seq, ServerId, StarId},
     view::{Held, LogEnd, Replayed, Returning},
 };
 
@@ -95,9 +95,11 @@ pub(super) fn compared(state: &ClusterState, running: &BTreeSet<ServerId>, alive
     next
 }
 
-/// A holder that has installed no view since the star was created has an empty log, whatever it held before.
+/// A holder that has installed no view since the star was created has an empty log, whatever it held before. A copy from another
+/// server has no epoch, and counts as it is.
 pub(super) fn of_history(end: LogEnd, view: &View) -> LogEnd {
-    if view.resumed.is_none() && end.epoch < view.founded { LogEnd::default() } else { end }
+    let is_earlier = (Epoch(1)..view.founded).contains(&end.epoch);
+    if view.resumed.is_none() && is_earlier { LogEnd::default() } else { end }
 }
 
 /// Makes joining members of holders, in a new epoch. At least one other holder stays.

@@ -16,6 +16,11 @@ use super::{
 };
 use crate::view::ClusterState;
 
+/// Whether a server may get new replicas. It gets none while a star waits for its disk, because the mount would hide them.
+pub(super) fn takes_replicas(state: &ClusterState, id: ServerId) -> bool {
+    state.is_active(id) && state.server(id).is_some_and(|server| !server.lacks_journal())
+}
+
 /// Makes learners of living servers, where a star has fewer members than it should. Where that is only because members
 /// are to be drained, few stars at a time: they have their copies meanwhile. One server of a machine is enough.
 pub(super) fn add_learners(state: &mut ClusterState, replicas: Option<usize>, alive: &BTreeSet<ServerId>) {
@@ -37,7 +42,8 @@ pub(super) fn add_learners(state: &mut ClusterState, replicas: Option<usize>, al
         let held = places(state);
         let present: BTreeSet<ServerId> = named(view).collect();
         let is_alone = |id: ServerId| !active.iter().any(|other| state.share_machine(*other, id));
-        let fits = |id: &ServerId| state.is_active(*id) && is_alone(*id) && reaches_all_that_stay(state, view, *id);
+        let fits =
+            |id: &ServerId| takes_replicas(state, *id) && is_alone(*id) && reaches_all_that_stay(state, view, *id);
         let mut candidates: Vec<ServerId> = alive.difference(&present).copied().filter(fits).collect();
         candidates.sort_by_key(|id| (held.get(id).copied().unwrap_or(0), *id));
         let mut learners: Vec<ServerId> = Vec::new();

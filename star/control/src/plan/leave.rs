@@ -22,7 +22,9 @@ pub fn advanced(
     for (star, epoch) in ready {
         let Some(view) = state.stars.get(usize::from(star.0)).filter(|view| view.epoch == *epoch) else { continue };
         let may_join = reaches_all_that_stay(state, view, me);
-        let may_leave = view.serving().any(|other| alive.contains(&other));
+        // Servers that stop together all remain holders, so that any one of their disks can prove where the log ends.
+        let is_stopping = |id| state.server(id).is_some_and(|one| one.durable && one.standing == Standing::Stopping);
+        let may_leave = view.serving().any(|other| alive.contains(&other) && !(is_stopping(me) && is_stopping(other)));
         step(&mut next.stars[usize::from(star.0)], me, may_join, may_leave);
     }
     (next != *state).then(|| chronicled(state, next))

@@ -13,7 +13,7 @@
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use star_core::{
-    ids::{Epoch, ServerId},
+    ids::{Epoch, Seq, ServerId},
     view::RecoveryGoal,
 };
 
@@ -59,11 +59,14 @@ pub fn left(state: &ClusterState, star: usize, alive: &BTreeSet<ServerId>) -> Le
         return Left::Missing(missing);
     }
     if !matches!(goal, RecoveryGoal::Unguarded | RecoveryGoal::BestCopy) {
+        // A star that never had a write is created again: an empty log may make no claim after the next restart.
+        let may_reset = Permit::to_reset(state, view).is_some();
+        stores.retain(|store| !may_reset || (!is_exact && store.claim.committed > Seq(0)));
         stores.retain(|store| Permit::to_resume(state, view, store.claim).is_some());
         let running = stores.iter().filter(|store| is_exact && alive.contains(&store.id));
         return match best(view, running, &before, alive).or_else(|| best(view, stores.iter(), &before, alive)) {
             Some(Store { id, claim, .. }) => Left::Store(*id, **claim),
-            None if Permit::to_reset(state, view).is_some() => Left::Nothing,
+            None if may_reset => Left::Nothing,
             None => Left::Blocked,
         };
     }

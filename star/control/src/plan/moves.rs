@@ -8,7 +8,9 @@ use std::{
 
 use star_core::ids::ServerId;
 
-use super::{ask_to_leave, leaderships, machines, places, reach::reaches_all_that_stay, wanted_members};
+use super::{
+    ask_to_leave, join::takes_replicas, leaderships, machines, places, reach::reaches_all_that_stay, wanted_members,
+};
 use crate::view::{ClusterState, Standing, View};
 
 /// In how many stars somebody may be on the way in or out before one more begins without need.
@@ -76,7 +78,7 @@ pub(super) fn spread_members(state: &mut ClusterState, replicas: Option<usize>, 
     }
     let held = places(state);
     let count = |id: ServerId| held.get(&id).copied().unwrap_or(0);
-    let able = || alive.iter().copied().filter(|id| state.is_active(*id));
+    let able = || alive.iter().copied().filter(|id| takes_replicas(state, *id));
     let mut few: Vec<ServerId> = able().collect();
     few.sort_by_key(|id| (count(*id), *id));
     for least in few {

@@ -26,7 +26,7 @@ pub fn offered(state: &ClusterState, me: ServerId, offers: &[Offer]) -> Option<C
         // A server that has repaired its log reports the longer one.
         if let Some(claim) = offer.claim.filter(|claim| claim.log.is_some())
             && let Some(known) = record.doubtful.iter_mut().find(|known| known.star == view.star)
-            && known.log.is_some_and(|log| claim.log.is_some_and(|new| !log.covers(new)))
+            && known.log.is_some_and(|log| claim.log.is_some_and(|new| !log.covers(new) || claim.epoch > known.epoch))
         {
             *known = Claim { cluster: 0, ..claim };
         }

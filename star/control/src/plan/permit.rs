@@ -15,6 +15,8 @@ use crate::view::{Claim, ClusterState, View};
 #[derive(Debug)]
 pub(super) struct Permit {
     may_lose_writes: bool,
+    /// Nothing after this seq was committed, if that is known.
+    bound: Option<Seq>,
 }
 
 impl Permit {
@@ -23,9 +25,16 @@ impl Permit {
         self.may_lose_writes
     }
 
+    /// The seq at which a star resumes from this copy. Writes that are known not to be committed stay out: the copy may be the prefix
+    /// of a damaged log that has cut them later.
+    pub(super) fn last_seq(&self, claim: &Claim) -> Seq {
+        let bound = self.bound.zip(claim.log).map(|(bound, log)| bound.max(log.committed));
+        bound.map_or(claim.committed, |bound| bound.min(claim.committed))
+    }
+
     /// The operator has given `--lose-objects`.
     pub(super) fn by_operator() -> Self {
-        Self { may_lose_writes: true }
+        Self { may_lose_writes: true, bound: None }
     }
 
     /// Permits a star without members to start empty: it is new, it lived in memory, or it never had a write.
@@ -36,15 +45,15 @@ impl Permit {
             RecoveryGoal::Reach { end, is_exact } if end.ready == Seq(0) && view.resumed.is_none() => !is_exact,
             _ => return None,
         };
-        Some(Self { may_lose_writes })
+        Some(Self { may_lose_writes, bound: None })
     }
 
     /// Permits a star without members to resume from a copy that reaches its [`RecoveryGoal`].
     pub(super) fn to_resume(state: &ClusterState, view: &View, claim: &Claim) -> Option<Self> {
         match state.recovery_goal(view) {
-            RecoveryGoal::Unguarded | RecoveryGoal::BestCopy => Some(Self { may_lose_writes: true }),
+            RecoveryGoal::Unguarded | RecoveryGoal::BestCopy => Some(Self { may_lose_writes: true, bound: None }),
             RecoveryGoal::Reach { end, is_exact } if claim.covers(view, end) => {
-                Some(Self { may_lose_writes: !is_exact })
+                Some(Self { may_lose_writes: !is_exact, bound: is_exact.then_some(end.ready) })
             }
             _ => None,
         }
@@ -52,6 +61,6 @@ impl Permit {
 
     /// The mapped stores that provably hold every acknowledged write of a star, each with the permit to resume from it.
     pub(super) fn of_stores(state: &ClusterState, view: &View) -> impl Iterator<Item = (ServerId, Claim, Self)> {
-        proven(state, view).into_iter().map(|(id, claim)| (id, claim, Self { may_lose_writes: false }))
+        proven(state, view).into_iter().map(|(id, claim)| (id, claim, Self { may_lose_writes: false, bound: None }))
     }
 }

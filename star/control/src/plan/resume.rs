@@ -94,10 +94,11 @@ pub(super) fn go_on(next: &mut ClusterState, view: &View, id: ServerId, claim: &
     // A control plane that was restored to an older state may know smaller epochs than the store.
     let epoch = view.epoch.max(claim.epoch).next();
     let (star, founded, members) = (view.star, view.founded, vec![id]);
-    let resumed = Some(Resumed { epoch, seq: claim.committed });
+    let resumed = Some(Resumed { epoch, seq: permit.last_seq(claim) });
     let may_lack_writes = permit.may_lose_writes();
+    let resumed_order = claim.log.map(|log| log.epoch);
     next.stars[usize::from(star.0)] =
-        View { star, epoch, founded, members, leader: id, resumed, may_lack_writes, ..View::default() };
+        View { star, epoch, founded, members, leader: id, resumed, resumed_order, may_lack_writes, ..View::default() };
 }
 
 /// The servers whose stores hold everything that anybody was told of in a star, for certain.

@@ -79,6 +79,9 @@ impl Replica {
 
 impl Journal {
     pub(super) fn add_positions(&mut self, run: Incarnation, positions: &[Position]) {
+        for at in 0..self.earlier.len() {
+            self.add(&Record::Run(self.earlier[at]), &[]);
+        }
         self.add(&Record::Positions(run, positions.into()), &[]);
     }
 }
@@ -119,7 +122,7 @@ impl<S: Store> StarNode<S> {
             return;
         }
         journal.positions.checkpoint = (self.shared.now, written);
-        let mut checkpoint = Journal { is_on: true, ..Journal::default() };
+        let mut checkpoint = Journal { is_on: true, earlier: journal.earlier.clone(), ..Journal::default() };
         let positions: Vec<Position> = self.replicas.iter().filter_map(Replica::position).collect();
         checkpoint.add_positions(self.config.incarnation, &positions);
         self.store.checkpoint_journal(written, &checkpoint.records);

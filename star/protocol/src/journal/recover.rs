@@ -32,6 +32,7 @@ pub struct Recovered {
 
 impl Recovered {
     pub(super) fn redo_run(&mut self, run: Incarnation) {
+        self.runs.retain(|known| *known != run);
         self.runs.push(run);
         self.lineage.insert(run);
     }
@@ -49,6 +50,9 @@ impl Recovered {
         Ok(())
     }
 }
+
+/// How many earlier incarnations a start records again.
+const REPEATED_RUNS: usize = 16;
 
 /// So many records are looked at together, so that the store can fetch what they need.
 const AHEAD: usize = 16;
@@ -105,7 +109,7 @@ impl<S: Store> StarNode<S> {
         });
         node.shared.own_bytes = 0;
         node.store.set_lease(Time::ZERO);
-        node.begin_journal();
+        node.begin_journal(&recovered.runs[recovered.runs.len().saturating_sub(REPEATED_RUNS)..]);
         // A journal that lacked its end counts again only once that is settled.
         node.shared.journal.is_in_doubt = true;
         let mark = recovered.cluster.as_ref().map_or(0, |state| cluster_mark(&state.cluster));

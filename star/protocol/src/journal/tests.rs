@@ -2,6 +2,7 @@
 
 mod repair;
 
+use bytes::Bytes;
 use star_core::{
     catch_up::Since,
     collections::Map,
@@ -16,7 +17,7 @@ use star_core::{
 use super::*;
 use crate::{
     Bug, Control,
-    message::{Body, Changed, ChangedObject, Evicted, Outcome, PassOn, WriteId},
+    message::{Body, Changed, ChangedObject, Evicted, Operation, Outcome, PassOn, WriteId},
 };
 
 const A: ServerId = ServerId(0);

@@ -152,6 +152,77 @@ fn with_consent_the_writes_after_a_gap_are_kept() {
     assert_eq!(["k1", "k2", "k3"].map(|key| c.value(key).is_some()), [true, false, true]);
 }
 
+/// The star has resumed from server a in epoch 4, at the third write.
+fn resumed_elsewhere(state: &mut ClusterState) {
+    let view = &mut state.stars[0];
+    (view.resumed, view.resumed_order) = (Some(Resumed { epoch: Epoch(4), seq: Seq(3) }), Some(Epoch(1)));
+}
+
+fn resumes_at(seq: u64) -> Input<Message, Control> {
+    state(2, 7, [&[2], &[], &[]], |state| {
+        (state.stars[0].leader, state.stars[0].resumed) = (C, Some(Resumed { epoch: Epoch(7), seq: Seq(seq) }));
+    })
+}
+
+#[test]
+fn a_reported_log_outlives_a_resumption_from_another_server() {
+    let mut c = with_three_writes(None).0.starts_again(2, None);
+    let claims = c.node.claims();
+    c.turn(vec![state(2, 5, [&[0], &[], &[]], |state| {
+        resumed_elsewhere(state);
+        state.servers[2].doubtful = claims;
+    })]);
+    c.turn(vec![resumes_at(3)]);
+    assert_eq!(c.node.claims()[0].committed, Seq(3));
+    assert!(c.node.replicas()[0].serves(C) && c.value("k3").is_some());
+}
+
+#[test]
+fn a_resumption_leaves_no_dirty_key_of_the_writes_that_it_cuts() {
+    let (mut c, _) = with_three_writes(None);
+    let (head, stamp) = write(4);
+    c.turn(vec![
+        said(1, Body::Write(head), b"value"),
+        said(1, Body::Stamps { first: Seq(4), stamps: vec![stamp] }, b""),
+    ]);
+    let mut c = c.starts_again(2, None);
+    c.turn(vec![resumes_at(3), Input::Control(Control::Lease { until: Time(u64::MAX) })]);
+    assert!(c.node.replicas()[0].serves(C));
+    assert_eq!(c.node.store().look_up(&Key::new("k4")), (None, false));
+}
+
+#[test]
+fn a_log_from_before_a_resumption_is_a_prefix_of_the_new_history() {
+    let mut c = with_three_writes(None).0.starts_again(2, None);
+    let view = state(2, 6, [&[], &[], &[]], |state| {
+        resumed_elsewhere(state);
+        let mut held = Held::default();
+        (held.end, held.is_exact) = (Some(LogEnd::new(Epoch(5), Seq(3), Seq(3))), true);
+        state.servers[0].held.insert(StarId(0), held);
+        state.stars[0].last_holders = vec![A];
+    });
+    c.turn(vec![view]);
+    c.turn(vec![Input::Tick]);
+    c.finish_snapshot();
+    let claim = c.node.offers()[0].claim.expect("a log");
+    assert_eq!((claim.epoch, claim.committed), (Epoch(5), Seq(3)));
+}
+
+#[test]
+fn a_gap_that_hides_a_whole_incarnation_does_not_break_the_lineage() {
+    let mut second = with_three_writes(None).0.starts_again(2, None);
+    let hidden = second.disk.len();
+    second.turn(vec![state(2, 4, ALL, |_| {})]);
+    let hidden = hidden..second.disk.len();
+    let mut third = second.starts_again(3, None);
+    third.turn(vec![Input::Tick]);
+    let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(4), 1) };
+    let log = third.disk.iter().enumerate().map(|(at, batch)| (!hidden.contains(&at)).then_some(batch.as_slice()));
+    let (_, found) = StarNode::recover_with_gaps(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
+        .expect("its own records");
+    assert_eq!(found.runs.last_chunk(), Some(&[Incarnation(2), Incarnation(3)]));
+}
+
 /// Server c has copied what its damaged log lacks, and no snapshot has that yet.
 fn joins_before_its_snapshot(bug: Option<JournalBug>) -> bool {
     let (mut c, _) = with_a_gap(bug);

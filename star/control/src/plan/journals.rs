@@ -1,0 +1,118 @@
+//! Tests of the planner for stars whose last holders restart with damaged or missing journals.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use star_core::{
+    ids::{Epoch, Incarnation, Seq, ServerId, StarId},
+    view::{Held, LogEnd, RecoveryGoal, Resumed},
+};
+
+use super::{PlanConfig, advanced, compare::of_history, plan, take_out};
+use crate::view::{Claim, ClusterState, ServerRecord, Standing, View};
+
+const A: ServerId = ServerId(0);
+const B: ServerId = ServerId(1);
+const STAR: StarId = StarId(0);
+
+fn log(epoch: u64, ready: u64, committed: u64) -> LogEnd {
+    LogEnd::new(Epoch(epoch), Seq(ready), Seq(committed))
+}
+
+fn planned(state: &ClusterState) -> ClusterState {
+    let wanted = PlanConfig { stars: state.stars.len() as u16, initial_servers: 2, replicas: None, follow_alive: true };
+    plan(state, &wanted, &BTreeSet::from([A, B])).unwrap_or_else(|| state.clone())
+}
+
+/// Servers a and b, and one star without members. Server a held it last, and its journal ends at `end`.
+fn lost(end: Option<LogEnd>) -> ClusterState {
+    let mut state = ClusterState::new("test-1", 1);
+    for (id, name) in [(A, "a"), (B, "b")] {
+        let incarnation = Incarnation(2);
+        state.servers.push(ServerRecord {
+            id,
+            name: name.into(),
+            incarnation,
+            durable: true,
+            ..ServerRecord::default()
+        });
+    }
+    state.stars[0] = View { epoch: Epoch(9), founded: Epoch(1), last_holders: vec![A], ..View::default() };
+    let mut held = Held::default();
+    (held.incarnation, held.end, held.is_exact) = (Incarnation(2), end, true);
+    state.servers[0].held = BTreeMap::from([(STAR, held)]);
+    state
+}
+
+fn report(state: &mut ClusterState, id: ServerId, log: LogEnd) {
+    let (founded, epoch, ready) = (Epoch(1), log.epoch, log.ready);
+    let claim = Claim { founded, epoch, ready, committed: ready, whole: true, log: Some(log), ..Claim::default() };
+    state.servers[usize::from(id.0)].doubtful = vec![claim];
+}
+
+#[test]
+fn a_star_resumes_without_the_writes_that_its_last_holder_has_cut() {
+    let mut state = lost(Some(log(4, 79, 77)));
+    report(&mut state, B, log(1, 81, 79));
+    let view = &planned(&state).stars[0];
+    assert_eq!((view.leader, view.resumed.map(|resumed| resumed.seq)), (B, Some(Seq(79))));
+    assert_eq!(view.resumed_log(), Some(log(1, 79, 0)));
+}
+
+#[test]
+fn a_resumption_that_the_journal_never_recorded_still_sets_the_goal() {
+    let mut state = lost(Some(log(2, 46, 46)));
+    state.stars[0].resumed = Some(Resumed { epoch: Epoch(7), seq: Seq(50) });
+    state.stars[0].resumed_order = Some(Epoch(1));
+    report(&mut state, B, log(2, 46, 46));
+    assert!(planned(&state).stars[0].members.is_empty(), "clients may have read the writes up to 50");
+    report(&mut state, B, log(1, 50, 46));
+    assert_eq!(planned(&state).stars[0].members, [B]);
+}
+
+#[test]
+fn a_lossy_resumption_that_the_journal_never_recorded_stays_lossy() {
+    let mut state = lost(Some(log(1, 50, 46)));
+    let (resumed, resumed_order) = (Some(Resumed { epoch: Epoch(7), seq: Seq(50) }), Some(Epoch(1)));
+    let view = state.stars[0].clone();
+    state.stars[0] = View { members: vec![A], resumed, resumed_order, may_lack_writes: true, ..view };
+    take_out(&mut state, 0, &BTreeSet::from([A]));
+    state.stars[0].last_holders = vec![A];
+    assert_eq!(state.recovery_goal(&state.stars[0]), RecoveryGoal::Reach { end: log(1, 50, 0), is_exact: false });
+}
+
+#[test]
+fn a_log_that_was_copied_is_not_taken_for_empty() {
+    let view = View { founded: Epoch(3), ..View::default() };
+    assert_eq!(of_history(log(0, 91, 91), &view), log(0, 91, 91));
+    assert_eq!(of_history(log(2, 91, 91), &view), LogEnd::default());
+}
+
+#[test]
+fn a_star_that_never_had_a_write_is_created_again() {
+    let mut state = lost(Some(log(1, 0, 0)));
+    report(&mut state, B, log(1, 0, 0));
+    let view = &planned(&state).stars[0];
+    assert_eq!((view.resumed, view.members.len()), (None, 2));
+}
+
+#[test]
+fn a_server_whose_disk_is_awaited_gets_no_new_replicas() {
+    let mut state = lost(None);
+    state.stars.push(View { star: StarId(1), epoch: Epoch(3), founded: Epoch(1), ..View::default() });
+    (state.stars[1].members, state.stars[1].leader) = (vec![B], B);
+    assert_eq!(planned(&state).stars[1].learners, [A], "it runs on its own journal");
+    state.servers[0].incarnation = Incarnation(3);
+    assert_eq!(planned(&state).stars[1].learners, []);
+}
+
+#[test]
+fn servers_that_stop_together_all_remain_holders() {
+    let mut state = lost(None);
+    let (members, leaving) = (vec![A, B], vec![A]);
+    state.stars[0] = View { epoch: Epoch(9), founded: Epoch(1), members, leaving, leader: B, ..View::default() };
+    state.servers[0].standing = Standing::Stopping;
+    let leaves = |state: &ClusterState| advanced(state, A, &[(STAR, Epoch(9))], &BTreeSet::from([A, B])).is_some();
+    assert!(leaves(&state));
+    state.servers[1].standing = Standing::Stopping;
+    assert!(!leaves(&state));
+}

@@ -1,0 +1,126 @@
+//! Applies the journal's records to a replica during a replay.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use star_core::{
+    View,
+    ids::{Epoch, Seq},
+    protocol::Effects,
+    store::{Hint, Store},
+};
+
+use super::{Change, JournalBug, Journaled};
+use crate::{
+    context::Context,
+    message::{Message, Operation, Stamp, WriteHead},
+    replica::{Buffered, Replica},
+    sessions::Sessions,
+};
+
+impl Replica {
+    /// Applies a change that an earlier incarnation has recorded.
+    pub(super) fn redo<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        change: Change<'_>,
+        value: &[u8],
+    ) {
+        match change {
+            Change::Epoch { epoch, founded, resumed } => {
+                if self.view.epoch == epoch {
+                    (self.journaled.taken_over, self.tally.order) = (epoch, epoch);
+                }
+                (self.view.epoch, self.view.founded, self.view.resumed) = (epoch, founded, resumed);
+            }
+            Change::Anew => self.begin_anew(cx),
+            Change::CutAfter(keep) => self.discard_after(cx, keep),
+            Change::Ready(stamp, head) => self.redo_ready(cx, stamp, head.map(Cow::into_owned), value),
+            Change::Committed(seq) => self.commit_to(cx, seq),
+            Change::FellBehind(seq) => self.leave_order(cx, seq),
+            Change::OrderForgotten => self.forget_order(cx),
+            Change::Copied(since, changes) => {
+                self.catch_up.since = since;
+                if !self.take_part(cx, changes.into_owned(), &Bytes::copy_from_slice(value)) {
+                    cx.shared.counters.no_space += 1;
+                }
+            }
+            Change::Exact(seq) => self.now_exact(cx, seq),
+            Change::Snapshot(_) | Change::Detached | Change::Superseded(..) => {}
+            Change::State(state) => self.redo_state(cx, *state),
+        }
+    }
+
+    /// Cuts a replayed log after `keep`, and drops the values and dirty marks of the writes that follow.
+    pub(crate) fn discard_after<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, keep: Seq) {
+        let dirty: Vec<_> = self.dirty.keys().cloned().collect();
+        self.cut_log_after(cx, keep);
+        let mut cut: Vec<_> = self.buffer.iter().filter(|(_, write)| write.seq.is_none()).map(|(id, _)| id).collect();
+        cut.sort_unstable();
+        cut.into_iter().for_each(|id| self.drop_write(cx, id));
+        dirty.iter().filter(|key| !self.dirty.contains_key(*key)).for_each(|key| cx.store.mark_clean(key));
+    }
+
+    pub(crate) fn redo_ready<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        stamp: Stamp,
+        head: Option<WriteHead>,
+        value: &[u8],
+    ) {
+        if let Some(head) = head {
+            let encoding = if let Operation::Set(encoding) = head.operation { Some(encoding) } else { None };
+            let place = encoding.and_then(|encoding| {
+                let place = cx.store.place(&head.key, encoding, value.len()).ok();
+                match place {
+                    Some(place) => cx.store.fill(place, 0, value),
+                    None => cx.shared.counters.no_space += 1,
+                }
+                place
+            });
+            let (received_bytes, epoch) = (head.value_bytes, self.view.epoch);
+            // Its client has gone with the run that took it.
+            let (is_own, seq, hint, asker, said_at, repeats) = (false, None, Hint::default(), None, cx.now, 0);
+            let write = Buffered { head, place, received_bytes, seq, hint, epoch, is_own, asker, said_at, repeats };
+            self.buffer.insert(write);
+        }
+        (self.journaled.taken_over, self.tally.order) = (self.view.epoch, self.view.epoch);
+        self.add_stamp(stamp);
+        if self.make_ready(cx, self.ready.next(), &stamp) {
+            self.ready = self.ready.next();
+        }
+    }
+
+    /// Ends the replay. The replica then waits for a view that is newer than any of an earlier incarnation.
+    pub(super) fn recovered<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        if cx.config.slips(JournalBug::ReadyNotInJournal) {
+            self.redo(cx, Change::CutAfter(self.committed), &[]);
+        }
+        if cx.config.slips(JournalBug::ReadyTakenForCommitted) {
+            self.commit_to(cx, self.ready);
+        }
+        if cx.config.slips(JournalBug::ResultsNotInJournal) {
+            self.sessions = Sessions::default();
+        }
+        if cx.config.slips(JournalBug::FloorNotInJournal) {
+            self.version_floor = star_core::ids::Version(0);
+        }
+        if cx.config.slips(JournalBug::OwnWritesStayOwn) {
+            let me = cx.me();
+            self.buffer.values_mut().filter(|write| write.head.id.origin == me).for_each(|write| write.is_own = true);
+        }
+        if cx.config.slips(JournalBug::GoalNotInJournal) {
+            self.catch_up.forget();
+        }
+        self.catch_up = self.catch_up.after_restart();
+        let View { star, mut epoch, founded, resumed, .. } = self.view;
+        if cx.config.slips(JournalBug::SameEpochAgain) {
+            epoch = Epoch(epoch.0.saturating_sub(1));
+        }
+        self.view = View { star, epoch, founded, resumed, ..View::default() };
+        let taken_over = self.journaled.taken_over;
+        self.journaled = Journaled { committed: self.committed, taken_over, ..Journaled::default() };
+        self.missing.clear();
+        cx.store.set_serving(self.star, false);
+    }
+}
