@@ -2,7 +2,7 @@
 
 mod support;
 
-use std::{collections::BTreeMap, fs, path::PathBuf};
+use std::{collections::BTreeMap, fs, path::PathBuf, process::Command};
 
 use bytes::Bytes;
 use rustix::process::Signal;
@@ -30,6 +30,12 @@ fn write(client: &BlockingClient, objects: &mut Objects, keys: impl Iterator<Ite
         client.set_many(&[(key.as_str(), Bytes::from(value.clone()))]).expect("it is written");
         objects.insert(key, value);
     }
+}
+
+/// Makes a server evict values and take snapshots after little data.
+fn use_small_files(command: &mut Command) {
+    command.env("TEST_STAR_SEGMENT_BYTES", "262144");
+    command.args(["--set", "store.capacity_bytes=1048576", "--set", "limits.value_bytes_max=65536"]);
 }
 
 fn stop(mut servers: Running) {
@@ -117,10 +123,7 @@ fn journals_fill_each_others_gaps_and_a_common_gap_is_reported() {
 #[test]
 fn values_and_snapshots_come_from_any_journal_that_has_them() {
     let place = Place::new(3);
-    let servers = Running::serve_with(&place, |_, command| {
-        command.env("TEST_STAR_SEGMENT_BYTES", "262144");
-        command.args(["--set", "store.capacity_bytes=1048576", "--set", "limits.value_bytes_max=65536"]);
-    });
+    let servers = Running::serve_with(&place, |_, command| use_small_files(command));
     let (client, mut objects) = (connect(&place), Objects::new());
     write(&client, &mut objects, (0..200).map(|number| format!("key-{number}")), 8_000);
     wait_until("snapshots have replaced the first log file", || {
@@ -143,6 +146,34 @@ fn values_and_snapshots_come_from_any_journal_that_has_them() {
 
     let alone = place.run(&["store", "salvage", "--json", JOURNALS[2], "alone.bak"]).expect(1).json();
     assert_eq!((&alone["stars"][0]["star"], &alone["stars"][0]["snapshot_lost"]), (&json!(0), &json!(true)), "{alone}");
+}
+
+#[test]
+fn a_restore_replaces_a_damaged_object_only_by_the_same_version() {
+    let place = Place::new(1);
+    let mut servers = Running::serve_with(&place, |_, command| use_small_files(command));
+    let (client, mut objects) = (connect(&place), Objects::new());
+    write(&client, &mut objects, ["same".to_owned()].into_iter(), 8_000);
+    write(&client, &mut objects, ["newer".to_owned()].into_iter(), 20);
+    place.run(&["backup", "saved.bak"]).expect(0);
+    write(&client, &mut objects, ["newer".to_owned()].into_iter(), 8_000);
+    wait_until("snapshots have replaced the first log file", || {
+        write(&client, &mut objects, (0..200).map(|number| format!("later-{number}")), 8_000);
+        !place.path().join(JOURNALS[0]).join("log-1").exists()
+    });
+    servers.end_first(Signal::TERM);
+    for key in ["same", "newer"] {
+        damage(&place, JOURNALS[0], "values-", key);
+    }
+
+    let _servers = Running::serve_with(&place, |_, command| use_small_files(command));
+    assert!(place.run(&["get", "same"]).expect(1).stderr.contains("DAMAGED"));
+    let left = place.run(&["restore", "saved.bak"]).expect(1);
+    assert!(left.stdout.starts_with("1 objects restored"), "{left:#?}");
+    assert!(left.stderr.contains("\"newer\" holds a damaged object that the backup lacks"), "{left:#?}");
+    assert_eq!(place.run(&["get", "same"]).expect(0).stdout.trim_end(), objects["same"]);
+    place.run(&["restore", "saved.bak", "--overwrite"]).expect(0);
+    assert_eq!(place.run(&["get", "newer"]).expect(0).stdout.trim_end(), value("newer", 20));
 }
 
 #[test]

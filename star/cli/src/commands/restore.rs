@@ -33,7 +33,7 @@ Examples:
   star restore objects.bak --overwrite       also objects that others have changed since
 The whole file is checked before anything is written; what comes from a pipe is kept in the directory for temporary files ($TMPDIR)
 until then. Objects get versions above all in the backup. Objects that are not in the backup stay. After an interruption, run the command again: it
-goes on with what is missing.
+goes on with what is missing. A damaged object is replaced if the backup has its version.
 Exit code 1: some keys hold other objects, and were left as they are.";
 
 /// So many batches are under way at a time.
@@ -205,10 +205,12 @@ struct Mode {
 /// What a key holds in the cluster, compared with the backup.
 #[derive(Clone, Copy)]
 enum Found {
-    /// No object, or one whose value is unreadable.
+    /// No object, or a damaged one whose version is not known yet.
     Nothing,
     Equal(Version),
     Other(Version),
+    /// An object whose value is unreadable at every server.
+    Damaged(Version),
 }
 
 impl Found {
@@ -232,6 +234,8 @@ enum Outcome {
     Unchanged,
     /// The key holds another object, of this version.
     Other(String, Version),
+    /// The key holds a damaged object of this version, which is not the backup's.
+    Damaged(String, Version),
 }
 
 /// What came of some objects, and the bytes of their values.
@@ -304,22 +308,25 @@ impl Restoring<'_> {
             match outcome {
                 Outcome::Restored => self.count.restored += 1,
                 Outcome::Unchanged => self.count.unchanged += 1,
-                Outcome::Other(key, version) => {
-                    self.count.others += 1;
-                    self.progress.suspend(|| tell_other(self.global, &key, version))?;
+                Outcome::Other(key, version) => self.report_conflict(&key, version, "holds another object")?,
+                Outcome::Damaged(key, version) => {
+                    self.report_conflict(&key, version, "holds a damaged object that the backup lacks")?;
                 }
             }
         }
         Ok(())
     }
-}
 
-fn tell_other(global: &GlobalArgs, key: &str, version: Version) -> io::Result<()> {
-    if global.json {
-        return output::json_line(&json!({"status": "CONFLICT", "key": key, "version": version}));
+    fn report_conflict(&mut self, key: &str, version: Version, reason: &str) -> io::Result<()> {
+        self.count.others += 1;
+        self.progress.suspend(|| {
+            if self.global.json {
+                return output::json_line(&json!({"status": "CONFLICT", "key": key, "version": version}));
+            }
+            output::note(format!("left as it is: {key:?} {reason}, version {version}"));
+            Ok(())
+        })
     }
-    output::note(format!("left as it is: {key:?} holds another object, version {version}"));
-    Ok(())
 }
 
 async fn put_all(
@@ -350,7 +357,8 @@ async fn put(client: &StarClient, wanted: &Wanted, mut found: Found, mode: Mode)
         let expected = match found {
             Found::Equal(has) if has >= *version || mode.generation.is_none() => return Ok(Outcome::Unchanged),
             Found::Other(has) if !mode.overwrites => return Ok(Outcome::Other(key.clone(), has)),
-            Found::Equal(has) | Found::Other(has) => has,
+            Found::Damaged(has) if has != *version => return Ok(Outcome::Damaged(key.clone(), has)),
+            Found::Equal(has) | Found::Other(has) | Found::Damaged(has) => has,
             Found::Nothing => Version(0),
         };
         let condition = match mode.generation {
@@ -362,7 +370,7 @@ async fn put(client: &StarClient, wanted: &Wanted, mut found: Found, mode: Mode)
             CasOutcome::Conflict(Version(0)) => Found::Nothing,
             CasOutcome::Conflict(has) if mode.overwrites => Found::Other(has),
             CasOutcome::Conflict(has) => match client.get(key).await {
-                Err(error) if is_damaged(&error) => Found::Other(has),
+                Err(error) if is_damaged(&error) => Found::Damaged(has),
                 object => Found::of(object?.as_ref(), wanted),
             },
         };
