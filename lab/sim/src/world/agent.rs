@@ -263,7 +263,7 @@ impl<S: Subject> World<S> {
         unleased: &[String],
     ) -> Result<CasOutcome, String> {
         let before = self.plane.document();
-        if self.lacks_comparison(by, &before.1, after) {
+        if self.lacks_comparison(by, &before.1, after) || self.leaves_only_unsynced(&before.1, after) {
             return Ok(CasOutcome::Conflict);
         }
         // What comes after a star went on with a store that lacks writes cannot be judged. So people mostly remove all stores

@@ -152,6 +152,14 @@ impl<S: Subject> World<S> {
         views.any(|(view, next)| next.holders().any(|id| id == by) && !is_compared(view))
     }
 
+    /// Whether a write would take out a star's last holder with a complete log, in favor of one that lost power with `sync = "soon"`.
+    /// That may lose the last writes, as the guarantees say. So it must not happen in a world in which nothing may be lost.
+    pub(super) fn leaves_only_unsynced(&self, before: &ClusterState, after: &ClusterState) -> bool {
+        let has_end = |view: &View| view.holders().any(|id| !self.servers[usize::from(id.0)].disk.lacks_end());
+        let loses_end = |(view, next): (&View, &View)| has_end(view) && !has_end(next) && !next.members.is_empty();
+        self.settings.keeps_stores && before.stars.iter().zip(&after.stars).any(loses_end)
+    }
+
     /// A write to the control plane is done. It must not have given up data without the operator's consent.
     pub(super) fn check_consent(
         &mut self,
