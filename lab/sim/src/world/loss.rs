@@ -1,6 +1,6 @@
 //! What is lost for good: the last copy of a star, and the control plane's memory.
 
-use star_control::Revision;
+use star_control::{Revision, View};
 use star_core::ids::ServerId;
 
 use super::{
@@ -32,7 +32,7 @@ impl<S: Subject> World<S> {
     /// All servers that run are told to stop. They are gone for so long that most never meet; others start before the last
     /// has stopped.
     fn stop_all(&mut self) -> bool {
-        if self.plane.has_lost_memory() {
+        if self.plane.has_lost_memory() || !self.can_stop_all() {
             return false;
         }
         let down_max = self.settings.faults.down_max.max(MS);
@@ -42,6 +42,16 @@ impl<S: Subject> World<S> {
             self.begin_stop(*id, down_for);
         }
         !runs.is_empty()
+    }
+
+    /// Where no copy may be lost, a server with a damaged disk ends only if a sound disk has its stars. Otherwise none could end.
+    fn can_stop_all(&self) -> bool {
+        let state = self.plane.state();
+        let is_on_sound_disk = |view: &View| {
+            let mut servers = self.servers.iter().enumerate();
+            view.founded.0 == 0 || servers.any(|(at, one)| one.disk.is_sound() && one.is_copy(at, state, view))
+        };
+        self.settings.loses_copies || self.settings.sync.is_none() || state.stars.iter().all(is_on_sound_disk)
     }
 
     /// All servers that run crash, within a time that is mostly too short for any view to follow.

@@ -5,6 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use star_control::{ClusterState, Standing};
 use star_core::{
     ids::{ServerId, StarId},
     key::Key,
@@ -157,6 +158,30 @@ fn servers_that_could_take_the_last_copies_along_do_not_stop_at_the_same_time() 
         assert!(world.can_lose(*last), "seed {seed}: those that stop have copies still");
         assert!(!world.can_stop(*last), "seed {seed}: nobody would stay");
         world.come_to_rest(0).expect("they stop and come back");
+    }
+}
+
+#[test]
+fn the_last_server_to_stop_records_that_while_others_are_leaving() {
+    for seed in 0..5 {
+        let mut world = quiet_world_with(seed, &Lines::default(), |settings, subject| {
+            (settings.sync, settings.delay, subject.is_durable) = (Some((MS, MS)), (MS / 10, MS), true);
+        });
+        let (last, members) = (ServerId(0), world.plane.state().stars[0].members.clone());
+        members[1..].iter().for_each(|id| world.begin_stop(*id, 10_000 * MS));
+        let sees_all_stop = |state: Arc<ClusterState>| {
+            members[1..].iter().all(|id| state.servers[usize::from(id.0)].standing == Standing::Stopping)
+        };
+        while !world.server(last).steward.state().is_some_and(sees_all_stop) {
+            world.next().expect("nothing breaks");
+        }
+        world.begin_stop(last, 10_000 * MS);
+        while world.server(last).node.is_some() {
+            world.next().expect("nothing breaks");
+        }
+        let state = world.plane.state();
+        assert_eq!(state.servers[0].standing, Standing::Stopping, "seed {seed}");
+        assert_eq!(state.stars[0].holders().collect::<Vec<_>>(), members, "seed {seed}");
     }
 }
 

@@ -70,7 +70,8 @@ impl Agent {
             self.leaving = Leaving::HandsOver { until: now + lease.ttl * HAND_OVER_LEASES, answered: now, next: now };
         }
         if let Leaving::HandsOver { until, answered, next } = self.leaving {
-            let has_others = self.knowledge.known().is_some_and(|(_, state)| has_others(state, self.me.id));
+            let matters = |state: &ClusterState| has_others(state, self.me.id) || must_announce_stop(state, self.me.id);
+            let has_others = self.knowledge.known().is_some_and(|(_, state)| matters(state));
             if now >= until {
                 let limit = lease.ttl * HAND_OVER_LEASES;
                 tracing::warn!(
@@ -192,6 +193,12 @@ impl Agent {
 fn has_others(state: &ClusterState, me: ServerId) -> bool {
     let stays = |id: ServerId| id != me && state.server(id).is_some_and(|one| one.standing != Standing::Stopping);
     state.stars.iter().any(|view| view.is_member(me) && view.serving().any(stays))
+}
+
+/// Whether members that are leaving still expect this server to continue. Unless it records its stop, they leave it as the only holder.
+fn must_announce_stop(state: &ClusterState, me: ServerId) -> bool {
+    let is_active = state.server(me).is_some_and(|record| record.durable && record.standing == Standing::Active);
+    is_active && state.stars.iter().any(|view| view.is_member(me) && !view.leaving.is_empty())
 }
 
 /// The state after a server that is about to end took its next step out of the views, and whether it is done with it: it is
