@@ -313,6 +313,11 @@ pub trait Store {
         None
     }
 
+    /// Whether the store may still find the bytes of a damaged object in its own files.
+    fn is_searching_for(&self, _key: &Key) -> bool {
+        false
+    }
+
     /// Up to `count` keys with [`ValueFault::Damaged`] that sort after `after`, in order.
     fn damaged_keys(&self, _after: Option<&Key>, _count: usize) -> Vec<Key> {
         Vec::new()

@@ -17,7 +17,7 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     repair::patience,
-    store::{Store, ValueFault},
+    store::{Object, Store, ValueFault},
     time::Time,
 };
 
@@ -51,8 +51,10 @@ struct Repair {
     value_bytes: u32,
     /// The servers that are still to answer. The first one has been asked. Empty once the repair has failed.
     sources: VecDeque<ServerId>,
-    /// The servers that have not answered.
+    /// The servers that have not answered, or may still find a copy.
     silent: Vec<ServerId>,
+    /// A sound copy has arrived, and the store had no space for it.
+    lacks_space: bool,
     /// When the latest question was sent, or the repair failed.
     at: Time,
 }
@@ -82,35 +84,35 @@ impl Replica {
         cx: &mut Context<'_, S, E>,
         key: &Key,
     ) -> Option<ResponseBody> {
-        let summary = cx.store.summary(key)?;
+        // Before its registration a server does not know whom to ask.
+        let (summary, cluster) = (cx.store.summary(key)?, cx.shared.cluster.clone()?);
         if self.value_repairs.repairs.get(key).is_none_or(|repair| repair.version != summary.version) {
-            let servers = cx.shared.cluster.iter().flat_map(|cluster| cluster.present());
-            let mut sources: Vec<ServerId> =
-                servers.filter(|server| server.id != cx.me() && server.level >= 1).map(|server| server.id).collect();
+            let others = cluster.present().filter(|server| server.id != cx.me() && server.level >= 1);
+            let mut sources: Vec<ServerId> = others.map(|server| server.id).collect();
             sources.sort_by_key(|id| (!self.view.is_member(*id), !self.view.learners.contains(id)));
             let (version, value_bytes) = (summary.version, summary.value_bytes as u32);
-            let repair = Repair { version, value_bytes, sources: sources.into(), silent: Vec::new(), at: cx.now };
+            let (sources, silent) = (sources.into(), Vec::new());
+            let repair = Repair { version, value_bytes, sources, silent, lacks_space: false, at: cx.now };
             self.value_repairs.repairs.insert(key.clone(), repair);
             self.ask_for_value(cx, key);
         }
         let repair = self.value_repairs.repairs.get(key).filter(|repair| repair.sources.is_empty())?;
-        let (name, cluster) = (&cx.config.name, cx.shared.cluster.as_ref()?);
         let released =
             cluster.present().filter(|server| server.level == 0 && server.id != cx.me()).map(|server| server.id);
         let silent = cluster.names(repair.silent.iter().copied().chain(released));
-        Some(if silent.is_empty() {
-            let text = format!(
-                "the value of {key:?} is damaged on the disk of {name}, and no other server has a readable copy. Write the object \
-                 again, for example from a backup, or delete it"
-            );
-            ResponseBody::error(ErrorCode::Damaged, text)
+        let (code, reason) = if repair.lacks_space {
+            (ErrorCode::NotServing, "it has no space for the sound copy. Try another server".into())
+        } else if cx.store.is_searching_for(key) {
+            (ErrorCode::NotServing, "it is still searching its files for a copy. Try again".into())
+        } else if !silent.is_empty() {
+            let advice = "Try again once they run, or write the object again";
+            (ErrorCode::NotServing, format!("these servers have not answered with their copy: {silent}. {advice}"))
         } else {
-            let text = format!(
-                "the value of {key:?} is damaged on the disk of {name}, and these servers have not answered with their copy: \
-                 {silent}. Start them, or write the object again"
-            );
-            ResponseBody::error(ErrorCode::NotServing, text)
-        })
+            let advice = "Write the object again, for example from a backup, or delete it";
+            (ErrorCode::Damaged, format!("no other server has a readable copy. {advice}"))
+        };
+        let text = format!("the value of {key:?} is damaged on the disk of {}, and {reason}", cx.config.name);
+        Some(ResponseBody::error(code, text))
     }
 
     fn ask_for_value<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, key: &Key) {
@@ -142,7 +144,7 @@ impl Replica {
         let has_version = cx.store.look_up(&key).0 == Some(version);
         let tail = match cx.store.value_fault(&key) {
             _ if !has_version => None,
-            Some(ValueFault::Damaged) => None,
+            Some(ValueFault::Damaged) if !cx.store.is_searching_for(&key) => None,
             Some(_) => return, // The copy may be sound, so the asker must not take it for lost.
             None if cx.store.missing_bytes(&key, false) > 0 => {
                 let question = (from, key, version);
@@ -175,13 +177,21 @@ impl Replica {
         (key, version): (&Key, Version),
         value: Option<&[u8]>,
     ) {
-        let repair = self.value_repairs.repairs.get(key).filter(|repair| repair.version == version);
-        let is_awaited = repair.is_some_and(|repair| repair.sources.front() == Some(&from));
         if value.is_some_and(|value| cx.store.repair_value(key, version, value)) {
             self.value_repairs.repairs.remove(key);
-        } else if is_awaited {
-            self.ask_next_source(cx, key);
+            return;
         }
+        let is_awaited = |repair: &&mut Repair| repair.version == version && repair.sources.front() == Some(&from);
+        let Some(repair) = self.value_repairs.repairs.get_mut(key).filter(is_awaited) else { return };
+        if let (Some(value), Some(encoding), Some(summary)) = (value, cx.store.encoding_of(key), cx.store.summary(key))
+        {
+            repair.lacks_space |= Object { value, encoding, version }.digest() == summary.digest;
+        }
+        // A learner searches its value files once it has copied the key.
+        if self.view.learners.contains(&from) {
+            repair.silent.push(from);
+        }
+        self.ask_next_source(cx, key);
     }
 
     /// Handles the timeouts of repairs.

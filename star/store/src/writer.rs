@@ -432,6 +432,10 @@ impl Store for MappedStore {
         self.cold.faults.of(key)
     }
 
+    fn is_searching_for(&self, key: &Key) -> bool {
+        self.awaits_search(key)
+    }
+
     fn damaged_keys(&self, after: Option<&Key>, count: usize) -> Vec<Key> {
         self.cold.faults.damaged_keys(after, count)
     }

@@ -220,7 +220,9 @@ fn a_value_that_arrives_as_damaged_is_found_in_the_files_of_a_lost_snapshot() {
     server.store.remove(&key, false);
     server.store.publish_damaged(&key, Encoding::Raw, summary).unwrap();
     assert_eq!(server.store.value_fault(&key), Some(ValueFault::Damaged));
+    assert!(server.store.is_searching_for(&key));
     server.idle_until("the search ends", |server| server.store.value_fault(&key).is_none());
+    assert!(!server.store.is_searching_for(&key));
     snapshot_all(&mut server);
     server.stop().start().read_all();
 }

@@ -300,3 +300,20 @@ fn a_value_without_a_sound_copy_costs_only_its_key() {
     assert_eq!(learner.node.store().value_fault(&Key::new("k2")), Some(ValueFault::Damaged));
     assert_eq!(learner.value("k3"), Some(&b"value"[..]));
 }
+
+#[test]
+fn a_repair_does_not_fail_before_the_server_knows_the_others() {
+    let mut c = with_three_writes(None).0.starts_again(2, None);
+    c.node.store_mut().damage_value(&Key::new("k1"));
+    c.turn(vec![Input::Tick]);
+    assert!(c.node.replicas()[0].value_repairs.failed().is_empty());
+}
+
+#[test]
+fn a_value_is_not_called_lost_while_a_learner_may_find_it() {
+    let mut c = with_a_damaged_value();
+    let install = said(2, Body::Install { from: Seq(3), stamps: Vec::new() }, b"");
+    c.turn(vec![state(1, 2, [&[0, 2], &[], &[1]], |_| {}), install]);
+    c.turn(vec![value(A, None), value(B, None)]);
+    assert_eq!(c.answer(), Some(Err(ErrorCode::NotServing)));
+}

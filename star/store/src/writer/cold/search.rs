@@ -28,6 +28,11 @@ impl Search {
 }
 
 impl MappedStore {
+    /// See [`star_core::store::Store::is_searching_for`].
+    pub(in crate::writer) fn awaits_search(&self, key: &Key) -> bool {
+        self.cold.search.is_pending() && self.disk_copy(key).is_some_and(|(_, stored)| stored.spot.file == 0)
+    }
+
     /// Handles the result of a search, or starts the next one.
     pub(super) fn search_values(&mut self) {
         let Disk::IoPool(io_pool) = &self.cold.disk else { return };
