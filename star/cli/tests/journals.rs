@@ -138,6 +138,8 @@ fn start_without_the_disk(place: &Place) -> PathBuf {
     running.start_last(place);
     wait_until("the server waits for its disk", || place.run(&["status"]).stdout.contains("journals of a are missing"));
     place.run(&["status"]).expect(1);
+    // Snapshots that could replace the store would begin within a few turns.
+    (0..20).for_each(|_| support::pause());
     assert_eq!(running.end_first(rustix::process::Signal::TERM), Some(0));
     disk
 }
@@ -159,6 +161,26 @@ fn with_consent_a_mapped_store_replaces_a_lost_journal() {
         command.arg("--lose-objects");
     });
     wait_until("all stars are served", || KEYS.iter().all(|key| place.run(&["get", key]).code == Some(0)));
+    all_have(&place, "here", "the loss of the journal");
+}
+
+#[test]
+fn with_consent_a_mapped_store_that_lacks_evicted_values_keeps_its_other_objects() {
+    let place = Place::new(1);
+    let small = ["--set", "store.capacity_bytes=1048576", "--set", "limits.value_bytes_max=65536"];
+    let mut running = Running::serve_with(&place, |_, command| {
+        command.args(small);
+    });
+    set_all(&place, "here");
+    for number in 0..40 {
+        place.run(&["set", &format!("large-{number}"), &".".repeat(50_000)]).expect(0);
+    }
+    running.kill_last();
+    fs::remove_dir_all(journal(&place, "a")).expect("a journal");
+    let _running = Running::serve_with(&place, |_, command| {
+        command.args(small).arg("--lose-objects");
+    });
+    wait_until("all stars are served", || place.run(&["status"]).code == Some(0));
     all_have(&place, "here", "the loss of the journal");
 }
 

@@ -7,7 +7,7 @@
 //! when it is installed, and each write right before it is applied ([`Store::note_applying`]).
 
 use star_core::{
-    View,
+    ClusterState, View,
     ids::{ClientId, Epoch, Incarnation, Seq, ServerId, Version},
     log::Log,
     note::Note,
@@ -129,8 +129,12 @@ impl Replica {
     }
 
     /// Whether the star may still go on with what an earlier life left in the mapped store, and with nothing else that this server has.
-    pub(crate) fn may_resume_later(&self) -> bool {
-        let goes_on_elsewhere = |note: Note| self.view.exists() && self.view.epoch > note.epoch;
+    pub(crate) fn may_resume_later(&self, cluster: &ClusterState, me: ServerId) -> bool {
+        // The store of a missing journal stays on offer until another holder runs: only `--lose-objects` resumes from it.
+        let mut offered = cluster.server(me).into_iter().flat_map(|record| &record.doubtful);
+        let is_offered =
+            cluster.relies_on_journals() && offered.any(|claim| claim.star == self.star && claim.log.is_none());
+        let goes_on_elsewhere = |note: Note| self.view.exists() && self.view.epoch > note.epoch && !is_offered;
         self.noted.may_resume && !self.noted.is_of_journal && !self.noted.note.is_some_and(goes_on_elsewhere)
     }
 

@@ -146,7 +146,8 @@ impl Agent {
     fn propose(&mut self, now: Time, word: &Word, asked: Time, leases: &[Lease]) {
         let Some((revision, state)) = self.knowledge.known() else { return };
         let (me, state, alive) = (self.me.id, Arc::clone(state), self.alive(state, leases));
-        let may_withdraw = self.journal.is_some() && now >= self.tending.knows_others_at;
+        let has_journal = self.journal.is_some() || (self.me.journals && state.relies_on_journals());
+        let may_withdraw = has_journal && now >= self.tending.knows_others_at;
         let newcomers = self.tending.newcomers(now, &state, self.config.lease.ttl);
         let steps = self.steps(now, word);
         let Tending { reach, awaiting, patient_until, .. } = &mut self.tending;

@@ -125,7 +125,12 @@ pub fn given_up(state: &ClusterState, replicas: Option<usize>, alive: &BTreeSet<
             take_out(&mut next, star, &gone);
         }
         let view = next.stars[star].clone();
-        let stores = stores(&next, &view);
+        let mut stores = stores(&next, &view);
+        if !stores.iter().any(|store| alive.contains(&store.id)) && next.relies_on_journals() {
+            // The mapped store of a lost journal is not whole if values were evicted. It still has all other objects.
+            stores = told(&next, &view);
+            stores.retain(|store| !store.is_credible && store.claim.log.is_none());
+        }
         let there = stores.iter().filter(|store| alive.contains(&store.id));
         let before = holders_before(&next, &view);
         match best(&view, there, &before, alive).map(|store| (store.id, *store.claim)) {

@@ -85,7 +85,7 @@ impl<S: Store> StarNode<S> {
         // Before it has joined a cluster there is nothing to keep.
         let Some(cluster) = self.shared.cluster.clone() else { return };
         // Before that is decided, only a mapped store has what the star may go on with.
-        if self.replicas[usize::from(star.0)].may_resume_later() {
+        if self.replicas[usize::from(star.0)].may_resume_later(&cluster, self.config.me) {
             return;
         }
         let moment = Moment { run: self.config.incarnation, turn: self.shared.journal.turn };
