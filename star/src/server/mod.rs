@@ -151,7 +151,7 @@ fn tell_of_full_stops(before: Option<&ClusterState>, after: &ClusterState) {
     if !uncertain.is_empty() {
         let stars = uncertain.join(" ");
         warn!(%stars, "all servers of these stars had ended, and no store is certain to have every write: they go on with the store \
-             that has committed most. The last writes before the stop may be missing");
+             that has committed most. The last writes before the stop may be missing, and so may any object of a lost or damaged file");
     }
     if !lost.is_empty() {
         let stars = lost.join(" ");

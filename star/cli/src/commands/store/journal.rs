@@ -139,7 +139,7 @@ pub(super) fn digest_of(entry: &Entry<'_>) -> u64 {
 
 fn lost_records(stars: &[u16]) -> String {
     let stars: Vec<String> = stars.iter().map(u16::to_string).collect();
-    format!("stars with lost records: {}", stars.join(" "))
+    format!("records are lost in star {}", stars.join(", star "))
 }
 
 /// Why a journal cannot be opened, and what may help.

@@ -98,7 +98,7 @@ fn check_target(SalvageArgs { directories, file }: &SalvageArgs) -> Result<(), C
     let is_inside = parent.is_some() && directories.iter().any(|directory| directory.canonicalize().ok() == parent);
     if is_inside || file.is_dir() || file == Path::new("-") || part_file::is_stdout(file) {
         let error = CliError::usage(format!("cannot write the backup to {}", file.display()));
-        return Err(error.hint("the last argument must name a file outside the journals"));
+        return Err(error.hint("the last argument must name a file outside the journals. Stdout gets the report"));
     }
     Ok(())
 }
