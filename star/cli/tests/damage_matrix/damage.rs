@@ -193,7 +193,8 @@ impl Damage {
             Fault::NotMounted => {
                 let mount = if cell.file == File::Directory { path } else { path.parent().expect("a directory") };
                 self.take(mount);
-                fs::create_dir(mount).expect("a mount point");
+                // A running member of the control plane may have made it again already.
+                fs::create_dir_all(mount).expect("a mount point");
                 0..usize::MAX
             }
         };
@@ -214,6 +215,11 @@ impl Damage {
     fn take(&mut self, path: &Path) -> bool {
         self.taken.push(path.to_owned());
         fs::rename(path, aside(path)).is_ok()
+    }
+
+    /// Keeps directories in which a running member has written its control plane file again. The originals are out of date then.
+    pub(crate) fn keep_rewritten_planes(&mut self) {
+        self.taken.retain(|path| !path.join("control.redb").exists());
     }
 
     /// Puts back what was unreadable or not mounted. A file that its server has replaced or removed meanwhile stays so.

@@ -74,7 +74,7 @@ fn a_seeded_sample_of_the_matrix() {
 
 /// Runs the cells whose names have all the parts in `DAMAGE_CELLS`, and of these one in `DAMAGE_ONE_IN`.
 #[test]
-#[ignore = "takes hours: make damage"]
+#[ignore = "takes most of an hour: make damage"]
 fn every_cell_of_the_matrix() {
     let (seed, filter) = (number_from("DAMAGE_SEED", 1), env::var("DAMAGE_CELLS").unwrap_or_default());
     let matches = |cell: &Cell| {

@@ -73,6 +73,20 @@ impl<'t> Excuses<'t> {
         }
         excuses
     }
+
+    /// Running servers lose their mounts one after another, so a star may be copied to the empty directories in time. If all its
+    /// replicas are there, the mounts replace every copy by an older one.
+    fn after_undo(template: &'t Template, cell: Cell, cluster: &Cluster<'_>, damaged: &[usize]) -> Self {
+        if (cell.when, cell.fault) != (When::Running, Fault::NotMounted) || cell.file == File::ControlPlane {
+            return Self::default();
+        }
+        let serving: Vec<Vec<bool>> = cluster.servers().map(|server| cluster.serving(server)).collect();
+        let is_replaced = |key: &&str| {
+            let mut replicas = cluster.servers().filter(|server| serving[*server][star_of(key)]).peekable();
+            replicas.peek().is_some() && replicas.all(|server| damaged.contains(&server))
+        };
+        Self { refused: template.objects.keys().map(String::as_str).filter(is_replaced).collect(), ..Self::default() }
+    }
 }
 
 /// Runs a cell. Returns how it ended, or why it failed.
@@ -86,23 +100,24 @@ pub(crate) fn run(template: &Template, cell: Cell, seed: u64) -> Result<String, 
             write_until_logs_rotate(template, &cluster);
         }
     }
-    let damage = Damage::inflict(template, cell, seed);
+    let mut damage = Damage::inflict(template, cell, seed);
     let excuses = Excuses::of(template, cell, &damage);
     let damaged: Vec<usize> = damage.losses.keys().copied().collect();
     let failed = |phase: &str, why: String| format!("{phase}, with damage at servers {damaged:?}: {why}");
     if cell.when == When::Running {
         watch(template, &mut cluster, &excuses, Duration::ZERO).map_err(|why| failed("while running", why))?;
         cluster.stop_all(Signal::KILL);
+        damage.keep_rewritten_planes();
     }
     cluster.start_all();
     let mut outcome = watch(template, &mut cluster, &excuses, LEASE * REFUSAL_LEASES)
         .map_err(|why| failed("after the start", why))?;
     if cell.fault.is_temporary() {
+        let excuses = Excuses::after_undo(template, cell, &cluster, &damaged);
         cluster.stop_all(Signal::KILL);
         damage.undo();
         cluster.start_all();
-        watch(template, &mut cluster, &Excuses::default(), Duration::ZERO)
-            .map_err(|why| failed("with the files back", why))?;
+        watch(template, &mut cluster, &excuses, Duration::ZERO).map_err(|why| failed("with the files back", why))?;
         outcome += "; everything served once the files were back";
     }
     Ok(outcome)
