@@ -10,6 +10,7 @@ use star_core::StarId;
 
 use crate::{
     contents::Contents,
+    directory_guard::{DirectoryGuard, is_replaced},
     fs::{File, FileSystem, Mode, if_found},
 };
 
@@ -89,7 +90,9 @@ pub(crate) struct Directory {
 
 impl Directory {
     pub(crate) fn open(fs: Arc<dyn FileSystem>, path: &Path) -> io::Result<Self> {
-        Ok(Self { handle: fs.open(path, Mode::Read)?, fs, path: path.to_owned() })
+        let (handle, path) = (fs.open(path, Mode::Read)?, path.to_owned());
+        let guard = DirectoryGuard { inner: fs, path: path.clone(), handle: Arc::clone(&handle) };
+        Ok(Self { fs: Arc::new(guard), path, handle })
     }
 
     pub(crate) fn path_of(&self, name: Name) -> PathBuf {
@@ -139,11 +142,7 @@ impl Directory {
 
     /// Returns whether the path is known to lead to another directory now, or to none.
     pub(crate) fn is_gone(&self) -> bool {
-        match (if_found(self.fs.stat(&self.path)), self.handle.stat()) {
-            (Ok(None), _) => true,
-            (Ok(Some(named)), Ok(open)) => !named.is_same_file(&open),
-            _ => false,
-        }
+        is_replaced(&*self.fs, &self.path, &*self.handle)
     }
 
     /// Removes a file, if it is still there: operators free space by hand.

@@ -24,6 +24,7 @@ mod archive;
 mod batch;
 mod checkpoint;
 mod contents;
+mod directory_guard;
 mod disk_health;
 mod engine;
 mod error;
