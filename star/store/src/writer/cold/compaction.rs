@@ -135,10 +135,15 @@ impl MappedStore {
             return sources;
         }
         candidates.sort_by_key(|file| self.cold.needed_of(*file) * 1024 / files[file]);
-        let mut space = self.cold.disk_free_bytes.saturating_sub(LOG_RESERVE_BYTES + self.snapshot_bytes_estimate());
+        // A round that runs out of space frees nothing. The snapshots that end it also write the values that have no disk copy yet.
+        let reserved = LOG_RESERVE_BYTES + self.snapshot_bytes_estimate() + self.cold.unstored_bytes();
+        let (space, mut moved) = (self.cold.disk_free_bytes.saturating_sub(reserved), 0);
         for file in candidates {
-            let Some(left) = space.checked_sub(self.cold.needed_of(file)) else { continue };
-            space = left;
+            // Only a single file may take all of it, because writes continue meanwhile.
+            if moved + self.cold.needed_of(file) > if sources.is_empty() { space } else { space / 2 } {
+                continue;
+            }
+            moved += self.cold.needed_of(file);
             sources.insert(file);
             garbage -= garbage_of(&file);
             // Each round costs a snapshot of every star, so it goes well below the limit.
