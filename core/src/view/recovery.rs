@@ -113,7 +113,7 @@ pub struct Held {
     /// The latest incarnation whose journal continues the one that held the star.
     #[serde(rename = "i")]
     pub incarnation: Incarnation,
-    /// Where that journal's log of the star ends, once a start has found that out.
+    /// Where that journal's log of the star ends, once a start has found that out. After a comparison, the longest log's end.
     #[serde(rename = "e")]
     pub end: Option<LogEnd>,
     /// False if `sync = "soon"` may have lost writes after `end`.

@@ -95,13 +95,16 @@ pub fn plan(state: &ClusterState, wanted: &PlanConfig, alive: &BTreeSet<ServerId
         leave::stop(&mut next, alive);
     }
     if alive.len() >= wanted.initial_servers.max(1) {
+        // A disk that is mounted late would hide the new star.
+        let has_journal = |id: &ServerId| next.server(*id).is_none_or(|server| !server.lacks_journal());
+        let founders: BTreeSet<ServerId> = alive.iter().copied().filter(has_journal).collect();
         for star in 0..next.stars.len() {
             // A star whose objects may be in some store waits for that store.
             if next.stars[star].members.is_empty()
                 && left::left(&next, star, alive) == left::Left::Nothing
                 && let Some(permit) = Permit::to_reset(&next, &next.stars[star])
             {
-                found(&mut next, star, wanted.replicas, alive, &permit);
+                found(&mut next, star, wanted.replicas, &founders, &permit);
             }
         }
     }

@@ -139,6 +139,15 @@ impl<S: Subject> World<S> {
         if before.stars.iter().zip(&after.stars).any(|(view, next)| has_only_cut(next) && !has_only_cut(view)) {
             return true;
         }
+        // Any server may be the one that compares the logs.
+        let has_cut_post = |view: &View| view.holders().any(|id| self.servers[usize::from(id.0)].faults.is_cut);
+        let misses =
+            |state: &ClusterState, id, star| state.server(id).is_some_and(|one| one.missed.contains_key(&star));
+        let is_skipped =
+            |view: &View| view.holders().any(|id| misses(after, id, view.star) && !misses(before, id, view.star));
+        if before.stars.iter().any(|view| has_cut_post(view) && is_skipped(view)) {
+            return true;
+        }
         let registers = before.server(by).map(|one| one.incarnation) != after.server(by).map(|one| one.incarnation);
         let is_compared = self.settings.control_bug == Some(ControlBug::LogsNotCompared)
             && before.server(by).and_then(|one| one.returning.as_ref()).is_some_and(|post| post.is_compared);

@@ -54,7 +54,13 @@ pub fn not_posted(state: &ClusterState, me: ServerId, running: &BTreeSet<ServerI
     if state.server(me).and_then(|me| me.returning.as_ref()).is_some_and(|returning| returning.is_compared) {
         return Vec::new();
     }
-    let is_missing = |server: &&ServerRecord| server.returning.is_none() && !running.contains(&server.id);
+    // A star may have stopped after a server published its other logs.
+    let is_complete = |id: ServerId, post: &Returning| {
+        let mut held = state.stars.iter().filter(|view| is_stopped(view, running) && view.is_member(id));
+        post.logs.is_empty() || held.all(|view| post.logs.contains_key(&view.star))
+    };
+    let has_posted = |server: &ServerRecord| server.returning.as_ref().is_some_and(|post| is_complete(server.id, post));
+    let is_missing = |server: &&ServerRecord| !has_posted(server) && !running.contains(&server.id);
     state.present().filter(is_missing).map(|server| server.id).collect()
 }
 
@@ -71,11 +77,13 @@ pub(super) fn compared(state: &ClusterState, running: &BTreeSet<ServerId>, alive
         let (logs, cut): (Vec<_>, Vec<_>) = view.holders().filter_map(log_of).partition(|(_, end)| end.ready >= floor);
         let longest = logs.iter().map(|(_, end)| *end).max_by_key(|end| end.rank());
         let shorter: Vec<_> = logs.iter().filter(|(_, end)| Some(end.rank()) < longest.map(LogEnd::rank)).collect();
-        for (id, end) in cut.iter().chain(shorter.iter().copied()) {
+        // A shorter log may have been cut too, so it does not prove where the commits end.
+        let outdone = shorter.iter().filter_map(|(id, _)| Some((*id, longest?)));
+        for (id, end) in cut.iter().copied().chain(outdone) {
             let record = &mut next.servers[usize::from(id.0)];
             if record.durable {
                 let mut held = Held::default();
-                (held.incarnation, held.end, held.is_exact, held.floor) = (record.incarnation, Some(*end), true, floor);
+                (held.incarnation, held.end, held.is_exact, held.floor) = (record.incarnation, Some(end), true, floor);
                 record.held.insert(view.star, held);
             }
         }
@@ -119,7 +127,9 @@ fn record_missed(state: &mut ClusterState, view: &View, ready: Seq, alive: &BTre
     if state.servers.iter().map(|server| server.missed.len()).sum::<usize>() >= ENDS_MAX {
         return;
     }
-    let is_absent = |server: &&ServerRecord| server.returning.is_none() && !alive.contains(&server.id);
+    let has_log = |post: &Returning| post.logs.contains_key(&view.star);
+    let is_absent =
+        |server: &&ServerRecord| !server.returning.as_ref().is_some_and(has_log) && !alive.contains(&server.id);
     for id in state.present().filter(is_absent).map(|server| server.id).collect::<Vec<_>>() {
         state.servers[usize::from(id.0)].missed.entry(view.star).or_insert((view.epoch.next(), ready));
     }

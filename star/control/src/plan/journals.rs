@@ -4,10 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use star_core::{
     ids::{Epoch, Incarnation, Seq, ServerId, StarId},
-    view::{Held, LogEnd, RecoveryGoal, Resumed},
+    view::{Held, LogEnd, RecoveryGoal, Replayed, Resumed},
 };
 
-use super::{PlanConfig, advanced, compare::of_history, plan, take_out};
+use super::{
+    PlanConfig, advanced,
+    compare::{not_posted, of_history, posted},
+    plan,
+    returned::returned,
+    take_out,
+};
 use crate::view::{Claim, ClusterState, ServerRecord, Standing, View};
 
 const A: ServerId = ServerId(0);
@@ -103,6 +109,54 @@ fn a_server_whose_disk_is_awaited_gets_no_new_replicas() {
     assert_eq!(planned(&state).stars[1].learners, [A], "it runs on its own journal");
     state.servers[0].incarnation = Incarnation(3);
     assert_eq!(planned(&state).stars[1].learners, []);
+}
+
+#[test]
+fn a_star_is_not_created_again_on_a_server_that_waits_for_its_disk() {
+    let mut state = lost(None);
+    state.servers[0].incarnation = Incarnation(3);
+    state.stars.push(View { star: StarId(1), ..View::default() });
+    assert_eq!(planned(&state).stars[1].members, [B]);
+}
+
+/// Both servers hold the star and have stopped. Each has published a log that ends at this seq, if any.
+fn stopped(ends: [Option<u64>; 2]) -> ClusterState {
+    let mut state = lost(None);
+    state.stars[0] = View { epoch: Epoch(9), founded: Epoch(1), members: vec![A, B], ..View::default() };
+    state.servers[0].held.clear();
+    for (id, end) in [A, B].into_iter().zip(ends) {
+        let Some(end) = end else { continue };
+        state = posted(&state, id, &BTreeMap::from([(STAR, Replayed::Intact(log(9, end, 19)))]), &BTreeSet::new());
+    }
+    state
+}
+
+fn registered_again(state: &ClusterState, id: ServerId) -> ClusterState {
+    let me = ServerRecord { incarnation: Incarnation(3), ..state.servers[usize::from(id.0)].clone() };
+    returned(state, &me, &BTreeSet::new()).expect("a known server").0
+}
+
+#[test]
+fn a_shorter_log_does_not_replace_a_longer_one_whose_disk_is_then_lost() {
+    let mut state = registered_again(&stopped([Some(20), Some(22)]), A);
+    take_out(&mut state, 0, &BTreeSet::from([B]));
+    state.stars[0].last_holders = vec![A, B];
+    assert_eq!(state.recovery_goal(&state.stars[0]), RecoveryGoal::Reach { end: log(9, 22, 19), is_exact: true });
+}
+
+#[test]
+fn a_server_that_was_compared_earlier_compares_nothing() {
+    let mut state = stopped([Some(20), None]);
+    state.servers[0].returning.as_mut().expect("a post").is_compared = true;
+    assert!(registered_again(&state, A).servers[1].missed.is_empty());
+}
+
+#[test]
+fn a_post_without_a_star_that_stopped_later_is_waited_for() {
+    let mut state = stopped([Some(20), Some(20)]);
+    assert_eq!(not_posted(&state, A, &BTreeSet::new()), []);
+    state.stars.push(View { star: StarId(1), members: vec![B], ..state.stars[0].clone() });
+    assert_eq!(not_posted(&state, A, &BTreeSet::new()), [B]);
 }
 
 #[test]

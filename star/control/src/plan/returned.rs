@@ -44,8 +44,9 @@ pub fn returned_with_logs(
 ) -> Option<(ClusterState, ServerId)> {
     let id = state.server_named(&me.name)?.id;
     let standing = standing_of(state, me);
-    let is_posted = state.servers[usize::from(id.0)].returning.is_some();
-    let mut next = if is_posted { compared(state, running, leased) } else { state.clone() };
+    // A server whose logs were compared has not waited for others. A later full stop must not be judged without them.
+    let has_waited = state.servers[usize::from(id.0)].returning.as_ref().is_some_and(|post| !post.is_compared);
+    let mut next = if has_waited { compared(state, running, leased) } else { state.clone() };
     for (star, _) in logs.iter().filter(|(_, log)| log.is_damaged()) {
         if is_named(&next, id, *star) {
             take_out(&mut next, usize::from(star.0), &BTreeSet::from([id]));
