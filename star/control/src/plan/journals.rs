@@ -8,9 +8,9 @@ use star_core::{
 };
 
 use super::{
-    PlanConfig, advanced,
+    Left, PlanConfig, advanced,
     compare::{not_posted, of_history, posted},
-    plan,
+    left, plan,
     returned::returned,
     take_out,
 };
@@ -117,6 +117,11 @@ fn a_star_is_not_created_again_on_a_server_that_waits_for_its_disk() {
     state.servers[0].incarnation = Incarnation(3);
     state.stars.push(View { star: StarId(1), ..View::default() });
     assert_eq!(planned(&state).stars[1].members, [B]);
+
+    let mut state = lost(Some(LogEnd::default()));
+    state.servers[0].incarnation = Incarnation(3);
+    assert_eq!(left(&state, 0, &BTreeSet::from([A, B])), Left::Nothing);
+    assert_eq!(left(&state, 0, &BTreeSet::from([A])), Left::Blocked, "the operator is told, and can consent");
 }
 
 /// Both servers hold the star and have stopped. Each has published a log that ends at this seq, if any.

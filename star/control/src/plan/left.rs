@@ -24,7 +24,7 @@ use super::{
     resume::{began, go_on},
     take_out,
 };
-use crate::view::{Claim, ClusterState, Standing, View};
+use crate::view::{Claim, ClusterState, ServerRecord, Standing, View};
 
 /// What is left of a star that has no members.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,10 +63,13 @@ pub fn left(state: &ClusterState, star: usize, alive: &BTreeSet<ServerId>) -> Le
         let may_reset = Permit::to_reset(state, view).is_some();
         stores.retain(|store| !may_reset || (!is_exact && store.claim.committed > Seq(0)));
         stores.retain(|store| Permit::to_resume(state, view, store.claim).is_some());
+        // It is not created on servers that wait for their disks. The operator can end that wait.
+        let lacks_journal = |id: &ServerId| state.server(*id).is_some_and(ServerRecord::lacks_journal);
+        let has_no_founder = !alive.is_empty() && alive.iter().all(lacks_journal);
         let running = stores.iter().filter(|store| is_exact && alive.contains(&store.id));
         return match best(view, running, &before, alive).or_else(|| best(view, stores.iter(), &before, alive)) {
             Some(Store { id, claim, .. }) => Left::Store(*id, **claim),
-            None if may_reset => Left::Nothing,
+            None if may_reset && !has_no_founder => Left::Nothing,
             None => Left::Blocked,
         };
     }
