@@ -164,7 +164,13 @@ impl<S: Subject> World<S> {
     /// Whether a write would take out a star's last holder with a complete log, in favor of one that lost power with `sync = "soon"`.
     /// That may lose the last writes, as the guarantees say. So it must not happen in a world in which nothing may be lost.
     pub(super) fn leaves_only_unsynced(&self, before: &ClusterState, after: &ClusterState) -> bool {
-        let has_end = |view: &View| view.holders().any(|id| !self.servers[usize::from(id.0)].disk.lacks_end());
+        // A holder that has registered since its power failure has copied what it lacked.
+        let is_complete = |id: ServerId| {
+            let server = &self.servers[usize::from(id.0)];
+            let is_registered = before.server(id).is_some_and(|record| record.incarnation == server.incarnation);
+            !server.disk.lacks_end() || (server.node.is_some() && is_registered)
+        };
+        let has_end = |view: &View| view.holders().any(is_complete);
         let loses_end = |(view, next): (&View, &View)| has_end(view) && !has_end(next) && !next.members.is_empty();
         self.settings.keeps_stores && before.stars.iter().zip(&after.stars).any(loses_end)
     }
