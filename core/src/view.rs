@@ -148,7 +148,7 @@ pub struct Claim {
     #[serde(rename = "w")]
     pub whole: bool,
     /// The store was whole, but for damaged objects, which it has lost. Such a store is not certain to hold everything, and
-    /// `whole` is false.
+    /// `whole` is false. With `log`: the copy is the prefix of a damaged log, and no snapshot holds it yet.
     #[serde(rename = "d", default, skip_serializing_if = "std::ops::Not::not")]
     pub damaged: bool,
     /// Where the log ends, if the copy comes from a journal.

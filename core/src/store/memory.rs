@@ -45,6 +45,7 @@ pub struct MemoryStore {
 /// What is damaged in a store and its journal.
 #[derive(Debug, Default)]
 struct Damage {
+    is_disk_full: bool,
     /// The objects whose bytes cannot be read.
     values: BTreeMap<Key, Summary>,
     /// The keys that were repaired, until they are taken as fetched.
@@ -153,6 +154,11 @@ impl MemoryStore {
     /// Takes the latest checkpoint, with the number of its batch.
     pub fn take_checkpoint(&mut self) -> Option<(u64, Vec<u8>)> {
         self.damage.checkpoint.take()
+    }
+
+    /// Sets whether the journal's disk is nearly full.
+    pub fn set_disk_full(&mut self, is_full: bool) {
+        self.damage.is_disk_full = is_full;
     }
 
     /// Makes the bytes of a key's object unreadable.
@@ -426,6 +432,10 @@ impl Store for MemoryStore {
 
     fn has_requested_snapshot(&self, star: StarId) -> bool {
         !self.damage.unfinished.contains(&star)
+    }
+
+    fn has_disk_room(&self) -> bool {
+        !self.damage.is_disk_full
     }
 
     fn value_fault(&self, key: &Key) -> Option<ValueFault> {

@@ -59,6 +59,43 @@ fn the_others_go_on_without_a_server_whose_disk_is_slow() {
     assert_eq!(got.trim(), last.to_string());
 }
 
+#[test]
+fn a_server_that_left_returns_after_deletes_on_a_small_disk() {
+    let place = Place::new(3);
+    if std::env::var_os("IN_MOUNT_NAMESPACE").is_none() {
+        let mut again = Command::new("unshare");
+        again.args(["--map-root-user", "--mount"]).arg(std::env::current_exe().expect("this program"));
+        again.args(["--exact", std::thread::current().name().expect("the test's name")]);
+        let output = again.env("IN_MOUNT_NAMESPACE", "1").output().expect("unshare runs");
+        return assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:#?}");
+    }
+    let journal = place.path().join(".star/journal/test/c");
+    fs::create_dir_all(&journal).expect("a mount point");
+    let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=256m", "none"]).arg(&journal).status();
+    assert!(mounted.expect("mount runs").success());
+    let _running = Running::serve(&place);
+    wait_until("all are members", || members(&place) == ["a", "b", "c"]);
+    fs::write(place.path().join("value"), value(0).repeat(4)).expect("a file");
+    let mut keys = Vec::new();
+    let mut write = || {
+        keys.push(format!("key-{}", keys.len()));
+        place.run(&["set", &keys[keys.len() - 1], "@value"]);
+    };
+    wait_until("c has left all stars", || {
+        write();
+        members(&place) == ["a", "b"]
+    });
+    // These alone exceed the space that c has left.
+    (0..25).for_each(|_| write());
+    let (last, others) = keys.split_last().expect("keys");
+    for key in &others[..others.len() - 5] {
+        place.run(&["del", key]);
+    }
+    wait_until("c is back", || members(&place) == ["a", "b", "c"]);
+    place.run(&["get", last, "--connect", &place.addrs[2], "--output", "got"]).expect(0);
+    assert!(fs::read(place.path().join("got")).expect("a file") == value(0).repeat(4));
+}
+
 fn value(number: usize) -> Vec<u8> {
     format!("{number} ").into_bytes().into_iter().cycle().take(1 << 20).collect()
 }

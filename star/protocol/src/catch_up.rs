@@ -24,6 +24,7 @@ use star_core::{
 use super::{
     config::{Bug, NodeConfig},
     context::Context,
+    disk_space::Skipped,
     kept::{self, Offer},
     message::{Body, Changed, ChangedObject, Changes, Kept, Message, Remembered},
     recent::Recent,
@@ -137,6 +138,9 @@ impl Replica {
         self.catch_up.restart(serves);
         self.questions.clear();
         self.offers_nothing &= !serves;
+        if self.catch_up.since.is_none() {
+            self.skipped = Skipped::Nothing;
+        }
     }
 
     /// A joining member is behind `committed`, up to which the leader knows the order to be committed. What it had begun
@@ -168,6 +172,7 @@ impl Replica {
         if self.catch_up.is_due(cx.now, cx.config.repair_after)
             && self.lacks_objects(cx.me())
             && !self.is_ahead_of_pace(cx)
+            && !self.awaits_space(cx.me(), cx.store)
         {
             self.ask_for_changes(cx);
         }
@@ -180,7 +185,7 @@ impl Replica {
         is_first_pass && cx.shared.copy_pace.must_wait(cx.now)
     }
 
-    fn ask_for_changes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn ask_for_changes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let (ask, since) = self.catch_up.question(cx.now, self.committed);
         if let Some(source) = self.source(cx.me()) {
             let kept = match &since {
@@ -338,6 +343,7 @@ impl Replica {
             self.offers_nothing = true;
             return self.ask_for_changes(cx);
         }
+        let Some(changes) = self.skip_values(cx, changes, values) else { return };
         let is_last = changes.remembered.is_empty() && changes.objects.is_empty();
         if !self.take_part(cx, changes, values) {
             return cx.shared.counters.no_space += 1; // The same part is asked for again.
@@ -448,6 +454,7 @@ impl Replica {
         self.sessions = Sessions::default();
         self.recent = Recent::default();
         self.catch_up.forget();
+        self.skipped = Skipped::Nothing;
     }
 }
 

@@ -10,6 +10,7 @@ mod catch_up;
 mod commit;
 pub mod config;
 mod context;
+mod disk_space;
 pub mod invariants;
 mod journal;
 mod kept;

@@ -13,7 +13,7 @@ use star_core::{
     repair::patience,
     store::Store,
     time::Time,
-    view::{LogEnd, RecoveryGoal},
+    view::{Claim, LogEnd, RecoveryGoal},
 };
 
 use super::{
@@ -182,6 +182,9 @@ impl Replica {
 
     /// Applies the fragments that lead to `goal`, if none is missing.
     fn apply_fragments<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, goal: LogEnd) {
+        if self.claim().is_some_and(|claim| claim.damaged && Claim { whole: true, ..claim }.covers(&self.view, goal)) {
+            return self.request_attachment(cx);
+        }
         let Some(from) = self.prefix_end() else { return };
         if self.is_of_history() && self.log_end().covers(goal) {
             return;

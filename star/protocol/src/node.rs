@@ -22,6 +22,7 @@ use star_core::{
 use super::{
     config::{Bug, NodeConfig},
     context::{Context, Shared},
+    disk_space::is_retry_due,
     journal::{Attachment, JournalBug},
     letter::Part,
     message::{Body, Message},
@@ -125,7 +126,8 @@ impl<S: Store> StarNode<S> {
             |one: &Replica| one.installed && one.ready >= one.base && one.view.joining.contains(&self.config.me);
         let may =
             |one: &&Replica| one.may_advance(&self.config) || (hasty && one.installed) || (unsynced && holds_base(one));
-        self.replicas.iter().filter(may).map(|one| (one.star, one.epoch())).collect()
+        let has_space = |one: &&Replica| !one.learns_without_space(self.config.me, &self.store);
+        self.replicas.iter().filter(may).filter(has_space).map(|one| (one.star, one.epoch())).collect()
     }
 
     /// What the store held of each star when this life began, as the control plane is to know it.
@@ -366,7 +368,9 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
     }
 
     fn disk_trouble(&self) -> Option<Time> {
-        self.store.disk_trouble()
+        let is_member = || self.replicas.iter().any(|replica| replica.view.is_member(self.config.me));
+        let retries = |since: Time| !self.store.has_disk_room() && !is_member() && is_retry_due(since, self.shared.now);
+        self.store.disk_trouble().filter(|since| !retries(*since))
     }
 
     fn failure(&self) -> Option<String> {

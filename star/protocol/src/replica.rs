@@ -24,6 +24,7 @@ use super::{
     catch_up::Question,
     config::Bug,
     context::{Context, Shared},
+    disk_space::Skipped,
     journal::{Attachment, Journaled, Tally},
     letter::Part,
     log_repair::LogRepair,
@@ -109,6 +110,7 @@ pub struct Replica {
     pub(crate) catch_up: CatchUp,
     /// Something that this server said it had kept was not there: it offers nothing any more.
     pub(crate) offers_nothing: bool,
+    pub(crate) skipped: Skipped,
     pub(crate) journaled: Journaled,
     pub(crate) tally: Tally,
     pub(crate) attachment: Attachment,
@@ -208,6 +210,7 @@ impl Replica {
             base: Seq(0),
             catch_up: CatchUp::default(),
             offers_nothing: false,
+            skipped: Skipped::Nothing,
             journaled: Journaled::default(),
             tally: Tally::default(),
             attachment: Attachment::default(),

@@ -19,7 +19,7 @@ use star_core::{
 use super::{
     config::Bug,
     context::Context,
-    journal::JournalBug,
+    journal::{Attachment, JournalBug},
     message::{Evicted, Message},
     recent::Recent,
     replica::Replica,
@@ -96,7 +96,7 @@ impl Replica {
     /// everything up to the turn `synced` is on disk.
     pub(crate) fn offer(&self, synced: u64) -> Option<Offer> {
         // Others may take a part of a copy for what is left of the star.
-        let claim = self.claim().filter(|claim| claim.whole || !self.noted.is_of_journal);
+        let claim = self.claim().filter(|claim| claim.whole || claim.damaged || !self.noted.is_of_journal);
         let is_on_disk = self.noted.turn <= synced && !self.attachment.awaits_snapshot();
         (self.view.is_lost() && is_on_disk).then_some(Offer { star: self.star, epoch: self.view.epoch, claim })
     }
@@ -104,7 +104,15 @@ impl Replica {
     /// What is noted of the star, as the control plane is to know it.
     pub(crate) fn claim(&self) -> Option<Claim> {
         let log = self.noted.is_of_journal.then(|| self.log_end());
-        self.noted.note.map(|note| Claim { log, ..Claim::new(self.star, &note) })
+        // The next start may read more or less of a damaged log. So its prefix proves nothing until a snapshot holds it.
+        let is_prefix = log.is_some() && self.attachment != Attachment::Attached;
+        let claim = |note: Note| Claim {
+            log,
+            whole: note.whole && !is_prefix,
+            damaged: note.whole && is_prefix,
+            ..Claim::new(self.star, &note)
+        };
+        self.noted.note.map(claim)
     }
 
     /// The star has lost its members while this server lived. It may go on with what this one has, as noted.
@@ -152,7 +160,19 @@ impl Replica {
         };
         // A view without members names somebody as its leader, too.
         let is_mine = view.leader == cx.me() && view.is_member(cx.me());
-        self.noted.may_resume && is_mine && self.noted.note.is_some_and(fits)
+        let is_source =
+            self.holds_without_resumption(cx.me(), view) && view.resumed_order == Some(self.log_end().epoch);
+        self.noted.may_resume && (is_mine || is_source) && self.noted.note.is_some_and(fits)
+    }
+
+    /// Whether this server restarted as a holder, from a journal that ends before the star resumed with some writes. The server that
+    /// the star resumed from can crash before it records that, and after another one has become the leader.
+    pub(crate) fn holds_without_resumption(&self, me: ServerId, view: &View) -> bool {
+        let has_writes = view.resumed.is_some_and(|from| from.seq > Seq(0));
+        has_writes
+            && view.resumed > self.view.resumed
+            && self.is_journal_in_doubt()
+            && view.holders().any(|id| id == me)
     }
 
     /// Goes on with what is in the store: it is the order up to what is noted as committed. Which requests made it is

@@ -38,7 +38,8 @@ impl Replica {
         let may_keep = self.view.epoch == Epoch(0) && !view.is_member(me);
         let begins_with_a_store = view.resumed > self.view.resumed;
         let is_to_resume = self.is_to_resume(cx, view);
-        if begins_with_a_store && view.leader == me && view.is_member(me) && !is_to_resume {
+        let leads_resumption = begins_with_a_store && view.leader == me && view.is_member(me);
+        if (leads_resumption || self.holds_without_resumption(me, view)) && !is_to_resume {
             cx.shared.counters.not_resumed += 1;
             // Better no star than one that has lost what it had, now or in a later view. But what was served before is over.
             let (epoch, founded, resumed) = (view.epoch, self.view.founded, self.view.resumed);

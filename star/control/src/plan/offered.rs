@@ -23,10 +23,11 @@ pub fn offered(state: &ClusterState, me: ServerId, offers: &[Offer]) -> Option<C
     for offer in offers {
         let view = state.stars.get(usize::from(offer.star.0));
         let Some(view) = view.filter(|view| view.epoch == offer.epoch) else { continue };
-        // A server that has repaired its log reports the longer one.
+        // A server that has repaired its log, or has taken a snapshot of its prefix, reports that.
         if let Some(claim) = offer.claim.filter(|claim| claim.log.is_some())
             && let Some(known) = record.doubtful.iter_mut().find(|known| known.star == view.star)
-            && known.log.is_some_and(|log| claim.log.is_some_and(|new| !log.covers(new) || claim.epoch > known.epoch))
+            && let Some((log, new)) = known.log.zip(claim.log)
+            && (!log.covers(new) || claim.epoch > known.epoch || (claim.whole && known.damaged))
         {
             *known = Claim { cluster: 0, ..claim };
         }

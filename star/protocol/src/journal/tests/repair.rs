@@ -142,6 +142,64 @@ fn another_servers_record_fills_a_gap() {
 }
 
 #[test]
+fn the_prefix_of_a_damaged_log_counts_only_after_its_snapshot() {
+    let (mut c, _) = with_a_gap(None);
+    assert!(!c.node.claims()[0].whole);
+    c.turn(vec![state(2, 5, [&[], &[], &[]], |state| {
+        let mut held = Held::default();
+        (held.end, held.is_exact) = (Some(LogEnd::new(Epoch(1), Seq(1), Seq(1))), true);
+        state.servers[0].held.insert(StarId(0), held);
+        state.stars[0].last_holders = vec![A];
+    })]);
+    c.turn(vec![Input::Tick]);
+    c.finish_snapshot();
+    assert!(c.node.offers()[0].claim.is_some_and(|claim| claim.whole && claim.committed == Seq(1)));
+}
+
+#[test]
+fn a_learner_on_a_full_disk_applies_deletes_and_takes_values_later() {
+    let (mut c, _) = with_three_writes(None);
+    c.node.store_mut().set_disk_full(true);
+    c.turn(vec![state(1, 2, [&[0, 1], &[], &[2]], |_| {})]);
+    // Server a still has k1. It has deleted k2 and k3, and written k4.
+    let answer = |c: &mut Server| {
+        c.turn(vec![Input::Tick]);
+        let (ask, since) = c.sent().into_iter().rev().find_map(|(_, body, _)| match body {
+            Body::CatchUp { ask, since, .. } => Some((ask, since)),
+            _ => None,
+        })?;
+        let object = |key: &str| {
+            let object = ChangedObject { version: Version(1), encoding: Encoding::Raw, value_bytes: 5, is_kept: false };
+            Changed { seq: Seq(0), key: Key::new(key), object: Some(object) }
+        };
+        let changes = Changes {
+            next: Since::Writes { after: Seq(6), objects_after: Seq(6) },
+            committed: Seq(6),
+            forgotten: Seq(0),
+            version_floor: Version(0),
+            objects: vec![object("k1"), object("k4")],
+            remembered: Vec::new(),
+            evicted: Evicted::default(),
+        };
+        c.turn(vec![from(A, 2, Body::Changes { ask, changes }, b"valuevalue")]);
+        Some(since)
+    };
+    let keys = |c: &Server| ["k1", "k2", "k3", "k4"].map(|key| c.value(key).is_some());
+    let all_keys = Some(Since::Objects { begun: None, after: None });
+    assert!(matches!(answer(&mut c), Some(Since::Writes { .. })));
+    assert_eq!(answer(&mut c), all_keys);
+    assert_eq!(keys(&c), [true, false, false, false]);
+    c.node.step(Time::ZERO + std::time::Duration::from_mins(1), Input::Tick, &mut c.effects);
+    assert_eq!((answer(&mut c), c.node.may_advance()), (None, Vec::new()));
+
+    c.node.store_mut().set_disk_full(false);
+    c.node.step(Time::ZERO + std::time::Duration::from_mins(2), Input::Tick, &mut c.effects);
+    assert_eq!(answer(&mut c), all_keys);
+    assert_eq!(keys(&c), [true, false, false, true]);
+    assert_eq!(c.node.may_advance().len(), 1);
+}
+
+#[test]
 fn with_consent_the_writes_after_a_gap_are_kept() {
     let (mut c, _) = with_a_gap(None);
     c.turn(vec![lost()]);
@@ -189,6 +247,20 @@ fn a_resumption_leaves_no_dirty_key_of_the_writes_that_it_cuts() {
     c.turn(vec![resumes_at(3), Input::Control(Control::Lease { until: Time(u64::MAX) })]);
     assert!(c.node.replicas()[0].serves(C));
     assert_eq!(c.node.store().look_up(&Key::new("k4")), (None, false));
+}
+
+#[test]
+fn a_holder_that_did_not_record_its_resumption_repeats_it_under_another_leader() {
+    let served = |order: u64| {
+        let mut c = with_three_writes(None).0.starts_again(2, None);
+        c.turn(vec![state(2, 9, [&[0, 2], &[], &[]], |state| {
+            resumed_elsewhere(state);
+            state.stars[0].resumed_order = Some(Epoch(order));
+        })]);
+        c.node.replicas()[0].serves(C).then(|| c.node.replicas()[0].committed)
+    };
+    assert_eq!(served(1), Some(Seq(3)));
+    assert_eq!(served(2), None, "the star resumed from a log of another epoch");
 }
 
 #[test]

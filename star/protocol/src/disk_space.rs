@@ -1,0 +1,84 @@
+//! Catching up on a nearly full disk.
+//!
+//! A server leaves its stars when its disk is nearly full, and then misses the deletes that would free space. So it becomes a learner
+//! at intervals. It compares its keys with a member's, removes what is outdated, and takes no new values until the disk has space.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use star_core::{ServerId, catch_up::Since, protocol::Effects, store::Store, time::Time};
+
+use super::{
+    context::Context,
+    message::{ChangedObject, Changes, Message},
+    replica::Replica,
+};
+
+/// A server without stars reports its full disk for this long, and then is a learner for as long.
+const RETRY_INTERVAL: Duration = Duration::from_secs(20);
+
+/// Whether a server whose disk has been nearly full for this long is due to be a learner.
+pub(crate) fn is_retry_due(since: Time, now: Time) -> bool {
+    (now.since(since).as_secs() / RETRY_INTERVAL.as_secs()) % 2 == 1
+}
+
+/// What a learner has left out for lack of disk space.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Skipped {
+    #[default]
+    Nothing,
+    /// Some values of the current pass over all keys. That pass must be repeated.
+    InThisPass,
+    /// Some values of the last pass. The next one waits for space, or for another view.
+    InLastPass,
+}
+
+impl Replica {
+    /// Whether this is a learner whose disk is nearly full.
+    pub(crate) fn learns_without_space(&self, me: ServerId, store: &impl Store) -> bool {
+        self.view.learners.contains(&me) && !store.has_disk_room()
+    }
+
+    /// Whether the next question waits for disk space.
+    pub(crate) fn awaits_space(&self, me: ServerId, store: &impl Store) -> bool {
+        self.skipped == Skipped::InLastPass && self.learns_without_space(me, store)
+    }
+
+    /// Applies only the removals of a part, if the disk has no space for its values. Returns the part if it is to be applied whole.
+    pub(crate) fn skip_values<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        mut changes: Changes,
+        values: &Bytes,
+    ) -> Option<Changes> {
+        if self.skipped == Skipped::InLastPass && self.catch_up.since.is_none() {
+            return None; // A duplicate of that pass's last answer.
+        }
+        let lacks_space = self.learns_without_space(cx.me(), cx.store);
+        if self.skipped != Skipped::InThisPass && (!lacks_space || values.is_empty()) {
+            return Some(changes);
+        }
+        // Only a pass over all keys may be incomplete, because it begins again after a crash.
+        if !lacks_space || !matches!(self.catch_up.since, Some(Since::Objects { .. })) {
+            self.forget_order(cx);
+            self.ask_for_changes(cx);
+            return None;
+        }
+        for changed in &mut changes.objects {
+            let local = cx.store.look_up(&changed.key).0;
+            let same = changed.object.take().filter(|object| Some(object.version) == local);
+            changed.object = same.map(|object| ChangedObject { value_bytes: 0, is_kept: true, ..object });
+        }
+        let next = changes.next.clone();
+        self.take_part(cx, changes, &Bytes::new());
+        cx.shared.copy_pace.took(cx.now, values.len(), cx.config.copy_bytes_per_second);
+        if matches!(next, Since::Objects { .. }) {
+            self.skipped = Skipped::InThisPass;
+            self.catch_up.go_on(next);
+        } else {
+            self.forget_order(cx);
+            self.skipped = Skipped::InLastPass;
+        }
+        None
+    }
+}
