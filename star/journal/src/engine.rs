@@ -173,6 +173,11 @@ impl Engine {
         self.shared.gauges.unstored_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    /// Removes the ballast file, if there is one, to make space for a snapshot.
+    pub fn release_ballast(&self) {
+        self.shared.release_ballast();
+    }
+
     /// Returns the free space below which the disk is nearly full.
     pub fn reserved_bytes(&self) -> u64 {
         self.shared.reserved_bytes()

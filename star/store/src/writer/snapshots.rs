@@ -26,8 +26,9 @@ const TAKEN_BYTES_MIN: u64 = 32 << 10;
 /// After this long without a write, a snapshot proceeds at full speed.
 const IDLE_AFTER: Duration = Duration::from_millis(50);
 
-/// A snapshot is abandoned when less than this is free on the disk.
-const FREE_BYTES_MIN: u64 = LOG_RESERVE_BYTES / 4;
+/// A snapshot is abandoned when less than its own size is free on the disk, within these bounds.
+const FREE_BYTES_MIN: u64 = 64 << 10;
+const FREE_BYTES_MAX: u64 = LOG_RESERVE_BYTES / 4;
 
 /// So many bytes of objects go to the disk together.
 const PIECE_BYTES: usize = 256 << 10;
@@ -67,8 +68,12 @@ impl MappedStore {
         if keeping.taking.is_none() {
             let wanted = keeping.threads.wants_snapshot(self.allocator.used_bytes(), self.emptied_files());
             let star = wanted.or_else(|| self.is_disk_low().then(|| keeping.threads.oldest_snapshot())?)?;
-            let needed = self.snapshot_bytes_estimate() + self.cold.unstored_bytes() / u64::from(self.geometry.stars);
-            return (self.cold.disk_free_bytes >= 2 * FREE_BYTES_MIN + needed).then_some(star);
+            let fits = self.cold.disk_free_bytes >= self.snapshot_space() + 2 * self.snapshot_margin();
+            if !fits {
+                // Only snapshots free space, and without writes nothing else would remove the ballast.
+                keeping.threads.release_ballast();
+            }
+            return fits.then_some(star);
         }
         if !keeping.threads.is_behind() && !self.cold.is_behind() {
             self.take_objects(now);
@@ -78,9 +83,10 @@ impl MappedStore {
 
     /// Tells the journal what snapshots need, and requests those that make repairs durable.
     fn review_snapshots(&mut self) {
+        let margin = self.snapshot_margin();
         let Some(keeping) = self.keeping.as_mut().filter(|keeping| !keeping.is_idle) else { return };
         keeping.threads.reserve_for_values(self.cold.unstored_bytes());
-        if self.cold.disk_free_bytes < FREE_BYTES_MIN && keeping.taking.take().is_some() {
+        if self.cold.disk_free_bytes < margin && keeping.taking.take().is_some() {
             keeping.threads.take(Piece::GivenUp);
         }
         self.requested.retain(|star| !keeping.threads.has_requested_snapshot(*star));
@@ -94,6 +100,16 @@ impl MappedStore {
     /// About how long the file of one star's snapshot gets.
     pub(super) fn snapshot_bytes_estimate(&self) -> u64 {
         self.allocator.used_bytes().saturating_sub(self.cold.large_bytes()) / u64::from(self.geometry.stars)
+    }
+
+    /// The disk space that one star's snapshot takes, with the values that it must write.
+    fn snapshot_space(&self) -> u64 {
+        self.snapshot_bytes_estimate() + self.cold.unstored_bytes() / u64::from(self.geometry.stars)
+    }
+
+    /// The disk space that a snapshot leaves for deletes. A small snapshot may run on a disk that is all but full.
+    fn snapshot_margin(&self) -> u64 {
+        self.snapshot_space().clamp(FREE_BYTES_MIN, FREE_BYTES_MAX)
     }
 
     pub(super) fn suspend(&mut self, star: StarId) {

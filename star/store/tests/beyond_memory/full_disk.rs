@@ -94,3 +94,14 @@ fn a_server_deletes_and_starts_after_another_program_took_all_space_on_a_small_d
     server.fill(500, 2);
     server.stop().start().read_all();
 }
+
+#[test]
+fn deleting_everything_returns_space_when_one_mebibyte_is_left_on_a_small_disk() {
+    let Some(mut server) = server_on_a_small_disk() else { return };
+    fill_disk(&mut server);
+    let mut foreign = File::create(server.state.directory.path().join("foreign")).unwrap();
+    while foreign.write_all(&[1; 4096]).is_ok() {}
+    foreign.set_len(foreign.metadata().unwrap().len() - (1 << 20)).unwrap();
+    delete_some(&mut server, 1);
+    server.idle_until("writes are accepted again", |server| server.store.has_disk_room());
+}
