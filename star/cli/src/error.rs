@@ -148,12 +148,11 @@ fn hint(error: &anyhow::Error) -> Option<String> {
     }
     match error.downcast_ref::<ClientError>()? {
         ClientError::Refused(failure) if failure.code == star_core::ErrorCode::NoSpace => {
-            Some("delete something, or start the servers with a larger store (store.capacity_bytes)".to_owned())
+            Some("`star status` shows whether the store (store.capacity_bytes) or a disk is full".to_owned())
         }
-        ClientError::Refused(failure) if failure.code == star_core::ErrorCode::Damaged => Some(
-            "write the object again, restore a backup that has its version with `star restore`, or delete it"
-                .to_owned(),
-        ),
+        ClientError::Refused(failure) if failure.code == star_core::ErrorCode::Damaged => {
+            Some("write the object again, restore it with `star restore FILE --damaged`, or delete it".to_owned())
+        }
         ClientError::Network(error) if error.may_have_been_done() => {
             Some("a write may have been done all the same: `star get` shows what the key holds".to_owned())
         }

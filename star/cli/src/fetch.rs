@@ -33,3 +33,8 @@ impl Fetcher {
 pub(crate) fn unreadable(key: &str, error: star::ClientError) -> CliError {
     CliError::from(error).context(format!("cannot read {key:?}"))
 }
+
+/// Whether a read has failed because no server has a sound copy.
+pub(crate) fn is_damaged(error: &star::ClientError) -> bool {
+    matches!(error, star::ClientError::Refused(failure) if failure.code == star_core::ErrorCode::Damaged)
+}

@@ -154,8 +154,9 @@ fn a_restore_replaces_a_damaged_object_only_by_the_same_version() {
     let mut servers = Running::serve_with(&place, |_, command| use_small_files(command));
     let (client, mut objects) = (connect(&place), Objects::new());
     write(&client, &mut objects, ["same".to_owned()].into_iter(), 8_000);
-    write(&client, &mut objects, ["newer".to_owned()].into_iter(), 20);
+    write(&client, &mut objects, ["newer".to_owned(), "deleted".to_owned()].into_iter(), 20);
     place.run(&["backup", "saved.bak"]).expect(0);
+    place.run(&["del", "deleted"]).expect(0);
     write(&client, &mut objects, ["newer".to_owned()].into_iter(), 8_000);
     wait_until("snapshots have replaced the first log file", || {
         write(&client, &mut objects, (0..200).map(|number| format!("later-{number}")), 8_000);
@@ -168,12 +169,17 @@ fn a_restore_replaces_a_damaged_object_only_by_the_same_version() {
 
     let _servers = Running::serve_with(&place, |_, command| use_small_files(command));
     assert!(place.run(&["get", "same"]).expect(1).stderr.contains("DAMAGED"));
-    let left = place.run(&["restore", "saved.bak"]).expect(1);
+    let failed = place.run(&["backup", "failed.bak"]).expect(1);
+    assert!(failed.stderr.contains("damaged: newer\ndamaged: same\n"), "{failed:#?}");
+    assert!(!place.path().join("failed.bak").exists());
+    let left = place.run(&["restore", "saved.bak", "--damaged"]).expect(1);
     assert!(left.stdout.starts_with("1 objects restored"), "{left:#?}");
     assert!(left.stderr.contains("\"newer\" holds a damaged object that the backup lacks"), "{left:#?}");
     assert_eq!(place.run(&["get", "same"]).expect(0).stdout.trim_end(), objects["same"]);
-    place.run(&["restore", "saved.bak", "--overwrite"]).expect(0);
+    assert!(place.run(&["restore", "saved.bak", "--damaged"]).expect(1).stdout.starts_with("0 objects restored"));
+    place.run(&["restore", "saved.bak", "--damaged", "--overwrite"]).expect(0);
     assert_eq!(place.run(&["get", "newer"]).expect(0).stdout.trim_end(), value("newer", 20));
+    place.run(&["get", "deleted"]).expect(3);
 }
 
 #[test]

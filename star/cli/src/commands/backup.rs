@@ -30,7 +30,8 @@ Examples:
   star restore objects.bak                   writes them back
 The cluster serves meanwhile. So the file has each object as it was at some moment of the run, not all of them as they were at
 one moment. The file gets its name when it is whole and on disk, and only you may read it.
-It holds every key that existed throughout the run. Otherwise the command fails, and an earlier file stays as it was.";
+It holds every key that existed throughout the run. Otherwise the command fails, and an earlier file stays as it was.
+A run that fails because of damaged objects lists all their keys.";
 
 const BUFFER_BYTES: usize = 1 << 20;
 /// How often a key is read again that stays listed although it has no object.
@@ -111,13 +112,22 @@ async fn copy<W: Write>(global: &GlobalArgs, args: &BackupArgs, out: W, name: &s
     let (mut pages, mut fetcher) = (Pages::new(&client, &args.prefix, usize::MAX), Fetcher::new(&client));
     let failed = |error: io::Error| unwritable(name, &error);
     let mut writer = Writer::begin(BufWriter::with_capacity(BUFFER_BYTES, out)).map_err(failed)?;
-    let mut copied = Copied::default();
+    let (mut copied, mut damage) = (Copied::default(), None);
     let progress = value::waiting("reading", None);
     while let Some(page) = pages.next().await? {
         let page: Vec<&str> = page.iter().map(String::as_str).collect();
         let mut keys = page.as_slice();
         while let Some(first) = keys.first() {
-            let found = fetcher.leading(keys).await.map_err(|error| fetch::unreadable(first, error))?;
+            let found = match fetcher.leading(keys).await {
+                // The backup has failed. It reads on, to name every damaged key.
+                Err(error) if fetch::is_damaged(&error) => {
+                    progress.suspend(|| output::note(format!("damaged: {}", output::key_field(first))));
+                    damage.get_or_insert_with(|| fetch::unreadable(first, error));
+                    keys = &keys[1..];
+                    continue;
+                }
+                found => found.map_err(|error| fetch::unreadable(first, error))?,
+            };
             let (read, rest) = keys.split_at(found.len().min(keys.len()));
             keys = rest;
             for (key, object) in read.iter().zip(found) {
@@ -131,6 +141,9 @@ async fn copy<W: Write>(global: &GlobalArgs, args: &BackupArgs, out: W, name: &s
         }
     }
     progress.finish_and_clear();
+    if let Some(error) = damage {
+        return Err(error);
+    }
     let after = cluster_state::current(&client, args.connect.timeout).await?;
     if let Some(loss) = cluster_state::loss_between(&before, &after) {
         let error = CliError::new(format!("the backup may lack objects, because {loss} during the run"));

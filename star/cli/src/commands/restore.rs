@@ -12,7 +12,7 @@ use clap::Args;
 use indicatif::ProgressBar;
 use serde_json::json;
 use star::{CasOutcome, ClientError, StarClient};
-use star_core::{ErrorCode, Version, message::Condition, store::Encoding};
+use star_core::{Version, message::Condition, store::Encoding};
 use tokio::task::JoinSet;
 
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
     backup_file::{Head, Reader},
     cluster_state, connection,
     error::{CliError, CliResult, Exit},
-    fetch::{self, Fetcher},
+    fetch::{self, Fetcher, is_damaged},
     output,
     signals::Signals,
     value,
@@ -31,9 +31,10 @@ Examples:
   star restore objects.bak
   gunzip < objects.bak.gz | star restore -
   star restore objects.bak --overwrite       also objects that others have changed since
+  star restore objects.bak --damaged         only objects that answer DAMAGED; deleted keys stay deleted
 The whole file is checked before anything is written; what comes from a pipe is kept in the directory for temporary files ($TMPDIR)
 until then. Objects get versions above all in the backup. Objects that are not in the backup stay. After an interruption, run the command again: it
-goes on with what is missing. A damaged object is replaced if the backup has its version.
+continues with what is missing. A damaged object is replaced if the backup has its version.
 Exit code 1: some keys hold other objects, and were left as they are.";
 
 /// So many batches are under way at a time.
@@ -52,6 +53,9 @@ pub(crate) struct RestoreArgs {
     /// Replace objects that differ from those in the backup
     #[arg(long)]
     overwrite: bool,
+    /// Restore only damaged objects. With --overwrite, also from an older version
+    #[arg(long)]
+    damaged: bool,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -67,7 +71,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
         let mut restoring = Restoring {
             global,
             client: client.clone(),
-            mode: Mode { overwrites: args.overwrite, generation },
+            mode: Mode { overwrites: args.overwrite, only_damaged: args.damaged, generation },
             fetcher: Fetcher::new(&client),
             count: Count::default(),
             progress: value::progress(file.metadata().map_or(0, |found| found.len()), "restoring"),
@@ -198,6 +202,7 @@ struct Wanted {
 #[derive(Clone, Copy)]
 struct Mode {
     overwrites: bool,
+    only_damaged: bool,
     /// The generation of the new versions; `None` if some server cannot restore versions.
     generation: Option<u32>,
 }
@@ -205,8 +210,9 @@ struct Mode {
 /// What a key holds in the cluster, compared with the backup.
 #[derive(Clone, Copy)]
 enum Found {
-    /// No object, or a damaged one whose version is not known yet.
     Nothing,
+    /// A damaged object whose version is not known yet.
+    Unreadable,
     Equal(Version),
     Other(Version),
     /// An object whose value is unreadable at every server.
@@ -223,10 +229,6 @@ impl Found {
             Some(found) => Self::Other(found.version),
         }
     }
-}
-
-fn is_damaged(error: &ClientError) -> bool {
-    matches!(error, ClientError::Refused(failure) if failure.code == ErrorCode::Damaged)
 }
 
 enum Outcome {
@@ -290,7 +292,7 @@ impl Restoring<'_> {
                 Ok(objects) => {
                     found.extend(objects.iter().zip(&batch[at..]).map(|(one, wanted)| Found::of(one.as_ref(), wanted)));
                 }
-                Err(error) if is_damaged(&error) => found.push(Found::Nothing),
+                Err(error) if is_damaged(&error) => found.push(Found::Unreadable),
                 Err(error) => return Err(fetch::unreadable(keys[at], error)),
             }
         }
@@ -336,7 +338,8 @@ async fn put_all(
     mode: Mode,
 ) -> Result<Vec<Outcome>, CliError> {
     let mut writes = JoinSet::new();
-    for (wanted, found) in batch.into_iter().zip(found) {
+    let is_selected = |(_, found): &(Wanted, Found)| !mode.only_damaged || matches!(found, Found::Unreadable);
+    for (wanted, found) in batch.into_iter().zip(found).filter(is_selected) {
         let client = client.clone();
         writes.spawn(async move {
             let written = put(&client, &wanted, found, mode).await;
@@ -355,11 +358,17 @@ async fn put(client: &StarClient, wanted: &Wanted, mut found: Found, mode: Mode)
     let Wanted { key, version, encoding, value } = wanted;
     loop {
         let expected = match found {
+            // Another client has written or deleted the key meanwhile.
+            Found::Nothing | Found::Equal(_) | Found::Other(_) if mode.only_damaged => return Ok(Outcome::Unchanged),
             Found::Equal(has) if has >= *version || mode.generation.is_none() => return Ok(Outcome::Unchanged),
             Found::Other(has) if !mode.overwrites => return Ok(Outcome::Other(key.clone(), has)),
-            Found::Damaged(has) if has != *version => return Ok(Outcome::Damaged(key.clone(), has)),
+            Found::Damaged(has) if has != *version && !mode.overwrites => {
+                return Ok(Outcome::Damaged(key.clone(), has));
+            }
             Found::Equal(has) | Found::Other(has) | Found::Damaged(has) => has,
             Found::Nothing => Version(0),
+            // No object has this version, so the conflict returns the real one.
+            Found::Unreadable => Version(u64::MAX),
         };
         let condition = match mode.generation {
             Some(generation) => Condition::Restore { expected, generation },
@@ -368,7 +377,7 @@ async fn put(client: &StarClient, wanted: &Wanted, mut found: Found, mode: Mode)
         found = match client.write(key, value.clone(), *encoding, condition).await? {
             CasOutcome::Written(_) => return Ok(Outcome::Restored),
             CasOutcome::Conflict(Version(0)) => Found::Nothing,
-            CasOutcome::Conflict(has) if mode.overwrites => Found::Other(has),
+            CasOutcome::Conflict(has) if mode.overwrites && !mode.only_damaged => Found::Other(has),
             CasOutcome::Conflict(has) => match client.get(key).await {
                 Err(error) if is_damaged(&error) => Found::Damaged(has),
                 object => Found::of(object?.as_ref(), wanted),

@@ -91,7 +91,7 @@ pub(super) fn print(cluster: &ClusterStatus) -> std::io::Result<()> {
     }
     for (name, journal) in cluster.servers.iter().filter_map(|server| Some((&server.name, journal(server)?))) {
         let what = match journal {
-            JournalUsage { is_tight: true, .. } => "nearly full: delete other files there",
+            JournalUsage { is_tight: true, .. } => "nearly full: delete objects or other files there",
             JournalUsage { is_slow: true, .. } => "slow: see what the system's log says of it",
             _ => continue,
         };

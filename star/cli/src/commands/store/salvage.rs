@@ -173,7 +173,7 @@ impl Report {
         }
         skipped.iter().try_for_each(|why| output::line(format!("journal skipped: {why}")))?;
         if self.is_complete() {
-            return output::line("nothing is missing");
+            return output::line("nothing is missing, except what an earlier --lose-objects has given up");
         }
         output::note("the backup may be incomplete: keep the journals, and add those of any other servers");
         Ok(())
