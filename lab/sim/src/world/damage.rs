@@ -128,6 +128,17 @@ impl<S: Subject> World<S> {
         }
     }
 
+    /// Ends stopping servers that wait for another sound disk, which may never come. Running servers must hold all their stars.
+    pub(super) fn end_blocked_stops(&mut self) {
+        for id in (0..self.settings.servers).map(ServerId) {
+            let stays = |other: &super::Server<S>| other.node.is_some() && other.stop.is_none();
+            if self.server(id).stop.is_some() && self.have_all_but(id, stays) {
+                self.end(id, true, true);
+                self.restart(id);
+            }
+        }
+    }
+
     /// Whether a write must wait, because a server with a cut log would register without the log of another holder. Real servers do
     /// that after a timeout, and the guarantees name that limit.
     pub(super) fn lacks_comparison(&mut self, by: ServerId, before: &ClusterState, after: &ClusterState) -> bool {

@@ -200,6 +200,9 @@ impl<S: Subject> World<S> {
             if self.now >= operator_at {
                 self.restore_disks();
             }
+            if self.now + REST_MAX / 2 >= end {
+                self.end_blocked_stops();
+            }
             if self.is_over {
                 return Ok(());
             }
