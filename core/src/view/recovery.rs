@@ -170,7 +170,9 @@ impl View {
 impl Claim {
     /// Whether this copy has every committed write of a last holder's log.
     pub fn covers(&self, view: &View, end: LogEnd) -> bool {
-        let is_of_history = self.may_be_of(view) && self.epoch >= view.history().min(end.epoch);
+        // A star can resume from a joining member, whose log follows a later epoch than the last one that it took over.
+        let is_source = end.epoch < view.history() && self.log.is_some_and(|log| log.epoch == end.epoch);
+        let is_of_history = self.may_be_of(view) && (is_source || self.epoch >= view.history().min(end.epoch));
         self.whole && is_of_history && self.log.is_some_and(|log| log.covers(end))
     }
 }

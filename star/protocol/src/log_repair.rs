@@ -176,7 +176,8 @@ impl Replica {
             return Some(self.committed);
         }
         let start = self.view.resumed_log()?;
-        let is_same_order = self.log_end().covers(start) && self.journaled.taken_over >= start.epoch;
+        let is_same_order = self.log_end().covers(start)
+            && (self.journaled.taken_over >= start.epoch || self.tally.order == start.epoch);
         (is_same_order && self.committed <= start.ready).then_some(start.ready)
     }
 

@@ -76,6 +76,16 @@ fn a_resumption_that_the_journal_never_recorded_still_sets_the_goal() {
 }
 
 #[test]
+fn a_star_resumes_again_from_the_log_of_a_member_that_was_joining() {
+    let mut state = lost(Some(log(6, 89, 84)));
+    state.stars[0].resumed = Some(Resumed { epoch: Epoch(8), seq: Seq(84) });
+    state.stars[0].resumed_order = Some(Epoch(6));
+    report(&mut state, A, log(6, 89, 84));
+    state.servers[0].doubtful[0].epoch = Epoch(3);
+    assert_eq!(planned(&state).stars[0].members, [A]);
+}
+
+#[test]
 fn a_lossy_resumption_that_the_journal_never_recorded_stays_lossy() {
     let mut state = lost(Some(log(1, 50, 46)));
     let (resumed, resumed_order) = (Some(Resumed { epoch: Epoch(7), seq: Seq(50) }), Some(Epoch(1)));
