@@ -29,6 +29,12 @@ use super::{
 impl Replica {
     /// Acts on a new view from now on. Views of older epochs are ignored.
     pub(crate) fn adopt<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
+        let is_known =
+            (view.epoch, view.founded, view.resumed) == (self.view.epoch, self.view.founded, self.view.resumed);
+        if is_known && view.is_lost() && self.view.is_lost() {
+            // The journal has only the epochs of a view. The repair of a log also needs its last holders.
+            self.view = view.clone();
+        }
         if view.epoch <= self.view.epoch || self.attachment == Attachment::Failed {
             return;
         }

@@ -142,6 +142,23 @@ fn another_servers_record_fills_a_gap() {
 }
 
 #[test]
+fn a_repair_continues_after_a_restart_in_the_same_epoch() {
+    let lost_with_more = || {
+        state(2, 5, [&[], &[], &[]], |state| {
+            let mut held = Held::default();
+            (held.end, held.is_exact) = (Some(LogEnd::new(Epoch(1), Seq(9), Seq(9))), true);
+            state.servers[0].held.insert(StarId(0), held);
+            state.stars[0].last_holders = vec![A];
+        })
+    };
+    let mut c = with_three_writes(None).0;
+    c.turn(vec![lost_with_more()]);
+    let mut c = c.starts_again(2, None);
+    c.turn(vec![lost_with_more(), Input::Tick]);
+    assert!(c.sent().iter().any(|(_, body, _)| matches!(body, Body::AskFragments { .. })));
+}
+
+#[test]
 fn the_prefix_of_a_damaged_log_counts_only_after_its_snapshot() {
     let (mut c, _) = with_a_gap(None);
     assert!(!c.node.claims()[0].whole);
