@@ -31,8 +31,10 @@ impl Replica {
     pub(crate) fn adopt<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
         let is_known =
             (view.epoch, view.founded, view.resumed) == (self.view.epoch, self.view.founded, self.view.resumed);
-        if is_known && view.is_lost() && self.view.is_lost() {
-            // The journal has only the epochs of a view. The repair of a log also needs its last holders.
+        let is_named = view.is_member(cx.me()) || view.learners.contains(&cx.me());
+        let awaits_holders = matches!(self.attachment, Attachment::Detached(_)) && !is_named;
+        if is_known && self.view.is_lost() && (view.is_lost() || awaits_holders) {
+            // The journal has only the epochs of a view. A repair needs its last holders, and a damaged star its members.
             self.view = view.clone();
         }
         if view.epoch <= self.view.epoch || self.attachment == Attachment::Failed {
@@ -56,7 +58,6 @@ impl Replica {
         self.note_turn(cx);
         self.journaled.taken_over = self.taken_over();
         // The planner may still choose the log that this server has reported. So it stays as it is until the server joins again.
-        let is_named = view.is_member(me) || view.learners.contains(&me);
         let keeps_log = self.is_journal_in_doubt() && !is_named && !view.is_lost() && view.founded == self.view.founded;
         let resumed = if keeps_log { self.view.resumed } else { view.resumed };
         if is_to_resume {

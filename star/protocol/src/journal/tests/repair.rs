@@ -159,6 +159,13 @@ fn a_repair_continues_after_a_restart_in_the_same_epoch() {
 }
 
 #[test]
+fn damaged_files_of_a_star_that_others_serve_are_replaced_without_a_new_epoch() {
+    let (mut c, _) = with_a_gap(None);
+    c.turn(vec![state(2, 1, [&[0, 1], &[], &[]], |_| {}), Input::Tick]);
+    assert_eq!(c.node.store_mut().take_snapshots().len(), 1);
+}
+
+#[test]
 fn the_prefix_of_a_damaged_log_counts_only_after_its_snapshot() {
     let (mut c, _) = with_a_gap(None);
     assert!(!c.node.claims()[0].whole);
