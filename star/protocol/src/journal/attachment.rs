@@ -95,6 +95,8 @@ impl Replica {
             self.attachment = Attachment::Snapshotting;
             self.tally.records = self.tally.records.max(frozen.map_or(0, |frozen| frozen.records));
             self.mark_discontinuity();
+            // Two incarnations may continue from the same prefix. Their counts must differ, or a replay could mix their records.
+            self.tally.records += (cx.config.incarnation.0 % (1 << 16)) << 20;
             self.journaled.committed = self.committed;
             // Without this snapshot, a replay must not apply what follows to what came before.
             self.write(cx, Change::Detached, &[]);

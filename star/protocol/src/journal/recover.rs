@@ -178,7 +178,7 @@ impl<S: Store> StarNode<S> {
                 for position in positions.iter().filter(|position| position.records > 0 || position.star.0 < stars) {
                     let star = self.place_of(position.star)?;
                     let (replica, mut cx) = self.parts(star, &mut nobody);
-                    replays[star].take_position(replica, &mut cx, *position)?;
+                    replays[star].take_position(replica, &mut cx, (run, *position))?;
                 }
             }
         }

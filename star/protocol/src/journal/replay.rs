@@ -2,7 +2,7 @@
 //!
 //! Records are applied up to the first gap in which the star has lost one. What follows becomes [fragments](super::fragments).
 
-use star_core::{protocol::Effects, store::Store, view::Replayed};
+use star_core::{ids::Incarnation, protocol::Effects, store::Store, view::Replayed};
 
 use super::{
     Attachment, Change, JournalBug,
@@ -90,11 +90,12 @@ impl<'b> StarReplay<'b> {
         &mut self,
         replica: &mut Replica,
         cx: &mut Context<'_, S, E>,
-        position: Position,
+        (run, position): (Incarnation, Position),
     ) -> Result<(), String> {
         let is_complete = self.records + self.pending.len() as u64 == position.records;
         match self.mode {
-            Mode::Skipping(_) if self.is_counted && position.records < self.records => {
+            // Counts do not compare with those of an earlier incarnation: the snapshot's may have lost the end of the log.
+            Mode::Skipping(moment) if self.is_counted && (run < moment.run || position.records < self.records) => {
                 self.pending.clear();
                 return Ok(());
             }

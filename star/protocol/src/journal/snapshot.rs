@@ -26,7 +26,7 @@ use crate::{
 /// Names a snapshot: the turn at whose end it was taken. In the journal it stands where the snapshot belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Moment {
-    run: Incarnation,
+    pub(super) run: Incarnation,
     turn: u64,
 }
 

@@ -305,6 +305,24 @@ fn a_log_from_before_a_resumption_is_a_prefix_of_the_new_history() {
 }
 
 #[test]
+fn a_snapshot_supersedes_the_records_of_an_earlier_repair_from_the_same_prefix() {
+    let (Server { mut disk, .. }, lost) = with_three_writes(None);
+    let mut snapshots = Vec::new();
+    for run in [3, 2 + (1 << 16), 3 + (1 << 16)] {
+        let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(run), 1) };
+        let log = disk[..lost].iter().map(|batch| Some(batch.as_slice())).chain([None]);
+        let (node, _) =
+            StarNode::recover_with_gaps(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
+                .expect("its own records");
+        let mut c = Server { node, effects: Vec::new(), disk };
+        c.turn(vec![state(run, 2, [&[0, 1], &[], &[]], |_| {}), Input::Tick]);
+        (snapshots, disk) = (c.node.store_mut().take_snapshots(), c.disk);
+    }
+    let c = Server::start_from(&snapshots, 1 << 20, disk, None);
+    assert!(c.node.claims()[0].whole, "the last snapshot and its log are intact");
+}
+
+#[test]
 fn a_gap_that_hides_a_whole_incarnation_does_not_break_the_lineage() {
     let mut second = with_three_writes(None).0.starts_again(2, None);
     let hidden = second.disk.len();
