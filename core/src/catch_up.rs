@@ -158,5 +158,6 @@ impl CatchUp {
     pub fn forget(&mut self) {
         self.since = None;
         self.goal = Seq(0);
+        self.is_exact = false;
     }
 }

@@ -183,17 +183,18 @@ fn a_restore_replaces_a_damaged_object_only_by_the_same_version() {
 }
 
 #[test]
-fn status_says_why_a_star_is_not_served() {
+fn status_says_why_a_star_is_not_served_and_consent_loses_only_the_damaged_write() {
     let place = Place::new(1);
     let mut servers = Running::serve(&place);
-    write(&connect(&place), &mut Objects::new(), (0..20).map(|number| format!("key-{number}")), 20);
+    let mut objects = Objects::new();
+    write(&connect(&place), &mut objects, (0..60).map(|number| format!("key-{number}")), 20);
     assert_eq!(place.run(&["status", "--json"]).expect(0).json()["unserved"], json!([]));
     servers.end_first(Signal::TERM);
     let _ = fs::remove_dir_all(place.path().join("stores"));
-    damage(&place, JOURNALS[0], "log-", "key-5");
+    damage(&place, JOURNALS[0], "log-", "key-25");
 
     servers.start_last(&place);
-    let star = star_core::key::Key::new("key-5").star(8).0;
+    let star = star_core::key::Key::new("key-25").star(8).0;
     wait_until("status names the star", || {
         assert!(!servers.has_last_ended(), "{:?}", fs::read_to_string(place.path().join("a.log")));
         place.run(&["status"]).stdout.contains(&format!("star {star} is not served: the journals of a are damaged"))
@@ -201,4 +202,13 @@ fn status_says_why_a_star_is_not_served() {
     let status = place.run(&["status", "--json"]).expect(1).json();
     let is_named = |group: &Value| group["stars"] == json!([star]) && group["lost"] == true;
     assert!(status["unserved"].as_array().expect("groups").iter().any(is_named), "{status}");
+
+    drop(servers);
+    let _servers = Running::serve_with(&place, |_, command| {
+        command.arg("--lose-objects");
+    });
+    wait_until("the star is served", || place.run(&["get", "key-25", "--timeout", "1s"]).code == Some(3));
+    for (key, value) in objects.iter().filter(|(key, _)| *key != "key-25") {
+        assert_eq!(place.run(&["get", key]).expect(0).stdout.trim_end(), value);
+    }
 }

@@ -138,9 +138,7 @@ impl Replica {
         self.catch_up.restart(serves);
         self.questions.clear();
         self.offers_nothing &= !serves;
-        if self.catch_up.since.is_none() {
-            self.skipped = Skipped::Nothing;
-        }
+        self.end_wait_for_space();
     }
 
     /// A joining member is behind `committed`, up to which the leader knows the order to be committed. What it had begun

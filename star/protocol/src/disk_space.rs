@@ -41,7 +41,18 @@ impl Replica {
 
     /// Whether the next question waits for disk space.
     pub(crate) fn awaits_space(&self, me: ServerId, store: &impl Store) -> bool {
-        self.skipped == Skipped::InLastPass && self.learns_without_space(me, store)
+        self.is_between_passes() && self.learns_without_space(me, store)
+    }
+
+    /// Allows another pass, in a new view.
+    pub(crate) fn end_wait_for_space(&mut self) {
+        if self.catch_up.since.is_none() {
+            self.skipped = Skipped::Nothing;
+        }
+    }
+
+    fn is_between_passes(&self) -> bool {
+        self.skipped == Skipped::InLastPass && self.catch_up.since.is_none()
     }
 
     /// Applies only the removals of a part, if the disk has no space for its values. Returns the part if it is to be applied whole.
@@ -51,7 +62,7 @@ impl Replica {
         mut changes: Changes,
         values: &Bytes,
     ) -> Option<Changes> {
-        if self.skipped == Skipped::InLastPass && self.catch_up.since.is_none() {
+        if self.is_between_passes() {
             return None; // A duplicate of that pass's last answer.
         }
         let lacks_space = self.learns_without_space(cx.me(), cx.store);

@@ -29,13 +29,12 @@ use super::{
 impl Replica {
     /// Acts on a new view from now on. Views of older epochs are ignored.
     pub(crate) fn adopt<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
-        let is_known =
-            (view.epoch, view.founded, view.resumed) == (self.view.epoch, self.view.founded, self.view.resumed);
+        let is_known = (view.epoch, view.founded) == (self.view.epoch, self.view.founded);
         let is_named = view.is_member(cx.me()) || view.learners.contains(&cx.me());
         let awaits_holders = matches!(self.attachment, Attachment::Detached(_)) && !is_named;
         if is_known && self.view.is_lost() && (view.is_lost() || awaits_holders) {
             // The journal has only the epochs of a view. A repair needs its last holders, and a damaged star its members.
-            self.view = view.clone();
+            self.view = View { resumed: self.view.resumed, ..view.clone() };
         }
         if view.epoch <= self.view.epoch || self.attachment == Attachment::Failed {
             return;

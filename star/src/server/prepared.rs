@@ -72,7 +72,8 @@ impl Prepared {
             let (huge_bytes, file_bytes) = (store.huge_bytes(), store.file_bytes());
             info!(huge_bytes, file_bytes, "huge pages were asked for; the rest of the file lies in ordinary ones");
         }
-        let with_damage = |claim: Claim| Claim { damaged: store.is_whole_but_for_damage(claim.star), ..claim };
+        let with_damage =
+            |claim: Claim| Claim { damaged: claim.damaged || store.is_whole_but_for_damage(claim.star), ..claim };
         let host = HostOptions {
             name: options.name,
             addr,

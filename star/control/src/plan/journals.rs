@@ -86,6 +86,17 @@ fn a_star_resumes_again_from_the_log_of_a_member_that_was_joining() {
 }
 
 #[test]
+fn after_a_power_failure_an_intact_log_is_preferred_to_the_prefix_of_a_damaged_one() {
+    let mut state = lost(Some(log(4, 48, 47)));
+    state.servers[0].held.get_mut(&STAR).expect("a record").is_exact = false;
+    state.stars[0].last_holders = vec![A, B];
+    report(&mut state, A, log(4, 48, 47));
+    report(&mut state, B, log(4, 50, 47));
+    (state.servers[1].doubtful[0].whole, state.servers[1].doubtful[0].damaged) = (false, true);
+    assert!(matches!(left(&state, 0, &BTreeSet::from([A, B])), Left::Store(A, _)));
+}
+
+#[test]
 fn a_lossy_resumption_that_the_journal_never_recorded_stays_lossy() {
     let mut state = lost(Some(log(1, 50, 46)));
     let (resumed, resumed_order) = (Some(Resumed { epoch: Epoch(7), seq: Seq(50) }), Some(Epoch(1)));

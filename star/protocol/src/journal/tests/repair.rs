@@ -221,6 +221,11 @@ fn a_learner_on_a_full_disk_applies_deletes_and_takes_values_later() {
     assert_eq!(answer(&mut c), all_keys);
     assert_eq!(keys(&c), [true, false, false, true]);
     assert_eq!(c.node.may_advance().len(), 1);
+
+    c.node.store_mut().set_disk_full(true);
+    assert!(matches!(answer(&mut c), Some(Since::Writes { .. })), "it keeps asking when the disk is full again");
+    c.node.store_mut().set_disk_full(false);
+    assert_eq!(c.node.may_advance(), [], "it has begun another pass");
 }
 
 #[test]
@@ -304,22 +309,40 @@ fn a_log_from_before_a_resumption_is_a_prefix_of_the_new_history() {
     assert_eq!((claim.epoch, claim.committed), (Epoch(5), Seq(3)));
 }
 
+/// Server c reads only the batches before `lost`, and begins the snapshot that attaches the star again. Returns that snapshot.
+fn attach_from_prefix(disk: Vec<Vec<u8>>, lost: usize, run: u64) -> (Server, Vec<Snapshot>) {
+    let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(run), 1) };
+    let log = disk[..lost].iter().map(|batch| Some(batch.as_slice())).chain([None]);
+    let (node, _) = StarNode::recover_with_gaps(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
+        .expect("its own records");
+    let mut c = Server { node, effects: Vec::new(), disk };
+    c.turn(vec![state(run, 2, [&[0, 1], &[], &[]], |_| {}), Input::Tick]);
+    let snapshots = c.node.store_mut().take_snapshots();
+    (c, snapshots)
+}
+
 #[test]
 fn a_snapshot_supersedes_the_records_of_an_earlier_repair_from_the_same_prefix() {
-    let (Server { mut disk, .. }, lost) = with_three_writes(None);
-    let mut snapshots = Vec::new();
-    for run in [3, 2 + (1 << 16), 3 + (1 << 16)] {
-        let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(run), 1) };
-        let log = disk[..lost].iter().map(|batch| Some(batch.as_slice())).chain([None]);
-        let (node, _) =
-            StarNode::recover_with_gaps(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
-                .expect("its own records");
-        let mut c = Server { node, effects: Vec::new(), disk };
-        c.turn(vec![state(run, 2, [&[0, 1], &[], &[]], |_| {}), Input::Tick]);
-        (snapshots, disk) = (c.node.store_mut().take_snapshots(), c.disk);
-    }
-    let c = Server::start_from(&snapshots, 1 << 20, disk, None);
+    let (c, lost) = with_three_writes(None);
+    let (c, _) = attach_from_prefix(c.disk, lost, 3);
+    let (c, snapshots) = attach_from_prefix(c.disk, lost, 1 << 16);
+    let c = Server::start_from(&snapshots, 1 << 20, c.disk, None);
     assert!(c.node.claims()[0].whole, "the last snapshot and its log are intact");
+}
+
+#[test]
+fn the_records_of_a_later_repair_do_not_continue_an_earlier_snapshot() {
+    let (c, lost) = with_three_writes(None);
+    let (c, snapshots) = attach_from_prefix(c.disk, lost, 2);
+    let (mut c, _) = attach_from_prefix(c.disk, lost, 3);
+    let hidden = c.disk.len() - 1;
+    c.turn(vec![state(3, 3, [&[0, 1], &[], &[]], |_| {})]);
+    let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(4), 1) };
+    let log = c.disk.iter().enumerate().map(|(at, batch)| (at != hidden).then_some(batch.as_slice()));
+    let states = snapshots.iter().map(|snapshot| &*snapshot.state);
+    let (_, found) = StarNode::recover_with_gaps(Time::ZERO, config, MemoryStore::new(1, 1 << 20), states, log)
+        .expect("its own records");
+    assert!(found.logs[&StarId(0)].is_damaged());
 }
 
 #[test]
