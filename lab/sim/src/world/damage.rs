@@ -100,7 +100,11 @@ impl<S: Subject> World<S> {
         // A server that is registering may have seen this one run, and then gives up its place as a holder.
         let is_registering = |other: &super::Server<S>| other.node.is_some() && other.steward.state().is_none();
         let stays = |other: &super::Server<S>| other.stop.is_none() && !is_registering(other);
-        self.plane.state().stars.iter().all(is_settled) && self.is_held_by_others(id, stays)
+        // A log that it has published may turn out to be the longest, and the star then waits for it.
+        let state = self.plane.state();
+        let post = state.server(id).and_then(|record| record.returning.as_ref());
+        let is_posted = |view: &View| view.is_member(id) && post.is_some_and(|post| post.logs.contains_key(&view.star));
+        state.stars.iter().all(|view| is_settled(view) && !is_posted(view)) && self.is_held_by_others(id, stays)
     }
 
     fn mount(&mut self, id: ServerId) {
