@@ -71,6 +71,7 @@ impl Scrubber {
         loop {
             if Clock.now() >= self.next_check {
                 check_files(&self.shared);
+                self.shared.count_neighbours();
                 self.shared.keep_ballast();
                 self.next_check = Clock.now() + CHECK_INTERVAL;
             }

@@ -77,6 +77,8 @@ pub(crate) struct Gauges {
     pub(crate) largest_snapshot: AtomicU64,
     /// See [`crate::Engine::reserve_for_values`].
     pub(crate) unstored_bytes: AtomicU64,
+    /// How many other journals share the disk.
+    pub(crate) neighbours: AtomicU64,
     pub(crate) has_ballast: AtomicBool,
     /// How long the log may get before snapshots shorten it.
     pub(crate) log_bytes_max: AtomicU64,

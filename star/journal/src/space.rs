@@ -1,8 +1,12 @@
 //! The disk space that a journal keeps for deletes: a reserve that its own writes leave free, and a ballast file against other programs.
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::{path::Path, sync::atomic::Ordering::Relaxed};
 
-use crate::{files::Name, fs::Mode, shared::Shared};
+use crate::{
+    files::Name,
+    fs::{FileSystem, Mode},
+    shared::Shared,
+};
 
 /// This much stays free for deletes and compaction.
 const KEPT_FREE_BYTES: u64 = 64 << 20;
@@ -16,7 +20,16 @@ const BALLAST_DIVISOR: u64 = 4;
 impl Shared {
     /// Returns the free space below which the disk is nearly full.
     pub(crate) fn reserved_bytes(&self) -> u64 {
-        KEPT_FREE_BYTES + self.gauges.largest_snapshot.load(Relaxed) + self.gauges.unstored_bytes.load(Relaxed)
+        let for_snapshots = self.gauges.largest_snapshot.load(Relaxed) + self.gauges.unstored_bytes.load(Relaxed);
+        // Replicas on one disk get the same writes, so they all need that much at the same time.
+        KEPT_FREE_BYTES + for_snapshots * (1 + self.gauges.neighbours.load(Relaxed))
+    }
+
+    /// Updates how many journals share the reserve.
+    pub(crate) fn count_neighbours(&self) {
+        if let Some(count) = neighbours(&*self.directory.fs, &self.directory.path) {
+            self.gauges.neighbours.store(count, Relaxed);
+        }
     }
 
     /// Writes the ballast file if it is missing, the disk has space, and the journal is large enough for deletes to free some.
@@ -39,5 +52,30 @@ impl Shared {
     /// Removes the ballast file, because the disk is full. Returns false if there is none.
     pub(crate) fn release_ballast(&self) -> bool {
         self.gauges.has_ballast.swap(false, Relaxed) && self.directory.remove(&self.directory.path_of(BALLAST)).is_ok()
+    }
+}
+
+/// Counts the other journals that are beside `own`, on the same device.
+fn neighbours(fs: &dyn FileSystem, own: &Path) -> Option<u64> {
+    let device_of = |journal: &Path| fs.stat(&journal.join("lock")).ok().map(|lock| lock.device);
+    let (device, all) = (device_of(own)?, fs.list(own.parent()?).ok()?);
+    let is_archive = |path: &Path| path.extension().is_some_and(|end| end.as_encoded_bytes().starts_with(b"damaged-"));
+    Some(all.iter().filter(|path| *path != own && !is_archive(path) && device_of(path) == Some(device)).count() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::Os;
+
+    #[test]
+    fn only_other_journals_count_as_neighbours() {
+        let root = tempfile::tempdir().unwrap();
+        for name in ["a", "a.1", "b", "b.damaged-1"] {
+            std::fs::create_dir(root.path().join(name)).unwrap();
+            std::fs::write(root.path().join(name).join("lock"), "").unwrap();
+        }
+        std::fs::create_dir(root.path().join("lost+found")).unwrap();
+        assert_eq!(neighbours(&Os, &root.path().join("a")), Some(2));
     }
 }

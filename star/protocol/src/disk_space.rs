@@ -39,9 +39,9 @@ impl Replica {
         self.view.learners.contains(&me) && !store.has_disk_room()
     }
 
-    /// Whether the next question waits for disk space.
+    /// Whether the next question waits for disk space, or for the next view. Even an empty answer adds a batch to the log.
     pub(crate) fn awaits_space(&self, me: ServerId, store: &impl Store) -> bool {
-        self.is_between_passes() && self.learns_without_space(me, store)
+        (self.is_between_passes() || self.catch_up.is_exact()) && self.learns_without_space(me, store)
     }
 
     /// Allows another pass, in a new view.

@@ -86,6 +86,9 @@ pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
                 return Ok(Exit::Interrupted);
             }
         }
+        if args.damaged && !global.json {
+            output::note("damaged objects that are not in the backup stay damaged: `star backup` lists them");
+        }
         restoring.count.report(global)
     })
 }
@@ -184,7 +187,9 @@ impl Count {
         }
         if others > 0 {
             let others = output::count(others);
-            output::note(format!("{others} keys hold other objects, which were left: --overwrite replaces them"));
+            output::note(format!(
+                "{others} keys hold other objects, which were left: --overwrite replaces them by the backup's"
+            ));
         }
         Ok(exit)
     }
@@ -312,7 +317,7 @@ impl Restoring<'_> {
                 Outcome::Unchanged => self.count.unchanged += 1,
                 Outcome::Other(key, version) => self.report_conflict(&key, version, "holds another object")?,
                 Outcome::Damaged(key, version) => {
-                    self.report_conflict(&key, version, "holds a damaged object that the backup lacks")?;
+                    self.report_conflict(&key, version, "holds a damaged object that is not the backup's")?;
                 }
             }
         }

@@ -222,10 +222,12 @@ fn a_learner_on_a_full_disk_applies_deletes_and_takes_values_later() {
     assert_eq!(keys(&c), [true, false, false, true]);
     assert_eq!(c.node.may_advance().len(), 1);
 
+    c.sent();
     c.node.store_mut().set_disk_full(true);
-    assert!(matches!(answer(&mut c), Some(Since::Writes { .. })), "it keeps asking when the disk is full again");
-    c.node.store_mut().set_disk_full(false);
-    assert_eq!(c.node.may_advance(), [], "it has begun another pass");
+    c.node.step(Time::ZERO + std::time::Duration::from_mins(3), Input::Tick, &mut c.effects);
+    assert_eq!((answer(&mut c), c.node.may_advance()), (None, Vec::new()), "it does not poll on a full disk");
+    c.turn(vec![state(1, 3, [&[0, 1], &[], &[2]], |_| {})]);
+    assert!(matches!(answer(&mut c), Some(Since::Writes { .. })), "it asks again in the next view");
 }
 
 #[test]
