@@ -94,9 +94,10 @@ const WITH_DAMAGE: [(Bug, Mode, &str, u64); 5] = [
 ];
 
 /// Those that hardly any seed shows; `star_protocol::journal` and `star/control/tests/newcomer.rs` have their histories as tests.
-const HISTORIES: [Bug; 7] = [
+const HISTORIES: [Bug; 8] = [
     Bug::Control(Control::NewcomerTakenOut),
     Bug::Journal(Journal::AckBeforeAttached),
+    Bug::Journal(Journal::PromotedBeforeHoldersSync),
     Bug::Star(Star::OlderSourceTaken),
     Bug::Journal(Journal::JoiningKeepsTail),
     Bug::Journal(Journal::GoalNotInJournal),

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use star_core::{
+    ClusterState,
     ids::{Seq, ServerId},
     protocol::Effects,
     store::Store,
@@ -102,6 +103,19 @@ impl Replica {
             _ => {}
         }
         self.count_ack(from, ready);
+    }
+
+    /// Whether this joining member still waits until every holder has the base of this epoch on disk.
+    ///
+    /// Logs are ranked by epoch after a full stop. If this server became a holder earlier, and its log were then cut short, an
+    /// incomplete log could outrank a complete one. A holder with a failing disk is exempt, because it may be waiting for this
+    /// server to replace it.
+    pub(crate) fn awaits_holders(&self, config: &NodeConfig, cluster: Option<&ClusterState>) -> bool {
+        let is_exempt = |id: ServerId| self.view.joining.contains(&id) || cluster.is_some_and(|it| it.is_ailing(id));
+        self.view.joining.contains(&config.me)
+            && config.is_durable
+            && !config.slips(JournalBug::PromotedBeforeHoldersSync)
+            && self.acked.iter().any(|(member, acked)| *acked < self.base && !is_exempt(*member))
     }
 
     pub(crate) fn count_ack(&mut self, from: ServerId, ready: Seq) {

@@ -124,8 +124,9 @@ impl<S: Store> StarNode<S> {
         let unsynced = self.config.slips(JournalBug::ServesBeforeSync);
         let holds_base =
             |one: &Replica| one.installed && one.ready >= one.base && one.view.joining.contains(&self.config.me);
-        let may =
-            |one: &&Replica| one.may_advance(&self.config) || (hasty && one.installed) || (unsynced && holds_base(one));
+        let cluster = self.shared.cluster.as_deref();
+        let is_ready = |one: &Replica| one.may_advance(&self.config) && !one.awaits_holders(&self.config, cluster);
+        let may = |one: &&Replica| is_ready(one) || (hasty && one.installed) || (unsynced && holds_base(one));
         let has_space = |one: &&Replica| !one.learns_without_space(self.config.me, &self.store);
         self.replicas.iter().filter(may).filter(has_space).map(|one| (one.star, one.epoch())).collect()
     }

@@ -42,7 +42,7 @@ impl Replica {
         }
         self.repair_own(cx);
         let obstacle = self.obstacle();
-        let is_idle = self.is_idle();
+        let is_idle = self.is_idle() && !self.awaits_holders(cx.config, cx.shared.cluster.as_deref());
         if !self.progress.is_stuck(cx.now, cx.config.repair_after, is_idle, obstacle) {
             return;
         }

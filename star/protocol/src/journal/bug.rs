@@ -47,14 +47,17 @@ pub enum JournalBug {
     MissingFragmentSkipped,
     /// A repaired star acknowledges before its snapshot is on disk.
     AckBeforeAttached,
+    /// A joining member asks to become a holder before the holders have its epoch on disk.
+    PromotedBeforeHoldersSync,
 }
 
 impl JournalBug {
     /// All that show by themselves.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::GapIgnored,
         Self::MissingFragmentSkipped,
         Self::AckBeforeAttached,
+        Self::PromotedBeforeHoldersSync,
         Self::AckBeforeSync,
         Self::StampIsAck,
         Self::InstallIsAck,

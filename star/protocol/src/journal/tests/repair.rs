@@ -386,6 +386,48 @@ fn a_repaired_star_counts_only_with_its_snapshot() {
     assert!(!joins_before_its_snapshot(None));
 }
 
+/// Server c joins and has the base on disk. The leader has acknowledged the base, and the disk of b has not synced it yet.
+fn joining_beside_a_slow_disk(bug: Option<JournalBug>) -> Server {
+    let (mut c, _) = with_three_writes(bug);
+    c.turn(vec![
+        state(1, 2, [&[0, 1, 2], &[2], &[]], |_| {}),
+        said(2, Body::Install { from: Seq(3), stamps: Vec::new() }, b""),
+        from(A, 2, Body::Ack { ready: Seq(3), hurry: false }, b""),
+        from(B, 2, Body::Ack { ready: Seq(0), hurry: false }, b""),
+    ]);
+    c
+}
+
+#[test]
+fn a_joining_member_becomes_a_holder_only_when_all_holders_have_synced_its_epoch() {
+    let planted = joining_beside_a_slow_disk(Some(JournalBug::PromotedBeforeHoldersSync));
+    assert!(!planted.node.may_advance().is_empty(), "the history shows the mistake");
+    let mut c = joining_beside_a_slow_disk(None);
+    assert!(c.node.may_advance().is_empty());
+    c.turn(vec![from(B, 2, Body::Ack { ready: Seq(3), hurry: false }, b"")]);
+    assert_eq!(c.node.may_advance(), [(StarId(0), Epoch(2))]);
+}
+
+#[test]
+fn a_joining_member_does_not_wait_for_a_holder_with_a_failing_disk() {
+    let mut c = joining_beside_a_slow_disk(None);
+    c.turn(vec![state(1, 2, [&[0, 1, 2], &[2], &[]], |state| state.servers[1].unreachable.extend([B]))]);
+    assert_eq!(c.node.may_advance(), [(StarId(0), Epoch(2))]);
+}
+
+#[test]
+fn a_joining_member_asks_again_for_a_lost_acknowledgement() {
+    let mut c = joining_beside_a_slow_disk(None);
+    c.effects.clear();
+    for seconds in [1, 2] {
+        c.node.step(Time::ZERO + std::time::Duration::from_secs(seconds), Input::Tick, &mut c.effects);
+    }
+    let is_request = |effect: &Effect<Message>| {
+        matches!(effect, Effect::Send { to: B, message: Message { body: Body::Hello { .. }, .. } })
+    };
+    assert!(c.effects.iter().any(is_request));
+}
+
 #[test]
 fn a_holder_that_learns_of_a_commit_beyond_its_log_stops_serving() {
     let mut c = with_three_writes(None).0.starts_again(2, None);
