@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use star_control::{
-    AgentConfig, AgentError, CasOutcome, ClusterState, ControlEvent, Revision, ServerRecord, StoreFacts,
+    AgentConfig, AgentError, CasOutcome, ClusterState, ControlEvent, Revision, ServerRecord, StoreFacts, View,
     agent::{Agent, Answer, Call, Effect, Found, Input, JournalFacts, Word},
 };
 use star_core::{ids::ServerId, time::Time};
@@ -276,10 +276,12 @@ impl<S: Subject> World<S> {
             self.views_changed(by);
             return Ok(CasOutcome::Conflict);
         }
-        let Self { plane, servers, settings, .. } = self;
+        let Self { plane, servers, settings, healing, .. } = self;
         // In most worlds no history ends: see `World::can_lose`.
         let is_kept = |state: &ClusterState| {
-            let kept = |view| servers.iter().enumerate().any(|(at, one)| one.is_copy(at, state, view));
+            // A disk with a lost batch may not survive another fault. After the last fault, its intact logs count.
+            let has_log = |view: &View| *healing && view.holders().any(|id| has_intact_post(state, id, view));
+            let kept = |view| has_log(view) || servers.iter().enumerate().any(|(at, one)| one.is_copy(at, state, view));
             settings.loses_copies || state.stars.iter().all(|view| view.founded.0 == 0 || kept(view))
         };
         let outcome = plane.compare_and_set(self.now, expected, after, unleased, is_kept);
@@ -329,4 +331,10 @@ fn without_stores(state: &ClusterState) -> ClusterState {
         server.doubtful.clear();
     }
     state
+}
+
+/// Whether a restarted server has published a log of the star that lacks no record.
+fn has_intact_post(state: &ClusterState, id: ServerId, view: &View) -> bool {
+    let post = state.server(id).and_then(|server| server.returning.as_ref());
+    post.and_then(|post| post.logs.get(&view.star)).is_some_and(|log| !log.is_damaged())
 }
