@@ -50,6 +50,7 @@ impl std::fmt::Debug for Engine {
 impl Engine {
     pub(crate) fn spawn(shared: Shared, checkpoint: CheckpointFile) -> io::Result<Self> {
         let (shared, (snapshots, commands), (scrubber, stop)) = (Arc::new(shared), mpsc::channel(), mpsc::channel());
+        shared.count_neighbours();
         let wal_writer = WalWriter::new(Arc::clone(&shared), checkpoint);
         let snapshot_writer = SnapshotWriter::new(Arc::clone(&shared));
         let scrubbing = Scrubber::new(Arc::clone(&shared), stop);
@@ -178,9 +179,9 @@ impl Engine {
         self.shared.release_ballast();
     }
 
-    /// Returns the free space below which the disk is nearly full.
-    pub fn reserved_bytes(&self) -> u64 {
-        self.shared.reserved_bytes()
+    /// Returns whether the disk is within `margin` of being nearly full, given [this journal's share](IoPool::available_bytes).
+    pub fn is_low(&self, available_bytes: u64, margin: u64) -> bool {
+        available_bytes < (self.shared.reserved_bytes() + margin) / self.shared.journals_on_disk()
     }
 
     /// Returns the star whose snapshot would shorten the log, however short that is. `None` while a snapshot is in flight.

@@ -76,6 +76,7 @@ impl ValueRead {
 pub struct IoPool {
     work: Arc<Work>,
     writer: OnceLock<Sender<Job>>,
+    remover: OnceLock<Sender<Job>>,
     reader: OnceLock<Sender<ValueRead>>,
     checker: OnceLock<Sender<ValueRead>>,
     searcher: OnceLock<Sender<Vec<ValueRead>>>,
@@ -102,8 +103,8 @@ impl IoPool {
     pub(crate) fn new(journal: Arc<Shared>) -> Self {
         let (fetched, verified, located, waiting_bytes, is_over) = Default::default();
         let work = Arc::new(Work { journal, fetched, verified, located, waiting_bytes, is_over });
-        let (writer, reader, checker, searcher, running) = Default::default();
-        Self { work, writer, reader, checker, searcher, running }
+        let (writer, remover, reader, checker, searcher, running) = Default::default();
+        Self { work, writer, remover, reader, checker, searcher, running }
     }
 
     /// Returns the value files.
@@ -111,10 +112,12 @@ impl IoPool {
         &self.work.journal.values
     }
 
-    /// Queues a job. Jobs run in order.
+    /// Queues a job. Jobs run in order, except that a completely written file is removed at once: a write may be waiting for its space.
     pub fn submit(&self, job: Job) {
         self.work.waiting_bytes.fetch_add(job.bytes(), Relaxed);
-        let _ = self.writer.get_or_init(|| self.spawn(1, Work::write)).send(job);
+        let is_independent = matches!(job, Job::Remove(file) if self.files().is_written(Spot { file, at: u32::MAX }));
+        let queue = if is_independent { &self.remover } else { &self.writer };
+        let _ = queue.get_or_init(|| self.spawn(1, Work::write)).send(job);
     }
 
     /// Returns whether the disk is behind with the queued jobs.
@@ -122,9 +125,10 @@ impl IoPool {
         self.work.waiting_bytes.load(Relaxed) > WAITING_BYTES_MAX
     }
 
-    /// Returns the bytes that queued jobs will still write.
-    pub fn queued_bytes(&self) -> u64 {
-        self.work.waiting_bytes.load(Relaxed)
+    /// Returns this journal's equal share of the disk's free space, less what queued jobs will write. This makes a system call.
+    pub fn available_bytes(&self) -> u64 {
+        let share = self.files().free_bytes() / self.work.journal.journals_on_disk();
+        share.saturating_sub(self.work.waiting_bytes.load(Relaxed))
     }
 
     /// Reads a value. [`IoPool::take_fetched`] has the result.
@@ -259,7 +263,7 @@ impl Work {
 impl Drop for IoPool {
     fn drop(&mut self) {
         self.work.is_over.store(true, Relaxed);
-        (self.writer, self.reader, self.checker, self.searcher) = Default::default();
+        (self.writer, self.remover, self.reader, self.checker, self.searcher) = Default::default();
         for thread in self.running.get_mut().drain(..) {
             if thread.join().is_err() {
                 warn!("a thread for values on disk panicked");

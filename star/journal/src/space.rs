@@ -21,8 +21,14 @@ impl Shared {
     /// Returns the free space below which the disk is nearly full.
     pub(crate) fn reserved_bytes(&self) -> u64 {
         let for_snapshots = self.gauges.largest_snapshot.load(Relaxed) + self.gauges.unstored_bytes.load(Relaxed);
-        // Replicas on one disk get the same writes, so they all need that much at the same time.
-        KEPT_FREE_BYTES + for_snapshots * (1 + self.gauges.neighbours.load(Relaxed))
+        // Replicas on one disk get the same writes, so they all take snapshots and compact a value file at the same time.
+        let for_compaction = self.values.bytes().min(self.options.segment_bytes) * (self.journals_on_disk() - 1);
+        KEPT_FREE_BYTES + for_snapshots * self.journals_on_disk() + for_compaction
+    }
+
+    /// Returns how many journals share the disk, including this one.
+    pub(crate) fn journals_on_disk(&self) -> u64 {
+        1 + self.gauges.neighbours.load(Relaxed)
     }
 
     /// Updates how many journals share the reserve.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use star_control::agent::JournalFacts;
-use star_core::{Clock, server::Handle};
+use star_core::{Clock, server::Handle, store::Store};
 use star_objstore::{
     MappedStore, Options,
     journal::{Event, Journal, JournalError, JournalOptions, counts, is_given_up, put_aside},
@@ -125,9 +125,13 @@ fn synced(mut begun: Begun) -> Result<Begun, StartError> {
         return Ok(begun);
     }
     let why = begun.failing.and_then(|failing| failing.borrow().clone());
-    Err(StartError::SlowDisk(
-        why.unwrap_or_else(|| format!("the disk of the journal has not answered for {PATIENCE:?}")),
-    ))
+    Err(StartError::SlowDisk(why.unwrap_or_else(|| {
+        if begun.node.store().has_disk_room() {
+            format!("the disk of the journal has not answered for {PATIENCE:?}")
+        } else {
+            "the disk of the journal is full. Free some space there or enlarge it, and keep the journal's files".into()
+        }
+    })))
 }
 
 /// Opens a journal, and checks that it fits the configuration. It is set aside only if the operator has given it up.

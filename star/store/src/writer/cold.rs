@@ -70,7 +70,7 @@ pub(super) struct Cold {
     needed: BTreeMap<u32, u64>,
     /// The garbage that the value log may hold, beside a share of its live values.
     slack_bytes: u64,
-    /// The disk's free space at the last review, less what was submitted since.
+    /// This journal's share of the disk's free space at the last review, less what was submitted since.
     pub(super) disk_free_bytes: u64,
     compaction: Compaction,
     pub(super) scrubber: Scrubber,
@@ -146,8 +146,11 @@ impl Cold {
     }
 
     fn measure_disk(&mut self) {
-        let queued_bytes = if let Disk::IoPool(io_pool) = &self.disk { io_pool.queued_bytes() } else { 0 };
-        self.disk_free_bytes = self.files().map_or(0, ValueLog::free_bytes).saturating_sub(queued_bytes);
+        self.disk_free_bytes = match &self.disk {
+            Disk::None => 0,
+            Disk::Files(files) => files.free_bytes(),
+            Disk::IoPool(io_pool) => io_pool.available_bytes(),
+        };
     }
 
     fn files(&self) -> Option<&ValueLog> {

@@ -199,8 +199,7 @@ impl MappedStore {
 
     /// Whether the disk is nearly full, or close to that. Space is then reclaimed as early as possible.
     pub(super) fn is_disk_low(&self) -> bool {
-        let low_bytes = |keeping: &Keeping| keeping.threads.reserved_bytes() + LOW_MARGIN_BYTES;
-        self.keeping.as_ref().is_some_and(|keeping| self.cold.disk_free_bytes < low_bytes(keeping))
+        self.keeping.as_ref().is_some_and(|keeping| keeping.threads.is_low(self.cold.disk_free_bytes, LOW_MARGIN_BYTES))
     }
 
     /// The journal's usage, with the state of the values.

@@ -10,6 +10,7 @@ use std::{
 };
 
 use star_core::store::Store;
+use star_objstore::journal::{Cursor, Job, Journal, JournalOptions};
 
 use crate::server::{Server, Settings, Stopped, TIMEOUT};
 
@@ -72,6 +73,51 @@ fn deletes_return_space_on_a_small_disk() {
     delete_some(&mut server, 3);
     server.idle_until("writes are accepted again", |server| server.store.has_disk_room());
     server.stop().start().read_all();
+}
+
+#[test]
+fn compaction_leaves_other_journals_their_share_on_a_small_disk() {
+    let Some(server) = server_on_a_small_disk() else { return };
+    let (stopped, free_bytes) = (server.stop(), || {
+        let volume = rustix::fs::statvfs(env::temp_dir()).unwrap();
+        volume.f_bavail * volume.f_frsize
+    });
+    for neighbour in ["b", "c"].map(|name| stopped.directory.path().join(name)) {
+        fs::create_dir(&neighbour).unwrap();
+        File::create(neighbour.join("lock")).unwrap();
+    }
+    let mut server = stopped.start();
+    fill_disk(&mut server);
+    let (before, mut least) = (free_bytes(), u64::MAX);
+    // One turn, so that a single round finds garbage in every file.
+    let keys: Vec<String> = server.state.known.keys().step_by(3).cloned().collect();
+    keys.iter().for_each(|key| server.delete(key));
+    server.idle_until("the garbage is compacted", |_| {
+        least = least.min(free_bytes());
+        free_bytes() > before + (20 << 20)
+    });
+    assert!(before - least.min(before) < before / 3, "free space fell from {before} to {least}");
+}
+
+#[test]
+fn a_file_is_removed_while_a_write_waits_for_its_space_on_a_small_disk() {
+    let Some(server) = server_on_a_small_disk() else { return };
+    let directory = server.stop().directory;
+    let journal = Journal::open(JournalOptions::new(directory.path().join("other"))).unwrap();
+    let engine = journal.start(1, Vec::new(), |_| {}).unwrap();
+    let (pool, mut cursor) = (engine.io_pool(), Cursor::after(0).with_file_bytes(1 << 20));
+    let mut write = |bytes: usize| {
+        let spot = cursor.take(bytes);
+        pool.submit(Job::Write(spot, vec![1; bytes]));
+        spot
+    };
+    let (first, second) = (write(1 << 20), write(4096));
+    assert!(pool.files().wait_for(second, TIMEOUT));
+    let mut foreign = File::create(directory.path().join("foreign")).unwrap();
+    while foreign.write_all(&[1; 4096]).is_ok() {}
+    let third = write(500_000);
+    pool.submit(Job::Remove(first.file));
+    assert!(pool.files().wait_for(third, TIMEOUT));
 }
 
 #[test]

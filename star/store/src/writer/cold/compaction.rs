@@ -92,6 +92,7 @@ impl MappedStore {
             files.remove(&file);
         }
 
+        self.shrink_round();
         let is_moving = self.cold.is_reading_from(&self.cold.compaction.sources);
         let Compaction { sources, walk, emptied, postponed } = &mut self.cold.compaction;
         emptied.retain(|file| files.contains_key(file));
@@ -120,6 +121,28 @@ impl MappedStore {
         self.cold.compaction.sources = sources;
     }
 
+    /// The most bytes that a round may move. The snapshots that end it also write the values that have no disk copy yet.
+    fn space_for_round(&self) -> u64 {
+        let reserved = LOG_RESERVE_BYTES + self.snapshot_bytes_estimate() + self.cold.unstored_bytes();
+        self.cold.disk_free_bytes.saturating_sub(reserved)
+    }
+
+    /// Drops the fullest files from the current round while its remainder does not fit. A round that runs out of space frees nothing.
+    fn shrink_round(&mut self) {
+        let mut sources =
+            Vec::from_iter(self.cold.compaction.sources.iter().map(|file| (self.cold.needed_of(*file), *file)));
+        sources.retain(|(needed, _)| *needed > 0);
+        sources.sort_unstable();
+        let mut remainder: u64 = sources.iter().map(|(needed, _)| needed).sum();
+        for (needed, file) in sources.into_iter().skip(1).rev() {
+            if remainder <= self.space_for_round() {
+                break;
+            }
+            self.cold.compaction.sources.remove(&file);
+            remainder -= needed;
+        }
+    }
+
     /// Selects the emptiest of `files`, which maps numbers to lengths, as far as their live values fit on the disk.
     fn select_sources(&self, files: &BTreeMap<u32, u64>, is_low: bool) -> BTreeSet<u32> {
         let garbage_of = |file: &u32| files[file].saturating_sub(self.cold.needed_of(*file));
@@ -135,9 +158,7 @@ impl MappedStore {
             return sources;
         }
         candidates.sort_by_key(|file| self.cold.needed_of(*file) * 1024 / files[file]);
-        // A round that runs out of space frees nothing. The snapshots that end it also write the values that have no disk copy yet.
-        let reserved = LOG_RESERVE_BYTES + self.snapshot_bytes_estimate() + self.cold.unstored_bytes();
-        let (space, mut moved) = (self.cold.disk_free_bytes.saturating_sub(reserved), 0);
+        let (space, mut moved) = (self.space_for_round(), 0);
         for file in candidates {
             // Only a single file may take all of it, because writes continue meanwhile.
             if moved + self.cold.needed_of(file) > if sources.is_empty() { space } else { space / 2 } {
