@@ -179,9 +179,9 @@ impl Engine {
         self.shared.release_ballast();
     }
 
-    /// Returns whether the disk is within `margin` of being nearly full, given [this journal's share](IoPool::available_bytes).
+    /// Returns whether the disk is nearly full or within `margin` of that, given [this journal's share](IoPool::available_bytes).
     pub fn is_low(&self, available_bytes: u64, margin: u64) -> bool {
-        available_bytes < (self.shared.reserved_bytes() + margin) / self.shared.journals_on_disk()
+        !self.has_room() || available_bytes < (self.shared.reserved_bytes() + margin) / self.shared.journals_on_disk()
     }
 
     /// Returns the star whose snapshot would shorten the log, however short that is. `None` while a snapshot is in flight.

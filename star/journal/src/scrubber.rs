@@ -72,6 +72,7 @@ impl Scrubber {
             if Clock.now() >= self.next_check {
                 check_files(&self.shared);
                 self.shared.count_neighbours();
+                self.shared.release_spares_for_neighbours();
                 self.shared.keep_ballast();
                 self.next_check = Clock.now() + CHECK_INTERVAL;
             }

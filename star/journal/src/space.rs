@@ -26,6 +26,19 @@ impl Shared {
         KEPT_FREE_BYTES + for_snapshots * self.journals_on_disk() + for_compaction
     }
 
+    /// Returns the free space from which a nearly full disk counts as usable again. The margin keeps the state from flapping.
+    pub(crate) fn recovered_bytes(&self) -> u64 {
+        self.reserved_bytes() * 5 / 4
+    }
+
+    /// Removes the spare log files if another journal may be waiting for their space.
+    pub(crate) fn release_spares_for_neighbours(&self) {
+        if self.journals_on_disk() > 1 && self.values.free_bytes() < self.recovered_bytes() {
+            // The next start removes them otherwise.
+            let _ = self.remove_spare();
+        }
+    }
+
     /// Returns how many journals share the disk, including this one.
     pub(crate) fn journals_on_disk(&self) -> u64 {
         1 + self.gauges.neighbours.load(Relaxed)
@@ -62,7 +75,7 @@ impl Shared {
 }
 
 /// Counts the other journals that are beside `own`, on the same device.
-fn neighbours(fs: &dyn FileSystem, own: &Path) -> Option<u64> {
+pub(crate) fn neighbours(fs: &dyn FileSystem, own: &Path) -> Option<u64> {
     let device_of = |journal: &Path| fs.stat(&journal.join("lock")).ok().map(|lock| lock.device);
     let (device, all) = (device_of(own)?, fs.list(own.parent()?).ok()?);
     let is_archive = |path: &Path| path.extension().is_some_and(|end| end.as_encoded_bytes().starts_with(b"damaged-"));

@@ -24,6 +24,7 @@ use crate::{
     contents::Uncached,
     files::{Directory, Name},
     fs::{File, Mode, Stat, if_found, is_damage, is_out_of_descriptors},
+    space::neighbours,
 };
 
 /// The most files that stay open for reading.
@@ -111,6 +112,11 @@ impl ValueLog {
     /// Returns the free bytes of the file system; `u64::MAX` if it has no limit or does not say. This makes a system call.
     pub fn free_bytes(&self) -> u64 {
         self.directory.fs.volume(&self.directory.path).map_or(u64::MAX, |volume| volume.free_bytes)
+    }
+
+    /// Returns this journal's equal share of [`ValueLog::free_bytes`], before its threads run. This lists the parent directory.
+    pub fn available_bytes(&self) -> u64 {
+        self.free_bytes() / (1 + neighbours(&*self.directory.fs, &self.directory.path).unwrap_or_default())
     }
 
     /// Returns the existing files with their lengths.

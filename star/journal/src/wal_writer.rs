@@ -34,6 +34,9 @@ const SLOWED_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// How often a waiting checkpoint is checked. A turn that the server's thread writes itself does not wake this thread.
 const CHECKPOINT_POLL: Duration = Duration::from_millis(50);
 
+/// On a nearly full disk, a log file is sealed at this fraction of its usual length.
+const EARLY_SEAL_DIVISOR: u64 = 4;
+
 fn bytes_of(turns: &[Vec<u8>]) -> usize {
     turns.iter().map(Vec::len).sum()
 }
@@ -53,6 +56,8 @@ pub(crate) struct WalWriter {
     has_lost_file: bool,
     /// The length of the log when the free space was last measured.
     measured_at_bytes: u64,
+    /// The disk is nearly full, and the next batch goes into a new file.
+    seals_early: bool,
 }
 
 enum Next {
@@ -77,6 +82,7 @@ impl WalWriter {
             is_settled,
             has_lost_file: false,
             measured_at_bytes,
+            seals_early: false,
         }
     }
 
@@ -190,7 +196,8 @@ impl WalWriter {
             }
             self.checkpoint.keep_linked(&shared.directory);
         }
-        if log.is_full(bytes_of(turns)) || shared.gauges.needs_new_file.load(Ordering::Acquire) {
+        let seals_early = std::mem::take(&mut self.seals_early);
+        if seals_early || log.is_full(bytes_of(turns)) || shared.gauges.needs_new_file.load(Ordering::Acquire) {
             self.begin_file(log)?;
         }
         shared.retry(|| shared.is_over(), || log.add(turns, last))?;
@@ -304,15 +311,17 @@ impl WalWriter {
         if std::mem::replace(&mut self.measured_at_bytes, log_bytes) == log_bytes && !was_tight {
             return;
         }
-        let needed = self.shared.reserved_bytes();
-        // The margin keeps the state from changing with every write.
-        let needed = if was_tight { needed + needed / 4 } else { needed };
+        let needed = if was_tight { self.shared.recovered_bytes() } else { self.shared.reserved_bytes() };
         let free = || directory.fs.volume(&directory.path).map(|volume| volume.free_bytes);
         let Ok(mut free_bytes) = free() else { return };
         if free_bytes < needed && self.shared.remove_spare().is_ok_and(|removed| removed) {
             free_bytes = free().unwrap_or(free_bytes);
         }
         let is_tight = free_bytes < needed;
+        // Deletes fill the log too, and snapshots can free only sealed files.
+        let early_bytes = self.shared.options.segment_bytes / EARLY_SEAL_DIVISOR;
+        self.seals_early =
+            is_tight && free_bytes > early_bytes && gauges.current_bytes.load(Ordering::Relaxed) > early_bytes;
         if is_tight != was_tight {
             health.set_tight(is_tight.then(|| Clock.now()));
         }

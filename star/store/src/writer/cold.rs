@@ -148,7 +148,7 @@ impl Cold {
     fn measure_disk(&mut self) {
         self.disk_free_bytes = match &self.disk {
             Disk::None => 0,
-            Disk::Files(files) => files.free_bytes(),
+            Disk::Files(files) => files.available_bytes(),
             Disk::IoPool(io_pool) => io_pool.available_bytes(),
         };
     }

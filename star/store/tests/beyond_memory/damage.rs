@@ -153,6 +153,8 @@ fn compaction_finds_damage_and_keeps_its_file() {
     // Its file is the emptiest, so compaction selects it.
     (13..60).step_by(10).for_each(|number| server.delete(&format!("key-{number}")));
     delete_most(&mut server);
+    // Files without live values may be removed before the round has read this key.
+    server.idle_until("compaction reads the value", |server| server.store.value_fault(&key).is_some());
     assert_eq!(server.store.value_fault(&key), Some(ValueFault::Damaged));
     assert_eq!(copies(&server, "key-3").len(), 1, "damage is not copied");
     assert!(path.exists());

@@ -76,6 +76,16 @@ fn deletes_return_space_on_a_small_disk() {
 }
 
 #[test]
+fn a_long_log_file_is_sealed_and_freed_on_a_small_disk() {
+    let Some(mut server) = server_on_a_small_disk() else { return };
+    let first = server.state.files("log-").remove(0);
+    fs::write(server.state.directory.path().join("foreign"), vec![1; 150 << 20]).unwrap();
+    (0..50).for_each(|number| assert!(server.try_set(&format!("key-{number}"), 1, VALUE_BYTES)));
+    server.idle_until("the first log file is freed", |_| !first.exists());
+    server.stop().start().read_all();
+}
+
+#[test]
 fn compaction_leaves_other_journals_their_share_on_a_small_disk() {
     let Some(server) = server_on_a_small_disk() else { return };
     let (stopped, free_bytes) = (server.stop(), || {

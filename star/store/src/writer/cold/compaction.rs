@@ -92,7 +92,7 @@ impl MappedStore {
             files.remove(&file);
         }
 
-        self.shrink_round();
+        self.shrink_round(&files);
         let is_moving = self.cold.is_reading_from(&self.cold.compaction.sources);
         let Compaction { sources, walk, emptied, postponed } = &mut self.cold.compaction;
         emptied.retain(|file| files.contains_key(file));
@@ -108,7 +108,7 @@ impl MappedStore {
         }
         postponed.retain(|_, until| *until > now);
         files.retain(|file, _| !emptied.contains(file) && !postponed.contains_key(file));
-        files.retain(|file, _| self.keeping.as_ref().is_some_and(|keeping| !keeping.threads.holds_value_file(*file)));
+        files.retain(|file, _| !self.holds_value_file(*file));
 
         let is_low = self.is_disk_low();
         let current_garbage = current_bytes.saturating_sub(self.cold.needed_of(current));
@@ -116,9 +116,18 @@ impl MappedStore {
             // A later round can then select this file.
             self.cold.cursor.skip_past(current);
         }
+        if is_low && self.emptied_files().iter().any(|file| !self.holds_value_file(*file)) {
+            // The last round's space comes back first.
+            return;
+        }
         let sources = self.select_sources(&files, is_low);
         self.cold.compaction.walk = (!sources.is_empty()).then(Walk::default);
         self.cold.compaction.sources = sources;
+    }
+
+    /// Whether a file must stay, so that compacting it would free nothing.
+    fn holds_value_file(&self, file: u32) -> bool {
+        self.keeping.as_ref().is_none_or(|keeping| keeping.threads.holds_value_file(file))
     }
 
     /// The most bytes that a round may move. The snapshots that end it also write the values that have no disk copy yet.
@@ -128,10 +137,11 @@ impl MappedStore {
     }
 
     /// Drops the fullest files from the current round while its remainder does not fit. A round that runs out of space frees nothing.
-    fn shrink_round(&mut self) {
+    fn shrink_round(&mut self, files: &BTreeMap<u32, u64>) {
         let mut sources =
             Vec::from_iter(self.cold.compaction.sources.iter().map(|file| (self.cold.needed_of(*file), *file)));
-        sources.retain(|(needed, _)| *needed > 0);
+        // A missing file stays, because the round marks its values as damaged.
+        sources.retain(|(needed, file)| *needed > 0 && files.contains_key(file));
         sources.sort_unstable();
         let mut remainder: u64 = sources.iter().map(|(needed, _)| needed).sum();
         for (needed, file) in sources.into_iter().skip(1).rev() {
