@@ -169,8 +169,10 @@ fn forget_last_holders(state: &mut ClusterState, alive: &BTreeSet<ServerId>) {
 /// Takes servers without a lease out, where somebody is left who has the objects.
 fn take_out_the_dead(state: &mut ClusterState, alive: &BTreeSet<ServerId>) {
     for star in 0..state.stars.len() {
-        let dead: BTreeSet<_> = named(&state.stars[star]).filter(|id| !alive.contains(id)).collect();
-        if !dead.is_empty() && state.stars[star].holders().any(|id| alive.contains(&id)) {
+        let view = &state.stars[star];
+        let is_dead = |id: &ServerId| !alive.contains(id) && !leave::stopped_with_the_others(state, view, *id, alive);
+        let dead: BTreeSet<_> = named(view).filter(is_dead).collect();
+        if !dead.is_empty() && view.holders().any(|id| alive.contains(&id)) {
             take_out(state, star, &dead);
         }
     }

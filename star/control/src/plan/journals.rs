@@ -195,4 +195,13 @@ fn servers_that_stop_together_all_remain_holders() {
     assert!(leaves(&state));
     state.servers[1].standing = Standing::Stopping;
     assert!(!leaves(&state));
+
+    let wanted = PlanConfig { stars: 1, initial_servers: 2, replicas: None, follow_alive: true };
+    let holders_without_b = |state: &ClusterState| {
+        let next = plan(state, &wanted, &BTreeSet::from([A])).unwrap_or_else(|| state.clone());
+        next.stars[0].holders().collect::<Vec<_>>()
+    };
+    assert_eq!(holders_without_b(&state), [A, B], "b has ended first");
+    state.servers[0].standing = Standing::Active;
+    assert_eq!(holders_without_b(&state), [A], "a continues");
 }

@@ -23,11 +23,26 @@ pub fn advanced(
         let Some(view) = state.stars.get(usize::from(star.0)).filter(|view| view.epoch == *epoch) else { continue };
         let may_join = reaches_all_that_stay(state, view, me);
         // Servers that stop together all remain holders, so that any one of their disks can prove where the log ends.
-        let is_stopping = |id| state.server(id).is_some_and(|one| one.durable && one.standing == Standing::Stopping);
+        let is_stopping = |id| stops_with_journal(state, id);
         let may_leave = view.serving().any(|other| alive.contains(&other) && !(is_stopping(me) && is_stopping(other)));
         step(&mut next.stars[usize::from(star.0)], me, may_join, may_leave);
     }
     (next != *state).then(|| chronicled(state, next))
+}
+
+fn stops_with_journal(state: &ClusterState, id: ServerId) -> bool {
+    state.server(id).is_some_and(|one| one.durable && one.standing == Standing::Stopping)
+}
+
+/// Whether a holder has stopped in order, and all running holders are stopping too. It then remains a holder, although it ended first.
+pub(super) fn stopped_with_the_others(
+    state: &ClusterState,
+    view: &View,
+    id: ServerId,
+    alive: &BTreeSet<ServerId>,
+) -> bool {
+    let mut involved = view.holders().filter(|holder| *holder == id || alive.contains(holder));
+    view.holders().any(|holder| holder == id) && involved.all(|holder| stops_with_journal(state, holder))
 }
 
 fn step(view: &mut View, me: ServerId, may_join: bool, may_leave: bool) {
