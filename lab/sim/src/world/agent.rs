@@ -280,7 +280,9 @@ impl<S: Subject> World<S> {
         // In most worlds no history ends: see `World::can_lose`.
         let is_kept = |state: &ClusterState| {
             // A disk with a lost batch may not survive another fault. After the last fault, its intact logs count.
-            let has_log = |view: &View| *healing && view.holders().any(|id| has_intact_post(state, id, view));
+            let has_end = |id: &ServerId| !servers[usize::from(id.0)].disk.lacks_end();
+            let has_log =
+                |view: &View| *healing && view.holders().filter(has_end).any(|id| has_intact_post(state, id, view));
             let kept = |view| has_log(view) || servers.iter().enumerate().any(|(at, one)| one.is_copy(at, state, view));
             settings.loses_copies || state.stars.iter().all(|view| view.founded.0 == 0 || kept(view))
         };

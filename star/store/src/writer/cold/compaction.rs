@@ -138,8 +138,8 @@ impl MappedStore {
 
     /// Drops the fullest files from the current round while its remainder does not fit. A round that runs out of space frees nothing.
     fn shrink_round(&mut self, files: &BTreeMap<u32, u64>) {
-        let mut sources =
-            Vec::from_iter(self.cold.compaction.sources.iter().map(|file| (self.cold.needed_of(*file), *file)));
+        let mut sources: Vec<_> =
+            self.cold.compaction.sources.iter().map(|file| (self.cold.needed_of(*file), *file)).collect();
         // A missing file stays, because the round marks its values as damaged.
         sources.retain(|(needed, file)| *needed > 0 && files.contains_key(file));
         sources.sort_unstable();
