@@ -124,6 +124,10 @@ impl Place<'_> {
         if self.system == System::Memcached && row.read_share < 1.0 {
             return &[];
         }
+        // etcd's JSON gateway handles one request per connection at a time, so a pipeline would not be in flight.
+        if self.system == System::Etcd && row.pipeline > 1 {
+            return &[];
+        }
         let all = if row.mapped { self.mapped } else { self.tcp };
         if row.at_one_server { &all[..all.len().min(1)] } else { all }
     }
@@ -205,6 +209,14 @@ fn options(load: &Load<'_>, row: &Row, place: &Place<'_>, targets: &[Target]) ->
 mod tests {
     use super::*;
     use crate::compare::rows::ROWS;
+
+    #[test]
+    fn etcd_has_no_pipelined_rows() {
+        let tcp = [Target { addr: "a:1".to_owned(), store: None }];
+        let place = Place { system: System::Etcd, pids: Vec::new(), tcp: &tcp, mapped: &[], leaders: Vec::new() };
+        assert!(place.targets(&SET_256).is_empty());
+        assert_eq!(place.targets(&ROWS[0]), tcp);
+    }
 
     #[test]
     fn clients_are_at_one_server_or_at_all() {

@@ -57,8 +57,8 @@ pub(crate) struct CompareArgs {
     /// How often everything is measured
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=99))]
     rounds: u16,
-    /// Have writes on disk before they are answered in all rows, not only in the one for that: at all of Star's servers, and at the
-    /// Redis that takes them. All Redis servers write to disk. etcd and the store on Raft always do so
+    /// Sync writes to disk before they are acknowledged, in every row. Star and Redis then wait for the disks of all servers. etcd
+    /// and the Raft store always wait for a majority's disks
     #[arg(long)]
     synced: bool,
     /// Give each server a network namespace of its own, so that what servers say to each other goes through interfaces, as between

@@ -8,8 +8,8 @@ use star_cli::{error::CliError, processes::Host};
 use super::{Group, Wanted, free_addrs, says, target};
 use crate::daemon::Daemon;
 
-/// One server and its replicas. If that is wanted, all of them write to disk, though nobody waits for the disks of the replicas. The
-/// load goes to the one that takes the writes: what a replica reads may be old.
+/// Starts a primary and its replicas. With `is_synced` all use `appendfsync always`, so a replica syncs a write before it confirms it to
+/// `WAIT`. The load goes to the primary, because reads at a replica may be stale.
 pub(super) async fn group(wanted: &Wanted) -> Result<Group, CliError> {
     let replicas = wanted.hosts.len() - 1;
     let mut group = Group::new(System::Redis { replicas })?;

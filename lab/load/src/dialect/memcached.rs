@@ -1,4 +1,7 @@
-//! The text protocol of memcached. Answers come in the order of the requests.
+//! The memcached client of the load generator. Replies arrive in request order.
+//!
+//! Reads use the meta command `mg`. Up to version 1.6.34, memcached sends each reply to a classic `get` with a system call of its own,
+//! but batches the replies to `mg`.
 
 use std::{collections::VecDeque, io::Write};
 
@@ -7,55 +10,54 @@ use star_core::{Key, RequestId};
 
 use super::{Answer, Dialect, Outcome, find, line};
 
-/// What comes behind a value.
-const BEHIND: usize = b"\r\nEND\r\n".len();
+/// The length of the line ending after a value.
+const VALUE_TRAILER: usize = b"\r\n".len();
 
 #[derive(Debug, Default)]
 pub(super) struct Memcached {
-    /// What was asked, in order: the id, and whether it was a read.
-    asked: VecDeque<(u64, bool)>,
+    /// The requests in flight, oldest first: the id, and whether it is a read.
+    in_flight: VecDeque<(u64, bool)>,
 }
 
 impl Dialect for Memcached {
     fn get(&mut self, id: u64, key: &Key, out: &mut Vec<u8>) {
-        write!(out, "get {}\r\n", key.as_str()).expect("memory takes all");
-        self.asked.push_back((id, true));
+        write!(out, "mg {} v\r\n", key.as_str()).expect("writing to a Vec cannot fail");
+        self.in_flight.push_back((id, true));
     }
 
     fn set(&mut self, id: u64, key: &Key, value: &[u8], _: RequestId, out: &mut Vec<u8>) {
-        write!(out, "set {} 0 0 {}\r\n", key.as_str(), value.len()).expect("memory takes all");
+        write!(out, "set {} 0 0 {}\r\n", key.as_str(), value.len()).expect("writing to a Vec cannot fail");
         out.extend_from_slice(value);
         out.extend_from_slice(b"\r\n");
-        self.asked.push_back((id, false));
+        self.in_flight.push_back((id, false));
     }
 
     fn answer(&mut self, buffer: &mut BytesMut, _out: &mut Vec<u8>) -> Result<Option<Answer>, String> {
         let Some(end) = find(buffer, b"\r\n") else { return Ok(None) };
-        let text = std::str::from_utf8(&buffer[..end]).map_err(|_| "bytes that are no text")?;
-        let length = match text.strip_prefix("VALUE ").map(|rest| rest.rsplit(' ').next().unwrap_or_default()) {
+        let text = std::str::from_utf8(&buffer[..end]).map_err(|_| "a reply that is not UTF-8")?;
+        let length = match text.strip_prefix("VA ").map(|rest| rest.split(' ').next().unwrap_or_default()) {
             Some(length) => Some(length.parse::<usize>().map_err(|_| format!("{text:?} has no length"))?),
             None => None,
         };
-        if length.is_some_and(|length| buffer.len() < end + 2 + length + BEHIND) {
+        if length.is_some_and(|length| buffer.len() < end + 2 + length + VALUE_TRAILER) {
             return Ok(None);
         }
-        let (id, is_read) = *self.asked.front().ok_or("an answer that nothing was asked for")?;
+        let (id, is_read) = *self.in_flight.front().ok_or("a reply without a request")?;
         let (outcome, value) = match (text, length) {
             (_, Some(length)) if is_read => {
                 buffer.advance(end + 2);
                 let value = buffer.split_to(length).freeze();
-                buffer.advance(2);
                 (Outcome::Found(None), value)
             }
-            ("END", _) if is_read => (Outcome::NotFound, Bytes::new()),
+            ("EN", _) if is_read => (Outcome::NotFound, Bytes::new()),
             ("STORED", _) if !is_read => (Outcome::Written(None), Bytes::new()),
             (why, None) if why.contains("ERROR") => {
                 (Outcome::Refused { code: why.to_owned(), unknown: true }, Bytes::new())
             }
-            _ => return Err(format!("{text:?}, which does not fit what was asked")),
+            _ => return Err(format!("{text:?}, which does not match the request")),
         };
         let _ = line(buffer);
-        self.asked.pop_front();
+        self.in_flight.pop_front();
         Ok(Some(Answer { id, outcome, value }))
     }
 }
@@ -65,16 +67,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_belong_to_what_was_asked_in_order() {
+    fn replies_match_requests_in_order() {
         let (mut memcached, mut out, key) = (Memcached::default(), Vec::new(), Key::new("k"));
         memcached.set(1, &key, b"v\r\nw", RequestId::Unnamed, &mut out);
         memcached.get(2, &key, &mut out);
         memcached.get(3, &key, &mut out);
         memcached.set(4, &key, b"", RequestId::Unnamed, &mut out);
-        assert_eq!(out, b"set k 0 0 4\r\nv\r\nw\r\nget k\r\nget k\r\nset k 0 0 0\r\n\r\n");
+        assert_eq!(out, b"set k 0 0 4\r\nv\r\nw\r\nmg k v\r\nmg k v\r\nset k 0 0 0\r\n\r\n");
         let (mut buffer, mut answers) = (BytesMut::new(), Vec::new());
-        // Byte by byte: an answer may come in any parts.
-        for byte in b"STORED\r\nVALUE k 0 4\r\nv\r\nw\r\nEND\r\nEND\r\nSERVER_ERROR out of memory\r\n" {
+        // Byte by byte: a reply may be split anywhere.
+        for byte in b"STORED\r\nVA 4\r\nv\r\nw\r\nEN\r\nSERVER_ERROR out of memory\r\n" {
             buffer.extend_from_slice(&[*byte]);
             while let Some(answer) = memcached.answer(&mut buffer, &mut Vec::new()).expect("an answer") {
                 answers.push((answer.id, answer.outcome, answer.value));
@@ -90,6 +92,6 @@ mod tests {
                 (4, refused, Bytes::new()),
             ]
         );
-        assert!(memcached.answer(&mut BytesMut::from("END\r\n"), &mut Vec::new()).is_err());
+        assert!(memcached.answer(&mut BytesMut::from("EN\r\n"), &mut Vec::new()).is_err());
     }
 }
