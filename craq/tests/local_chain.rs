@@ -14,6 +14,7 @@ use star_core::{
     message::Condition,
     server::{Limits, bind},
 };
+use star_test_support::block_on;
 
 const CHAINS: u16 = 2;
 
@@ -22,10 +23,6 @@ const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Leases that a busy machine does not lose.
 const LEASE: LeaseConfig = LeaseConfig { ttl: Duration::from_secs(3), drift_margin: Duration::from_millis(300) };
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
-}
 
 fn coordinator(directory: &Path) -> Coordinator {
     let directory = directory.join("coordinator");

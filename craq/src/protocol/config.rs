@@ -75,7 +75,7 @@ pub struct NodeConfig {
     pub part_entries: usize,
     /// How long nothing must have moved before a server says again what may have been lost.
     pub repair_after: Duration,
-    /// A mistake put in on purpose, to see that the checks find it. Never set outside of tests.
+    /// A bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
     pub bug: Option<Bug>,
 }
 
@@ -102,13 +102,16 @@ impl NodeConfig {
         }
     }
 
-    /// Whether this mistake was put in.
+    /// Returns whether this bug is planted. Always false without the feature `planted-bugs`.
+    #[inline]
     pub(crate) fn has_bug(&self, bug: Bug) -> bool {
-        self.bug == Some(bug)
+        cfg!(any(test, feature = "planted-bugs")) && self.bug == Some(bug)
     }
 }
 
-/// Mistakes that can be planted, each of which a check must find.
+/// A bug that can be planted, to prove that the checks find it.
+///
+/// It has an effect only with the cargo feature `planted-bugs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Bug {
     /// A node acknowledges a write when it has it, not when the tail has it.

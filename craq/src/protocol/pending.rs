@@ -1,18 +1,18 @@
-//! A write that is not committed here.
+//! The log entry of a write that this node has received but not yet committed.
 
 use star_core::{store::Place, time::Time};
 
 use super::message::Entry;
 
-/// See the module. Only the last of a star's log can lack bytes of its value.
+/// An uncommitted write. Only the last one in a chain's log can have an incomplete value.
 #[derive(Debug)]
 pub(crate) struct Pending {
     pub(crate) entry: Entry,
-    /// Its value in the store; `None` where it has none.
+    /// The location of the value in the store; `None` if the write has no value.
     pub(crate) place: Option<Place>,
-    /// How many bytes of the value have come, from its beginning on.
+    /// The length of the value's prefix that has been received.
     pub(crate) received_bytes: u32,
-    /// When it came.
+    /// When the write arrived.
     pub(crate) since: Time,
 }
 

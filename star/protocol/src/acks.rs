@@ -1,8 +1,8 @@
-//! Who is told at once how far this server is, and who a little later.
+//! Sends and counts acks, and decides which peers get an ack immediately and which may get it later.
 //!
-//! An ack that comes late delays whoever waits for it, and nothing else: so it is sent at once to those where somebody waits. The
-//! others need it to apply the writes and to know their keys clean, and get it with what they are sent next. So a lone write
-//! does not wake each server for every other one.
+//! A late ack only causes delay, so it is sent immediately only to peers where a request waits for it. The other peers need it to apply the
+//! writes and mark their keys clean, and get it piggybacked on the next message. A single write therefore does not make every server wake
+//! every other one.
 
 use std::time::Duration;
 
@@ -22,34 +22,34 @@ use super::{
     replica::Replica,
 };
 
-/// So long after a read that had to wait, this server wants acks at once: where one came, more may come.
-const HURRIES_FOR: Duration = Duration::from_millis(500);
+/// How long this server requests immediate acks after a read had to wait. More such reads are likely to follow.
+const URGENT_ACKS_FOR: Duration = Duration::from_millis(500);
 
 impl Replica {
-    /// Whether others are to be told in this turn how far this server is. They are from then on.
-    pub(crate) fn is_ack_due(&mut self, config: &NodeConfig) -> bool {
+    /// Returns whether an ack must be sent in this turn, and clears that flag.
+    pub(crate) fn take_ack_due(&mut self, config: &NodeConfig) -> bool {
         if !self.stamps_due.is_empty() && !config.is_durable {
-            // Without journals the leader's stamps are its acks, for it holds what it stamps.
+            // Without journals the leader's stamps count as its acks, because it holds every write that it stamps.
             self.ack_due = self.ready != self.log.last();
         }
         std::mem::take(&mut self.ack_due) && self.installed
     }
 
-    /// How far others are told that this server is.
-    pub(crate) fn acked_now(&self, config: &NodeConfig) -> Seq {
-        if config.slips(JournalBug::AckBeforeSync) { self.ready } else { self.held(config) }
+    /// Returns the seq that an ack reports now.
+    pub(crate) fn seq_to_ack(&self, config: &NodeConfig) -> Seq {
+        if config.has_bug(JournalBug::AckBeforeSync) { self.ready } else { self.ackable_seq(config) }
     }
 
-    /// Whether a member is told at once: an origin, whose clients wait, one where reads wait, and the leader if that is asked what is
-    /// committed.
+    /// Returns whether a member gets the ack immediately: an origin whose clients wait, a member where reads wait, or the leader if dirty
+    /// reads ask it what is committed.
     pub(crate) fn is_ack_urgent(&self, config: &NodeConfig, to: ServerId) -> bool {
         let is_asked = || config.dirty_reads == DirtyReads::Leader && to == self.view.leader;
-        self.ack_awaited_by.contains(&to) || self.hurried_by.contains(&to) || is_asked()
+        self.ack_awaited_by.contains(&to) || self.urgent_ack_peers.contains(&to) || is_asked()
     }
 
-    /// Says by itself what has become ready in this turn.
-    pub(crate) fn ack<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>) {
-        let ack = self.message(Body::Ack { ready: self.acked_now(cx.config), hurry: self.hurries(cx.now) });
+    /// Acknowledges what became ready in this turn, in a message of its own instead of a peer batch.
+    pub(crate) fn send_ack<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>) {
+        let ack = self.message(Body::Ack { ready: self.seq_to_ack(cx.config), hurry: self.wants_urgent_acks(cx.now) });
         for to in &self.peers {
             if self.is_ack_urgent(cx.config, *to) {
                 cx.effects.send(*to, &ack);
@@ -59,25 +59,25 @@ impl Replica {
         }
     }
 
-    /// A client of this server waits for what becomes ready in this turn.
-    pub(crate) fn ack_is_awaited_by(&mut self, origin: ServerId) {
+    /// Records that a client of `origin` waits for a write that becomes ready in this turn.
+    pub(crate) fn add_ack_waiter(&mut self, origin: ServerId) {
         if !self.ack_awaited_by.contains(&origin) {
             self.ack_awaited_by.push(origin);
         }
     }
 
-    /// A read waits here. The others hear of it at once if they do not know.
-    pub(crate) fn hurry(&mut self, now: Time) {
-        if !self.hurries(now) {
+    /// Requests immediate acks, because a read waits here. The request is sent to all peers at once, unless it is already in effect.
+    pub(crate) fn request_urgent_acks(&mut self, now: Time) {
+        if !self.wants_urgent_acks(now) {
             self.ack_due = true;
             self.ack_awaited_by.clone_from(&self.peers);
         }
-        self.hurries_until = now + HURRIES_FOR;
+        self.urgent_acks_until = now + URGENT_ACKS_FOR;
     }
 
-    /// Whether this server wants acks at once.
-    pub(crate) fn hurries(&self, now: Time) -> bool {
-        now < self.hurries_until
+    /// Returns whether this server currently requests immediate acks.
+    pub(crate) fn wants_urgent_acks(&self, now: Time) -> bool {
+        now < self.urgent_acks_until
     }
 
     pub(crate) fn on_ack<S: Store, E: Effects<Message>>(
@@ -87,17 +87,17 @@ impl Replica {
         ready: Seq,
         hurry: bool,
     ) {
-        self.take_ack(from, ready, hurry);
+        self.record_ack(from, ready, hurry);
         self.advance(cx);
     }
 
-    pub(crate) fn take_ack(&mut self, from: ServerId, ready: Seq, hurry: bool) {
-        let hurried = self.hurried_by.iter().position(|member| *member == from);
-        match hurried {
-            Some(place) if !hurry => drop(self.hurried_by.swap_remove(place)),
+    pub(crate) fn record_ack(&mut self, from: ServerId, ready: Seq, hurry: bool) {
+        let index = self.urgent_ack_peers.iter().position(|member| *member == from);
+        match index {
+            Some(index) if !hurry => drop(self.urgent_ack_peers.swap_remove(index)),
             None if hurry => {
-                // What it was to hear later it hears now.
-                self.hurried_by.push(from);
+                // Send it the ack that may have been deferred.
+                self.urgent_ack_peers.push(from);
                 self.ack_due = true;
             }
             _ => {}
@@ -114,7 +114,7 @@ impl Replica {
         let is_exempt = |id: ServerId| self.view.joining.contains(&id) || cluster.is_some_and(|it| it.is_ailing(id));
         self.view.joining.contains(&config.me)
             && config.is_durable
-            && !config.slips(JournalBug::PromotedBeforeHoldersSync)
+            && !config.has_bug(JournalBug::PromotedBeforeHoldersSync)
             && self.acked.iter().any(|(member, acked)| *acked < self.base && !is_exempt(*member))
     }
 

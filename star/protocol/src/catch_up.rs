@@ -27,7 +27,7 @@ use super::{
     disk_space::Skipped,
     kept::{self, Offer},
     message::{Body, Changed, ChangedObject, Changes, Kept, Message, Remembered},
-    recent::Recent,
+    recent_changes::RecentChanges,
     replica::Replica,
     sessions::Sessions,
 };
@@ -332,7 +332,7 @@ impl Replica {
             return; // A late answer.
         }
         let (next, committed) = (changes.next.clone(), changes.committed);
-        if self.has_noted_more_than(committed) && !cx.config.has_bug(Bug::OlderSourceTaken) {
+        if self.has_recorded_beyond(committed) && !cx.config.has_bug(Bug::OlderSourceTaken) {
             return; // The source has yet to apply what clients may know from here. It is asked again.
         }
         let is_first_pass = matches!(self.catch_up.since, Some(Since::Objects { .. }));
@@ -346,7 +346,7 @@ impl Replica {
         if !self.take_part(cx, changes, values) {
             return cx.shared.counters.no_space += 1; // The same part is asked for again.
         }
-        self.note_source(cx, committed);
+        self.record_source_early(cx, committed);
         cx.shared.copy_pace.took(cx.now, values.len(), cx.config.copy_bytes_per_second);
         let is_whole = cx.config.has_bug(Bug::EarlyPromotion) || self.catch_up.is_whole(&next, committed);
         if is_whole {
@@ -363,7 +363,7 @@ impl Replica {
         changes: Changes,
         values: &Bytes,
     ) -> bool {
-        self.note_learning(cx);
+        self.record_copy_start(cx);
         self.catch_up.goal = self.catch_up.goal.max(changes.committed);
         if let Some(Since::Objects { after, .. }) = &self.catch_up.since {
             let end = if let Since::Objects { after: end, .. } = &changes.next { end.as_deref() } else { None };
@@ -376,7 +376,7 @@ impl Replica {
         let Changes { next, forgotten, version_floor, objects, mut remembered, evicted, .. } = changes;
         if let (Some(Since::Objects { .. }), Since::Writes { objects_after, .. }) = (&self.catch_up.since, &next) {
             self.sessions = Sessions::default();
-            self.recent = Recent::after(*objects_after);
+            self.recent = RecentChanges::after(*objects_after);
         }
         self.note_recent(objects, forgotten, cx.config.sessions_max);
         if cx.config.has_bug(Bug::SessionsLostAtCatchUp) {
@@ -403,11 +403,11 @@ impl Replica {
         self.committed = seq;
         self.ready = seq;
         self.log = Log::after(seq);
-        self.has_learnt();
+        self.mark_complete();
         // Nobody knows which epochs that goes through.
         self.journaled.taken_over = self.journaled.taken_over.max(self.view.founded);
         if cx.config.is_durable {
-            self.hold_for_all(cx);
+            self.schedule_ack_to_all(cx);
             // A member that started again with writes under way may have been asked for a list meanwhile.
             self.release_waiters(cx);
         }
@@ -426,7 +426,7 @@ impl Replica {
                 self.missing.remove(&stamp.write);
                 self.drop_write(cx, stamp.write);
             } else {
-                self.take_stamp_back(cx.config.bug, self.log.base(), &stamp);
+                self.take_stamp_back(cx.config.planted_bug(), self.log.base(), &stamp);
             }
         }
     }
@@ -450,7 +450,7 @@ impl Replica {
         self.ready = Seq(0);
         self.log = Log::default();
         self.sessions = Sessions::default();
-        self.recent = Recent::default();
+        self.recent = RecentChanges::default();
         self.catch_up.forget();
         self.skipped = Skipped::Nothing;
     }

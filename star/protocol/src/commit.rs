@@ -54,7 +54,7 @@ impl Replica {
             next = next.next();
         }
         // The leader holds what it stamps: without a journal a stamp is also its ack.
-        if !self.leader_acks || config.slips(JournalBug::StampIsAck) {
+        if !self.leader_acks || config.has_bug(JournalBug::StampIsAck) {
             self.count_ack(from, Seq(next.0.saturating_sub(1)));
         }
     }
@@ -96,10 +96,10 @@ impl Replica {
             }
             self.ready = self.ready.next();
             self.journal_ready(cx, &stamp);
-            self.ack_is_awaited_by(stamp.write.origin);
+            self.add_ack_waiter(stamp.write.origin);
         }
         if self.ready != before {
-            self.hold(cx);
+            self.schedule_ack(cx);
         }
     }
 
@@ -189,7 +189,7 @@ impl Replica {
         if seq <= self.committed {
             return;
         }
-        cx.shared.linger.note_commit();
+        cx.shared.linger.record_commit();
         let mut expected = 0_u32;
         while self.committed < seq {
             // The objects that these writes replace were looked at long ago.
@@ -200,7 +200,7 @@ impl Replica {
                 cx.store.expect_changes(writes.map(|write| (write.hint, write.place)));
             }
             expected = expected.saturating_sub(1);
-            self.note_wholeness(cx);
+            self.record_if_complete(cx);
             let Some(stamp) = self.log.pop() else { break };
             self.committed = self.committed.next();
             self.apply(cx, self.committed, &stamp);
@@ -215,7 +215,7 @@ impl Replica {
             self.missing.remove(&stamp.write);
         }
         if stamp.effect().is_some() {
-            self.note_bounds(cx);
+            self.record_bounds(cx);
         }
         let Some(write) = self.buffer.get(&stamp.write) else {
             debug_assert!(!stamp.is_remembered(), "what is ready is held");

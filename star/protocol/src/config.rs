@@ -53,9 +53,9 @@ pub struct NodeConfig {
     pub repair_after: Duration,
     /// Whether servers keep journals on disk, and acknowledge only what is in them.
     pub is_durable: bool,
-    /// A mistake with the journal, like the next.
+    /// A journal bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
     pub journal_bug: Option<JournalBug>,
-    /// A mistake put in on purpose, to see that the checks find it. Never set outside of tests.
+    /// A protocol bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
     pub bug: Option<Bug>,
 }
 
@@ -89,14 +89,44 @@ impl NodeConfig {
         }
     }
 
-    /// Whether this mistake was put in.
-    pub(crate) fn has_bug(&self, bug: Bug) -> bool {
-        self.bug == Some(bug)
+    /// Returns whether this bug is planted. Always false without the feature `planted-bugs`.
+    #[inline]
+    pub(crate) fn has_bug(&self, bug: impl PlantedBug) -> bool {
+        bug.is_planted(self)
     }
 
-    /// The same of a mistake with the journal.
-    pub(crate) fn slips(&self, bug: JournalBug) -> bool {
-        self.journal_bug == Some(bug)
+    /// Returns the planted protocol bug. Use this instead of the field, which ignores the feature.
+    #[inline]
+    pub(crate) fn planted_bug(&self) -> Option<Bug> {
+        if BUGS_ENABLED { self.bug } else { None }
+    }
+
+    /// Returns the planted journal bug. Use this instead of the field, which ignores the feature.
+    #[inline]
+    pub(crate) fn planted_journal_bug(&self) -> Option<JournalBug> {
+        if BUGS_ENABLED { self.journal_bug } else { None }
+    }
+}
+
+/// Whether this build can plant bugs.
+const BUGS_ENABLED: bool = cfg!(any(test, feature = "planted-bugs"));
+
+/// A kind of bug that [`NodeConfig::has_bug`] can check for.
+pub(crate) trait PlantedBug: Copy {
+    fn is_planted(self, config: &NodeConfig) -> bool;
+}
+
+impl PlantedBug for Bug {
+    #[inline]
+    fn is_planted(self, config: &NodeConfig) -> bool {
+        config.planted_bug() == Some(self)
+    }
+}
+
+impl PlantedBug for JournalBug {
+    #[inline]
+    fn is_planted(self, config: &NodeConfig) -> bool {
+        config.planted_journal_bug() == Some(self)
     }
 }
 
@@ -128,7 +158,9 @@ impl Default for LinkWatch {
     }
 }
 
-/// Mistakes that can be planted, each of which a check must find.
+/// A protocol bug that can be planted, to prove that the checks find it.
+///
+/// It has an effect only with the cargo feature `planted-bugs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Bug {
     /// A member acks a write before it marks the key dirty: a reader there can still see the value before.

@@ -17,8 +17,8 @@ use star_core::{
 };
 
 use super::{
-    config::NodeConfig, journal::Journal, letter::Letters, linger::Linger, message::Message, pace::CopyPace,
-    slow::SlowLinks, status::Counters, together::Placed, value_repair::RepairPass,
+    config::NodeConfig, journal::Journal, linger::Linger, message::Message, pace::CopyPace, peer_batch::PeerBatches,
+    slow::SlowLinks, status::Counters, value_repair::RepairPass, write_batch::BatchedWrite,
 };
 
 /// The server around a replica, for one step.
@@ -39,12 +39,12 @@ pub(crate) struct Shared {
     pub(crate) lease_until: Time,
     /// The stars that this turn had to do with.
     pub(crate) touched: Vec<StarId>,
-    /// What the stars say at the end of this turn.
-    pub(crate) letters: Letters,
+    /// The messages to peers that are sent at the end of this turn.
+    pub(crate) peer_batches: PeerBatches,
     /// Whether this turn may stay open for more writes.
     pub(crate) linger: Linger,
-    /// Room for writes that come together, empty between messages.
-    pub(crate) placed: Vec<Placed>,
+    /// A reusable buffer for the decoded writes of a batch; empty between messages.
+    pub(crate) decoded_writes: Vec<BatchedWrite>,
     /// The number of this server's latest write.
     pub(crate) last_write: u64,
     /// Bytes of values of this server's own clients that are not committed yet.

@@ -1,4 +1,4 @@
-//! Catching up on a nearly full disk.
+//! Lets a server catch up while its disk is nearly full.
 //!
 //! A server leaves its stars when its disk is nearly full, and then misses the deletes that would free space. So it becomes a learner
 //! at intervals. It compares its keys with a member's, removes what is outdated, and takes no new values until the disk has space.
@@ -39,7 +39,7 @@ impl Replica {
         self.view.learners.contains(&me) && !store.has_disk_room()
     }
 
-    /// Whether the next question waits for disk space, or for the next view. Even an empty answer adds a batch to the log.
+    /// Whether the next catch-up request waits for disk space, or for the next view. Even an empty reply adds a batch to the log.
     pub(crate) fn awaits_space(&self, me: ServerId, store: &impl Store) -> bool {
         (self.is_between_passes() || self.catch_up.is_exact()) && self.learns_without_space(me, store)
     }
@@ -55,7 +55,8 @@ impl Replica {
         self.skipped == Skipped::InLastPass && self.catch_up.since.is_none()
     }
 
-    /// Applies only the removals of a part, if the disk has no space for its values. Returns the part if it is to be applied whole.
+    /// Applies only the removals of a catch-up reply, if the disk has no space for its values. Returns the reply if all of it is to be
+    /// applied.
     pub(crate) fn skip_values<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,

@@ -1,12 +1,11 @@
-//! What a server writes down before it acknowledges, and how it goes on from that after a restart.
+//! Writes replica changes to the journal (write-ahead log), and defers acks until those records are synced.
 //!
-//! Each change of a replica that others may rest on becomes a [`Record`]. At the end of a turn the records of the turn go to the
-//! store's journal as one batch ([`Store::write_journal`]). The server acknowledges them when the journal has synced that batch
-//! ([`Replica::on_synced`]). [`StarNode::recover`] reads the records back and makes the same changes again, with the same
-//! functions.
+//! Each change of a replica that other servers may rely on becomes a [`Record`]. At the end of a turn its records go to the store's journal
+//! as one batch ([`Store::write_journal`]). The server acknowledges them when the journal has synced that batch ([`Replica::on_synced`]).
+//! [`StarNode::recover`] replays the records, with the same functions that made the changes.
 //!
-//! A server that starts again acts in no epoch of an earlier run. Its replicas come back with views that name nobody, and wait for
-//! the epochs that begin with the new run. `DESIGN/durable.md` says why that is safe.
+//! A restarted server never acts in an epoch of an earlier incarnation. Its replicas recover with views that have no members, and wait for
+//! epochs that begin with the new incarnation. `DESIGN/durable.md` explains why that is safe.
 
 use std::{
     borrow::Cow,
@@ -40,19 +39,19 @@ use super::{
     replica::Replica,
 };
 
-/// The records of the turn under way.
+/// The journal's write buffer: the records of the current turn.
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
-    /// Whether anything is written.
+    /// Whether records are written at all. False without a journal, and during a replay.
     is_on: bool,
     records: Vec<u8>,
-    /// How many they are.
+    /// The number of records in `records`.
     count: usize,
-    /// The number of the turn under way: of its batch.
+    /// The number of the current turn, which is also the number of its batch.
     pub(crate) turn: u64,
-    /// Time has passed since it was written down how much is committed.
-    pub(crate) may_say_committed: bool,
-    /// Of some star it is not decided yet whether that goes on from what is in it.
+    /// Whether a tick has occurred since the committed seqs were last recorded.
+    pub(crate) may_record_committed: bool,
+    /// Whether it is still undecided, for some star, if it resumes from this journal.
     pub(crate) is_in_doubt: bool,
     positions: Positions,
     /// The incarnations that this journal continues, until the server has registered. Each batch repeats them, because one gap can
@@ -65,7 +64,7 @@ impl Journal {
         self.add_with(|out| to_postcard(record, out), value);
     }
 
-    /// Adds a record that `put` appends.
+    /// Adds a record whose encoding `put` appends, followed by `value`.
     fn add_with(&mut self, put: impl FnOnce(&mut Vec<u8>), value: &[u8]) {
         if !self.is_on {
             return;
@@ -80,12 +79,12 @@ impl Journal {
         self.records[begin + 4..begin + 8].copy_from_slice(&(value.len() as u32).to_le_bytes());
     }
 
-    /// A star is ready for the next write.
+    /// Records that a star's next write is ready.
     fn ready(&mut self, star: StarId, stamp: &Stamp, head: Option<&WriteHead>, value: &[u8]) {
         self.add_with(|out| put_ready(star, stamp, head, out), value);
     }
 
-    /// The server acts on a new state of the cluster.
+    /// Records the cluster state that the server acts on from now on.
     pub(crate) fn cluster(&mut self, state: &ClusterState) {
         self.earlier.clear();
         if self.is_on {
@@ -94,42 +93,42 @@ impl Journal {
     }
 }
 
-/// How far a replica is with its journal.
+/// A replica's progress in the journal.
 #[derive(Debug, Default)]
-pub(crate) struct Journaled {
-    /// What is on disk and may be acknowledged in this epoch; `None`: not even that the epoch is installed.
+pub(crate) struct JournalProgress {
+    /// The highest seq that is on disk and may be acknowledged in this epoch. `None` until the epoch's installation is on disk.
     pub(crate) synced: Option<Seq>,
-    /// What may be acknowledged once the batch of a turn is on disk, by turns.
+    /// For each turn, the seq that may be acknowledged once its batch is on disk.
     due: VecDeque<(u64, Seq)>,
-    /// Whose clients wait for that, by turns.
+    /// For each turn, the origins whose clients wait for that ack.
     awaited_by: VecDeque<(u64, ServerId)>,
-    /// What the journal says to be committed.
+    /// The committed seq according to the journal.
     committed: Seq,
-    /// See [`Replica::taken_over`]: so much is written down of it.
+    /// The value of [`Replica::taken_over`] as last recorded.
     pub(crate) taken_over: Epoch,
 }
 
 impl Replica {
-    /// What others may be told to be held here.
-    pub(crate) fn held(&self, config: &NodeConfig) -> Seq {
+    /// Returns the highest seq that this server may acknowledge: it is ready and, with a journal, synced.
+    pub(crate) fn ackable_seq(&self, config: &NodeConfig) -> Seq {
         if config.is_durable { self.journaled.synced.unwrap_or_default().min(self.ready) } else { self.ready }
     }
 
-    /// The same, in a greeting.
-    pub(crate) fn greeted(&self, config: &NodeConfig) -> Seq {
-        if config.slips(JournalBug::GreetingBeforeSync) { self.ready } else { self.held(config) }
+    /// Returns the seq to acknowledge in a `Hello`, or in the reply to one.
+    pub(crate) fn seq_for_hello(&self, config: &NodeConfig) -> Seq {
+        if config.has_bug(JournalBug::GreetingBeforeSync) { self.ready } else { self.ackable_seq(config) }
     }
 
-    /// The view is installed, or a copy is complete: every other member may wait for that.
-    pub(crate) fn hold_for_all<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
+    /// Schedules an immediate ack to all peers, after a view is installed or a copy is complete. Any member may be waiting for that.
+    pub(crate) fn schedule_ack_to_all<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
         self.ack_awaited_by.clone_from(&self.peers);
-        self.hold(cx);
+        self.schedule_ack(cx);
     }
 
-    /// `ready` has moved: others may know once that is on disk, and those whose clients wait hear of it at once then.
-    pub(crate) fn hold<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
+    /// Schedules an ack after `ready` has advanced. It is sent once that is on disk, and then without delay to origins whose clients wait.
+    pub(crate) fn schedule_ack<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
         if cx.config.is_durable {
-            // Without a record in this turn, all that this rests on is in the batches before.
+            // If this turn has no record, everything that the ack depends on is in earlier batches.
             let journal = &cx.shared.journal;
             let turn = journal.turn - u64::from(journal.records.is_empty());
             match self.journaled.due.back_mut().filter(|due| due.0 == turn) {
@@ -143,35 +142,35 @@ impl Replica {
                 }
             }
         }
-        if !cx.config.is_durable || cx.config.slips(JournalBug::OwnAckBeforeSync) {
+        if !cx.config.is_durable || cx.config.has_bug(JournalBug::OwnAckBeforeSync) {
             self.count_ack(cx.me(), self.ready);
         }
-        self.ack_due |= !cx.config.is_durable || cx.config.slips(JournalBug::AckBeforeSync);
+        self.ack_due |= !cx.config.is_durable || cx.config.has_bug(JournalBug::AckBeforeSync);
     }
 
-    /// Whether this much may be told to others.
+    /// Returns whether `seq` is on disk in this epoch. Always true without a journal.
     pub(crate) fn has_synced(&self, config: &NodeConfig, seq: Seq) -> bool {
         !config.is_durable || self.journaled.synced >= Some(seq)
     }
 
-    /// Everything up to the batch of this turn is on disk.
+    /// Acknowledges what is due, now that all batches up to that of `turn` are on disk.
     fn on_synced<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, turn: u64) {
         let before = self.journaled.synced;
         while let Some((_, seq)) = self.journaled.due.pop_front_if(|due| due.0 <= turn) {
             self.journaled.synced = Some(seq);
         }
         while let Some((_, origin)) = self.journaled.awaited_by.pop_front_if(|one| one.0 <= turn) {
-            self.ack_is_awaited_by(origin);
+            self.add_ack_waiter(origin);
         }
         if self.journaled.synced == before || !self.installed {
             return;
         }
         self.ack_due = true;
-        self.count_ack(cx.me(), self.held(cx.config));
+        self.count_ack(cx.me(), self.ackable_seq(cx.config));
         self.advance(cx);
     }
 
-    /// A new epoch begins here: nothing is acknowledged in it yet.
+    /// Records the start of a new epoch, in which nothing is acknowledged yet.
     pub(crate) fn journal_epoch<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.journaled.synced = None;
         self.journaled.due.clear();
@@ -180,13 +179,13 @@ impl Replica {
         self.write(cx, Change::Epoch { epoch, founded, resumed }, &[]);
     }
 
-    /// The latest epoch in which this server had all that came before.
+    /// Returns the latest epoch in which this server held all writes that preceded it.
     pub(crate) fn taken_over(&self) -> Epoch {
         if self.installed && self.ready >= self.base { self.view.epoch } else { self.journaled.taken_over }
     }
 
-    /// Writes the epoch down again once this server has all that came before it: otherwise a journal would not say so before the next
-    /// write.
+    /// Records the epoch a second time once this server holds all writes that preceded it. Otherwise the journal would not show that until
+    /// the next write.
     pub(crate) fn journal_taken_over<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let View { founded, resumed, .. } = self.view;
         let epoch = self.taken_over();
@@ -197,7 +196,7 @@ impl Replica {
         }
     }
 
-    pub(crate) fn journal_anew<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn journal_reset<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.write(cx, Change::Anew, &[]);
         self.tally.order = Epoch(0);
     }
@@ -208,13 +207,13 @@ impl Replica {
         }
     }
 
-    /// The star goes on with what this server has, and with nothing else.
+    /// Records that the star resumes from this server's state alone.
     pub(crate) fn journal_resumed<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let state = self.state(cx.config);
         self.write(cx, Change::State(Box::new(state)), &[]);
     }
 
-    /// The next write is ready.
+    /// Records the next ready write with its value.
     pub(crate) fn journal_ready<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, stamp: &Stamp) {
         if self.tally.order != self.view.epoch {
             self.follow_order(&mut cx.shared.journal, Seq(self.ready.0 - 1));
@@ -223,13 +222,13 @@ impl Replica {
             return;
         }
         let write = self.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
-        // Also of a write that changes nothing: others may have to fetch it here.
+        // Record the value even if the write changes nothing: other servers may have to fetch it from here.
         let value = write.and_then(|write| write.place);
         let value = value.map_or(&[][..], |place| cx.store.placed(place));
         cx.shared.journal.ready(self.star, stamp, write.map(|write| &write.head), value);
     }
 
-    /// The log follows the order of the present epoch from now on. It has kept the writes up to `kept`, which are committed.
+    /// Records that the log follows the current epoch's order from now on. It has kept the writes up to `kept`, which are committed.
     fn follow_order(&mut self, journal: &mut Journal, kept: Seq) {
         let before = std::mem::replace(&mut self.tally.order, self.view.epoch);
         if before != self.view.epoch && before > Epoch(0) && self.count_record(journal) {
@@ -237,7 +236,7 @@ impl Replica {
         }
     }
 
-    /// Counts the next record of the star. Returns false if the journal takes none.
+    /// Counts the star's next record. Returns false if the journal accepts no records of the star.
     fn count_record(&mut self, journal: &mut Journal) -> bool {
         let is_written = journal.is_on && self.attachment.is_writing();
         if is_written {
@@ -258,7 +257,7 @@ impl Replica {
         (self.journaled.committed, self.tally.order) = (Seq(0), Epoch(0));
     }
 
-    /// A part of a copy is taken over.
+    /// Records a catch-up reply that was applied.
     pub(crate) fn journal_copy<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
@@ -267,7 +266,7 @@ impl Replica {
     ) {
         if cx.shared.journal.is_on {
             let mut changes = Cow::Borrowed(changes);
-            let is_lost = cx.config.slips(JournalBug::CopiesNotInJournal);
+            let is_lost = cx.config.has_bug(JournalBug::CopiesNotInJournal);
             if is_lost {
                 changes.to_mut().objects.clear();
             }
@@ -281,7 +280,7 @@ impl Replica {
         (self.journaled.committed, self.tally.order) = (seq, Epoch(0));
     }
 
-    /// Writes down what has changed, after what was committed before.
+    /// Records a change, preceded by the committed seq if that has changed.
     fn write<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, change: Change<'_>, value: &[u8]) {
         self.journal_committed(&mut cx.shared.journal);
         if self.count_record(&mut cx.shared.journal) {
@@ -289,7 +288,7 @@ impl Replica {
         }
     }
 
-    /// Writes down how much is committed. That may be late: a server that starts again asks.
+    /// Records the committed seq. This may lag, because a restarted server learns it from its peers.
     fn journal_committed(&mut self, journal: &mut Journal) {
         if self.journaled.committed != self.committed && self.count_record(journal) {
             self.journaled.committed = self.committed;
@@ -299,12 +298,17 @@ impl Replica {
 }
 
 impl<S: Store> StarNode<S> {
-    /// Ends a turn in which nothing happened, so that what waits is written down.
-    pub fn write_down(&mut self, now: Time) {
-        self.end_turn(now, &mut Nobody);
+    /// Ends an empty turn, so that the buffered records are passed to the journal.
+    pub fn flush_journal(&mut self, now: Time) {
+        self.end_turn(now, &mut NoEffects);
     }
 
-    /// This run has another name than the settings say.
+    #[doc(hidden)]
+    pub fn write_down(&mut self, now: Time) {
+        self.flush_journal(now);
+    }
+
+    /// Replaces the configured incarnation, and records the new one.
     pub(crate) fn set_incarnation(&mut self, incarnation: Incarnation) {
         self.config.incarnation = incarnation;
         self.shared.last_write = incarnation.first_number();
@@ -319,14 +323,14 @@ impl<S: Store> StarNode<S> {
         self.shared.journal.add(&Record::Run(self.config.incarnation), &[]);
     }
 
-    /// Looks what of the turns before is on disk by now.
-    pub(crate) fn look_at_disk<E: Effects<Message>>(&mut self, effects: &mut E) {
+    /// Checks which batches are synced by now, and acknowledges their writes.
+    pub(crate) fn poll_synced<E: Effects<Message>>(&mut self, effects: &mut E) {
         if self.shared.journal.is_on {
             let synced = self.store.synced_journal();
             for star in 0..self.replicas.len() {
                 let Replica { journaled, attachment, .. } = &self.replicas[star];
                 let is_attached =
-                    || *attachment == Attachment::Attached || self.config.slips(JournalBug::AckBeforeAttached);
+                    || *attachment == Attachment::Attached || self.config.has_bug(JournalBug::AckBeforeAttached);
                 if journaled.due.front().is_some_and(|due| due.0 <= synced) && is_attached() {
                     let (replica, mut cx) = self.parts(star, effects);
                     replica.on_synced(&mut cx, synced);
@@ -335,17 +339,17 @@ impl<S: Store> StarNode<S> {
         }
     }
 
-    /// The turn ends: what was written down in it goes to the disk. Returns whether it is there by now.
+    /// Passes the turn's records to the journal as one batch. Returns whether there was a batch and it is already synced.
     pub(crate) fn end_batch<E: Effects<Message>>(&mut self, effects: &mut E) -> bool {
         if !self.shared.journal.is_on {
             return false;
         }
-        // By itself it is not worth a sync, for which the next write would have to wait.
-        if !self.shared.journal.records.is_empty() && std::mem::take(&mut self.shared.journal.may_say_committed) {
+        // The committed seq alone is not worth a sync, for which the next write would have to wait.
+        if !self.shared.journal.records.is_empty() && std::mem::take(&mut self.shared.journal.may_record_committed) {
             let Self { shared, replicas, .. } = self;
             replicas.iter_mut().for_each(|replica| replica.journal_committed(&mut shared.journal));
         }
-        self.tend_snapshots(effects);
+        self.start_due_snapshot(effects);
         if !self.shared.journal.records.is_empty() {
             self.write_positions();
         }
@@ -355,22 +359,22 @@ impl<S: Store> StarNode<S> {
             self.store.write_journal(*turn, records, std::mem::take(count));
             *turn += 1;
         }
-        let is_there = has_written && self.store.synced_journal() >= *turn - 1;
+        let is_synced = has_written && self.store.synced_journal() >= *turn - 1;
         self.settle_journal(effects);
-        is_there
+        is_synced
     }
 }
 
 impl<S: Store> StarNode<S> {
-    /// Lets a journal that lacked its end count again: once this run has its place in the cluster, and nothing rests on what may be only
-    /// here. Earlier, the next start would take the places of the run that wrote more.
+    /// Marks a journal that may have lost its tail as trustworthy again, once this incarnation is registered and nothing depends on data
+    /// that may exist only here. If that happened earlier, the next start would reclaim the memberships of the incarnation that wrote more.
     fn settle_journal<E: Effects<Message>>(&mut self, effects: &mut E) {
         if !self.shared.journal.is_in_doubt {
             return;
         }
         let cluster = self.shared.cluster.clone();
         let me = cluster.as_ref().and_then(|cluster| cluster.server(self.config.me));
-        if me.is_none() && !self.config.slips(JournalBug::SettledBeforeJoined) {
+        if me.is_none() && !self.config.has_bug(JournalBug::SettledBeforeJoined) {
             return;
         }
         let is_lost = |view: &&View| view.is_lost();
@@ -383,7 +387,7 @@ impl<S: Store> StarNode<S> {
             let (replica, mut cx) = self.parts(star.0.into(), effects);
             replica.end_doubt(&mut cx);
         }
-        // The next start would take a last holder's log end for exact, also that of an empty log.
+        // The next start would treat a last holder's log end as exact, even that of an empty log.
         let is_last_holder = me.is_some_and(|me| !me.held.is_empty());
         if !is_last_holder && !self.replicas.iter().any(Replica::is_journal_in_doubt) {
             self.shared.journal.is_in_doubt = false;
@@ -392,10 +396,10 @@ impl<S: Store> StarNode<S> {
     }
 }
 
-/// While a journal is read back, nobody hears anything.
-pub(crate) struct Nobody;
+/// An effect sink that discards all messages and replies, for example during a replay.
+pub(crate) struct NoEffects;
 
-impl Effects<Message> for Nobody {
+impl Effects<Message> for NoEffects {
     fn send(&mut self, _to: ServerId, _message: &Message) {}
 
     fn reply(&mut self, _token: Token, _body: &ResponseBody, _value: &[u8]) {}
@@ -404,7 +408,7 @@ impl Effects<Message> for Nobody {
 mod attachment;
 mod bug;
 mod fragments;
-mod look;
+mod inspect;
 mod position;
 mod record;
 mod recover;

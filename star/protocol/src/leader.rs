@@ -19,7 +19,7 @@ impl Replica {
     pub(crate) fn stamp<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
         let Some(write) = self.buffer.get(&id).filter(|write| write.seq.is_none()) else { return };
         let (value_bytes, mut hint) = (u64::from(write.head.value_bytes), write.hint);
-        let stamp = match self.sessions.judge(&write.head, cx.config.bug) {
+        let stamp = match self.sessions.judge(&write.head, cx.config.planted_bug()) {
             Standing::Done(outcome) => Stamp { write: id, outcome, repeat: true },
             Standing::Forgotten => Stamp { write: id, outcome: Outcome::Forgotten, repeat: false },
             Standing::New => Stamp { write: id, outcome: self.decide(cx, &write.head, &mut hint), repeat: false },
@@ -93,7 +93,7 @@ impl Replica {
         cx: &mut Context<'_, S, E>,
         head: &WriteHead,
     ) {
-        let stamp = match self.sessions.judge(head, cx.config.bug) {
+        let stamp = match self.sessions.judge(head, cx.config.planted_bug()) {
             Standing::Done(outcome) => Stamp { write: head.id, outcome, repeat: true },
             Standing::Forgotten => Stamp { write: head.id, outcome: Outcome::Forgotten, repeat: false },
             Standing::New => Stamp { write: head.id, outcome: Outcome::NoSpace, repeat: false },

@@ -15,16 +15,16 @@ pub mod invariants;
 mod journal;
 mod kept;
 mod leader;
-mod letter;
 mod linger;
 mod list;
 mod log_repair;
 pub mod message;
 mod node;
 mod pace;
+mod peer_batch;
 mod propagate;
 mod read;
-mod recent;
+mod recent_changes;
 mod repair;
 pub mod replica;
 mod resume;
@@ -35,13 +35,16 @@ mod slow;
 mod sounding;
 mod status;
 mod takeover;
-mod together;
+mod uncommitted_writes;
 mod value_repair;
-mod writes;
+mod write_batch;
 
 pub use config::{Bug, DirtyReads, LinkWatch, NodeConfig, Route};
 pub use journal::{JournalBug, Recovered};
-pub use letter::shown;
 pub use message::{Body, Message, Operation, Outcome, PassOn, Stamp, WriteHead, WriteId};
 pub use node::{Control, StarNode, claims};
+pub use peer_batch::format_message;
 pub use status::{Counters, PlaneRole, PlaneStatus};
+
+#[doc(hidden)]
+pub use peer_batch::format_message as shown;

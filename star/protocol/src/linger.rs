@@ -1,8 +1,8 @@
-//! When a turn may stay open, so that the writes of several clients leave in one letter.
+//! Decides when a turn may linger (stay open), so that the writes of several clients are sent in one peer batch.
 //!
 //! While earlier writes are in flight, other servers will answer soon, and their answer ends the turn. A lone write never waits.
 
-/// So many writes are worth a letter of their own.
+/// The number of new writes at which a turn stops lingering.
 const BATCH: usize = 32;
 
 /// Counts the writes of this server's own clients.
@@ -12,7 +12,7 @@ pub(crate) struct Linger {
     pub(crate) unfinished: usize,
     /// Writes that began in this turn.
     new: usize,
-    /// Whether this turn had a commit, or an input other than a client's request. Others wait for what comes of those.
+    /// Whether this turn had a commit, or an input other than a client's request. Clients or peers wait for the results of those.
     is_urgent: bool,
 }
 
@@ -26,13 +26,13 @@ impl Linger {
         self.unfinished -= 1;
     }
 
-    pub(crate) fn note_input(&mut self, is_request: bool) {
+    pub(crate) fn record_input(&mut self, is_request: bool) {
         self.is_urgent |= !is_request;
     }
 
-    /// The end of the turn notes commits in the store, and their answers must not leave before that. A request alone commits
-    /// something only in a star without other members.
-    pub(crate) fn note_commit(&mut self) {
+    /// Prevents lingering after a commit: the end of the turn records commits in the store, and their replies must not be sent before that.
+    /// A request alone commits something only in a star without other members.
+    pub(crate) fn record_commit(&mut self) {
         self.is_urgent = true;
     }
 
@@ -53,7 +53,7 @@ mod tests {
     fn with(in_flight: usize, new: usize) -> Linger {
         let mut linger = Linger::default();
         (0..in_flight).for_each(|_| linger.begin_write());
-        linger.note_input(false);
+        linger.record_input(false);
         linger.end_turn();
         (0..new).for_each(|_| linger.begin_write());
         linger
@@ -70,15 +70,15 @@ mod tests {
     #[test]
     fn a_commit_ends_the_turn() {
         let mut linger = with(8, 1);
-        linger.note_commit();
+        linger.record_commit();
         assert!(!linger.is_allowed(8));
     }
 
     #[test]
     fn other_servers_never_wait_for_a_turn_that_lingers() {
         let mut linger = with(8, 1);
-        linger.note_input(false);
-        linger.note_input(true);
+        linger.record_input(false);
+        linger.record_input(true);
         assert!(!linger.is_allowed(8));
     }
 }

@@ -98,7 +98,7 @@ impl Replica {
         }
     }
 
-    /// Asks a server for its next fragments, unless an answer is still expected.
+    /// Asks a server for its next fragments, unless a reply is still expected.
     fn ask_for_fragments<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, to: ServerId) {
         let Some(source) = self.log_repair.as_mut().and_then(|repair| repair.sources.get_mut(&to)) else { return };
         let timeout = patience(cx.config.repair_after, source.repeats, 0);
@@ -116,7 +116,7 @@ impl Replica {
         after: (Seq, Epoch),
     ) {
         if !self.view.is_lost() {
-            return; // The asker repeats its question.
+            return; // The sender retries its request.
         }
         if self.log_repair.is_none() {
             self.begin_log_repair(cx, Fragments::default());
@@ -146,7 +146,7 @@ impl Replica {
     ) {
         let Some(repair) = &mut self.log_repair else { return };
         let Some(source) = repair.sources.get_mut(&from).filter(|source| source.after == Some(batch.after)) else {
-            return; // A late answer.
+            return; // A stale reply.
         };
         if batch.writes.iter().map(|write| write.value_bytes as usize).sum::<usize>() != values.len() {
             return;
@@ -193,7 +193,7 @@ impl Replica {
         let Some(repair) = self.log_repair.as_mut().filter(|repair| repair.unreached != Some(goal)) else { return };
         repair.unreached = Some(goal);
         let mut path = repair.fragments.path(from, goal, self.view.history());
-        if path.is_none() && cx.config.slips(JournalBug::MissingFragmentSkipped) {
+        if path.is_none() && cx.config.has_bug(JournalBug::MissingFragmentSkipped) {
             let all = repair.fragments.after((self.committed, Epoch(u64::MAX)));
             path = Some(all.map(|(.., fragment)| (fragment.clone(), true)).collect());
         }
@@ -217,10 +217,10 @@ impl Replica {
             }
         }
         (self.tally.order, self.journaled.taken_over) = (goal.epoch, taken_over.max(goal.epoch));
-        if cx.config.slips(JournalBug::MissingFragmentSkipped) {
+        if cx.config.has_bug(JournalBug::MissingFragmentSkipped) {
             (self.committed, self.ready, self.log) = (goal.ready, goal.ready, star_core::log::Log::after(goal.ready));
         }
-        self.note_journal(cx, cx.shared.cluster_mark);
+        self.record_journal_progress(cx, cx.shared.cluster_mark);
         if self.log_end().covers(goal) {
             cx.shared.counters.logs_repaired += 1;
             self.request_attachment(cx);

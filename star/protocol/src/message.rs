@@ -130,8 +130,8 @@ pub enum Body {
         /// The other ends of the links.
         from: Vec<ServerId>,
     },
-    /// What the sender's stars say at the end of a turn, one after another in the tail (see `letter`). Only for servers that say that
-    /// they know letters. The message's own star and epoch mean nothing.
+    /// A peer batch: one section per star in the tail (see `peer_batch`). Only for servers that advertise `knows_letters`. The message's
+    /// own star and epoch mean nothing.
     Letter,
     /// Asks for the writes that the receiver's log has of a star without members (see `log_repair`). This message and those below go
     /// only to servers of level 1, and count in any epoch.

@@ -24,8 +24,8 @@ use super::{
     context::{Context, Shared},
     disk_space::is_retry_due,
     journal::{Attachment, JournalBug},
-    letter::Part,
     message::{Body, Message},
+    peer_batch::Section,
     replica::Replica,
     status::PlaneStatus,
 };
@@ -67,7 +67,7 @@ impl<S: Store> StarNode<S> {
     pub fn new(config: NodeConfig, store: S) -> Self {
         let recalled = |star| {
             let mut replica = Replica::new(star);
-            replica.recall(store.noted(star));
+            replica.load_progress_record(store.noted(star));
             if store.noted(star).is_some() {
                 replica.mark_discontinuity();
             }
@@ -121,7 +121,7 @@ impl<S: Store> StarNode<S> {
     /// the objects, a joining member that holds the base of its view, or a leaving one that answers nothing any more.
     pub fn may_advance(&self) -> Vec<(StarId, Epoch)> {
         let hasty = self.config.has_bug(Bug::BaseIgnored);
-        let unsynced = self.config.slips(JournalBug::ServesBeforeSync);
+        let unsynced = self.config.has_bug(JournalBug::ServesBeforeSync);
         let holds_base =
             |one: &Replica| one.installed && one.ready >= one.base && one.view.joining.contains(&self.config.me);
         let cluster = self.shared.cluster.as_deref();
@@ -198,7 +198,7 @@ impl<S: Store> StarNode<S> {
 
     fn on_peer<E: Effects<Message>>(&mut self, effects: &mut E, from: ServerId, message: Message) {
         if matches!(message.body, Body::Letter) {
-            return self.on_letter(effects, from, &message.tail);
+            return self.on_peer_batch(effects, from, &message.tail);
         }
         let star = usize::from(message.star.0);
         if star < self.replicas.len() && message.epoch > Epoch(0) {
@@ -207,14 +207,14 @@ impl<S: Store> StarNode<S> {
         }
     }
 
-    fn on_letter<E: Effects<Message>>(&mut self, effects: &mut E, from: ServerId, letter: &Bytes) {
+    fn on_peer_batch<E: Effects<Message>>(&mut self, effects: &mut E, from: ServerId, batch: &Bytes) {
         let mut at = 0;
-        while let Some(part) = Part::read(letter, at) {
-            at = part.end();
-            let star = usize::from(part.star.0);
-            if star < self.replicas.len() && part.epoch > Epoch(0) {
+        while let Some(section) = Section::read(batch, at) {
+            at = section.end();
+            let star = usize::from(section.star.0);
+            if star < self.replicas.len() && section.epoch > Epoch(0) {
                 let (replica, mut cx) = self.parts(star, effects);
-                replica.on_part(&mut cx, from, &part, letter);
+                replica.on_section(&mut cx, from, &section, batch);
             }
         }
     }
@@ -238,7 +238,7 @@ impl<S: Store> StarNode<S> {
             replica.is_touched = false;
         }
         self.shared.touched = touched;
-        self.shared.letters.send(effects);
+        self.shared.peer_batches.send(effects);
     }
 
     pub(crate) fn each_replica<E: Effects<Message>>(
@@ -292,7 +292,7 @@ impl<S: Store> Protocol for StarNode<S> {
 
     fn step<E: Effects<Message>>(&mut self, now: Time, input: Input<Message, Control>, effects: &mut E) {
         self.shared.now = now;
-        self.shared.linger.note_input(matches!(input, Input::Request { .. }));
+        self.shared.linger.record_input(matches!(input, Input::Request { .. }));
         match input {
             Input::Request { token, request } => self.on_request(effects, token, request),
             Input::Message { from, message } => self.on_peer(effects, from, message),
@@ -304,7 +304,7 @@ impl<S: Store> Protocol for StarNode<S> {
                 self.watch_links(effects);
                 self.repair_values(effects);
                 self.checkpoint_when_due();
-                self.shared.journal.may_say_committed = true;
+                self.shared.journal.may_record_committed = true;
             }
         }
         self.finish_lists(effects);
@@ -324,7 +324,7 @@ impl<S: Store> Protocol for StarNode<S> {
         // Written down first: a journal in memory keeps it at once, and then it is acknowledged with all else that is said.
         self.end_batch(effects);
         loop {
-            self.look_at_disk(effects);
+            self.poll_synced(effects);
             self.take_fetched(effects);
             self.end_turn_of_touched(effects);
             // What was waited for may have come with a sync.

@@ -168,7 +168,7 @@ impl Replica {
             self.send_value(cx, &[next], head, value);
         } else if cx.shared.slow.any() && cx.config.route == Route::Auto {
             self.send_around(cx, head, value);
-        } else if !self.goes_together(cx, head, value) {
+        } else if !self.add_to_write_batch(cx, head, value) {
             self.send_value(cx, &self.peers, head, value);
         }
     }

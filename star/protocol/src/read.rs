@@ -48,7 +48,7 @@ impl Replica {
             self.send(cx, self.view.leader, Body::Read { read: self.last_asked, key: key.clone() });
             return;
         }
-        self.hurry(cx.now);
+        self.request_urgent_acks(cx.now);
         self.wait(self.last_change(key), Waiter::Read(asker, key.clone()));
     }
 
@@ -125,7 +125,7 @@ impl Replica {
         let come: Vec<_> = self.fetching.extract_if(.., |(_, key)| keys.contains(key)).collect();
         come.into_iter().for_each(|(asker, key)| self.get(cx, asker, &key));
         self.answer_questions(cx);
-        self.answer_value_questions(cx, keys);
+        self.answer_value_requests(cx, keys);
     }
 
     /// At the leader: another server asks which write to a key is the latest.

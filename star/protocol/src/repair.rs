@@ -99,7 +99,7 @@ impl Replica {
 
     /// Tells a server where this one stands, so that it says what is missing.
     fn greet<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, peer: ServerId) {
-        self.send(cx, peer, Body::Hello { installed: self.installed, ready: self.greeted(cx.config) });
+        self.send(cx, peer, Body::Hello { installed: self.installed, ready: self.seq_for_hello(cx.config) });
         if self.leads(cx.me()) {
             self.bring_up(cx, peer);
         }
@@ -130,7 +130,7 @@ impl Replica {
         if self.leads(cx.me()) && (!installed || ready < self.ready) {
             self.send_install(cx, from);
         }
-        self.send(cx, from, Body::Ack { ready: self.greeted(cx.config), hurry: self.hurries(cx.now) });
+        self.send(cx, from, Body::Ack { ready: self.seq_for_hello(cx.config), hurry: self.wants_urgent_acks(cx.now) });
     }
 
     /// Asks the leader for the values of stamps that wait for them.

@@ -25,16 +25,16 @@ use super::{
     config::Bug,
     context::{Context, Shared},
     disk_space::Skipped,
-    journal::{Attachment, Journaled, Tally},
-    letter::Part,
+    journal::{Attachment, JournalProgress, Tally},
     log_repair::LogRepair,
     message::{Body, Message, Stamp, WriteHead, WriteId},
-    recent::Recent,
+    peer_batch::Section,
+    recent_changes::RecentChanges,
     repair::Obstacle,
-    resume::Noted,
+    resume::RecordedProgress,
     sessions::Sessions,
+    uncommitted_writes::UncommittedWrites,
     value_repair::ValueRepairs,
-    writes::Writes,
 };
 
 /// One star at one server.
@@ -63,7 +63,7 @@ pub struct Replica {
     pub(crate) reports: BTreeMap<ServerId, (Seq, Seq)>,
 
     /// Writes that are not committed here, with and without a stamp.
-    pub(crate) buffer: Writes,
+    pub(crate) buffer: UncommittedWrites,
     /// Stamps whose write is not here yet.
     pub(crate) missing: Map<WriteId, Seq>,
     /// The numbers of this server's own writes of this star that may be unfinished, in order.
@@ -76,7 +76,7 @@ pub struct Replica {
     pub(crate) version_floor: Version,
     pub(crate) sessions: Sessions,
     /// The keys that were changed lately, for servers that catch up.
-    pub(crate) recent: Recent,
+    pub(crate) recent: RecentChanges,
     /// Reads and lists that wait until a seq is committed.
     pub(crate) waiting: BTreeMap<Seq, Vec<Waiter>>,
     /// Reads for which the leader was asked.
@@ -89,10 +89,10 @@ pub struct Replica {
 
     /// At the leader: bytes of the values that it has stamped and not applied; part of the server's sum.
     pub(crate) promised_bytes: u64,
-    /// Whether all other members know [`Body::Letter`].
-    pub(crate) peers_know_letters: bool,
-    /// Writes of this turn that leave together at its end.
-    pub(crate) together: BytesMut,
+    /// Whether all other members support peer batches ([`Body::Letter`]).
+    pub(crate) peers_support_batches: bool,
+    /// The encoded writes of this turn, which are sent at its end.
+    pub(crate) write_batch: BytesMut,
     /// Stamps given in this turn, to be sent at its end; the last is at `log.last()`.
     pub(crate) stamps_due: Vec<Stamp>,
     /// Whether `ready` has changed in this turn.
@@ -100,9 +100,9 @@ pub struct Replica {
     /// Whose clients wait for that ack: the origins of what has become ready in this turn, above all.
     pub(crate) ack_awaited_by: Vec<ServerId>,
     /// The members where reads wait for what is to be committed.
-    pub(crate) hurried_by: Vec<ServerId>,
-    /// Until when this server is one of them.
-    pub(crate) hurries_until: Time,
+    pub(crate) urgent_ack_peers: Vec<ServerId>,
+    /// Until when this server requests immediate acks, because reads wait here.
+    pub(crate) urgent_acks_until: Time,
     pub(crate) early: Early<Message>,
     pub(crate) progress: Progress<Obstacle>,
     /// The last seq of the order with which this server installed its view.
@@ -111,7 +111,7 @@ pub struct Replica {
     /// Something that this server said it had kept was not there: it offers nothing any more.
     pub(crate) offers_nothing: bool,
     pub(crate) skipped: Skipped,
-    pub(crate) journaled: Journaled,
+    pub(crate) journaled: JournalProgress,
     pub(crate) tally: Tally,
     pub(crate) attachment: Attachment,
     /// The fragments of damaged logs, until the star is served again.
@@ -119,8 +119,8 @@ pub struct Replica {
     pub(crate) value_repairs: ValueRepairs,
     /// It joins again, and what its journal has after what was committed may not be in the order.
     pub(crate) has_old_tail: bool,
-    /// What this server has noted in its store.
-    pub(crate) noted: Noted,
+    /// The progress record in this server's store.
+    pub(crate) recorded: RecordedProgress,
     pub(crate) leaving: Leaving,
     /// Whether this turn had to do with this star: then the end of the turn looks at it.
     pub(crate) is_touched: bool,
@@ -184,40 +184,40 @@ impl Replica {
             committed: Seq(0),
             acked: Vec::new(),
             reports: BTreeMap::new(),
-            buffer: Writes::default(),
+            buffer: UncommittedWrites::default(),
             missing: Map::default(),
             own: VecDeque::new(),
             finished_below: BTreeMap::new(),
             dirty: DirtyKeys::default(),
             version_floor: Version(0),
             sessions: Sessions::default(),
-            recent: Recent::default(),
+            recent: RecentChanges::default(),
             waiting: BTreeMap::new(),
             asked: BTreeMap::new(),
             last_asked: 0,
             fetching: Vec::new(),
             questions: Vec::new(),
             promised_bytes: 0,
-            peers_know_letters: false,
-            together: BytesMut::new(),
+            peers_support_batches: false,
+            write_batch: BytesMut::new(),
             stamps_due: Vec::new(),
             ack_due: false,
             ack_awaited_by: Vec::new(),
-            hurried_by: Vec::new(),
-            hurries_until: Time::ZERO,
+            urgent_ack_peers: Vec::new(),
+            urgent_acks_until: Time::ZERO,
             early: Early::default(),
             progress: Progress::default(),
             base: Seq(0),
             catch_up: CatchUp::default(),
             offers_nothing: false,
             skipped: Skipped::Nothing,
-            journaled: Journaled::default(),
+            journaled: JournalProgress::default(),
             tally: Tally::default(),
             attachment: Attachment::default(),
             log_repair: None,
             value_repairs: ValueRepairs::default(),
             has_old_tail: false,
-            noted: Noted::default(),
+            recorded: RecordedProgress::default(),
             leaving: Leaving::default(),
             is_touched: false,
         }
@@ -301,8 +301,8 @@ impl Replica {
                 self.on_value(cx, from, (&key, version), is_found.then_some(&message.tail));
             }
             Body::Letter => {
-                if let Some(part) = Part::read(&message.tail, 0) {
-                    self.on_part(cx, from, &part, &message.tail);
+                if let Some(section) = Section::read(&message.tail, 0) {
+                    self.on_section(cx, from, &section, &message.tail);
                 }
             }
         }
@@ -323,21 +323,21 @@ impl Replica {
 
     /// The end of a turn: says once what the turn's inputs gave cause to say.
     pub(crate) fn end_turn<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        if self.peers_know_letters {
-            self.write_letter(cx);
+        if self.peers_support_batches {
+            self.add_to_peer_batch(cx);
         } else {
-            let (is_ack_due, stamps) = (self.is_ack_due(cx.config), std::mem::take(&mut self.stamps_due));
+            let (is_ack_due, stamps) = (self.take_ack_due(cx.config), std::mem::take(&mut self.stamps_due));
             if !stamps.is_empty() {
                 let first = Seq(self.log.last().0 + 1 - stamps.len() as u64);
                 self.broadcast(cx, Body::Stamps { first, stamps });
             }
             if is_ack_due {
-                self.ack(cx);
+                self.send_ack(cx);
             }
         }
         self.ack_awaited_by.clear();
         // Nothing of this turn has left yet.
-        self.note_turn(cx);
+        self.record_progress(cx);
     }
 
     pub(crate) fn send<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, to: ServerId, body: Body) {

@@ -1,10 +1,10 @@
-//! What a server notes of a star in its store, and how it goes on with what a life before has left there.
+//! Resumes a star from the store or journal of an earlier incarnation, and maintains the progress record ([`Note`]) that allows it.
 //!
-//! Notes are for the control plane, which decides by them whether a store holds everything that anybody was told of
-//! (`star_control`'s planner). Its argument rests on when they are written: the epoch and `ready` before an ack of them
-//! leaves, `committed` after what is committed is published and before a client is told. Acks and answers leave at the end
-//! of a turn, after [`Replica::note_turn`]. Only who reads the store by himself may see a write before: so the epoch is noted
-//! when it is installed, and each write right before it is applied ([`Store::note_applying`]).
+//! The control plane (`star_control`'s planner) uses progress records to decide whether a store holds every write that any client or server
+//! has observed. Its safety argument depends on when they are written: the epoch and `ready` before an ack of them is sent, `committed`
+//! after the committed writes are published and before a client gets a reply. Acks and replies are sent at the end of a turn, after
+//! [`Replica::record_progress`]. Only a direct reader of the mapped store can see a write earlier. So the epoch is recorded when it is
+//! installed, and each write right before it is applied ([`Store::note_applying`]).
 
 use star_core::{
     ClusterState, View,
@@ -21,148 +21,163 @@ use super::{
     context::Context,
     journal::{Attachment, JournalBug},
     message::{Evicted, Message},
-    recent::Recent,
+    recent_changes::RecentChanges,
     replica::Replica,
     sessions::Sessions,
 };
 
-/// What is noted of a star, and whether that counts.
+/// A star's progress record, and whether the star may resume from it.
 #[derive(Debug, Default)]
-pub(crate) struct Noted {
-    /// The same as in the store.
-    note: Option<Note>,
-    /// The store is as a life before left it: the star may go on with it.
+pub(crate) struct RecordedProgress {
+    /// A copy of the progress record in the store.
+    record: Option<Note>,
+    /// Whether the store is as an earlier incarnation left it, so that the star may resume from it.
     may_resume: bool,
-    /// The store holds exactly what the order makes: from the foundation on, or from when it has learnt everything, until it learns
-    /// again.
-    is_whole: bool,
-    /// The note is of what the journal has.
-    is_of_journal: bool,
-    /// Others may know of it once this turn is on disk.
+    /// Whether the store holds exactly the result of the ordered writes. True from the star's creation or the end of a catch-up, until the
+    /// next catch-up begins.
+    is_complete: bool,
+    /// Whether the record describes the journal's contents.
+    is_from_journal: bool,
+    /// The turn that must be on disk before the record is reported.
     turn: u64,
-    /// The epoch and `ready` at the end of the turn before; only a planted bug needs it.
+    /// The epoch and `ready` at the end of the previous turn. Only planted bugs use them.
     last_turn: (Epoch, Seq),
 }
 
 impl Replica {
-    /// What a life before has noted.
-    pub(crate) fn recall(&mut self, note: Option<Note>) {
-        // Whether the store has what it takes is for the planner to say.
-        self.noted = Noted { note, may_resume: note.is_some(), is_whole: false, ..Noted::default() };
+    /// Loads the progress record of an earlier incarnation.
+    pub(crate) fn load_progress_record(&mut self, record: Option<Note>) {
+        // The planner decides whether the store has enough to resume from.
+        self.recorded = RecordedProgress {
+            record,
+            may_resume: record.is_some(),
+            is_complete: false,
+            ..RecordedProgress::default()
+        };
     }
 
-    /// Notes what the journal has of the star. All that is ready counts, as nothing else may be left. It stays ready until this
-    /// server has a place in the star again, learns from others, or the star goes on without it.
-    pub(crate) fn note_journal<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, cluster: u64) {
+    /// Records what the journal has of the star. All ready writes count, because no other copy may be left. They stay ready until this
+    /// server rejoins the star or catches up from others, or the star continues without it.
+    pub(crate) fn record_journal_progress<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        cluster: u64,
+    ) {
         // A damaged star always has a claim: its files stay until that is withdrawn.
         let is_damaged = !self.attachment.is_writing();
         if self.view.founded == Epoch(0) && !is_damaged {
             return;
         }
-        if cx.config.slips(JournalBug::TailForgotten) {
+        if cx.config.has_bug(JournalBug::TailForgotten) {
             self.forget_tail(cx, |_| true);
         }
-        // It may never have had anything.
+        // This server may never have held any of the star.
         if (self.journaled.taken_over, self.ready, self.catch_up.goal) == (Epoch(0), Seq(0), Seq(0)) && !is_damaged {
             return;
         }
         cx.shared.journal.is_in_doubt = true;
         let (epoch, founded) = (self.journaled.taken_over, self.view.founded);
-        // A copy that was never complete is nothing to go on with.
+        // The star cannot resume from a copy that was never completed.
         let whole = self.ready >= self.catch_up.goal;
         let (base, ready, committed) = (self.ready, self.ready, self.ready);
         let (life, youngest) = (Incarnation(0), self.sessions.youngest());
-        // Each write raises the highest version by one at most.
-        let so_many = Version(self.version_floor.round().0.saturating_add(ready.0));
-        let version_floor = self.version_floor.max(so_many);
-        let note = Note { cluster, life, founded, epoch, base, ready, committed, version_floor, youngest, whole };
-        cx.store.note(self.star, &note);
-        self.recall(Some(note));
+        // Each write raises the highest version by at most one.
+        let highest_possible = Version(self.version_floor.round().0.saturating_add(ready.0));
+        let version_floor = self.version_floor.max(highest_possible);
+        let record = Note { cluster, life, founded, epoch, base, ready, committed, version_floor, youngest, whole };
+        cx.store.note(self.star, &record);
+        self.load_progress_record(Some(record));
         let turn = cx.shared.journal.turn;
-        self.noted = Noted { may_resume: whole, is_of_journal: true, turn, ..std::mem::take(&mut self.noted) };
+        self.recorded =
+            RecordedProgress { may_resume: whole, is_from_journal: true, turn, ..std::mem::take(&mut self.recorded) };
     }
 
-    /// What is not known to be committed is gone.
-    pub(crate) fn note_cut(&mut self) {
+    /// Lowers a record of the journal's contents to the committed seq, after the writes beyond it were discarded.
+    pub(crate) fn record_truncation(&mut self) {
         let committed = self.committed;
-        if let Some(note) =
-            self.noted.note.as_mut().filter(|note| self.noted.is_of_journal && note.committed > committed)
+        if let Some(record) =
+            self.recorded.record.as_mut().filter(|record| self.recorded.is_from_journal && record.committed > committed)
         {
-            (note.base, note.ready, note.committed) = (committed, committed, committed);
+            (record.base, record.ready, record.committed) = (committed, committed, committed);
         }
     }
 
-    /// What this server has of the star, if that has lost its members. The next run must find that in the journal, too, of which
-    /// everything up to the turn `synced` is on disk.
+    /// Returns this server's offer for a star that has lost its members. The next incarnation must find the offered data in the journal
+    /// too, which is on disk up to turn `synced`.
     pub(crate) fn offer(&self, synced: u64) -> Option<Offer> {
-        // Others may take a part of a copy for what is left of the star.
-        let claim = self.claim().filter(|claim| claim.whole || claim.damaged || !self.noted.is_of_journal);
-        let is_on_disk = self.noted.turn <= synced && !self.attachment.awaits_snapshot();
+        // Other servers could mistake a partial copy for what is left of the star.
+        let claim = self.claim().filter(|claim| claim.whole || claim.damaged || !self.recorded.is_from_journal);
+        let is_on_disk = self.recorded.turn <= synced && !self.attachment.awaits_snapshot();
         (self.view.is_lost() && is_on_disk).then_some(Offer { star: self.star, epoch: self.view.epoch, claim })
     }
 
-    /// What is noted of the star, as the control plane is to know it.
+    /// Returns the progress record as a recovery report ([`Claim`]) for the control plane.
     pub(crate) fn claim(&self) -> Option<Claim> {
-        let log = self.noted.is_of_journal.then(|| self.log_end());
+        let log = self.recorded.is_from_journal.then(|| self.log_end());
         // The next start may read more or less of a damaged log. So its prefix proves nothing until a snapshot holds it.
         let is_prefix = log.is_some() && self.attachment != Attachment::Attached;
-        let claim = |note: Note| Claim {
+        let claim = |record: Note| Claim {
             log,
-            whole: note.whole && !is_prefix,
-            damaged: note.whole && is_prefix,
-            ..Claim::new(self.star, &note)
+            whole: record.whole && !is_prefix,
+            damaged: record.whole && is_prefix,
+            ..Claim::new(self.star, &record)
         };
-        self.noted.note.map(claim)
+        self.recorded.record.map(claim)
     }
 
-    /// The star has lost its members while this server lived. It may go on with what this one has, as noted.
-    pub(crate) fn may_be_resumed(&mut self) {
-        self.noted.may_resume |= self.noted.note.is_some_and(|note| note.whole);
+    /// Allows the star to resume from this server's recorded state, if that is complete. Called when the star loses its members while this
+    /// server is running.
+    pub(crate) fn allow_resume(&mut self) {
+        self.recorded.may_resume |= self.recorded.record.is_some_and(|record| record.whole);
     }
 
-    /// The star does not rest on what this server has of it.
+    /// Gives up resuming from this server's copy, on which the star does not depend.
     pub(crate) fn end_doubt<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        self.noted.may_resume = false;
+        self.recorded.may_resume = false;
         self.leave(cx);
     }
 
-    /// Whether the star may still go on with what is noted.
+    /// Returns whether the star may still resume from the recorded state.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        self.noted.may_resume
+        self.recorded.may_resume
     }
 
-    /// Whether that is what the journal has.
+    /// Returns whether the star may still resume from the recorded state, and that state comes from the journal.
     pub(crate) fn is_journal_in_doubt(&self) -> bool {
-        self.noted.may_resume && self.noted.is_of_journal
+        self.recorded.may_resume && self.recorded.is_from_journal
     }
 
-    /// Whether the star may still go on with what an earlier life left in the mapped store, and with nothing else that this server has.
+    /// Returns whether the star may still resume from what an earlier incarnation left in the mapped store, and from no other data of this
+    /// server.
     pub(crate) fn may_resume_later(&self, cluster: &ClusterState, me: ServerId) -> bool {
         // The store of a missing journal stays on offer until another holder runs: only `--lose-objects` resumes from it.
-        let mut offered = cluster.server(me).into_iter().flat_map(|record| &record.doubtful);
+        let mut offered = cluster.server(me).into_iter().flat_map(|server| &server.doubtful);
         let is_offered =
             cluster.relies_on_journals() && offered.any(|claim| claim.star == self.star && claim.log.is_none());
-        let goes_on_elsewhere = |note: Note| self.view.exists() && self.view.epoch > note.epoch && !is_offered;
-        self.noted.may_resume && !self.noted.is_of_journal && !self.noted.note.is_some_and(goes_on_elsewhere)
+        let continues_elsewhere = |record: Note| self.view.exists() && self.view.epoch > record.epoch && !is_offered;
+        self.recorded.may_resume
+            && !self.recorded.is_from_journal
+            && !self.recorded.record.is_some_and(continues_elsewhere)
     }
 
-    /// Whether this view has the star go on with what is in this server's store.
+    /// Returns whether this view resumes the star from this server's store.
     pub(crate) fn is_to_resume<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, view: &View) -> bool {
-        let fits = |note: Note| {
-            let is_this = note.cluster == cx.shared.cluster_mark && note.founded == view.founded;
-            let is_unknown = !note.is_exact() && note.founded == Epoch(0);
-            // What the run that offered it had cut may still be in the journal.
-            let least = if self.noted.is_of_journal { self.committed } else { note.committed };
+        let fits = |record: Note| {
+            let is_same_history = record.cluster == cx.shared.cluster_mark && record.founded == view.founded;
+            let is_unknown = !record.is_exact() && record.founded == Epoch(0);
+            // The journal may still have writes that the offering incarnation had truncated.
+            let least = if self.recorded.is_from_journal { self.committed } else { record.committed };
             let has_advanced = self.log_repair.as_ref().is_some_and(|repair| repair.has_advanced);
-            let has = |seq: Seq| (least..=note.committed).contains(&seq) || (has_advanced && seq <= note.committed);
-            let has = |seq: Seq| has(seq) && (seq <= self.ready || !self.noted.is_of_journal);
-            (is_this || is_unknown) && view.resumed.is_some_and(|from| has(from.seq) && from.epoch > note.epoch)
+            let has = |seq: Seq| (least..=record.committed).contains(&seq) || (has_advanced && seq <= record.committed);
+            let has = |seq: Seq| has(seq) && (seq <= self.ready || !self.recorded.is_from_journal);
+            (is_same_history || is_unknown)
+                && view.resumed.is_some_and(|from| has(from.seq) && from.epoch > record.epoch)
         };
-        // A view without members names somebody as its leader, too.
-        let is_mine = view.leader == cx.me() && view.is_member(cx.me());
+        // Even a view without members names a leader.
+        let is_leader = view.leader == cx.me() && view.is_member(cx.me());
         let is_source =
             self.holds_without_resumption(cx.me(), view) && view.resumed_order == Some(self.log_end().epoch);
-        self.noted.may_resume && (is_mine || is_source) && self.noted.note.is_some_and(fits)
+        self.recorded.may_resume && (is_leader || is_source) && self.recorded.record.is_some_and(fits)
     }
 
     /// Whether this server restarted as a holder, from a journal that ends before the star resumed with some writes. The server that
@@ -175,141 +190,146 @@ impl Replica {
             && view.holders().any(|id| id == me)
     }
 
-    /// Goes on with what is in the store: it is the order up to what is noted as committed. Which requests made it is
-    /// forgotten, so whatever a client of that time sends again is refused.
+    /// Resumes from the store, whose contents become the order up to the recorded committed seq. Unless a journal has every write, the
+    /// request results are lost, so every retry by a client of that time is refused.
     pub(crate) fn resume<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
-        let Some(mut note) = self.noted.note else { return };
-        if self.noted.is_of_journal {
-            note.committed = view.resumed.map_or(note.committed, |from| from.seq.max(self.committed));
-            self.discard_after(cx, note.committed);
+        let Some(mut record) = self.recorded.record else { return };
+        if self.recorded.is_from_journal {
+            record.committed = view.resumed.map_or(record.committed, |from| from.seq.max(self.committed));
+            self.discard_after(cx, record.committed);
         }
-        self.commit_to(cx, note.committed);
-        if self.noted.is_of_journal && !view.may_lack_writes {
+        self.commit_to(cx, record.committed);
+        if self.recorded.is_from_journal && !view.may_lack_writes {
             // The journal has every write, and with them the results of requests and the highest version.
-            (self.noted.may_resume, self.noted.is_whole) = (false, true);
+            (self.recorded.may_resume, self.recorded.is_complete) = (false, true);
             cx.shared.counters.resumed += 1;
             return;
         }
         let is_of_history = self.journaled.taken_over >= self.view.history() || self.committed == Seq(0);
-        if self.noted.is_of_journal && is_of_history {
+        if self.recorded.is_from_journal && is_of_history {
             self.apply_readable_fragments(cx, self.view.history());
-            note.version_floor = note.version_floor.max(self.version_floor);
+            record.version_floor = record.version_floor.max(self.version_floor);
         }
-        self.committed = note.committed;
-        self.ready = note.committed;
-        self.log = Log::after(note.committed);
-        self.recent = Recent::after(note.committed);
-        // Writes that this store lacks had versions, too, and clients may know them.
-        let is_certain = !view.may_lack_writes && note.is_exact();
-        self.version_floor = if is_certain { note.version_floor } else { note.version_floor.after_loss() };
+        self.committed = record.committed;
+        self.ready = record.committed;
+        self.log = Log::after(record.committed);
+        self.recent = RecentChanges::after(record.committed);
+        // Writes that this store lacks had versions too, and clients may have seen them.
+        let is_certain = !view.may_lack_writes && record.is_exact();
+        self.version_floor = if is_certain { record.version_floor } else { record.version_floor.after_loss() };
         if !cx.config.has_bug(Bug::ResumedSessionsNew) {
-            let youngest = ClientId { born: note.youngest, draw: u32::MAX };
-            self.sessions = Sessions::after(Evicted { youngest, last: note.committed });
+            let youngest = ClientId { born: record.youngest, draw: u32::MAX };
+            self.sessions = Sessions::after(Evicted { youngest, last: record.committed });
         }
-        (self.noted.may_resume, self.noted.is_whole) = (false, true);
+        (self.recorded.may_resume, self.recorded.is_complete) = (false, true);
         cx.shared.counters.resumed += 1;
     }
 
-    /// The star goes on with what another server's store held: what this one has of the order may be of a time after that.
-    pub(crate) fn forget_what_was_not_resumed<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    /// Discards this server's order when the star resumes from another server's store: it may extend beyond the resume point.
+    pub(crate) fn discard_unresumed_order<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.leave(cx);
         self.forget_order(cx);
     }
 
-    /// Whoever is to learn from others goes on with nothing of its own, and a member with all.
-    pub(crate) fn note_view(&mut self, me: ServerId) {
-        self.noted.may_resume &= !self.view.learners.contains(&me) && !self.view.is_member(me);
+    /// Ends the chance to resume once the view names this server: a learner copies from others, and a member continues with all that it
+    /// has.
+    pub(crate) fn update_resumability(&mut self, me: ServerId) {
+        self.recorded.may_resume &= !self.view.learners.contains(&me) && !self.view.is_member(me);
     }
 
-    /// Whether the store is whole and goes further in the star's order than `seq`.
-    pub(crate) fn has_noted_more_than(&self, seq: Seq) -> bool {
+    /// Returns whether the store is complete and its recorded committed seq, in the star's current order, is beyond `seq`.
+    pub(crate) fn has_recorded_beyond(&self, seq: Seq) -> bool {
         let began = self.view.resumed.map_or(self.view.founded, |resumed| resumed.epoch);
-        let is_of_order = |note: &Note| note.is_exact() && note.founded == self.view.founded && note.epoch >= began;
-        self.noted.note.filter(is_of_order).is_some_and(|note| note.whole && note.committed > seq)
+        let is_of_order =
+            |record: &Note| record.is_exact() && record.founded == self.view.founded && record.epoch >= began;
+        self.recorded.record.filter(is_of_order).is_some_and(|record| record.whole && record.committed > seq)
     }
 
-    /// The store is about to take over objects from another server, one by one. Until then it is as it was, and may be the one with
-    /// which the star goes on, if nobody lives from whom there is anything to learn.
-    pub(crate) fn note_learning<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        self.noted.is_whole = false;
-        let is_other = |note: &&mut Note| note.whole || note.life != cx.config.incarnation;
-        if let Some(note) = self.noted.note.as_mut().filter(is_other) {
-            // What is uncertain stays so until this server has installed a view.
-            let life = if note.is_exact() { cx.config.incarnation } else { note.life };
-            (note.whole, note.life) = (false, life);
-            cx.store.note(self.star, note);
+    /// Marks the store as incomplete, just before it copies objects from another server one by one. Until then it is unchanged, and the
+    /// star may resume from it if no server is left to copy from.
+    pub(crate) fn record_copy_start<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        self.recorded.is_complete = false;
+        let is_outdated = |record: &&mut Note| record.whole || record.life != cx.config.incarnation;
+        if let Some(record) = self.recorded.record.as_mut().filter(is_outdated) {
+            // An inexact record stays inexact until this server has installed a view.
+            let life = if record.is_exact() { cx.config.incarnation } else { record.life };
+            (record.whole, record.life) = (false, life);
+            cx.store.note(self.star, record);
         }
     }
 
-    /// The planted bug: what a source has is noted as what is here before all of it is.
-    pub(crate) fn note_source<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, committed: Seq) {
+    /// Implements [`Bug::WholeIgnored`]: records the source's progress as this server's before the copy is complete.
+    pub(crate) fn record_source_early<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        committed: Seq,
+    ) {
         if cx.config.has_bug(Bug::WholeIgnored) {
             let (cluster, life) = (cx.shared.cluster_mark, cx.config.incarnation);
             let (founded, epoch) = (self.view.founded, self.view.epoch);
             let (base, ready, whole) = (committed, committed, true);
-            let note = Note { cluster, life, founded, epoch, base, ready, committed, whole, ..Note::default() };
-            cx.store.note(self.star, &note);
-            self.noted.note = Some(note);
+            let record = Note { cluster, life, founded, epoch, base, ready, committed, whole, ..Note::default() };
+            cx.store.note(self.star, &record);
+            self.recorded.record = Some(record);
         }
     }
 
-    /// Nothing is left of what was noted: the star begins anew.
-    pub(crate) fn forget_note<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        if self.noted.note.take().is_some() {
+    /// Clears the progress record, because the star is reset.
+    pub(crate) fn clear_progress_record<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        if self.recorded.record.take().is_some() {
             cx.store.note(self.star, &Note::default());
         }
-        self.noted = Noted::default();
+        self.recorded = RecordedProgress::default();
     }
 
-    /// Notes that the star begins without an object, and that this server has yet to ack something in it: nothing is committed before
-    /// that.
-    pub(crate) fn note_founding<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
+    /// Records that the star starts empty, and that this server has not acknowledged anything in it yet. Nothing is committed before it
+    /// does.
+    pub(crate) fn record_creation<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
         let (cluster, life, founded) = (cx.shared.cluster_mark, cx.config.incarnation, view.founded);
-        let note = Note { cluster, life, founded, epoch: founded, whole: true, ..Note::default() };
-        cx.store.note(self.star, &note);
-        (self.noted.note, self.noted.is_whole) = (Some(note), true);
+        let record = Note { cluster, life, founded, epoch: founded, whole: true, ..Note::default() };
+        cx.store.note(self.star, &record);
+        (self.recorded.record, self.recorded.is_complete) = (Some(record), true);
     }
 
-    /// Notes an epoch as soon as something may be committed in it: readers of the store by themselves do not wait for the end of
-    /// the turn.
-    pub(crate) fn note_install<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    /// Records an epoch as soon as a write may be committed in it: direct readers of the store do not wait for the end of the turn.
+    pub(crate) fn record_install<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         if !cx.config.has_bug(Bug::EpochNotedLate) {
-            self.note_turn(cx);
+            self.record_progress(cx);
         }
     }
 
-    /// The store holds exactly what the order up to some seq makes.
-    pub(crate) fn has_learnt(&mut self) {
-        self.noted.is_whole = true;
+    /// Marks the store as holding exactly the result of the ordered writes up to some seq.
+    pub(crate) fn mark_complete(&mut self) {
+        self.recorded.is_complete = true;
     }
 
-    /// Notes as soon as the store has all up to the base. Whoever reads it by himself may see the very next write.
-    pub(crate) fn note_wholeness<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        if !self.noted.is_whole && self.committed >= self.base {
-            self.note_turn(cx);
+    /// Records progress as soon as the store has every write up to the base. A direct reader of the store may see the very next write.
+    pub(crate) fn record_if_complete<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        if !self.recorded.is_complete && self.committed >= self.base {
+            self.record_progress(cx);
         }
     }
 
-    /// Notes how far this server is, before anybody hears of it.
-    pub(crate) fn note_turn<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    /// Records this server's progress, before any ack or reply reports it.
+    pub(crate) fn record_progress<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         if !self.installed {
             return;
         }
-        if !self.noted.is_whole {
+        if !self.recorded.is_complete {
             let is_holder = self.view.holders().any(|holder| holder == cx.me());
-            self.noted.is_whole = is_holder && self.committed >= self.base;
+            self.recorded.is_complete = is_holder && self.committed >= self.base;
         }
-        let whole = self.noted.is_whole;
+        let whole = self.recorded.is_complete;
         let (epoch, founded, cluster) = (self.view.epoch, self.view.founded, cx.shared.cluster_mark);
-        let before = std::mem::replace(&mut self.noted.last_turn, (epoch, self.ready));
+        let before = std::mem::replace(&mut self.recorded.last_turn, (epoch, self.ready));
         let is_late = cx.config.has_bug(Bug::ReadyNotedLate) && before.0 == epoch;
         let ready = if is_late { before.1 } else { self.ready };
-        let is_same = |note: &&mut Note| {
-            note.epoch == epoch && note.founded == founded && note.cluster == cluster && note.whole == whole
+        let is_same = |record: &&mut Note| {
+            record.epoch == epoch && record.founded == founded && record.cluster == cluster && record.whole == whole
         };
-        if let Some(note) = self.noted.note.as_mut().filter(is_same) {
-            if (note.ready, note.committed) != (ready, self.committed) {
-                (note.ready, note.committed) = (ready, self.committed);
+        if let Some(record) = self.recorded.record.as_mut().filter(is_same) {
+            if (record.ready, record.committed) != (ready, self.committed) {
+                (record.ready, record.committed) = (ready, self.committed);
                 cx.store.note_progress(self.star, ready, self.committed);
             }
             return;
@@ -319,20 +339,20 @@ impl Replica {
         }
         let (version_floor, youngest) = (self.version_floor, self.sessions.youngest());
         let (life, base, committed) = (cx.config.incarnation, self.base, self.committed);
-        let note = Note { cluster, life, founded, epoch, base, ready, committed, version_floor, youngest, whole };
-        cx.store.note(self.star, &note);
-        (self.noted.note, self.noted.is_of_journal) = (Some(note), false);
+        let record = Note { cluster, life, founded, epoch, base, ready, committed, version_floor, youngest, whole };
+        cx.store.note(self.star, &record);
+        (self.recorded.record, self.recorded.is_from_journal) = (Some(record), false);
     }
 
-    /// Notes, before a write is applied, what must be known with it.
-    pub(crate) fn note_bounds<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    /// Records the version floor and the youngest client before a write is applied.
+    pub(crate) fn record_bounds<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let (version_floor, youngest) = (self.version_floor, self.sessions.youngest());
-        if let Some(note) = &mut self.noted.note
-            && (note.version_floor < version_floor || note.youngest < youngest)
+        if let Some(record) = &mut self.recorded.record
+            && (record.version_floor < version_floor || record.youngest < youngest)
         {
-            note.version_floor = note.version_floor.max(version_floor);
-            note.youngest = note.youngest.max(youngest);
-            cx.store.note_bounds(self.star, note.version_floor, note.youngest);
+            record.version_floor = record.version_floor.max(version_floor);
+            record.youngest = record.youngest.max(youngest);
+            cx.store.note_bounds(self.star, record.version_floor, record.youngest);
         }
     }
 }

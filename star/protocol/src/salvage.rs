@@ -78,7 +78,7 @@ impl Source {
     /// Takes the result of [`StarNode::recover_with_gaps`]. `name` is the server's likely name.
     /// `has_end` is false if the journal may lack its last writes without showing a gap.
     pub fn new(name: String, mut node: StarNode<MemoryStore>, recovered: Recovered, has_end: bool) -> Self {
-        node.each_replica(&mut crate::journal::Nobody, |replica, cx| {
+        node.each_replica(&mut crate::journal::NoEffects, |replica, cx| {
             if replica.log_repair.is_none() {
                 replica.begin_log_repair(cx, Fragments::default());
             }
@@ -114,7 +114,7 @@ fn last_valid(view: &View, epoch: Epoch) -> Seq {
     }
 }
 
-fn is_whole(replica: &Replica) -> bool {
+fn is_complete(replica: &Replica) -> bool {
     replica.ready >= replica.catch_up.goal
 }
 
@@ -163,7 +163,7 @@ impl<'a> Merged<'a> {
         let replicas = self.sources.iter().map(|source| source.replica(history.star)).enumerate();
         let has_data = |replica: &Replica| replica.committed.max(replica.catch_up.goal) > Seq(0);
         let rank = |replica: &Replica| {
-            (is_whole(replica), replica.journaled.taken_over >= history.history(), replica.committed)
+            (is_complete(replica), replica.journaled.taken_over >= history.history(), replica.committed)
         };
         replicas
             .filter(|(_, replica)| replica.view.founded == history.founded && has_data(replica))
@@ -214,7 +214,7 @@ impl<'a> Merged<'a> {
 
         let mut done = base.map_or(Seq(0), |base| base.committed);
         let mut is_base_uncertain =
-            base.is_some_and(|base| !is_whole(base) || base.journaled.taken_over < history.history());
+            base.is_some_and(|base| !is_complete(base) || base.journaled.taken_over < history.history());
         let mut missing = Vec::new();
         for ((seq, epoch), fragment) in writes {
             if seq > done && (epoch == latest || commits.is_committed(seq, epoch)) {

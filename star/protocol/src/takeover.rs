@@ -54,7 +54,7 @@ impl Replica {
             return self.adopt(cx, &nobodys);
         }
         // What it did in the view before is noted before anybody hears of it, whatever comes in the same turn.
-        self.note_turn(cx);
+        self.record_progress(cx);
         self.journaled.taken_over = self.taken_over();
         // The planner may still choose the log that this server has reported. So it stays as it is until the server joins again.
         let keeps_log = self.is_journal_in_doubt() && !is_named && !view.is_lost() && view.founded == self.view.founded;
@@ -64,18 +64,18 @@ impl Replica {
         } else if view.founded > self.view.founded && !may_keep {
             self.begin_anew(cx);
             if view.holders().any(|holder| holder == me) {
-                self.note_founding(cx, view);
+                self.record_creation(cx, view);
             }
         } else if resumed > self.view.resumed && self.view.exists() && !(view.is_lost() && self.is_in_doubt()) {
-            self.forget_what_was_not_resumed(cx);
+            self.discard_unresumed_order(cx);
         }
         // What a journal has after what was committed is the order only of a server that held the star all the time since. Who is
         // joining may have been away: then that is of an order which others have not gone on with. They say so when they are there.
         let comes_back =
-            cx.config.is_durable && !self.view.is_member(me) && !cx.config.slips(JournalBug::JoiningKeepsTail);
+            cx.config.is_durable && !self.view.is_member(me) && !cx.config.has_bug(JournalBug::JoiningKeepsTail);
         self.has_old_tail = (comes_back || self.has_old_tail) && view.joining.contains(&me);
         self.view = View { resumed, ..view.clone() };
-        if self.has_old_tail && cx.config.slips(JournalBug::TailForgotten) {
+        if self.has_old_tail && cx.config.has_bug(JournalBug::TailForgotten) {
             self.forget_old_tail(cx);
         }
         let leader = cx.shared.cluster.as_ref().and_then(|cluster| cluster.server(view.leader));
@@ -86,18 +86,18 @@ impl Replica {
         }
         self.installed = false;
         self.recount_promised(cx);
-        self.together.clear();
+        self.write_batch.clear();
         self.stamps_due.clear();
         self.ack_due = false;
         self.ack_awaited_by.clear();
-        self.hurried_by.clear();
+        self.urgent_ack_peers.clear();
         self.reports.clear();
         self.acked = view.members.iter().map(|member| (*member, Seq(0))).collect();
         self.peers = view.members.iter().copied().filter(|other| *other != me && view.is_member(me)).collect();
         let knows = |peer| cx.shared.cluster.as_ref()?.server(peer).map(|server| server.knows_letters);
-        self.peers_know_letters = self.peers.iter().all(|peer| knows(*peer) == Some(true));
+        self.peers_support_batches = self.peers.iter().all(|peer| knows(*peer) == Some(true));
         self.restart_catch_up(me);
-        self.note_view(me);
+        self.update_resumability(me);
         if cx.config.has_bug(Bug::SessionsLostAtTakeover) {
             self.sessions = Sessions::default();
         }
@@ -109,13 +109,13 @@ impl Replica {
             self.report(cx);
         } else {
             if view.is_lost() && cx.config.is_durable && !self.is_in_doubt() {
-                self.note_journal(cx, cx.shared.cluster_mark);
+                self.record_journal_progress(cx, cx.shared.cluster_mark);
             }
             if !self.is_in_doubt() {
                 self.leave(cx);
             }
             if view.is_lost() && !cx.config.is_durable {
-                self.may_be_resumed();
+                self.allow_resume();
             }
             self.tend_catch_up(cx);
         }
@@ -222,7 +222,7 @@ impl Replica {
             return self.fall_behind(cx, from);
         }
         self.replace_order(cx, from, stamps);
-        if !self.leader_acks || cx.config.slips(JournalBug::InstallIsAck) {
+        if !self.leader_acks || cx.config.has_bug(JournalBug::InstallIsAck) {
             self.count_ack(leader, self.base);
         }
         self.after_install(cx);
@@ -248,10 +248,10 @@ impl Replica {
             stamps.iter().for_each(|stamp| self.add_stamp(*stamp));
         }
         self.installed = true;
-        self.note_install(cx);
+        self.record_install(cx);
         self.recount_promised(cx);
         self.drop_stale(cx);
-        self.hold_for_all(cx);
+        self.schedule_ack_to_all(cx);
         self.advance_ready(cx);
         self.journal_taken_over(cx);
         // Only now, so that no reader sees a key clean that is dirty again a moment later.
@@ -266,7 +266,7 @@ impl Replica {
         self.journal_cut(cx, keep);
         let cut = self.log.cut_after(keep);
         for (seq, stamp) in (keep.0 + 1..).map(Seq).zip(&cut) {
-            self.take_stamp_back(cx.config.bug, seq, stamp);
+            self.take_stamp_back(cx.config.planted_bug(), seq, stamp);
         }
         self.ready = self.ready.min(keep);
         self.find_dirty();
@@ -369,9 +369,9 @@ impl Replica {
     /// The star's history begins anew with this view, because all copies of its objects were lost: what this server may
     /// still hold is of the history before.
     pub(crate) fn begin_anew<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        self.journal_anew(cx);
+        self.journal_reset(cx);
         self.leave(cx);
-        self.forget_note(cx);
+        self.clear_progress_record(cx);
         self.forget_objects(cx);
         cx.shared.promised_bytes -= self.promised_bytes;
         let (view, early, is_touched) = (self.view.clone(), std::mem::take(&mut self.early), self.is_touched);
@@ -382,7 +382,7 @@ impl Replica {
     /// This server is not a member any more: its clients must go elsewhere, and what it holds of the star is history.
     pub(crate) fn leave<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.forget_tail(cx, |_| true);
-        self.note_cut();
+        self.record_truncation();
         cx.shared.lists.give_up(self.star);
         let text = "this server is not a member of the key's star any more; try another server";
         let refusal = ResponseBody::error(ErrorCode::NotServing, text);

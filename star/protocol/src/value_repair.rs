@@ -28,7 +28,7 @@ use super::{
     replica::Replica,
 };
 
-/// For how long reads get the result of a repair that has failed, before the servers are asked again.
+/// How long reads get the error of a failed repair, before the other servers are asked again.
 const FAILURE_KEPT: Duration = Duration::from_secs(2);
 
 /// The most repairs that begin in a tick without a read that waits for them.
@@ -41,8 +41,8 @@ const PASS_PAUSE: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(crate) struct ValueRepairs {
     repairs: BTreeMap<Key, Repair>,
-    /// The questions of other servers that wait for this server's disk.
-    questions: Vec<(ServerId, Key, Version)>,
+    /// The requests of other servers that wait for this server's disk.
+    requests: Vec<(ServerId, Key, Version)>,
 }
 
 #[derive(Debug)]
@@ -52,10 +52,10 @@ struct Repair {
     /// The servers that are still to answer. The first one has been asked. Empty once the repair has failed.
     sources: VecDeque<ServerId>,
     /// The servers that have not answered, or may still find a copy.
-    silent: Vec<ServerId>,
+    unanswered: Vec<ServerId>,
     /// A sound copy has arrived, and the store had no space for it.
     lacks_space: bool,
-    /// When the latest question was sent, or the repair failed.
+    /// When the latest request was sent, or the repair failed.
     at: Time,
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct RepairPass {
 }
 
 impl ValueRepairs {
-    /// The keys for which no server has just supplied a copy.
+    /// Returns the keys whose repair has recently failed.
     pub(crate) fn failed(&self) -> Set<Key> {
         self.repairs.iter().filter(|(_, repair)| repair.sources.is_empty()).map(|(key, _)| key.clone()).collect()
     }
@@ -78,35 +78,35 @@ impl ValueRepairs {
 }
 
 impl Replica {
-    /// Has a damaged value repaired. Returns the refusal for its readers if that has failed.
+    /// Starts the repair of a damaged value, if none is running. Returns the error for its readers if the repair has failed.
     pub(crate) fn repair_value<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         key: &Key,
     ) -> Option<ResponseBody> {
-        // Before its registration a server does not know whom to ask.
+        // A server has no list of peers until it has registered.
         let (summary, cluster) = (cx.store.summary(key)?, cx.shared.cluster.clone()?);
         if self.value_repairs.repairs.get(key).is_none_or(|repair| repair.version != summary.version) {
             let others = cluster.present().filter(|server| server.id != cx.me() && server.level >= 1);
             let mut sources: Vec<ServerId> = others.map(|server| server.id).collect();
             sources.sort_by_key(|id| (!self.view.is_member(*id), !self.view.learners.contains(id)));
             let (version, value_bytes) = (summary.version, summary.value_bytes as u32);
-            let (sources, silent) = (sources.into(), Vec::new());
-            let repair = Repair { version, value_bytes, sources, silent, lacks_space: false, at: cx.now };
+            let (sources, unanswered) = (sources.into(), Vec::new());
+            let repair = Repair { version, value_bytes, sources, unanswered, lacks_space: false, at: cx.now };
             self.value_repairs.repairs.insert(key.clone(), repair);
             self.ask_for_value(cx, key);
         }
         let repair = self.value_repairs.repairs.get(key).filter(|repair| repair.sources.is_empty())?;
         let released =
             cluster.present().filter(|server| server.level == 0 && server.id != cx.me()).map(|server| server.id);
-        let silent = cluster.names(repair.silent.iter().copied().chain(released));
+        let unanswered = cluster.names(repair.unanswered.iter().copied().chain(released));
         let (code, reason) = if repair.lacks_space {
             (ErrorCode::NotServing, "it has no space for the sound copy. Try another server".into())
         } else if cx.store.is_searching_for(key) {
             (ErrorCode::NotServing, "it is still searching its files for a copy. Try again".into())
-        } else if !silent.is_empty() {
+        } else if !unanswered.is_empty() {
             let advice = "Try again once they run, or write the object again";
-            (ErrorCode::NotServing, format!("these servers have not answered with their copy: {silent}. {advice}"))
+            (ErrorCode::NotServing, format!("these servers have not answered with their copy: {unanswered}. {advice}"))
         } else {
             let advice = "Write the object again, for example from a backup, or delete it";
             (ErrorCode::Damaged, format!("no other server has a readable copy. {advice}"))
@@ -123,7 +123,7 @@ impl Replica {
         }
     }
 
-    /// The server that was asked has no copy, or has not answered.
+    /// Asks the next server, because the last one has no copy or has timed out.
     fn ask_next_source<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, key: &Key) {
         let Some(repair) = self.value_repairs.repairs.get_mut(key) else { return };
         repair.sources.pop_front();
@@ -145,11 +145,11 @@ impl Replica {
         let tail = match cx.store.value_fault(&key) {
             _ if !has_version => None,
             Some(ValueFault::Damaged) if !cx.store.is_searching_for(&key) => None,
-            Some(_) => return, // The copy may be sound, so the asker must not take it for lost.
+            Some(_) => return, // The copy may be sound, so the requester must not treat it as lost.
             None if cx.store.missing_bytes(&key, false) > 0 => {
-                let question = (from, key, version);
-                if !self.value_repairs.questions.contains(&question) {
-                    self.value_repairs.questions.push(question);
+                let request = (from, key, version);
+                if !self.value_repairs.requests.contains(&request) {
+                    self.value_repairs.requests.push(request);
                 }
                 return;
             }
@@ -159,17 +159,17 @@ impl Replica {
         cx.effects.send(from, &Message { tail: tail.unwrap_or_default(), ..self.message(body) });
     }
 
-    /// Answers the questions of other servers for values that have come from the disk.
-    pub(crate) fn answer_value_questions<S: Store, E: Effects<Message>>(
+    /// Answers the requests of other servers for values that have been read from disk.
+    pub(crate) fn answer_value_requests<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         keys: &Set<Key>,
     ) {
-        let fetched: Vec<_> = self.value_repairs.questions.extract_if(.., |(_, key, _)| keys.contains(key)).collect();
+        let fetched: Vec<_> = self.value_repairs.requests.extract_if(.., |(_, key, _)| keys.contains(key)).collect();
         fetched.into_iter().for_each(|(from, key, version)| self.on_ask_value(cx, from, key, version));
     }
 
-    /// Another server answers with its copy, or without one.
+    /// Handles another server's reply, with or without a copy.
     pub(crate) fn on_value<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
@@ -189,7 +189,7 @@ impl Replica {
         }
         // A learner searches its value files once it has copied the key.
         if self.view.learners.contains(&from) {
-            repair.silent.push(from);
+            repair.unanswered.push(from);
         }
         self.ask_next_source(cx, key);
     }
@@ -202,7 +202,7 @@ impl Replica {
         for (key, repair) in repairs {
             let is_late = cx.now.since(repair.at) >= patience(cx.config.repair_after, 3, repair.value_bytes);
             if let Some(source) = repair.sources.front().filter(|_| is_late) {
-                repair.silent.push(*source);
+                repair.unanswered.push(*source);
                 late.push(key.clone());
             }
         }

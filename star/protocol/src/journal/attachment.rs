@@ -1,4 +1,6 @@
-//! A star whose log is damaged is *detached* from the journal: its state no longer follows from the records.
+//! Detaches a star with a damaged log from the journal, and attaches it again with a snapshot.
+//!
+//! The state of a *detached* star no longer follows from the journal's records.
 //!
 //! The journal gets no record of such a star and keeps all its files, which may hold the last copy of some writes. The server
 //! acknowledges nothing of the star. Once the star is repaired, or other servers hold it, a new snapshot attaches it again.
@@ -35,7 +37,7 @@ impl Attachment {
         matches!(self, Self::Requested(_) | Self::Snapshotting)
     }
 
-    /// Where the records of a star end that gets no more of them.
+    /// Returns where the records end, if the star is detached and that is known.
     pub(super) fn frozen(self) -> Option<Position> {
         match self {
             Self::Detached(position) | Self::Requested(position) => position,
@@ -77,7 +79,7 @@ impl Replica {
         !self.view.members.is_empty() && self.view.last_holders.is_empty()
     }
 
-    /// Whether the damaged files can hold nothing that is needed: this server has the whole star, or running servers have.
+    /// Whether the damaged files can hold nothing that is needed: this server has the complete star, or running servers have.
     fn may_replace_files<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
         let (me, View { learners, .. }) = (cx.me(), &self.view);
         if learners.contains(&me) {
@@ -89,7 +91,7 @@ impl Replica {
         self.view.is_member(me) || (self.is_served() && record.is_some_and(is_withdrawn))
     }
 
-    /// A snapshot of the star begins. Returns false if the star may not have one.
+    /// Prepares the star for a snapshot. Returns false if it must not have one.
     pub(super) fn attach_for_snapshot<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) -> bool {
         if let Attachment::Requested(frozen) = self.attachment {
             self.attachment = Attachment::Snapshotting;
@@ -104,8 +106,8 @@ impl Replica {
         self.attachment.is_writing()
     }
 
-    /// Another server has committed a write that this holder lacks, so its journal was cut short. It serves the star no longer, and
-    /// its next start finds the star damaged.
+    /// Stops serving the star, because another server has committed a write that this holder lacks: its journal was truncated. The next
+    /// start finds the star damaged.
     pub(crate) fn fail_as_behind<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.leave(cx);
         self.write(cx, Change::Detached, &[]);

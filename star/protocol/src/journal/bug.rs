@@ -1,45 +1,47 @@
-//! Mistakes with the journal that can be planted.
+//! Journal bugs that tests and the simulator can plant.
 
-/// A mistake with the journal that can be planted, to see that the checks find it.
+/// A journal bug that can be planted, to prove that the checks find it.
+///
+/// It has an effect only with the cargo feature `planted-bugs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JournalBug {
-    /// An ack tells what is ready, whether it is on disk or not.
+    /// An ack reports what is ready, even if it is not on disk.
     AckBeforeSync,
-    /// A stamp still counts as the ack of the leader, which has not synced it.
+    /// A stamp counts as the leader's ack although the leader has not synced it.
     StampIsAck,
-    /// The order with which a leader begins an epoch still counts as its ack.
+    /// The `Install` with which a leader begins an epoch counts as its ack.
     InstallIsAck,
     /// A server counts its own ack before it has synced.
     OwnAckBeforeSync,
-    /// A server that greets another one says what is ready, whether it is on disk or not.
+    /// A `Hello`, or the reply to one, reports what is ready, even if it is not on disk.
     GreetingBeforeSync,
-    /// A joining member asks to serve before what it was waited for is on disk.
+    /// A joining member asks to serve before the base of its view is on disk.
     ServesBeforeSync,
-    /// A server that starts again knows no results of requests.
+    /// A restarted server has lost the results of requests.
     ResultsNotInJournal,
-    /// A server that starts again does not know how high the versions of deleted keys were.
+    /// A restarted server has lost the highest version of deleted keys.
     FloorNotInJournal,
-    /// A server that starts again takes only what was committed from its journal, not what it has acked.
+    /// A restarted server recovers only the committed writes, not all that it has acknowledged.
     ReadyNotInJournal,
-    /// A server that starts again takes what it has acked for committed.
+    /// A restarted server treats all writes that it has acknowledged as committed.
     ReadyTakenForCommitted,
-    /// A server that starts again takes its own writes of before for writes whose clients still wait.
+    /// A restarted server treats its earlier writes as if their clients were still waiting.
     OwnWritesStayOwn,
-    /// What a server copies from others is in no journal, but how far it has come is.
+    /// The journal records the progress of a catch-up, but not the copied objects.
     CopiesNotInJournal,
-    /// A server that starts again as a joining member goes on with all that is in its journal.
+    /// A server that restarts as a joining member keeps the uncommitted tail of its journal.
     JoiningKeepsTail,
-    /// A server that joins a star again, or says what it has of one without members, forgets first what is not known to be committed.
+    /// A server discards the writes not known to be committed before it rejoins a star, or reports its copy of a star without members.
     TailForgotten,
-    /// A learner that starts again does not know how far its sources were.
+    /// A restarted learner has lost the seq that its sources had reached.
     GoalNotInJournal,
     /// A snapshot has no results of requests.
     SnapshotLacksResults,
-    /// A server that starts from a snapshot takes what it had copied by then for older than its order.
+    /// A server that starts from a snapshot assumes that no object it had copied is newer than its committed seq.
     CopiesTakenForOld,
-    /// A journal that lacks its end counts again before its server has a place in the cluster.
+    /// A journal that may have lost its tail is trusted again before its server has registered.
     SettledBeforeJoined,
-    /// A server that starts again goes on in the epochs in which it was; shows only together with the agent's mistake of this name.
+    /// A restarted server continues in its old epochs. Detectable only together with the agent's bug of this name.
     SameEpochAgain,
     /// A replay continues after a gap, whatever the star has lost in it.
     GapIgnored,
@@ -52,7 +54,7 @@ pub enum JournalBug {
 }
 
 impl JournalBug {
-    /// All that show by themselves.
+    /// All bugs that are detectable on their own.
     pub const ALL: [Self; 22] = [
         Self::GapIgnored,
         Self::MissingFragmentSkipped,

@@ -1,7 +1,7 @@
 //! Fragments: writes of a star that a damaged log still has, but cannot apply because earlier ones are missing.
 //!
-//! Each is named by its seq and by the epoch in whose order it stood. That pair names one write at all servers. So the fragments of
-//! several servers can be merged, and each fills the gaps of the others.
+//! A fragment is identified by its seq and the epoch that ordered it. That pair identifies the same write at all servers, so the fragments
+//! of several servers can be merged to fill each other's gaps.
 
 use std::{collections::BTreeMap, ops::Bound};
 

@@ -1,6 +1,6 @@
-//! Positions: each batch ends with how far the stars' logs reach.
+//! Ends each journal batch with *positions*: records of how far the stars' logs reach.
 //!
-//! After a gap in the log they tell which stars have lost records, which seqs the later writes have, and where each log ends.
+//! After a gap in the log, they show which stars have lost records, which seqs the later writes have, and where each log ends.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use star_core::{
 use super::{Journal, Record};
 use crate::{node::StarNode, replica::Replica};
 
-/// Each batch has the positions of so many stars in rotation, beside those of the stars that it changes.
+/// The number of stars whose positions each batch includes in rotation, in addition to the stars that it changes.
 const ROTATED: usize = 16;
 
 /// The least time between two checkpoints.
@@ -36,9 +36,9 @@ pub(crate) struct Position {
 /// What a replica counts for its [`Position`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Tally {
-    /// See [`Position::records`].
+    /// The number of the star's records that the journal has received.
     pub(super) records: u64,
-    /// See [`LogEnd::epoch`].
+    /// The epoch whose order the log follows ([`LogEnd::epoch`]).
     pub(crate) order: Epoch,
     /// The last turn with a record of the star.
     pub(super) turn: u64,
@@ -71,18 +71,18 @@ impl Replica {
         }
     }
 
-    /// The store has objects of the star that no record of the journal explains.
+    /// Records that the store has objects of the star that no journal record explains.
     pub(crate) fn mark_discontinuity(&mut self) {
         self.tally.records += DISCONTINUITY;
     }
 }
 
 impl Journal {
-    pub(super) fn add_positions(&mut self, run: Incarnation, positions: &[Position]) {
+    pub(super) fn add_positions(&mut self, incarnation: Incarnation, positions: &[Position]) {
         for at in 0..self.earlier.len() {
             self.add(&Record::Run(self.earlier[at]), &[]);
         }
-        self.add(&Record::Positions(run, positions.into()), &[]);
+        self.add(&Record::Positions(incarnation, positions.into()), &[]);
     }
 }
 

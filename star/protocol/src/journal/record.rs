@@ -1,4 +1,4 @@
-//! What a journal holds, and how the record of a write comes into it: that is what servers write down most.
+//! The journal's record types, and a fast encoder for the most frequent one: the record of a write.
 
 use std::borrow::Cow;
 
@@ -13,62 +13,62 @@ use star_core::{
 
 use super::{
     position::Position,
-    snapshot::{Moment, State},
+    snapshot::{SnapshotId, State},
 };
 use crate::message::{Changes, Operation, Outcome, PassOn, Stamp, WriteHead};
 
-/// One record. The bytes of values follow it.
+/// A journal record. The bytes of its values follow it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Record<'a> {
-    /// A run of the server begins.
+    /// An incarnation of the server starts.
     Run(Incarnation),
     /// The cluster's state that the server acts on, as the control plane has it.
     Cluster(Cow<'a, [u8]>),
     /// A change of one star.
     Star(StarId, Change<'a>),
-    /// The end of a turn of this run, and how far the logs of some stars reach then.
+    /// The end of a turn of this incarnation, with the log positions of some stars.
     Positions(Incarnation, Cow<'a, [Position]>),
 }
 
-/// What has changed at a replica.
+/// A change of one replica.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Change<'a> {
-    /// It acts in this epoch, in the history that was founded in that one, or went on with a store. Said again: it has all that came
-    /// before.
+    /// The replica acts in `epoch`, in the history that was created in epoch `founded` or `resumed` from a store. A second record of the
+    /// same epoch means that the replica holds all writes that preceded it.
     Epoch { epoch: Epoch, founded: Epoch, resumed: Option<Resumed> },
-    /// Nothing that it held counts any more: the star was founded anew.
+    /// The star was reset. All earlier data is void.
     Anew,
-    /// What it held of the order after this seq is not in the order.
+    /// The log is truncated after this seq.
     CutAfter(Seq),
-    /// It is ready for the next write.
+    /// The next write is ready.
     Ready(Stamp, Option<Cow<'a, WriteHead>>),
     /// Everything up to this seq is committed.
     Committed(Seq),
-    /// Others know the order to be committed up to this seq. It gets what it lacks of that another way.
+    /// Other servers have committed up to this seq. The replica gets the missing writes by catch-up.
     FellBehind(Seq),
-    /// It does not know any more of which seq its objects are.
+    /// The replica's objects no longer correspond to a known seq.
     OrderForgotten,
-    /// It has taken over a part of what another server holds; what it had before of that.
+    /// A catch-up reply was applied: the catch-up position before it, and the reply.
     Copied(Option<Since>, Cow<'a, Changes>),
-    /// With that it holds the star as it was at this seq.
+    /// Catch-up is complete: the replica holds the star as of this seq.
     Exact(Seq),
-    /// Here a snapshot was taken.
-    Snapshot(Moment),
-    /// The snapshot itself, but for its objects and for what was not committed.
+    /// A snapshot was taken at this point.
+    Snapshot(SnapshotId),
+    /// The state in a snapshot, without objects and uncommitted writes.
     State(Box<State>),
-    /// Its state no longer follows from the records before.
+    /// The replica's state no longer follows from the earlier records.
     Detached,
-    /// Its log follows a later order from now on. The order of this epoch is committed up to this seq.
+    /// The log follows a later epoch's order from now on. The order of this epoch is committed up to this seq.
     Superseded(Epoch, Seq),
 }
 
-/// The places of kinds among their like, as they stand before what they hold.
+/// Variant indices, which postcard writes before a variant's fields.
 const STAR: u8 = 2;
 const READY: u8 = 3;
 const COUNTED: u8 = 0;
 const NO: u8 = 0;
 
-/// Appends [`Change::Ready`], the same bytes in a third of the time.
+/// Appends a [`Change::Ready`] record. Produces the same bytes as postcard; for common writes in a third of the time.
 pub(super) fn put_ready(star: StarId, stamp: &Stamp, head: Option<&WriteHead>, out: &mut Vec<u8>) {
     if let Some(head) = head
         && let Outcome::Written(version) = stamp.outcome
@@ -76,66 +76,67 @@ pub(super) fn put_ready(star: StarId, stamp: &Stamp, head: Option<&WriteHead>, o
         && head.condition == Condition::Always
         && head.pass_on == PassOn::No
     {
-        let mut line = Line::behind(out, NUMBERS_BYTES_MAX + head.key.len());
-        line.put(STAR);
-        line.put_number(star.0.into());
-        line.put(READY);
-        line.put_number(stamp.write.origin.0.into());
-        line.put_number(stamp.write.number);
-        line.put(NO);
-        line.put_number(version.0);
-        line.put(stamp.repeat.into());
-        line.put(1);
-        line.put_number(head.id.origin.0.into());
-        line.put_number(head.id.number);
-        line.put(COUNTED);
-        line.put_number(client.born);
-        line.put_number(client.draw.into());
-        line.put_number(number);
-        line.put_number(behind);
-        line.put_text(head.key.as_str());
+        let mut encoder = RecordEncoder::append_to(out, OVERHEAD_BYTES_MAX + head.key.len());
+        encoder.put(STAR);
+        encoder.put_varint(star.0.into());
+        encoder.put(READY);
+        encoder.put_varint(stamp.write.origin.0.into());
+        encoder.put_varint(stamp.write.number);
+        encoder.put(NO);
+        encoder.put_varint(version.0);
+        encoder.put(stamp.repeat.into());
+        encoder.put(1);
+        encoder.put_varint(head.id.origin.0.into());
+        encoder.put_varint(head.id.number);
+        encoder.put(COUNTED);
+        encoder.put_varint(client.born);
+        encoder.put_varint(client.draw.into());
+        encoder.put_varint(number);
+        encoder.put_varint(behind);
+        encoder.put_str(head.key.as_str());
         match head.operation {
-            Operation::Set(Encoding::Raw) => [0, 0, NO].into_iter().for_each(|byte| line.put(byte)),
-            Operation::Set(Encoding::Json) => [0, 1, NO].into_iter().for_each(|byte| line.put(byte)),
-            Operation::Delete => [1, NO].into_iter().for_each(|byte| line.put(byte)),
+            Operation::Set(Encoding::Raw) => [0, 0, NO].into_iter().for_each(|byte| encoder.put(byte)),
+            Operation::Set(Encoding::Json) => [0, 1, NO].into_iter().for_each(|byte| encoder.put(byte)),
+            Operation::Delete => [1, NO].into_iter().for_each(|byte| encoder.put(byte)),
         }
-        line.put_number(head.value_bytes.into());
-        line.put_number(head.behind);
-        line.put(NO);
-        let unused = line.room.len() - line.end;
+        encoder.put_varint(head.value_bytes.into());
+        encoder.put_varint(head.behind);
+        encoder.put(NO);
+        let unused = encoder.buffer.len() - encoder.end;
         return out.truncate(out.len() - unused);
     }
     to_postcard(&Record::Star(star, Change::Ready(*stamp, head.map(Cow::Borrowed))), out);
 }
 
-/// All of [`Change::Ready`] but the key has room in so many bytes.
-const NUMBERS_BYTES_MAX: usize = 112;
+/// An upper bound on the size of a [`Change::Ready`] record without its key.
+const OVERHEAD_BYTES_MAX: usize = 112;
 
-/// A record, written where it stays: a copy of bytes that were just stored one by one would wait for all earlier stores.
-struct Line<'a> {
-    room: &'a mut [u8],
+/// An encoder that writes directly into the output buffer. Copying bytes that were just stored one by one would stall until all earlier
+/// stores complete.
+struct RecordEncoder<'a> {
+    buffer: &'a mut [u8],
     end: usize,
 }
 
 #[allow(clippy::inline_always, reason = "`end` stays in a register only if nothing is called with it")]
-impl<'a> Line<'a> {
+impl<'a> RecordEncoder<'a> {
     #[inline(always)]
-    fn behind(out: &'a mut Vec<u8>, bytes_max: usize) -> Self {
+    fn append_to(out: &'a mut Vec<u8>, bytes_max: usize) -> Self {
         let begin = out.len();
         out.resize(begin + bytes_max, 0);
-        Self { room: &mut out[begin..], end: 0 }
+        Self { buffer: &mut out[begin..], end: 0 }
     }
 
     #[inline(always)]
     fn put(&mut self, byte: u8) {
-        self.room[self.end] = byte;
+        self.buffer[self.end] = byte;
         self.end += 1;
     }
 
-    /// Seven bits a byte, the lowest first. Eight bytes take one store: the processor has room for few stores that wait.
+    /// Writes a varint: seven bits per byte, lowest first. Eight bytes take one store, because the CPU's store buffer is small.
     #[inline(always)]
-    fn put_number(&mut self, number: u64) {
-        const MORE: u64 = 0x8080_8080_8080_8080;
+    fn put_varint(&mut self, number: u64) {
+        const CONTINUE: u64 = 0x8080_8080_8080_8080;
         if number < 0x80 {
             return self.put(number as u8);
         }
@@ -143,21 +144,21 @@ impl<'a> Line<'a> {
         let quarters = halves & 0x3fff_0000_3fff | halves << 2 & 0x3fff_0000_3fff_0000;
         let spread = quarters & 0x007f_007f_007f_007f | quarters << 1 & 0x7f00_7f00_7f00_7f00;
         let bytes = number.ilog2() as usize / 7 + 1;
-        let room = &mut self.room[self.end..][..10];
+        let target = &mut self.buffer[self.end..][..10];
         if bytes <= 8 {
-            room[..8].copy_from_slice(&(spread | MORE >> (72 - 8 * bytes)).to_le_bytes());
+            target[..8].copy_from_slice(&(spread | CONTINUE >> (72 - 8 * bytes)).to_le_bytes());
         } else {
-            room[..8].copy_from_slice(&(spread | MORE).to_le_bytes());
-            // The highest bit says itself whether a tenth byte counts.
-            room[8..].copy_from_slice(&[(number >> 56) as u8, 1]);
+            target[..8].copy_from_slice(&(spread | CONTINUE).to_le_bytes());
+            // Bit 63 doubles as the continuation bit of the ninth byte.
+            target[8..].copy_from_slice(&[(number >> 56) as u8, 1]);
         }
         self.end += bytes;
     }
 
     #[inline(always)]
-    fn put_text(&mut self, text: &str) {
-        self.put_number(text.len() as u64);
-        self.room[self.end..][..text.len()].copy_from_slice(text.as_bytes());
+    fn put_str(&mut self, text: &str) {
+        self.put_varint(text.len() as u64);
+        self.buffer[self.end..][..text.len()].copy_from_slice(text.as_bytes());
         self.end += text.len();
     }
 }
@@ -172,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_is_put_down_as_postcard_puts_it() {
+    fn the_fast_encoder_matches_postcard() {
         let id = WriteId { origin: ServerId(2), number: (7 << 60) + 3 };
         let counted = |number| {
             let client = ClientId { born: number, draw: number as u32 };
@@ -217,16 +218,16 @@ mod tests {
         {
             for star in [0, 127, 128, 1023].map(StarId) {
                 let stamp = Stamp { write: id, outcome, repeat };
-                let (mut put, mut wanted) = (Vec::new(), Vec::new());
-                put_ready(star, &stamp, head.as_ref(), &mut put);
-                to_postcard(&Record::Star(star, Change::Ready(stamp, head.as_ref().map(Cow::Borrowed))), &mut wanted);
-                assert_eq!(put, wanted, "{stamp:?} {head:?}");
+                let (mut encoded, mut expected) = (Vec::new(), Vec::new());
+                put_ready(star, &stamp, head.as_ref(), &mut encoded);
+                to_postcard(&Record::Star(star, Change::Ready(stamp, head.as_ref().map(Cow::Borrowed))), &mut expected);
+                assert_eq!(encoded, expected, "{stamp:?} {head:?}");
             }
         }
     }
 
     #[test]
-    fn the_longest_numbers_have_room() {
+    fn the_largest_field_values_fit_the_buffer() {
         let id = WriteId { origin: ServerId(u16::MAX), number: u64::MAX };
         let client = ClientId { born: u64::MAX, draw: u32::MAX };
         let head = WriteHead {
@@ -240,9 +241,9 @@ mod tests {
             pass_on: PassOn::No,
         };
         let stamp = Stamp { write: id, outcome: Outcome::Written(Version(u64::MAX)), repeat: false };
-        let (mut put, mut wanted) = (vec![1], vec![1]);
-        put_ready(StarId(u16::MAX), &stamp, Some(&head), &mut put);
-        to_postcard(&Record::Star(StarId(u16::MAX), Change::Ready(stamp, Some(Cow::Owned(head)))), &mut wanted);
-        assert_eq!(put, wanted);
+        let (mut encoded, mut expected) = (vec![1], vec![1]);
+        put_ready(StarId(u16::MAX), &stamp, Some(&head), &mut encoded);
+        to_postcard(&Record::Star(StarId(u16::MAX), Change::Ready(stamp, Some(Cow::Owned(head)))), &mut expected);
+        assert_eq!(encoded, expected);
     }
 }

@@ -10,7 +10,7 @@ use star_core::{
     store::{Hint, Store},
 };
 
-use super::{Change, JournalBug, Journaled};
+use super::{Change, JournalBug, JournalProgress};
 use crate::{
     context::Context,
     message::{Message, Operation, Stamp, WriteHead},
@@ -79,7 +79,7 @@ impl Replica {
                 place
             });
             let (received_bytes, epoch) = (head.value_bytes, self.view.epoch);
-            // Its client has gone with the run that took it.
+            // The client's connection ended with the incarnation that accepted the write.
             let (is_own, seq, hint, asker, said_at, repeats) = (false, None, Hint::default(), None, cx.now, 0);
             let write = Buffered { head, place, received_bytes, seq, hint, epoch, is_own, asker, said_at, repeats };
             self.buffer.insert(write);
@@ -92,34 +92,34 @@ impl Replica {
     }
 
     /// Ends the replay. The replica then waits for a view that is newer than any of an earlier incarnation.
-    pub(super) fn recovered<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        if cx.config.slips(JournalBug::ReadyNotInJournal) {
+    pub(super) fn finish_replay<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        if cx.config.has_bug(JournalBug::ReadyNotInJournal) {
             self.redo(cx, Change::CutAfter(self.committed), &[]);
         }
-        if cx.config.slips(JournalBug::ReadyTakenForCommitted) {
+        if cx.config.has_bug(JournalBug::ReadyTakenForCommitted) {
             self.commit_to(cx, self.ready);
         }
-        if cx.config.slips(JournalBug::ResultsNotInJournal) {
+        if cx.config.has_bug(JournalBug::ResultsNotInJournal) {
             self.sessions = Sessions::default();
         }
-        if cx.config.slips(JournalBug::FloorNotInJournal) {
+        if cx.config.has_bug(JournalBug::FloorNotInJournal) {
             self.version_floor = star_core::ids::Version(0);
         }
-        if cx.config.slips(JournalBug::OwnWritesStayOwn) {
+        if cx.config.has_bug(JournalBug::OwnWritesStayOwn) {
             let me = cx.me();
             self.buffer.values_mut().filter(|write| write.head.id.origin == me).for_each(|write| write.is_own = true);
         }
-        if cx.config.slips(JournalBug::GoalNotInJournal) {
+        if cx.config.has_bug(JournalBug::GoalNotInJournal) {
             self.catch_up.forget();
         }
         self.catch_up = self.catch_up.after_restart();
         let View { star, mut epoch, founded, resumed, .. } = self.view;
-        if cx.config.slips(JournalBug::SameEpochAgain) {
+        if cx.config.has_bug(JournalBug::SameEpochAgain) {
             epoch = Epoch(epoch.0.saturating_sub(1));
         }
         self.view = View { star, epoch, founded, resumed, ..View::default() };
         let taken_over = self.journaled.taken_over;
-        self.journaled = Journaled { committed: self.committed, taken_over, ..Journaled::default() };
+        self.journaled = JournalProgress { committed: self.committed, taken_over, ..JournalProgress::default() };
         self.missing.clear();
         cx.store.set_serving(self.star, false);
     }

@@ -1,4 +1,4 @@
-//! The replay of one star's records from a log that may have gaps.
+//! Replays one star's records from a log that may have gaps.
 //!
 //! Records are applied up to the first gap in which the star has lost one. What follows becomes [fragments](super::fragments).
 
@@ -8,7 +8,7 @@ use super::{
     Attachment, Change, JournalBug,
     fragments::Collector,
     position::{DISCONTINUITY, Position},
-    snapshot::Moment,
+    snapshot::SnapshotId,
 };
 use crate::{context::Context, message::Message, replica::Replica};
 
@@ -17,8 +17,8 @@ enum Mode {
     /// No record is missing so far.
     #[default]
     Applying,
-    /// The records up to this moment are in the star's snapshot.
-    Skipping(Moment),
+    /// The records up to this snapshot's marker are already in the snapshot.
+    Skipping(SnapshotId),
     /// After a gap. The next position tells whether the star had records in it.
     Unsure,
     /// Records are missing.
@@ -42,12 +42,12 @@ pub(super) struct StarReplay<'b> {
 
 impl<'b> StarReplay<'b> {
     /// Continues after a snapshot. `position`: the one that the snapshot has.
-    pub(super) fn after_snapshot(moment: Moment, position: Option<Position>) -> Self {
+    pub(super) fn after_snapshot(snapshot: SnapshotId, position: Option<Position>) -> Self {
         let records = position.map_or(DISCONTINUITY, |position| position.records);
-        Self { mode: Mode::Skipping(moment), records, is_counted: position.is_some(), ..Self::default() }
+        Self { mode: Mode::Skipping(snapshot), records, is_counted: position.is_some(), ..Self::default() }
     }
 
-    /// One or more batches are missing here.
+    /// Handles a gap: one or more batches are missing at this point.
     pub(super) fn take_gap(&mut self) {
         self.end = None;
         self.collector.take_gap();
@@ -67,7 +67,7 @@ impl<'b> StarReplay<'b> {
         value: &'b [u8],
     ) {
         match (self.mode, &change) {
-            (Mode::Skipping(moment), Change::Snapshot(here)) if *here == moment => {
+            (Mode::Skipping(snapshot), Change::Snapshot(here)) if *here == snapshot => {
                 self.mode = Mode::Applying;
                 self.pending.clear();
             }
@@ -85,25 +85,27 @@ impl<'b> StarReplay<'b> {
         }
     }
 
-    /// The error says that records are missing where the log shows no gap.
+    /// Checks the count of replayed records against a position. Fails if records are missing although the log shows no gap.
     pub(super) fn take_position<S: Store, E: Effects<Message>>(
         &mut self,
         replica: &mut Replica,
         cx: &mut Context<'_, S, E>,
-        (run, position): (Incarnation, Position),
+        (incarnation, position): (Incarnation, Position),
     ) -> Result<(), String> {
         let is_complete = self.records + self.pending.len() as u64 == position.records;
         match self.mode {
             // Counts do not compare with those of an earlier incarnation: the snapshot's may have lost the end of the log.
-            Mode::Skipping(moment) if self.is_counted && (run < moment.run || position.records < self.records) => {
+            Mode::Skipping(snapshot)
+                if self.is_counted && (incarnation < snapshot.run || position.records < self.records) =>
+            {
                 self.pending.clear();
                 return Ok(());
             }
             // The batch in which the snapshot was taken is lost.
             Mode::Skipping(_) if self.is_counted && position.records == self.records => self.mode = Mode::Applying,
-            Mode::Unsure if is_complete || cx.config.slips(JournalBug::GapIgnored) => self.mode = Mode::Applying,
+            Mode::Unsure if is_complete || cx.config.has_bug(JournalBug::GapIgnored) => self.mode = Mode::Applying,
             Mode::Skipping(_) | Mode::Unsure => self.mode = Mode::Collecting,
-            Mode::Applying if self.is_counted && !is_complete && cx.config.journal_bug.is_none() => {
+            Mode::Applying if self.is_counted && !is_complete && cx.config.planted_journal_bug().is_none() => {
                 let star = position.star;
                 return Err(format!(
                     "its log lacks records of star {star} that only a lost snapshot had. Move it away"
@@ -125,7 +127,7 @@ impl<'b> StarReplay<'b> {
         Ok(())
     }
 
-    /// The log ends. A star that has lost records is detached.
+    /// Finishes the replay at the end of the log. A star that has lost records is detached.
     pub(super) fn finish<S: Store, E: Effects<Message>>(
         self,
         replica: &mut Replica,

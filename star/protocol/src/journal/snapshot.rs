@@ -1,6 +1,6 @@
-//! A star as it is at the end of one turn: with it a journal needs nothing of that star from before.
+//! Takes a snapshot of a star at the end of a turn. It makes the star's earlier journal records unnecessary.
 //!
-//! The store keeps the objects ([`Store::begin_snapshot`]). This is all the rest that a restart must know, as records.
+//! The store saves the objects ([`Store::begin_snapshot`]). This module encodes all other state that a restart needs, as records.
 
 use serde::{Deserialize, Serialize};
 use star_core::{
@@ -18,19 +18,19 @@ use crate::{
     context::Context,
     message::{Evicted, Message, Remembered},
     node::StarNode,
-    recent::Recent,
+    recent_changes::RecentChanges,
     replica::Replica,
     sessions::Sessions,
 };
 
-/// Names a snapshot: the turn at whose end it was taken. In the journal it stands where the snapshot belongs.
+/// A snapshot's id: the turn at whose end it was taken. The log has a marker with this id at that point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Moment {
+pub(super) struct SnapshotId {
     pub(super) run: Incarnation,
     turn: u64,
 }
 
-/// A replica without its objects, and without the writes that are not committed.
+/// A replica's state, without its objects and uncommitted writes.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct State {
     epoch: Epoch,
@@ -45,10 +45,10 @@ pub(super) struct State {
 
 impl Replica {
     pub(super) fn state(&self, config: &NodeConfig) -> State {
-        // What a copy brought of later requests has no place in the order here yet.
+        // Results of later requests that came by catch-up have no position in this server's order yet.
         let last = if self.ready == self.committed { Seq(u64::MAX) } else { self.committed };
         let mut remembered = self.sessions.changes(Seq(0), last);
-        if config.slips(JournalBug::SnapshotLacksResults) {
+        if config.has_bug(JournalBug::SnapshotLacksResults) {
             remembered.clear();
         }
         let View { epoch, founded, resumed, .. } = self.view;
@@ -64,38 +64,38 @@ impl Replica {
         }
     }
 
-    /// Begins as the star was, with its objects in the store.
+    /// Restores the state of a snapshot whose objects are already in the store.
     pub(super) fn redo_state<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, state: State) {
         let State { epoch, founded, resumed, committed, version_floor, goal, remembered, evicted } = state;
         (self.view.epoch, self.view.founded, self.view.resumed) = (epoch, founded, resumed);
         (self.committed, self.ready, self.log) = (committed, committed, Log::after(committed));
         (self.version_floor, self.catch_up.goal) = (version_floor, goal);
-        // What was copied may be newer than the order, and which objects that were is not in the snapshot.
-        let is_old = cx.config.slips(JournalBug::CopiesTakenForOld);
-        self.recent = Recent::after(if is_old { committed } else { committed.max(goal) });
+        // Copied objects may be newer than the committed seq, and the snapshot does not record which ones.
+        let is_old = cx.config.has_bug(JournalBug::CopiesTakenForOld);
+        self.recent = RecentChanges::after(if is_old { committed } else { committed.max(goal) });
         self.sessions = Sessions::default();
         self.sessions.take(cx.now, remembered, evicted, cx.config.sessions_max);
     }
 }
 
 impl<S: Store> StarNode<S> {
-    /// Has the store take a snapshot of a star if it wants one: as everything is at the end of this turn.
-    pub(super) fn tend_snapshots<E: Effects<Message>>(&mut self, effects: &mut E) {
+    /// Starts a snapshot of a star as of the end of this turn, if the store asks for one.
+    pub(super) fn start_due_snapshot<E: Effects<Message>>(&mut self, effects: &mut E) {
         let Some(star) = self.store.wants_snapshot() else { return };
-        // Before it has joined a cluster there is nothing to keep.
+        // There is nothing to save before the server has joined a cluster.
         let Some(cluster) = self.shared.cluster.clone() else { return };
-        // Before that is decided, only a mapped store has what the star may go on with.
+        // Until that is decided, only the mapped store has the data from which the star may resume.
         if self.replicas[usize::from(star.0)].may_resume_later(&cluster, self.config.me) {
             return;
         }
-        let moment = Moment { run: self.config.incarnation, turn: self.shared.journal.turn };
+        let id = SnapshotId { run: self.config.incarnation, turn: self.shared.journal.turn };
         let (replica, mut cx) = self.parts(star.0.into(), effects);
         if !replica.attach_for_snapshot(&mut cx) {
             return;
         }
-        replica.write(&mut cx, Change::Snapshot(moment), &[]);
+        replica.write(&mut cx, Change::Snapshot(id), &[]);
         let mut state = Journal { is_on: true, ..Journal::default() };
-        state.add(&Record::Star(star, Change::Snapshot(moment)), &[]);
+        state.add(&Record::Star(star, Change::Snapshot(id)), &[]);
         state.add(&Record::Run(cx.config.incarnation), &[]);
         state.cluster(&cluster);
         state.add(&Record::Star(star, Change::State(Box::new(replica.state(cx.config)))), &[]);
@@ -107,7 +107,7 @@ impl<S: Store> StarNode<S> {
             let value = write.and_then(|write| write.place).map_or(&[][..], |place| cx.store.placed(place));
             state.ready(star, stamp, write.map(|write| &write.head), value);
         }
-        // Said twice: it had all that came before that epoch.
+        // An epoch that is recorded twice means that the replica held all writes that preceded it.
         let (View { founded, resumed, epoch: latest, .. }, taken_over) = (&replica.view, replica.taken_over());
         for epoch in [taken_over, taken_over, *latest] {
             state.add(&Record::Star(star, Change::Epoch { epoch, founded: *founded, resumed: *resumed }), &[]);

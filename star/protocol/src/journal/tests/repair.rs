@@ -1,9 +1,10 @@
-//! Histories with damaged logs and values.
+//! Tests of the repair of damaged logs, with scripted histories.
+
+mod values;
 
 use star_core::{
     ErrorCode,
     message::RequestBody,
-    store::ValueFault,
     view::{Held, LogEnd, Replayed},
 };
 
@@ -19,8 +20,15 @@ fn from(server: ServerId, epoch: u64, body: Body, tail: &[u8]) -> Input<Message,
 }
 
 /// The state of [`view`] with servers of this version, after a change.
-fn state(run: u64, epoch: u64, roles: [&[u16]; 3], change: impl FnOnce(&mut ClusterState)) -> Input<Message, Control> {
-    let Input::Control(Control::Cluster(state)) = view(run, epoch, roles) else { panic!("it is a state") };
+fn state(
+    incarnation: u64,
+    epoch: u64,
+    roles: [&[u16]; 3],
+    change: impl FnOnce(&mut ClusterState),
+) -> Input<Message, Control> {
+    let Input::Control(Control::Cluster(state)) = view(incarnation, epoch, roles) else {
+        panic!("expected a cluster state")
+    };
     let mut state = ClusterState::clone(&state);
     state.servers.iter_mut().for_each(|server| server.level = ServerRecord::LEVEL);
     change(&mut state);
@@ -47,25 +55,29 @@ fn write(seq: u64) -> (WriteHead, Stamp) {
 fn with_three_writes(bug: Option<JournalBug>) -> (Server, usize) {
     let mut c = Server::start(1, Vec::new(), bug);
     let lease = Input::Control(Control::Lease { until: Time(u64::MAX) });
-    c.turn(vec![state(1, 1, ALL, |_| {}), lease, said(1, Body::Install { from: Seq(0), stamps: Vec::new() }, b"")]);
+    c.turn(vec![
+        state(1, 1, ALL, |_| {}),
+        lease,
+        from_leader(1, Body::Install { from: Seq(0), stamps: Vec::new() }, b""),
+    ]);
     let second = c.disk.len() + 1;
     for seq in 1..=3 {
         let (head, stamp) = write(seq);
         let stamps = Body::Stamps { first: Seq(seq), stamps: vec![stamp] };
-        c.turn(vec![said(1, Body::Write(head), b"value"), said(1, stamps, b"")]);
+        c.turn(vec![from_leader(1, Body::Write(head), b"value"), from_leader(1, stamps, b"")]);
         c.turn([A, B].map(|server| from(server, 1, Body::Ack { ready: Seq(seq), hurry: false }, b"")).into());
     }
     (c, second)
 }
 
-/// Server c in its second run. It has lost the batch of the second write.
+/// Server c in its second incarnation. It has lost the batch of the second write.
 fn with_a_gap(bug: Option<JournalBug>) -> (Server, Replayed) {
     let (Server { disk, .. }, lost) = with_three_writes(bug);
     let config = NodeConfig { is_durable: true, journal_bug: bug, ..NodeConfig::new(C, "c", Incarnation(2), 1) };
     let log = disk.iter().enumerate().map(|(at, batch)| (at != lost).then_some(batch.as_slice()));
     let (node, found) =
         StarNode::recover_with_gaps(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
-            .expect("its own records");
+            .expect("the journal is readable");
     (Server { node, effects: Vec::new(), disk }, found.logs[&StarId(0)])
 }
 
@@ -133,7 +145,7 @@ fn another_servers_record_fills_a_gap() {
     assert_eq!(reported(&c), Some(Seq(1)), "the third write alone is of no use");
     let (head, stamp) = write(2);
     let writes = vec![FragmentHead { seq: Seq(2), epoch: Epoch(1), stamp, head: Some(head), value_bytes: 5 }];
-    let batch = FragmentBatch { after: asked.expect("a question"), writes, commits: Vec::new(), is_last: true };
+    let batch = FragmentBatch { after: asked.expect("a request"), writes, commits: Vec::new(), is_last: true };
     c.turn(vec![from(A, 5, Body::Fragments(batch), b"value"), Input::Tick]);
     assert_eq!(reported(&c), None, "a restart would not find the repair yet");
     c.finish_snapshot();
@@ -153,7 +165,7 @@ fn a_repair_continues_after_a_restart_in_the_same_epoch() {
     };
     let mut c = with_three_writes(None).0;
     c.turn(vec![lost_with_more()]);
-    let mut c = c.starts_again(2, None);
+    let mut c = c.restart(2, None);
     c.turn(vec![lost_with_more(), Input::Tick]);
     assert!(c.sent().iter().any(|(_, body, _)| matches!(body, Body::AskFragments { .. })));
 }
@@ -255,7 +267,7 @@ fn resumes_at(seq: u64) -> Input<Message, Control> {
 
 #[test]
 fn a_reported_log_outlives_a_resumption_from_another_server() {
-    let mut c = with_three_writes(None).0.starts_again(2, None);
+    let mut c = with_three_writes(None).0.restart(2, None);
     let claims = c.node.claims();
     c.turn(vec![state(2, 5, [&[0], &[], &[]], |state| {
         resumed_elsewhere(state);
@@ -271,10 +283,10 @@ fn a_resumption_leaves_no_dirty_key_of_the_writes_that_it_cuts() {
     let (mut c, _) = with_three_writes(None);
     let (head, stamp) = write(4);
     c.turn(vec![
-        said(1, Body::Write(head), b"value"),
-        said(1, Body::Stamps { first: Seq(4), stamps: vec![stamp] }, b""),
+        from_leader(1, Body::Write(head), b"value"),
+        from_leader(1, Body::Stamps { first: Seq(4), stamps: vec![stamp] }, b""),
     ]);
-    let mut c = c.starts_again(2, None);
+    let mut c = c.restart(2, None);
     c.turn(vec![resumes_at(3), Input::Control(Control::Lease { until: Time(u64::MAX) })]);
     assert!(c.node.replicas()[0].serves(C));
     assert_eq!(c.node.store().look_up(&Key::new("k4")), (None, false));
@@ -283,7 +295,7 @@ fn a_resumption_leaves_no_dirty_key_of_the_writes_that_it_cuts() {
 #[test]
 fn a_holder_that_did_not_record_its_resumption_repeats_it_under_another_leader() {
     let served = |order: u64| {
-        let mut c = with_three_writes(None).0.starts_again(2, None);
+        let mut c = with_three_writes(None).0.restart(2, None);
         c.turn(vec![state(2, 9, [&[0, 2], &[], &[]], |state| {
             resumed_elsewhere(state);
             state.stars[0].resumed_order = Some(Epoch(order));
@@ -296,7 +308,7 @@ fn a_holder_that_did_not_record_its_resumption_repeats_it_under_another_leader()
 
 #[test]
 fn a_log_from_before_a_resumption_is_a_prefix_of_the_new_history() {
-    let mut c = with_three_writes(None).0.starts_again(2, None);
+    let mut c = with_three_writes(None).0.restart(2, None);
     let view = state(2, 6, [&[], &[], &[]], |state| {
         resumed_elsewhere(state);
         let mut held = Held::default();
@@ -312,13 +324,13 @@ fn a_log_from_before_a_resumption_is_a_prefix_of_the_new_history() {
 }
 
 /// Server c reads only the batches before `lost`, and begins the snapshot that attaches the star again. Returns that snapshot.
-fn attach_from_prefix(disk: Vec<Vec<u8>>, lost: usize, run: u64) -> (Server, Vec<Snapshot>) {
-    let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(run), 1) };
+fn attach_from_prefix(disk: Vec<Vec<u8>>, lost: usize, incarnation: u64) -> (Server, Vec<Snapshot>) {
+    let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(incarnation), 1) };
     let log = disk[..lost].iter().map(|batch| Some(batch.as_slice())).chain([None]);
     let (node, _) = StarNode::recover_with_gaps(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
-        .expect("its own records");
+        .expect("the journal is readable");
     let mut c = Server { node, effects: Vec::new(), disk };
-    c.turn(vec![state(run, 2, [&[0, 1], &[], &[]], |_| {}), Input::Tick]);
+    c.turn(vec![state(incarnation, 2, [&[0, 1], &[], &[]], |_| {}), Input::Tick]);
     let snapshots = c.node.store_mut().take_snapshots();
     (c, snapshots)
 }
@@ -343,22 +355,22 @@ fn the_records_of_a_later_repair_do_not_continue_an_earlier_snapshot() {
     let log = c.disk.iter().enumerate().map(|(at, batch)| (at != hidden).then_some(batch.as_slice()));
     let states = snapshots.iter().map(|snapshot| &*snapshot.state);
     let (_, found) = StarNode::recover_with_gaps(Time::ZERO, config, MemoryStore::new(1, 1 << 20), states, log)
-        .expect("its own records");
+        .expect("the journal is readable");
     assert!(found.logs[&StarId(0)].is_damaged());
 }
 
 #[test]
-fn a_gap_that_hides_a_whole_incarnation_does_not_break_the_lineage() {
-    let mut second = with_three_writes(None).0.starts_again(2, None);
+fn a_gap_that_hides_an_entire_incarnation_does_not_break_the_lineage() {
+    let mut second = with_three_writes(None).0.restart(2, None);
     let hidden = second.disk.len();
     second.turn(vec![state(2, 4, ALL, |_| {})]);
     let hidden = hidden..second.disk.len();
-    let mut third = second.starts_again(3, None);
+    let mut third = second.restart(3, None);
     third.turn(vec![Input::Tick]);
     let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(4), 1) };
     let log = third.disk.iter().enumerate().map(|(at, batch)| (!hidden.contains(&at)).then_some(batch.as_slice()));
     let (_, found) = StarNode::recover_with_gaps(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
-        .expect("its own records");
+        .expect("the journal is readable");
     assert_eq!(found.runs.last_chunk(), Some(&[Incarnation(2), Incarnation(3)]));
 }
 
@@ -371,7 +383,7 @@ fn joins_before_its_snapshot(bug: Option<JournalBug>) -> bool {
         Changes { next, committed, forgotten: Seq(0), version_floor: Version(0), objects, remembered, evicted };
     c.turn(vec![
         state(2, 5, [&[0, 1], &[], &[2]], |_| {}),
-        said(5, Body::Changes { ask: 1, changes }, b""),
+        from_leader(5, Body::Changes { ask: 1, changes }, b""),
         Input::Tick,
     ]);
     let is_early = !c.node.may_advance().is_empty();
@@ -381,8 +393,8 @@ fn joins_before_its_snapshot(bug: Option<JournalBug>) -> bool {
 }
 
 #[test]
-fn a_repaired_star_counts_only_with_its_snapshot() {
-    assert!(joins_before_its_snapshot(Some(JournalBug::AckBeforeAttached)), "the history shows the mistake");
+fn a_repaired_replica_joins_only_after_its_snapshot() {
+    assert!(joins_before_its_snapshot(Some(JournalBug::AckBeforeAttached)), "the test detects the planted bug");
     assert!(!joins_before_its_snapshot(None));
 }
 
@@ -391,7 +403,7 @@ fn joining_beside_a_slow_disk(bug: Option<JournalBug>) -> Server {
     let (mut c, _) = with_three_writes(bug);
     c.turn(vec![
         state(1, 2, [&[0, 1, 2], &[2], &[]], |_| {}),
-        said(2, Body::Install { from: Seq(3), stamps: Vec::new() }, b""),
+        from_leader(2, Body::Install { from: Seq(3), stamps: Vec::new() }, b""),
         from(A, 2, Body::Ack { ready: Seq(3), hurry: false }, b""),
         from(B, 2, Body::Ack { ready: Seq(0), hurry: false }, b""),
     ]);
@@ -401,7 +413,7 @@ fn joining_beside_a_slow_disk(bug: Option<JournalBug>) -> Server {
 #[test]
 fn a_joining_member_becomes_a_holder_only_when_all_holders_have_synced_its_epoch() {
     let planted = joining_beside_a_slow_disk(Some(JournalBug::PromotedBeforeHoldersSync));
-    assert!(!planted.node.may_advance().is_empty(), "the history shows the mistake");
+    assert!(!planted.node.may_advance().is_empty(), "the test detects the planted bug");
     let mut c = joining_beside_a_slow_disk(None);
     assert!(c.node.may_advance().is_empty());
     c.turn(vec![from(B, 2, Body::Ack { ready: Seq(3), hurry: false }, b"")]);
@@ -430,71 +442,12 @@ fn a_joining_member_asks_again_for_a_lost_acknowledgement() {
 
 #[test]
 fn a_holder_that_learns_of_a_commit_beyond_its_log_stops_serving() {
-    let mut c = with_three_writes(None).0.starts_again(2, None);
-    c.turn(vec![state(2, 4, ALL, |_| {}), said(4, Body::Install { from: Seq(4), stamps: Vec::new() }, b"")]);
+    let mut c = with_three_writes(None).0.restart(2, None);
+    c.turn(vec![state(2, 4, ALL, |_| {}), from_leader(4, Body::Install { from: Seq(4), stamps: Vec::new() }, b"")]);
     assert!(!c.node.replicas()[0].serves(C) && c.node.failure().is_some());
     let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(3), 1) };
     let (store, batches) = (MemoryStore::new(1, 1 << 20), c.disk.iter().map(Vec::as_slice));
-    let (_, found) = StarNode::recover(Time::ZERO, config, store, [].into_iter(), batches).expect("its own records");
+    let (_, found) =
+        StarNode::recover(Time::ZERO, config, store, [].into_iter(), batches).expect("the journal is readable");
     assert_eq!(found.logs[&StarId(0)].end(), None, "the next start does not trust the log either");
-}
-
-fn value(server: ServerId, bytes: Option<&[u8]>) -> Input<Message, Control> {
-    let body = Body::Value { key: Key::new("k2"), version: Version(1), is_found: bytes.is_some() };
-    from(server, 1, body, bytes.unwrap_or_default())
-}
-
-fn with_a_damaged_value() -> Server {
-    let (mut c, _) = with_three_writes(None);
-    c.node.store_mut().damage_value(&Key::new("k2"));
-    c.sent();
-    c.get("k2");
-    assert_eq!(c.answer(), None, "the read waits");
-    assert!(matches!(c.sent()[..], [(A, Body::AskValue { .. }, _)]));
-    c
-}
-
-#[test]
-fn a_damaged_value_is_fetched_and_checked() {
-    let mut c = with_a_damaged_value();
-    c.turn(vec![value(A, Some(b"wrong"))]);
-    assert_eq!(c.answer(), None);
-    c.turn(vec![value(B, Some(b"value"))]);
-    assert_eq!(c.answer(), Some(Ok(Bytes::from_static(b"value"))));
-}
-
-#[test]
-fn a_value_without_a_sound_copy_costs_only_its_key() {
-    let mut c = with_a_damaged_value();
-    c.turn(vec![value(A, None), value(B, None)]);
-    assert_eq!(c.answer(), Some(Err(ErrorCode::Damaged)));
-    c.get("k3");
-    assert_eq!(c.answer(), Some(Ok(Bytes::from_static(b"value"))));
-
-    // A learner gets the star with that key as damaged, not as missing.
-    let since = Since::Objects { begun: None, after: None };
-    c.turn(vec![from(A, 1, Body::CatchUp { ask: 1, since, kept: Vec::new() }, b"")]);
-    let (_, part, values) = c.sent().pop().expect("an answer");
-    let mut learner = Server::start(1, Vec::new(), None);
-    learner.turn(vec![state(1, 1, [&[0, 1], &[], &[2]], |_| {}), from(A, 1, part, &values)]);
-    let learner = learner.starts_again(2, None);
-    assert_eq!(learner.node.store().value_fault(&Key::new("k2")), Some(ValueFault::Damaged));
-    assert_eq!(learner.value("k3"), Some(&b"value"[..]));
-}
-
-#[test]
-fn a_repair_does_not_fail_before_the_server_knows_the_others() {
-    let mut c = with_three_writes(None).0.starts_again(2, None);
-    c.node.store_mut().damage_value(&Key::new("k1"));
-    c.turn(vec![Input::Tick]);
-    assert!(c.node.replicas()[0].value_repairs.failed().is_empty());
-}
-
-#[test]
-fn a_value_is_not_called_lost_while_a_learner_may_find_it() {
-    let mut c = with_a_damaged_value();
-    let install = said(2, Body::Install { from: Seq(3), stamps: Vec::new() }, b"");
-    c.turn(vec![state(1, 2, [&[0, 2], &[], &[1]], |_| {}), install]);
-    c.turn(vec![value(A, None), value(B, None)]);
-    assert_eq!(c.answer(), Some(Err(ErrorCode::NotServing)));
 }

@@ -1,11 +1,11 @@
-//! What a journal says of its server, without the objects: for people.
+//! Reads a journal's cluster state and incarnations without replaying its objects.
 
 use star_core::ClusterState;
 
 use super::{Record, Recovered, recover::next_record};
 
 impl Recovered {
-    /// The first state of the cluster in these batches or snapshot states.
+    /// Returns the first cluster state in these batches or snapshot states.
     pub fn first_cluster<'b>(batches: impl Iterator<Item = &'b [u8]>) -> Option<ClusterState> {
         let mut records = batches.flat_map(|mut batch| std::iter::from_fn(move || next_record(&mut batch).ok()));
         records.find_map(|(record, _)| match record {
@@ -14,19 +14,24 @@ impl Recovered {
         })
     }
 
-    /// Reads the batches of a journal, or the states in its snapshots. The error says what cannot be read.
-    pub fn look<'b>(batches: impl Iterator<Item = &'b [u8]>) -> Result<Self, String> {
+    /// Reads the cluster state and the incarnations from a journal's batches or snapshot states. The error describes what is unreadable.
+    pub fn inspect<'b>(batches: impl Iterator<Item = &'b [u8]>) -> Result<Self, String> {
         let mut found = Self::default();
         for mut batch in batches {
             while !batch.is_empty() {
                 match next_record(&mut batch)?.0 {
-                    Record::Run(run) => found.redo_run(run),
+                    Record::Run(run) => found.redo_incarnation(run),
                     Record::Cluster(state) => found.redo_cluster(&state)?,
-                    Record::Positions(run, _) => found.confirm_run(run),
+                    Record::Positions(run, _) => found.confirm_incarnation(run),
                     Record::Star(..) => {}
                 }
             }
         }
         Ok(found)
+    }
+
+    #[doc(hidden)]
+    pub fn look<'b>(batches: impl Iterator<Item = &'b [u8]>) -> Result<Self, String> {
+        Self::inspect(batches)
     }
 }

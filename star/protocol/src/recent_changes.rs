@@ -1,16 +1,16 @@
-//! Which keys were changed lately, in seq order: what a server that was away for a short while has to get.
+//! A bounded list of recently changed keys in seq order, for the incremental catch-up of a server that was briefly unavailable.
 
 use std::collections::VecDeque;
 
 use star_core::{ids::Seq, key::Key};
 
-/// Changes are forgotten a page at a time, and so many pages hold all that must be known.
+/// The number of pages over which the retained changes are spread. Changes are dropped one page at a time.
 const PAGES: usize = 64;
 
 /// The latest committed changes of one star, bounded by number.
 #[derive(Debug, Default)]
-pub(crate) struct Recent {
-    /// Each key at the seq of a change of it; the last change of a key is always among these and `open`.
+pub(crate) struct RecentChanges {
+    /// The full pages, oldest first. A key appears once per change; its last change is always in these or in `open`.
     full: VecDeque<Page>,
     open: Page,
     /// The seq of the latest change.
@@ -19,11 +19,11 @@ pub(crate) struct Recent {
     forgotten: Seq,
 }
 
-/// Changes that follow each other. Every write adds one and few are ever read, so they take as few lines of memory as they can.
+/// Consecutive changes. Every write adds one and few are ever read, so the layout touches as few cache lines as possible.
 #[derive(Debug, Default)]
 struct Page {
     seqs: Vec<Seq>,
-    /// Bytes of each key.
+    /// The length of each key, in bytes.
     lengths: Vec<u32>,
     keys: String,
 }
@@ -43,7 +43,7 @@ impl Page {
     }
 
     fn clear(&mut self) {
-        // Room that long keys took once is not kept for ever.
+        // Release the capacity that long keys once needed.
         self.keys.shrink_to(2 * self.keys.len());
         self.seqs.clear();
         self.lengths.clear();
@@ -51,27 +51,27 @@ impl Page {
     }
 }
 
-impl Recent {
-    /// Knows of no change up to `forgotten`.
+impl RecentChanges {
+    /// Creates an empty list that does not cover the changes up to `forgotten`.
     pub(crate) fn after(forgotten: Seq) -> Self {
         Self { forgotten, ..Self::default() }
     }
 
-    /// Notes a change, the latest in seq order. The last `count` stay known, which is at least 1, and less than two pages more.
+    /// Appends a change, the latest in seq order. Retains the last `count` changes (at least 1), and less than two pages more.
     pub(crate) fn push(&mut self, seq: Seq, key: &Key, count: usize) {
         if self.last >= seq {
-            return; // Known from another member.
+            return; // Already received from another member.
         }
         self.last = seq;
         self.open.seqs.push(seq);
         self.open.lengths.push(key.len() as u32);
         self.open.keys.push_str(key.as_str());
         if self.open.seqs.len() >= count.div_ceil(PAGES) {
-            self.turn_page(count);
+            self.start_next_page(count);
         }
     }
 
-    fn turn_page(&mut self, count: usize) {
+    fn start_next_page(&mut self, count: usize) {
         let has_enough = self.full.len() * self.open.seqs.len() >= count;
         let mut next = self.full.pop_front_if(|_| has_enough).unwrap_or_default();
         self.forget_up_to(next.last());
@@ -79,17 +79,17 @@ impl Recent {
         self.full.push_back(std::mem::replace(&mut self.open, next));
     }
 
-    /// Every change after this seq is known.
+    /// Returns the seq after which the list has every change.
     pub(crate) fn forgotten(&self) -> Seq {
         self.forgotten
     }
 
-    /// Not every change up to `seq` is known.
+    /// Records that changes up to `seq` may be missing.
     pub(crate) fn forget_up_to(&mut self, seq: Seq) {
         self.forgotten = self.forgotten.max(seq);
     }
 
-    /// The changes after `seq`, in order.
+    /// Returns the changes after `seq`, in order.
     pub(crate) fn after_seq(&self, seq: Seq) -> impl Iterator<Item = (Seq, Key)> {
         let first = self.full.partition_point(|page| page.last() <= seq);
         let changes = self.full.range(first..).chain([&self.open]).flat_map(Page::changes);
@@ -102,21 +102,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_changes_go_and_nothing_comes_twice() {
-        let mut recent = Recent::default();
+    fn the_oldest_changes_are_dropped_and_duplicates_ignored() {
+        let mut recent = RecentChanges::default();
         for seq in [1, 2, 3, 5, 4, 5, 8] {
             recent.push(Seq(seq), &Key::new(format!("k{seq}")), 3);
         }
         assert_eq!(recent.after_seq(Seq(3)).map(|(seq, _)| seq.0).collect::<Vec<_>>(), vec![5, 8]);
         assert_eq!(recent.after_seq(Seq(0)).count(), 3);
-        assert_eq!(recent.forgotten(), Seq(2), "of 3, 5 and 8 all is known");
+        assert_eq!(recent.forgotten(), Seq(2), "3, 5 and 8 are retained");
     }
 
     #[test]
-    fn all_that_is_not_said_to_be_forgotten_is_known() {
+    fn every_change_after_the_forgotten_seq_is_retained() {
         let change = |number: u64| (Seq(3 * number), Key::new("ü".repeat(number as usize % 40) + &number.to_string()));
         for count in [1, 63, 64, 65, 200, 256] {
-            let mut recent = Recent::default();
+            let mut recent = RecentChanges::default();
             for last in 1..600 {
                 let (seq, key) = change(last);
                 recent.push(seq, &key, count);
@@ -135,8 +135,8 @@ mod tests {
     }
 
     #[test]
-    fn memory_follows_what_is_remembered() {
-        let mut recent = Recent::default();
+    fn memory_shrinks_after_long_keys_are_dropped() {
+        let mut recent = RecentChanges::default();
         (1..2000).for_each(|seq| recent.push(Seq(seq), &Key::new("long".repeat(200)), 1024));
         (2000..5000).for_each(|seq| recent.push(Seq(seq), &Key::new(format!("k{seq}")), 1024));
         let bytes = |page: &Page| 8 * page.seqs.capacity() + 4 * page.lengths.capacity() + page.keys.capacity();

@@ -1,7 +1,7 @@
-//! The writes that are not committed here, by their ids.
+//! A map from write id to the writes that this server has not committed yet.
 //!
-//! A write is some 250 bytes long, so it stays where it is first put, and places are used again soon: few lines of memory are touched,
-//! however many writes pass. A ring by number says where a write is. Only one whose cell is taken needs a hash map.
+//! A write takes about 250 bytes, so it never moves within a slab, and freed slots are reused soon: few cache lines are touched, however
+//! many writes pass through. A ring indexed by write number holds each write's slot. Only collisions need a hash map.
 
 use std::ops::Index;
 
@@ -9,41 +9,41 @@ use star_core::{collections::Map, ids::WriteId};
 
 use crate::replica::Buffered;
 
-/// See the module.
+/// The uncommitted writes of one star, by id.
 #[derive(Debug)]
-pub(crate) struct Writes {
-    /// Places in `buffered`, or [`NONE`].
+pub(crate) struct UncommittedWrites {
+    /// Slots in `buffered`, or [`NONE`].
     ring: [u32; CELLS],
-    /// The places of writes that found their cell taken.
+    /// The slots of writes whose cell was occupied.
     displaced: Map<WriteId, u32>,
     buffered: Vec<Option<Buffered>>,
     free: Vec<u32>,
 }
 
-/// Cells of the ring; a power of two.
+/// The number of cells in the ring; a power of two.
 const CELLS: usize = 512;
 
-/// No write is at this place.
+/// The marker of an empty cell.
 const NONE: u32 = u32::MAX;
 
-/// Origins that count alike are far apart on the ring.
+/// Returns a write's cell. Equal numbers of different origins are far apart on the ring.
 #[inline]
 fn cell_of(id: &WriteId) -> usize {
     (id.number as usize).wrapping_add(usize::from(id.origin.0) * 197) % CELLS
 }
 
-impl Default for Writes {
+impl Default for UncommittedWrites {
     fn default() -> Self {
         Self { ring: [NONE; CELLS], displaced: Map::default(), buffered: Vec::new(), free: Vec::new() }
     }
 }
 
-impl Writes {
+impl UncommittedWrites {
     #[inline]
-    fn place(&self, id: &WriteId) -> Option<u32> {
-        let place = self.ring[cell_of(id)];
-        match self.buffered.get(place as usize) {
-            Some(Some(write)) if write.head.id == *id => Some(place),
+    fn slot(&self, id: &WriteId) -> Option<u32> {
+        let slot = self.ring[cell_of(id)];
+        match self.buffered.get(slot as usize) {
+            Some(Some(write)) if write.head.id == *id => Some(slot),
             _ => self.displaced.get(id).copied(),
         }
     }
@@ -57,65 +57,65 @@ impl Writes {
     }
 
     pub(crate) fn contains_key(&self, id: &WriteId) -> bool {
-        self.place(id).is_some()
+        self.slot(id).is_some()
     }
 
     #[inline]
     pub(crate) fn get(&self, id: &WriteId) -> Option<&Buffered> {
-        self.buffered[self.place(id)? as usize].as_ref()
+        self.buffered[self.slot(id)? as usize].as_ref()
     }
 
     #[inline]
     pub(crate) fn get_mut(&mut self, id: &WriteId) -> Option<&mut Buffered> {
-        let place = self.place(id)?;
-        self.buffered[place as usize].as_mut()
+        let slot = self.slot(id)?;
+        self.buffered[slot as usize].as_mut()
     }
 
     /// Adds a write, or replaces the one with its id.
     #[inline]
     pub(crate) fn insert(&mut self, write: Buffered) {
-        let place = self.place(&write.head.id).unwrap_or_else(|| self.take_place(write.head.id));
-        self.buffered[place as usize] = Some(write);
+        let slot = self.slot(&write.head.id).unwrap_or_else(|| self.allocate_slot(write.head.id));
+        self.buffered[slot as usize] = Some(write);
     }
 
-    fn take_place(&mut self, id: WriteId) -> u32 {
-        let place = self.free.pop().unwrap_or_else(|| {
+    fn allocate_slot(&mut self, id: WriteId) -> u32 {
+        let slot = self.free.pop().unwrap_or_else(|| {
             self.buffered.push(None);
             (self.buffered.len() - 1) as u32
         });
         let cell = &mut self.ring[cell_of(&id)];
         if *cell == NONE {
-            *cell = place;
+            *cell = slot;
         } else {
-            self.displaced.insert(id, place);
+            self.displaced.insert(id, slot);
         }
-        place
+        slot
     }
 
     pub(crate) fn remove(&mut self, id: &WriteId) -> Option<Buffered> {
-        self.free_place(id).and_then(|place| self.buffered[place].take())
+        self.free_slot(id).and_then(|slot| self.buffered[slot].take())
     }
 
-    /// The same for who needs nothing of it any more.
+    /// Removes a write without moving it out of its slot.
     pub(crate) fn forget(&mut self, id: &WriteId) {
-        if let Some(place) = self.free_place(id) {
-            self.buffered[place] = None;
+        if let Some(slot) = self.free_slot(id) {
+            self.buffered[slot] = None;
         }
     }
 
-    fn free_place(&mut self, id: &WriteId) -> Option<usize> {
-        let place = self.place(id)?;
-        self.free.push(place);
+    fn free_slot(&mut self, id: &WriteId) -> Option<usize> {
+        let slot = self.slot(id)?;
+        self.free.push(slot);
         let cell = &mut self.ring[cell_of(id)];
-        if *cell == place {
+        if *cell == slot {
             *cell = NONE;
         } else {
             self.displaced.remove(id);
         }
-        Some(place as usize)
+        Some(slot as usize)
     }
 
-    /// All of them, in no order that means anything.
+    /// Iterates over all writes, in no particular order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (WriteId, &Buffered)> {
         self.values().map(|write| (write.head.id, write))
     }
@@ -129,11 +129,11 @@ impl Writes {
     }
 }
 
-impl Index<&WriteId> for Writes {
+impl Index<&WriteId> for UncommittedWrites {
     type Output = Buffered;
 
     fn index(&self, id: &WriteId) -> &Buffered {
-        self.get(id).expect("a write that is here")
+        self.get(id).expect("the write is buffered")
     }
 }
 
@@ -183,7 +183,7 @@ mod tests {
         let ids = [id(0, 7), id(0, 7 + CELLS as u64), id(CELLS as u16, 7), id(0, 8)];
         assert_eq!(ids.map(|id| cell_of(&id)), [7, 7, 7, 8]);
         for steps in 0..8_usize.pow(5) {
-            let (mut writes, mut model) = (Writes::default(), BTreeMap::new());
+            let (mut writes, mut model) = (UncommittedWrites::default(), BTreeMap::new());
             for turn in 0..5 {
                 let step = steps / 8_usize.pow(turn) % 8;
                 let id = ids[step % 4];

@@ -1,0 +1,315 @@
+//! Peer batches: everything that a server sends to a peer at the end of a turn, in one message ([`Body::Letter`]).
+//!
+//! Each star with writes, stamps or an ack to send has one section. The receiver advances that star once per section.
+//!
+//! All fields have fixed offsets, so a section is read without copying. Only servers that advertise `knows_letters` get peer batches. The
+//! others get a separate message for each item of a section.
+//!
+//! ```text
+//!  byte 0      2        10      11       19            27        31            35
+//!  +-----------+--------+-------+--------+-------------+---------+-------------+--------+--------+
+//!  | star      | epoch  | flags | ready  | first stamp | writes  | stamps      | writes | stamps |
+//!  | u16       | u64    | u8    | u64    | its seq u64 | bytes   | their count |        |        |
+//!  +-----------+--------+-------+--------+-------------+---------+-------------+--------+--------+
+//!
+//!  a stamp:  origin u16 | number u64 | outcome u8 | version u64 | repeat u8
+//! ```
+
+use std::{mem, ops::Range};
+
+use bytes::{Bytes, BytesMut};
+use star_core::{
+    ids::{Epoch, Seq, ServerId, StarId, Version, WriteId},
+    protocol::Effects,
+    store::Store,
+};
+
+use super::{
+    config::Bug,
+    context::Context,
+    message::{Body, Message, Outcome, Stamp},
+    replica::Replica,
+    write_batch::decode_heads,
+};
+
+const HEADER_BYTES: usize = 35;
+const STAMP_BYTES: usize = 20;
+
+/// Section flags: `ready` is a valid ack; the sender requests immediate acks.
+const FLAG_ACK: u8 = 1;
+const FLAG_URGENT: u8 = 2;
+
+/// The peer batches of the current turn. Stars with the same set of peers share one batch.
+#[derive(Debug, Default)]
+pub(crate) struct PeerBatches(Vec<PeerBatch>);
+
+#[derive(Debug)]
+struct PeerBatch {
+    to: Vec<ServerId>,
+    /// The peers that get the batch immediately. The others may get it later.
+    urgent: Vec<ServerId>,
+    /// The star and the epoch of the first section.
+    star: StarId,
+    epoch: Epoch,
+    sections: BytesMut,
+}
+
+/// The maximum number of batch buffers that are kept for reuse.
+const REUSED_MAX: usize = 16;
+
+impl PeerBatches {
+    fn for_peers(&mut self, servers: &[ServerId]) -> &mut PeerBatch {
+        let index = self.0.iter().position(|batch| batch.to == servers).unwrap_or_else(|| {
+            let (star, epoch) = (StarId(0), Epoch(0));
+            self.0.push(PeerBatch { to: servers.to_vec(), urgent: Vec::new(), star, epoch, sections: BytesMut::new() });
+            self.0.len() - 1
+        });
+        &mut self.0[index]
+    }
+
+    /// Sends all batches that are not empty.
+    pub(crate) fn send<E: Effects<Message>>(&mut self, effects: &mut E) {
+        for batch in self.0.iter_mut().filter(|batch| !batch.sections.is_empty()) {
+            let PeerBatch { to, urgent, star, epoch, sections } = batch;
+            let message = Message { star: *star, epoch: *epoch, body: Body::Letter, tail: sections.split().freeze() };
+            if urgent.len() == to.len() {
+                effects.broadcast(to, &message);
+            } else {
+                effects.broadcast(urgent, &message);
+                to.iter()
+                    .filter(|one| !urgent.contains(one))
+                    .for_each(|one| effects.broadcast_later(&[*one], &message));
+            }
+            urgent.clear();
+        }
+        self.0.truncate(REUSED_MAX);
+    }
+}
+
+/// One star's section of a peer batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Section {
+    pub(crate) star: StarId,
+    pub(crate) epoch: Epoch,
+    /// The seq that the sender acknowledges, and whether it requests immediate acks.
+    ack: Option<(Seq, bool)>,
+    first: Seq,
+    writes: Range<usize>,
+    stamps: Range<usize>,
+}
+
+impl Section {
+    /// Parses the section at offset `at`. Returns `None` at the end of the batch, or if the section is truncated.
+    pub(crate) fn read(batch: &[u8], at: usize) -> Option<Self> {
+        let header: &[u8; HEADER_BYTES] = batch.get(at..)?.first_chunk()?;
+        let u64_at = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes"));
+        let u32_at = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes")) as usize;
+        let flags = header[10];
+        let writes = at + HEADER_BYTES..(at + HEADER_BYTES).checked_add(u32_at(27))?;
+        let stamps = writes.end..writes.end.checked_add(u32_at(31).checked_mul(STAMP_BYTES)?)?;
+        (stamps.end <= batch.len()).then(|| Self {
+            star: StarId(u16::from_le_bytes([header[0], header[1]])),
+            epoch: Epoch(u64_at(2)),
+            ack: (flags & FLAG_ACK != 0).then(|| (Seq(u64_at(11)), flags & FLAG_URGENT != 0)),
+            first: Seq(u64_at(19)),
+            writes,
+            stamps,
+        })
+    }
+
+    /// Returns the offset of the next section.
+    pub(crate) fn end(&self) -> usize {
+        self.stamps.end
+    }
+}
+
+fn put_stamp(out: &mut BytesMut, stamp: &Stamp) {
+    let (outcome, version) = match stamp.outcome {
+        Outcome::Written(version) => (0, version),
+        Outcome::Conflict(version) => (1, version),
+        Outcome::NotFound => (2, Version(0)),
+        Outcome::NoSpace => (3, Version(0)),
+        Outcome::Forgotten => (4, Version(0)),
+    };
+    let mut bytes = [0; STAMP_BYTES];
+    bytes[..2].copy_from_slice(&stamp.write.origin.0.to_le_bytes());
+    bytes[2..10].copy_from_slice(&stamp.write.number.to_le_bytes());
+    bytes[10] = outcome;
+    bytes[11..19].copy_from_slice(&version.0.to_le_bytes());
+    bytes[19] = stamp.repeat.into();
+    out.extend_from_slice(&bytes);
+}
+
+/// Decodes a stamp. Returns `None` if its outcome is invalid.
+fn read_stamp(bytes: &[u8; STAMP_BYTES]) -> Option<Stamp> {
+    let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+    let version = Version(u64_at(11));
+    let outcome = match bytes[10] {
+        0 => Outcome::Written(version),
+        1 => Outcome::Conflict(version),
+        2 => Outcome::NotFound,
+        3 => Outcome::NoSpace,
+        4 => Outcome::Forgotten,
+        _ => return None,
+    };
+    let write = WriteId { origin: ServerId(u16::from_le_bytes([bytes[0], bytes[1]])), number: u64_at(2) };
+    Some(Stamp { write, outcome, repeat: bytes[19] != 0 })
+}
+
+impl Replica {
+    /// Adds this turn's writes, stamps and ack to the batch for this star's peers.
+    pub(crate) fn add_to_peer_batch<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        let is_ack_due = self.take_ack_due(cx.config);
+        if self.peers.is_empty() || (self.write_batch.is_empty() && self.stamps_due.is_empty() && !is_ack_due) {
+            return self.stamps_due.clear();
+        }
+        let ack = is_ack_due.then(|| (self.seq_to_ack(cx.config), self.wants_urgent_acks(cx.now)));
+        let is_for_all = !self.write_batch.is_empty() || !self.stamps_due.is_empty();
+        let mut peer_batches = mem::take(&mut cx.shared.peer_batches);
+        let batch = peer_batches.for_peers(&self.peers);
+        if batch.sections.is_empty() {
+            (batch.star, batch.epoch) = (self.star, self.view.epoch);
+        }
+        for peer in &self.peers {
+            if !batch.urgent.contains(peer) && (is_for_all || self.is_ack_urgent(cx.config, *peer)) {
+                batch.urgent.push(*peer);
+            }
+        }
+        self.put_section(&mut batch.sections, ack);
+        cx.shared.peer_batches = peer_batches;
+    }
+
+    /// Appends this star's section, and clears the pending writes and stamps.
+    fn put_section(&mut self, out: &mut BytesMut, ack: Option<(Seq, bool)>) {
+        let (ready, hurry) = ack.unwrap_or_default();
+        let first = self.log.last().0 + 1 - self.stamps_due.len() as u64;
+        let mut header = [0; HEADER_BYTES];
+        header[..2].copy_from_slice(&self.star.0.to_le_bytes());
+        header[2..10].copy_from_slice(&self.view.epoch.0.to_le_bytes());
+        header[10] = if ack.is_some() { FLAG_ACK } else { 0 } | if hurry { FLAG_URGENT } else { 0 };
+        header[11..19].copy_from_slice(&ready.0.to_le_bytes());
+        header[19..27].copy_from_slice(&first.to_le_bytes());
+        header[27..31].copy_from_slice(&(self.write_batch.len() as u32).to_le_bytes());
+        header[31..].copy_from_slice(&(self.stamps_due.len() as u32).to_le_bytes());
+        out.reserve(HEADER_BYTES + self.write_batch.len() + self.stamps_due.len() * STAMP_BYTES);
+        out.extend_from_slice(&header);
+        out.extend_from_slice(&self.write_batch);
+        self.write_batch.clear();
+        self.stamps_due.drain(..).for_each(|stamp| put_stamp(out, &stamp));
+    }
+
+    /// Sends the write batch before the turn ends.
+    pub(crate) fn flush_write_batch<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        let (mut section, stamps) = (BytesMut::new(), mem::take(&mut self.stamps_due));
+        self.put_section(&mut section, None);
+        self.stamps_due = stamps;
+        cx.effects.broadcast(&self.peers, &Message { tail: section.freeze(), ..self.message(Body::Letter) });
+    }
+
+    /// Processes this star's section of a received peer batch.
+    pub(crate) fn on_section<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        from: ServerId,
+        section: &Section,
+        batch: &Bytes,
+    ) {
+        if section.epoch > self.view.epoch {
+            let section =
+                Message { epoch: section.epoch, tail: section_bytes(batch, section), ..self.message(Body::Letter) };
+            return self.early.keep(from, section);
+        }
+        if !self.listens_to(cx, from, section.epoch) {
+            if let Some((ready, hurry)) = section.ack.filter(|_| cx.config.has_bug(Bug::EpochMissingFromAcks)) {
+                self.on_ack(cx, from, ready, hurry);
+            }
+            return;
+        }
+        self.on_write_batch(cx, from, &batch[section.writes.clone()]);
+        if !section.stamps.is_empty() {
+            let stamps = batch[section.stamps.clone()].as_chunks().0;
+            self.take_stamps(cx.config, from, section.first, stamps.iter().map_while(read_stamp));
+        }
+        if let Some((ready, hurry)) = section.ack {
+            self.record_ack(from, ready, hurry);
+        }
+        self.advance(cx);
+    }
+}
+
+/// Formats a message for humans. A peer batch is decoded into its sections.
+pub fn format_message(message: &Message) -> String {
+    if !matches!(message.body, Body::Letter) {
+        return format!("{message:?}");
+    }
+    let mut sections = Vec::new();
+    let mut at = 0;
+    while let Some(section) = Section::read(&message.tail, at) {
+        at = section.end();
+        let writes = decode_heads(&message.tail[section.writes.clone()]);
+        let stamps: Vec<Stamp> =
+            message.tail[section.stamps.clone()].as_chunks().0.iter().map_while(read_stamp).collect();
+        let writes = (!writes.is_empty()).then(|| format!("Writes({writes:?})"));
+        let stamps = (!stamps.is_empty()).then(|| format!("Stamps({:?}, {stamps:?})", section.first));
+        let ack = section.ack.map(|(ready, hurry)| format!("Ack({ready:?}, {hurry})"));
+        let items: Vec<String> = [writes, stamps, ack].into_iter().flatten().collect();
+        sections.push(format!("{:?} {:?} {}", section.star, section.epoch, items.join(", ")));
+    }
+    format!("PeerBatch {{ {} }}", sections.join("; "))
+}
+
+/// Returns the bytes of one section, which form a valid peer batch.
+fn section_bytes(batch: &Bytes, section: &Section) -> Bytes {
+    batch.slice(section.writes.start - HEADER_BYTES..section.end())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn replica(star: u16, epoch: u64) -> Replica {
+        let mut replica = Replica::new(StarId(star));
+        replica.view.epoch = Epoch(epoch);
+        replica
+    }
+
+    #[test]
+    fn a_peer_batch_round_trips_the_section_of_each_star() {
+        let stamp = |number: u64, outcome, repeat| {
+            let write = WriteId { origin: ServerId(number as u16), number: number << 40 };
+            Stamp { write, outcome, repeat }
+        };
+        let stamps = [
+            stamp(1, Outcome::Written(Version(1 << 60)), false),
+            stamp(2, Outcome::Conflict(Version(7)), true),
+            stamp(3, Outcome::NotFound, false),
+            stamp(4, Outcome::NoSpace, false),
+            stamp(5, Outcome::Forgotten, true),
+        ];
+        let (mut one, mut other) = (replica(3, 1 << 33), replica(1023, 2));
+        for stamp in stamps {
+            one.log.push(stamp);
+            one.stamps_due.push(stamp);
+        }
+        other.write_batch.extend_from_slice(b"writes");
+        let mut batch = BytesMut::new();
+        one.put_section(&mut batch, None);
+        other.put_section(&mut batch, Some((Seq(9), true)));
+        assert!(one.stamps_due.is_empty() && other.write_batch.is_empty(), "nothing is pending");
+
+        let first = Section::read(&batch, 0).expect("a section");
+        assert_eq!((first.star, first.epoch, first.ack, first.first), (StarId(3), Epoch(1 << 33), None, Seq(1)));
+        let found: Vec<Stamp> = batch[first.stamps.clone()].as_chunks().0.iter().map_while(read_stamp).collect();
+        assert_eq!(found, stamps);
+        let second = Section::read(&batch, first.end()).expect("another section");
+        assert_eq!((second.star, second.epoch, second.ack), (StarId(1023), Epoch(2), Some((Seq(9), true))));
+        assert_eq!((&batch[second.writes.clone()], second.end()), (&b"writes"[..], batch.len()));
+        for end in 0..batch.len() {
+            assert_eq!(
+                Section::read(&batch[..end], 0).is_some(),
+                end >= first.end(),
+                "a truncated section is rejected"
+            );
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Write batches: the small writes that clients submit in one turn, encoded for a section of a [peer batch](super::peer_batch).
+//!
+//! A server spends much of its time on such writes, so they have their own encoding with fixed offsets. A write that does not fit it is
+//! sent as a separate message, as are all writes to servers that do not support peer batches.
+//!
+//! ```text
+//!  byte 0      1          3            5        13       17             25             29       37        41
+//!  +-----------+----------+------------+--------+--------+--------------+--------------+--------+---------+-----+-------+
+//!  | operation | key      | value      | number | behind | client born  | client draw  | number | behind  | key | value |
+//!  |           | bytes u16| bytes u16  | u64    | u32    | u64          | u32          | u64    | u32     |     |       |
+//!  +-----------+----------+------------+--------+--------+--------------+--------------+--------+---------+-----+-------+
+//!                                       `-- of the write --'`-- of the request; `client born` is 0 if it has no id  --'
+//! ```
+
+use std::ops::Range;
+
+use bytes::BytesMut;
+use star_core::{
+    ids::{ClientId, RequestId, ServerId},
+    key::KeyRef,
+    message::Condition,
+    protocol::Effects,
+    store::{Encoding, Store},
+};
+
+use super::{
+    context::Context,
+    message::{Message, Operation, PassOn, WriteHead, WriteId},
+    replica::Replica,
+};
+
+/// The largest value in a batch. For larger ones the cost of a separate message is negligible.
+const VALUE_BYTES_MAX: usize = 4 << 10;
+/// The size at which a batch is sent before the turn ends.
+const MESSAGE_BYTES_MAX: usize = 64 << 10;
+/// The size of the fixed fields before a key.
+const HEADER_BYTES: usize = 41;
+
+/// A decoded write: its head, and the range of its value in the batch.
+pub(crate) type BatchedWrite = (WriteHead, Range<usize>);
+
+impl Replica {
+    /// Adds one of this server's writes to the batch that is sent at the end of the turn. Returns false if it needs a separate message.
+    pub(crate) fn add_to_write_batch<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        head: &WriteHead,
+        value: &[u8],
+    ) -> bool {
+        if self.peers.is_empty() {
+            return true;
+        }
+        let is_added = self.peers_support_batches && encode(&mut self.write_batch, head, value).is_some();
+        if self.write_batch.len() >= MESSAGE_BYTES_MAX {
+            self.flush_write_batch(cx);
+        }
+        is_added
+    }
+
+    /// Processes a batch of writes whose origin is `from`.
+    pub(crate) fn on_write_batch<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        from: ServerId,
+        batch: &[u8],
+    ) {
+        if batch.is_empty() {
+            return;
+        }
+        let mut at = 0;
+        if !self.leads(cx.me()) {
+            while let Some((head, value)) = decode(from, batch, at) {
+                at = value.end;
+                self.take_write(cx, head, &batch[value]);
+            }
+            return;
+        }
+        // Prefetch only at the leader: no other member looks up the keys immediately.
+        let mut writes = std::mem::take(&mut cx.shared.decoded_writes);
+        while let Some((head, value)) = decode(from, batch, at) {
+            at = value.end;
+            cx.store.expect_soon(&head.key);
+            writes.push((head, value));
+        }
+        cx.store.expect(writes.iter().map(|(head, _)| &head.key));
+        for (head, value) in writes.drain(..) {
+            self.take_write(cx, head, &batch[value]);
+        }
+        cx.shared.decoded_writes = writes;
+    }
+}
+
+/// Decodes the heads of a batch's writes, for display.
+pub(crate) fn decode_heads(batch: &[u8]) -> Vec<WriteHead> {
+    let mut at = 0;
+    std::iter::from_fn(|| {
+        let (head, value) = decode(ServerId::default(), batch, at)?;
+        at = value.end;
+        Some(head)
+    })
+    .collect()
+}
+
+/// Appends a write to a batch. Returns `None` and appends nothing if it does not fit the encoding.
+fn encode(out: &mut BytesMut, head: &WriteHead, value: &[u8]) -> Option<()> {
+    let operation = match head.operation {
+        Operation::Set(Encoding::Raw) => 0,
+        Operation::Set(Encoding::Json) => 1,
+        Operation::Delete => 2,
+    };
+    let (client, number, behind) = match head.request_id {
+        RequestId::Counted { client, number, behind } if client.born > 0 => (client, number, behind),
+        RequestId::Unnamed => (ClientId::default(), 0, 0),
+        _ => return None,
+    };
+    if value.len() > VALUE_BYTES_MAX || head.condition != Condition::Always || head.pass_on != PassOn::No {
+        return None;
+    }
+    let key = head.key.as_str().as_bytes();
+    let mut header = [0; HEADER_BYTES];
+    header[0] = operation;
+    header[1..3].copy_from_slice(&u16::try_from(key.len()).ok()?.to_le_bytes());
+    header[3..5].copy_from_slice(&(value.len() as u16).to_le_bytes());
+    header[5..13].copy_from_slice(&head.id.number.to_le_bytes());
+    header[13..17].copy_from_slice(&u32::try_from(head.behind).ok()?.to_le_bytes());
+    header[17..25].copy_from_slice(&client.born.to_le_bytes());
+    header[25..29].copy_from_slice(&client.draw.to_le_bytes());
+    header[29..37].copy_from_slice(&number.to_le_bytes());
+    header[37..41].copy_from_slice(&u32::try_from(behind).ok()?.to_le_bytes());
+    out.reserve(HEADER_BYTES + key.len() + value.len());
+    out.extend_from_slice(&header);
+    out.extend_from_slice(key);
+    out.extend_from_slice(value);
+    Some(())
+}
+
+/// Decodes the write at offset `at` of a batch from `origin`. Returns `None` at the end of the batch, or if the bytes are malformed.
+fn decode(origin: ServerId, batch: &[u8], at: usize) -> Option<BatchedWrite> {
+    let header: &[u8; HEADER_BYTES] = batch.get(at..)?.first_chunk()?;
+    let operation = match header[0] {
+        0 => Operation::Set(Encoding::Raw),
+        1 => Operation::Set(Encoding::Json),
+        2 => Operation::Delete,
+        _ => return None,
+    };
+    let u16_at = |at: usize| u16::from_le_bytes([header[at], header[at + 1]]);
+    let u32_at = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
+    let u64_at = |at: usize| u64::from(u32_at(at)) | u64::from(u32_at(at + 4)) << 32;
+    let key_at = at + HEADER_BYTES;
+    let value_at = key_at + usize::from(u16_at(1));
+    let value = value_at..value_at + usize::from(u16_at(3));
+    if value.end > batch.len() {
+        return None;
+    }
+    let client = ClientId { born: u64_at(17), draw: u32_at(25) };
+    let request_id = match client.born {
+        0 => RequestId::Unnamed,
+        _ => RequestId::Counted { client, number: u64_at(29), behind: u32_at(37).into() },
+    };
+    let head = WriteHead {
+        id: WriteId { origin, number: u64_at(5) },
+        request_id,
+        key: KeyRef::new(str::from_utf8(&batch[key_at..value_at]).ok()?).to_key(),
+        operation,
+        condition: Condition::Always,
+        value_bytes: u16_at(3).into(),
+        behind: u32_at(13).into(),
+        pass_on: PassOn::No,
+    };
+    Some((head, value))
+}
+
+#[cfg(test)]
+mod tests {
+    use star_core::Key;
+
+    use super::*;
+
+    fn head(number: u64, operation: Operation, request_id: RequestId, value_bytes: u32) -> WriteHead {
+        WriteHead {
+            id: WriteId { origin: ServerId(3), number },
+            request_id,
+            key: Key::new(format!("schlüssel-{number}")),
+            operation,
+            condition: Condition::Always,
+            value_bytes,
+            behind: 7,
+            pass_on: PassOn::No,
+        }
+    }
+
+    fn counted(behind: u64) -> RequestId {
+        RequestId::Counted { client: ClientId { born: u64::MAX >> 3, draw: 9 }, number: 1 << 40, behind }
+    }
+
+    #[test]
+    fn batched_writes_round_trip() {
+        let writes = [
+            (head(1 << 60, Operation::Set(Encoding::Raw), counted(5), 5), &b"value"[..]),
+            (head(2, Operation::Set(Encoding::Json), RequestId::Unnamed, 0), b""),
+            (head(3, Operation::Delete, counted(0), 0), b""),
+            (head(4, Operation::Set(Encoding::Raw), counted(1), 4096), &[7; 4096]),
+        ];
+        let mut batch = BytesMut::new();
+        for (head, value) in &writes {
+            assert_eq!(encode(&mut batch, head, value), Some(()));
+        }
+        let mut at = 0;
+        for (sent, value) in &writes {
+            let (head, range) = decode(ServerId(3), &batch, at).expect("a write");
+            at = range.end;
+            assert_eq!((&head, &batch[range]), (sent, *value));
+        }
+        assert_eq!(at, batch.len());
+        assert!(decode(ServerId(3), &batch, at).is_none());
+        for end in 0..batch.len() - 4096 {
+            let mut at = 0;
+            while let Some((_, value)) = decode(ServerId(3), &batch[..end], at) {
+                at = value.end;
+            }
+            assert!(at <= end, "a truncated write is rejected");
+        }
+    }
+
+    #[test]
+    fn writes_that_do_not_fit_the_encoding_are_rejected() {
+        let set = Operation::Set(Encoding::Raw);
+        let fits = head(1, set, counted(0), 1);
+        let text = RequestId::Text("mine".into());
+        let unbatchable = [
+            (WriteHead { condition: Condition::IfAbsent, ..fits.clone() }, 1),
+            (WriteHead { pass_on: PassOn::Chain, ..fits.clone() }, 1),
+            (WriteHead { behind: 1 << 32, ..fits.clone() }, 1),
+            (head(1, set, text, 1), 1),
+            (head(1, set, counted(1 << 32), 1), 1),
+            (head(1, set, counted(0), 4097), 4097),
+        ];
+        let mut batch = BytesMut::new();
+        for (head, value_bytes) in unbatchable {
+            assert_eq!(encode(&mut batch, &head, &vec![0; value_bytes]), None, "{head:?}");
+        }
+        assert!(batch.is_empty());
+        assert!(encode(&mut batch, &fits, b"v").is_some());
+    }
+}
