@@ -118,11 +118,11 @@ async fn follow_cluster(plane: EmbeddedClient, tell: watch::Sender<Option<Arc<Cl
                         tell.send_replace(Some(Arc::clone(&state)));
                         handle.input(Input::Control(News::Cluster(state)));
                     }
-                    Err(why) => warn!(%why, "the cluster's state cannot be read"),
+                    Err(why) => warn!(%why, "cannot decode the cluster state"),
                 }
             }
             Err(error) => {
-                warn!(%error, "no news of the cluster");
+                warn!(%error, "cannot watch the cluster state; retrying");
                 tokio::time::sleep(RETRY_AFTER).await;
             }
         }
@@ -140,7 +140,7 @@ async fn relay(
         let head = cluster.borrow().as_deref().and_then(|state| head_addr(state, &request.body));
         let handle = handle.clone();
         let Some(addr) = head else {
-            let text = "no chain serves yet: start nodes, and try again a little later";
+            let text = "no chain is serving yet. Start nodes, then retry";
             let refusal = ResponseBody::error(ErrorCode::NotServing, text).into();
             handle.input(Input::Control(News::Done(token, refusal)));
             continue;
@@ -155,7 +155,7 @@ async fn relay(
 }
 
 fn refusal(error: &NetworkError) -> Response {
-    let text = format!("the chain's head gave no answer, so the request may or may not be done: {error}; try again");
+    let text = format!("the chain's head did not reply, so the request may or may not be applied: {error}. Retry");
     ResponseBody::error(ErrorCode::Unfinished, text).into()
 }
 

@@ -72,5 +72,5 @@ fn a_coordinator_two_nodes_and_a_client() {
     assert_eq!(&answers[1..3], [format!("127.0.0.1:{first} head"), format!("127.0.0.1:{second} tail")]);
     assert!(answers[3].starts_with("not done: the key has version "), "{answers:?}");
     assert_eq!(answers[4], "greeting");
-    assert!(answers[5].starts_with("error: \"nonsense\" is nothing"), "{answers:?}");
+    assert!(answers[5].starts_with("error: ") && answers[5].contains("\"nonsense\""), "{answers:?}");
 }

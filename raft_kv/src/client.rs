@@ -32,7 +32,7 @@ pub struct KvClient {
 #[derive(Debug, thiserror::Error)]
 pub enum KvClientError {
     /// No server did it in time.
-    #[error("no server answered as a leader within {after:?}; at last, {last}")]
+    #[error("no leader replied within {after:?}; last error: {last}")]
     NoAnswer {
         /// How long it was tried.
         after: Duration,
@@ -60,7 +60,8 @@ impl KvClient {
             Value::String(text) => (Encoding::Raw, text.clone()),
             other => (Encoding::Json, other.to_string()),
         };
-        let (number, behind) = self.numbers.take(1).ok_or_else(|| unexpected("its window is full"))?;
+        let (number, behind) =
+            self.numbers.take(1).ok_or_else(|| KvClientError::Refused("too many requests are in flight".to_owned()))?;
         let request_id = RequestId::Counted { client: self.id, number, behind };
         let body = RequestBody::Set { key: key_of(key), encoding, condition: Condition::Always, request_id };
         let answer = self.call(Request { body, value: Bytes::from(value) }).await;
@@ -98,11 +99,11 @@ impl KvClient {
     async fn call(&mut self, request: Request) -> Result<Response, KvClientError> {
         let ends = Clock.now() + self.give_up_after;
         loop {
-            let mut last = "no server was asked".to_owned();
+            let mut last = "no server was contacted".to_owned();
             for _ in 0..self.servers.len() {
                 match self.servers[self.leader].call(&request).await {
                     Ok(Response { body: ResponseBody::Error(failure), .. }) if failure.code.retry() => {
-                        last = format!("{} says: {}", self.servers[self.leader].addr(), failure.message);
+                        last = format!("{}: {}", self.servers[self.leader].addr(), failure.message);
                         if failure.code == ErrorCode::NoSpace {
                             return Err(KvClientError::Refused(last));
                         }
@@ -132,5 +133,5 @@ fn key_of(literal: &Value) -> Key {
 }
 
 fn unexpected(what: impl std::fmt::Debug) -> KvClientError {
-    KvClientError::Refused(format!("an answer that fits nothing that was asked: {what:?}"))
+    KvClientError::Refused(format!("unexpected reply: {what:?}"))
 }

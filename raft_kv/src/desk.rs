@@ -72,7 +72,7 @@ impl Desk {
     /// Takes a request, or refuses it.
     fn take(&mut self, token: Token, request: Request) -> Result<(), ResponseBody> {
         if self.waiting >= WAITING_MAX {
-            return Err(ResponseBody::error(ErrorCode::Overloaded, "too many requests wait: try again a little later"));
+            return Err(ResponseBody::error(ErrorCode::Overloaded, "too many requests are queued; retry later"));
         }
         match request.body {
             RequestBody::Get { .. } | RequestBody::GetMany { .. } | RequestBody::List { .. } => {
@@ -84,7 +84,7 @@ impl Desk {
             RequestBody::Set { condition: Condition::Restore { .. }, .. }
             | RequestBody::Delete { condition: Condition::Restore { .. }, .. } => {
                 let text =
-                    "this store numbers versions by its log, so it cannot restore them: write without that condition";
+                    "this store cannot restore versions, because it assigns them itself. Write without that condition";
                 return Err(ResponseBody::error(ErrorCode::BadRequest, text));
             }
             RequestBody::Set { key, encoding, condition, request_id } => {
@@ -210,7 +210,11 @@ pub(crate) fn read(machine: &Machine, body: &RequestBody) -> Response {
         RequestBody::GetMany { keys } => many(keys.iter().map(one)),
         // There is one log and so no stars: who asks for some is told everything.
         RequestBody::List { prefix, after, limit, stars: _ } => machine.list(prefix, after.as_deref(), *limit).into(),
-        _ => ResponseBody::error(ErrorCode::Internal, "this is no read; please report it").into(),
+        _ => ResponseBody::error(
+            ErrorCode::Internal,
+            "internal error: a request in the read queue is not a read. Please report this bug",
+        )
+        .into(),
     }
 }
 

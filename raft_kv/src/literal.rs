@@ -17,7 +17,7 @@ pub fn literal(line: &str) -> Result<(Value, &str), String> {
         }
     }
     if line.starts_with(['{', '[', '"']) {
-        return Err(format!("this is no JSON: {line}"));
+        return Err(format!("invalid JSON: {line}"));
     }
     let end = line.find(char::is_whitespace).unwrap_or(line.len());
     Ok((Value::from(&line[..end]), &line[end..]))

@@ -168,10 +168,12 @@ impl From<Outcome> for ResponseBody {
             Outcome::Written(version) => Self::Written { version },
             Outcome::Conflict(version) => Self::Conflict { version },
             Outcome::NotFound => Self::NotFound,
-            Outcome::NoSpace => Self::error(ErrorCode::NoSpace, "the store is full: delete something first"),
-            Outcome::Forgotten => {
-                Self::error(ErrorCode::Forgotten, "it was done with before, or its client was silent for too long")
-            }
+            Outcome::NoSpace => Self::error(ErrorCode::NoSpace, "the store is full. Delete objects"),
+            Outcome::Forgotten => Self::error(
+                ErrorCode::Forgotten,
+                "the server no longer has a record of this request id or client, so this attempt was not applied. \
+                 An earlier attempt may have been applied",
+            ),
         }
     }
 }

@@ -88,14 +88,14 @@ impl KvOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum KvError {
     /// The options make no sense.
-    #[error("a group has 1 to {SERVERS_MAX} servers, and this is one of them: {0} of {1} is not")]
+    #[error("invalid server {0} of {1}: a group has 1 to {SERVERS_MAX} servers, and must include this one")]
     Options(usize, usize),
     /// It cannot listen.
     #[error(transparent)]
     Bind(#[from] BindError),
     /// Its directory cannot be used.
     #[error(
-        "the log in {path} cannot be used: {why}. If another server uses it, stop that one; if it is damaged, restore it"
+        "cannot use the Raft log in {path}: {why}. If another server uses it, stop that one; if it is damaged, restore it"
     )]
     Store {
         /// The file.
@@ -105,11 +105,11 @@ pub enum KvError {
     },
     /// The directory belongs to another group.
     #[error(
-        "{0} belongs to a group of other servers, or with another capacity: configure those, or take another directory"
+        "{0} belongs to a group with different servers or a different capacity. Use the original settings or another directory"
     )]
     OtherGroup(PathBuf),
     /// The system gives no thread or runtime.
-    #[error("the system gives no room for the server's threads: {0}")]
+    #[error("cannot start the server's threads: {0}")]
     System(String),
 }
 
@@ -169,7 +169,8 @@ impl KvServer {
             }
         });
         let thread = thread.map_err(system)?;
-        let parts = is_started.recv().map_err(|_| KvError::System("it ended at once".into())).flatten()?;
+        let parts =
+            is_started.recv().map_err(|_| KvError::System("the thread exited during startup".into())).flatten()?;
         Ok(Self { addr, parts, thread: Some(thread) })
     }
 
@@ -195,9 +196,9 @@ impl KvServer {
         let purged = log.purged.map(|purged| format!("up to {} in the snapshot", purged.index));
         let entry = |entry: &star_raft::types::Entry<Objects>| {
             let what = match &entry.payload {
-                EntryPayload::Blank => "(a leader begins)".to_owned(),
+                EntryPayload::Blank => "(new leader)".to_owned(),
                 EntryPayload::Normal(batch) => batch.to_string(),
-                EntryPayload::Membership(_) => "(the servers)".to_owned(),
+                EntryPayload::Membership(_) => "(membership)".to_owned(),
             };
             format!("{} term {}: {what}", entry.log_id.index, entry.log_id.leader_id.term)
         };
@@ -300,7 +301,7 @@ async fn take_snapshots(raft: Raft<Objects>, machine: SharedMachine) {
     loop {
         machine.snapshot_due().await;
         if let Err(error) = raft.trigger().snapshot().await {
-            return warn!(%error, "no snapshots any more");
+            return warn!(%error, "cannot trigger a snapshot; no more snapshots will be taken");
         }
     }
 }
@@ -317,8 +318,8 @@ impl door::Answers for Members {
     async fn handle(&self, call: &[u8]) -> Vec<u8> {
         let told = match from_postcard(call) {
             Ok(Envelope::Member(call)) => self.0.answer(call).await,
-            Ok(Envelope::Client(_)) => Told::Refused("this is no control plane: it keeps objects".into()),
-            Err(why) => Told::Refused(format!("this is no call of a server: {why}")),
+            Ok(Envelope::Client(_)) => Told::Refused("this server is a key-value store, not a control plane".into()),
+            Err(why) => Told::Refused(format!("malformed Raft RPC: {why}")),
         };
         let mut answer = Vec::new();
         to_postcard(&told, &mut answer);

@@ -55,13 +55,13 @@ impl Worker {
         }
         // From here on it may be in the log.
         let unsure = |why: &str| {
-            let text = format!("{why}: the write may or may not be done; send it again with the same request id");
+            let text = format!("{why}: the write may or may not be applied. Retry with the same request id");
             ResponseBody::error(ErrorCode::Unfinished, text)
         };
         match timeout(self.answer, self.seat.raft.client_write(batch)).await {
             Ok(Ok(written)) => answers(askers, &written.data),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
-                all(&unsure("another server took the lead meanwhile"))
+                all(&unsure("another server became the leader"))
             }
             Ok(Err(error)) => all(&unsure(&error.to_string())),
             Err(_) => all(&unsure(&self.no_majority())),
@@ -90,7 +90,7 @@ impl Worker {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_)))) => Err(self.not_leader(None)),
             Ok(Err(_)) | Err(_) => {
-                let text = format!("{}: nothing can be read until one does", self.no_majority());
+                let text = format!("{}: reads fail until a majority replies", self.no_majority());
                 Err(ResponseBody::error(ErrorCode::NotServing, text))
             }
         }
@@ -108,7 +108,7 @@ impl Worker {
             return Err(self.not_leader(site.map(|site| site.addr)));
         }
         if silent.is_some_and(|silent| silent > self.answer) {
-            let text = format!("{}: nothing can be written or read until one does", self.no_majority());
+            let text = format!("{}: reads and writes fail until a majority replies", self.no_majority());
             return Err(ResponseBody::error(ErrorCode::NotServing, text));
         }
         Ok(())
@@ -116,16 +116,16 @@ impl Worker {
 
     fn not_leader(&self, leader: Option<String>) -> ResponseBody {
         let text = match leader {
-            Some(leader) => format!("this server does not lead: ask {leader}"),
+            Some(leader) => format!("this server is not the leader; send requests to {leader}"),
             None => {
-                format!("no server leads: a majority of the {} servers must run, and reach each other", self.servers)
+                format!("there is no leader: a majority of the {} servers must be running and connected", self.servers)
             }
         };
         ResponseBody::error(ErrorCode::NotServing, text)
     }
 
     fn no_majority(&self) -> String {
-        format!("no majority of the {} servers has answered for {:?}", self.servers, self.answer)
+        format!("no majority of the {} servers has replied for {:?}", self.servers, self.answer)
     }
 }
 
@@ -134,7 +134,10 @@ fn answers(askers: &[Asker], outcomes: &[Outcome]) -> Answers {
     let mut outcomes = outcomes.iter().map(|outcome| Response::from(ResponseBody::from(*outcome)));
     let answer = |asker: &Asker| match *asker {
         Asker::One(token) => {
-            let lost = || ResponseBody::error(ErrorCode::Internal, "an entry without its outcome").into();
+            let lost = || {
+                ResponseBody::error(ErrorCode::Internal, "internal error: a log entry has no result for this write")
+                    .into()
+            };
             (token, outcomes.next().unwrap_or_else(lost))
         }
         Asker::Many(token, parts) => (token, desk::many(outcomes.by_ref().take(parts))),

@@ -115,8 +115,8 @@ fn result(outcome: Outcome) -> ResponseBody {
         Outcome::Conflict(version) => ResponseBody::Conflict { version },
         Outcome::NotFound => ResponseBody::NotFound,
         Outcome::NoSpace => {
-            let text = "the store of the chain's head is nearly full; the write was not done; \
-                        delete objects, or start the servers with a larger [store] capacity";
+            let text = "the write was not applied: the store of the chain's head is nearly full. \
+                        Delete objects, or start the nodes with a larger --capacity";
             ResponseBody::error(ErrorCode::NoSpace, text)
         }
     }

@@ -77,7 +77,7 @@ impl Replica {
         cx: &Context<'_, S, E>,
     ) -> Option<ResponseBody> {
         (!self.serves(cx.me())).then(|| {
-            let why = if self.view.exists() { "is not a serving member of" } else { "has no view yet of" };
+            let why = if self.view.exists() { "is not a serving member of" } else { "has not yet received a view of" };
             let text = format!("server {} {why} star {}; try another server", cx.config.name, self.star);
             ResponseBody::error(ErrorCode::NotServing, text)
         })

@@ -72,14 +72,17 @@ impl Replica {
                 return Err(format!("star {star}: seq {seq} lacks bytes, but there is more after it"));
             }
             if pending.received_bytes > entry.value_bytes || (entry.value_bytes > 0 && pending.place.is_none()) {
-                return Err(format!("star {star}: seq {seq} has bytes without a place"));
+                return Err(format!("star {star}: seq {seq} has value bytes but no space in the store"));
             }
             if entry.effect().is_some() {
                 changed.insert(&entry.key, seq);
             }
             let is_own = entry.write.origin == me;
             if is_own && self.own.get(&entry.write.number).is_some_and(|own| own.seq != Some(seq)) {
-                return Err(format!("star {star}: own write {:?} does not know that it is at {seq}", entry.write));
+                return Err(format!(
+                    "star {star}: own write {:?} is in the log at {seq}, but lacks that seq",
+                    entry.write
+                ));
             }
         }
         dirty::check(star, &self.dirty, &changed, store)?;

@@ -205,8 +205,8 @@ impl Replica {
     /// This server is not a member any more: its clients must go elsewhere, and what it holds of the star is history.
     fn leave<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.cut_after(cx, self.committed);
-        let text = "the chain went on without this server before the write was acknowledged; \
-                    it may or may not be done: send it again with the same request_id to another server";
+        let text = "this server was removed from the chain before the write was acknowledged, so the write may or may not \
+                    be applied. Retry on another server with the same request_id";
         let unfinished = ResponseBody::error(ErrorCode::Unfinished, text);
         for number in self.own.keys().copied().collect::<Vec<_>>() {
             self.finish_own(cx, number, &unfinished);
@@ -214,7 +214,7 @@ impl Replica {
         self.forward_due.clear();
         self.ask_anew();
         cx.shared.lists.give_up(self.star);
-        let text = "this server is not a member of the key's chain any more; try another server";
+        let text = "this server is no longer a member of the key's chain; try another server";
         let refusal = ResponseBody::error(ErrorCode::NotServing, text);
         for waiter in std::mem::take(&mut self.readers) {
             match waiter {

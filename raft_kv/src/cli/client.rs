@@ -9,21 +9,21 @@ use super::ServersArgs;
 use crate::{KvClient, literal};
 
 const HELP: &str = "\
-put KEY VALUE          make VALUE the key's value; prints its version
+put KEY VALUE          set the key's value and print its version
 get KEY                print the key's value
-status                 what the servers say of themselves
+status                 print the status of each server
 quit
-KEY and VALUE are any JSON, such as 1, \"text\", [1, 2] or {\"key\": \"value\"}; a word that is no JSON stands for a string";
+KEY and VALUE are any JSON, such as 1, \"text\", [1, 2] or {\"key\": \"value\"}; a word that is not JSON is read as a string";
 
 /// What the client is started with.
 #[derive(Debug, Args)]
 pub struct ClientArgs {
-    /// The number of this client, 1 to 999; each has its own
+    /// This client's number, 1 to 999; each client needs a different one
     #[arg(value_parser = clap::value_parser!(u32).range(1..=999))]
     number: u32,
     #[command(flatten)]
     servers: ServersArgs,
-    /// How many seconds each command is tried
+    /// How long to retry each command, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     timeout: u64,
 }
@@ -43,12 +43,12 @@ async fn perform(client: &mut KvClient, line: &str) -> anyhow::Result<String> {
         "put" => {
             let (key, rest) = read(rest)?;
             let (value, rest) = read(rest)?;
-            ensure!(rest.trim().is_empty(), "usage: put KEY VALUE; {rest:?} is too much");
+            ensure!(rest.trim().is_empty(), "usage: put KEY VALUE; unexpected argument {rest:?}");
             format!("version {}", client.put(&key, &value).await?)
         }
         "get" => {
             let (key, rest) = read(rest)?;
-            ensure!(rest.trim().is_empty(), "usage: get KEY; {rest:?} is too much");
+            ensure!(rest.trim().is_empty(), "usage: get KEY; unexpected argument {rest:?}");
             client.get(&key).await?.map_or_else(|| "no such key".to_owned(), |(value, _)| value)
         }
         "status" => {
@@ -56,10 +56,10 @@ async fn perform(client: &mut KvClient, line: &str) -> anyhow::Result<String> {
             said.iter().map(|(addr, status)| format!("{addr} {status}")).collect::<Vec<_>>().join("\n")
         }
         "help" => HELP.to_owned(),
-        _ => bail!("{line:?} is nothing that can be done; `help` says what can"),
+        _ => bail!("{line:?} is not a command; type `help` for a list"),
     })
 }
 
 fn read(text: &str) -> anyhow::Result<(serde_json::Value, &str)> {
-    literal(text).map_err(anyhow::Error::msg).context("`help` says how it is written")
+    literal(text).map_err(anyhow::Error::msg).context("invalid argument (type `help` for the syntax)")
 }

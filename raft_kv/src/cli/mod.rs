@@ -13,10 +13,10 @@ use tokio::runtime::{Builder, Runtime};
 
 const EXAMPLES: &str = "\
 Examples, each in a terminal of its own:
-  raft server 1        the first of three servers, on port 7201; it takes commands, `help` says which
+  raft server 1        the first of three servers, on port 7201; type `help` for its commands
   raft server 2
   raft server 3
-  raft client 1        put and get; `help` says how";
+  raft client 1        put and get values; type `help` for the syntax";
 
 /// A key-value store on Raft
 #[derive(Debug, Parser)]
@@ -30,9 +30,9 @@ pub struct Cli {
 /// The processes.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// One of the servers
+    /// Run one server, with a shell on stdin
     Server(server::ServerArgs),
-    /// Puts and gets
+    /// Run a client shell to put and get values
     Client(client::ClientArgs),
 }
 
@@ -49,14 +49,14 @@ impl Command {
 /// The servers, as all processes have to be told of them.
 #[derive(Clone, Debug, Args)]
 struct ServersArgs {
-    /// All servers, in the order of their numbers: ports of this machine, or host:port
+    /// All servers, ordered by number: a local port or host:port each
     #[arg(long, value_name = "ADDRESS,…", value_delimiter = ',', default_value = "7201,7202,7203",
         value_parser = address)]
     servers: Vec<String>,
 }
 
 fn runtime() -> anyhow::Result<Runtime> {
-    Builder::new_current_thread().enable_all().build().context("the system gives no runtime")
+    Builder::new_current_thread().enable_all().build().context("cannot create the async runtime")
 }
 
 /// Reads lines from stdin until it ends or `take` says so, and prints what `take` makes of each.

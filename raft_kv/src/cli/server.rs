@@ -10,11 +10,11 @@ use super::ServersArgs;
 use crate::{KvOptions, KvServer};
 
 const HELP: &str = "\
-print log              the entries that are not in the snapshot
-print kvstore          the objects that this server has applied
-failProcess            end at once, as a crash would (with --faults)
-failLink SERVER        break the link to the server of this number or port (with --faults)
-fixLink SERVER         mend it
+print log              print the log entries after the snapshot
+print kvstore          print the objects that this server has applied
+failProcess            exit immediately, like a crash (needs --faults)
+failLink SERVER        break the link to the server with this number or port (needs --faults)
+fixLink SERVER         restore that link (needs --faults)
 quit";
 
 /// What the server is started with.
@@ -25,10 +25,10 @@ pub struct ServerArgs {
     number: u16,
     #[command(flatten)]
     pub(super) servers: ServersArgs,
-    /// Where it keeps its log; each server has a directory of its own there, by its port
+    /// The directory for Raft logs; each server uses a subdirectory named after its port
     #[arg(long, value_name = "DIRECTORY", default_value = "raft-data")]
     directory: PathBuf,
-    /// The most bytes of keys and values; the same at all servers
+    /// The maximum total size of keys and values; must be equal on all servers
     #[arg(long, value_name = "BYTES", default_value_t = 256 << 20)]
     capacity: u64,
     /// Allow failProcess, failLink and fixLink
@@ -39,9 +39,11 @@ pub struct ServerArgs {
 pub(super) fn run(args: &ServerArgs) -> anyhow::Result<()> {
     let place = usize::from(args.number - 1);
     let addr = args.servers.servers.get(place);
-    let addr = addr.with_context(|| format!("there are {} servers", args.servers.servers.len()))?;
+    let addr = addr.with_context(|| {
+        format!("there is no server {}: --servers lists only {}", args.number, args.servers.servers.len())
+    })?;
     star_core::logger::init(&LogConfig::default(), &format!("raft-{}", args.number))
-        .context("the log cannot be set up")?;
+        .context("cannot set up logging")?;
     let port = addr.rsplit(':').next().unwrap_or_default();
     let directory = args.directory.join(format!("server-{port}"));
     let options =
@@ -99,10 +101,10 @@ impl Shell {
             ("fixLink", to) => {
                 self.allow()?;
                 self.server.fix_link(self.place(to)?);
-                format!("the link to {to} is mended")
+                format!("the link to {to} is restored")
             }
             ("help", _) => HELP.to_owned(),
-            _ => bail!("{line:?} is nothing that can be done; `help` says what can"),
+            _ => bail!("{line:?} is not a command; type `help` for a list"),
         })
     }
 

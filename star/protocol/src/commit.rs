@@ -253,13 +253,13 @@ fn result(outcome: Outcome) -> ResponseBody {
         Outcome::Conflict(version) => ResponseBody::Conflict { version },
         Outcome::NotFound => ResponseBody::NotFound,
         Outcome::NoSpace => {
-            let text = "the leader's store, or the disk of its journal, is nearly full; the write was not done; \
-                        delete objects, or give the servers a larger [store] capacity_bytes, or a larger disk";
+            let text = "the write was not applied: the leader's store or journal disk is nearly full. \
+                        Delete objects, or increase [store] capacity_bytes or the disk's size";
             ResponseBody::error(ErrorCode::NoSpace, text)
         }
         Outcome::Forgotten => {
-            let text = "the star has forgotten this request, or its client, and does not do it: if it was sent before, \
-                        it may or may not have been done then; ask as a new client";
+            let text = "the star no longer has a record of this request id or client, so this attempt was not applied. \
+                        An earlier attempt may have been applied. Continue with a new client";
             ResponseBody::error(ErrorCode::Forgotten, text)
         }
     }

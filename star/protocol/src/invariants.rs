@@ -100,7 +100,7 @@ impl Replica {
             if let Some(seq) = write.seq
                 && self.log.get(seq).map(|stamp| stamp.write) != Some(id)
             {
-                return Err(format!("star {star}: write {id:?} says it is at {seq}, but the log does not"));
+                return Err(format!("star {star}: write {id:?} has seq {seq}, but the log does not have it there"));
             }
             // Its origin says it again in this epoch, or is gone and nobody ever will: then it would stay for good.
             if self.installed && self.is_stale(write) {
@@ -127,11 +127,13 @@ impl<S: Store> StarNode<S> {
         let (held, counted): (u64, _) =
             (own().map(|write| charged_bytes(write.head.value_bytes)).sum(), self.shared.own_bytes);
         if held != counted {
-            return Err(format!("the buffer's room: writes of {held} bytes are under way, and {counted} are counted"));
+            return Err(format!(
+                "buffer accounting: {held} bytes of writes are in flight, but the counter is {counted}"
+            ));
         }
         let (held, counted) = (own().count(), self.shared.linger.unfinished);
         if held != counted {
-            return Err(format!("{held} writes of this server are in flight, and {counted} are counted"));
+            return Err(format!("{held} writes of this server are in flight, but the counter is {counted}"));
         }
         self.replicas.iter().try_for_each(|replica| replica.check(&self.store))
     }

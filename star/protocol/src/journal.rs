@@ -367,7 +367,8 @@ impl<S: Store> StarNode<S> {
 
 impl<S: Store> StarNode<S> {
     /// Marks a journal that may have lost its tail as trustworthy again, once this incarnation is registered and nothing depends on data
-    /// that may exist only here. If that happened earlier, the next start would reclaim the memberships of the incarnation that wrote more.
+    /// that may exist only here. If that happened earlier, the next start would reclaim the memberships of the incarnation that wrote more
+    /// than the journal has.
     fn settle_journal<E: Effects<Message>>(&mut self, effects: &mut E) {
         if !self.shared.journal.is_in_doubt {
             return;

@@ -67,8 +67,8 @@ impl<S: Store> StarNode<S> {
             return String::new();
         }
         format!(
-            ". This server can list stars {}: name them in `stars`, ask others for the rest (STATUS says who serves \
-             what), and put the answers together in the order of their keys",
+            ". This server can list stars {}: name them in `stars`, list the rest on the servers that STATUS shows \
+             for them, and merge the results in key order",
             served.join(", ")
         )
     }

@@ -140,8 +140,8 @@ impl<S: Store> StarNode<S> {
     pub fn failure(&self) -> Option<String> {
         let star = self.replicas.iter().find(|replica| replica.attachment == Attachment::Failed)?.star;
         Some(format!(
-            "its journal lacks writes of star {star} that other servers have committed, so it is an older copy or was cut short. Start \
-             the server again: it then treats the star as damaged"
+            "its journal lacks writes of star {star} that other servers have committed, so it is an older copy or was truncated. \
+             Restart the server: it then treats the star as damaged"
         ))
     }
 

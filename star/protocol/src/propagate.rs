@@ -115,7 +115,7 @@ impl Replica {
                 _ if let Some(why) = cx.shared.cluster.as_ref().and_then(|cluster| cluster.why_blocked(&self.view)) => {
                     format!("star {star} is not served: {why}")
                 }
-                _ => format!("server {me} has no view of star {star} that names a server; try another server"),
+                _ => format!("server {me} has no view of star {star} with a serving member; try another server"),
             };
             return Some(ResponseBody::error(ErrorCode::NotServing, text));
         }
@@ -378,8 +378,8 @@ impl Replica {
             cx.shared.linger.finish_write();
         }
         if let Some(asker) = write.asker {
-            let text = "the star went on without this server before the write was acknowledged; \
-                        it may or may not be done: send it again with the same request_id to another server";
+            let text = "this server was removed from the star before the write was acknowledged, so the write may or may not \
+                        be applied. Retry on another server with the same request_id";
             cx.answer(asker, &ResponseBody::error(ErrorCode::Unfinished, text), &[]);
         }
     }
@@ -396,8 +396,8 @@ fn place<S: Store, E: Effects<Message>>(
         Err(full) => {
             cx.shared.counters.no_space += 1;
             let text = format!(
-                "the store of server {} is full: {full}; the write was not done; \
-                 delete objects, or start the servers with a larger [store] capacity",
+                "the write was not applied: the store of server {} is full: {full}. \
+                 Delete objects, or increase [store] capacity_bytes",
                 cx.config.name
             );
             Err(ResponseBody::error(ErrorCode::NoSpace, text))

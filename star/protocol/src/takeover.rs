@@ -53,7 +53,7 @@ impl Replica {
             let nobodys = View { star: view.star, epoch, founded, resumed, ..View::default() };
             return self.adopt(cx, &nobodys);
         }
-        // What it did in the view before is noted before anybody hears of it, whatever comes in the same turn.
+        // Progress in the old view is recorded before any message reports it, whatever else happens in the same turn.
         self.record_progress(cx);
         self.journaled.taken_over = self.taken_over();
         // The planner may still choose the log that this server has reported. So it stays as it is until the server joins again.
@@ -384,7 +384,7 @@ impl Replica {
         self.forget_tail(cx, |_| true);
         self.record_truncation();
         cx.shared.lists.give_up(self.star);
-        let text = "this server is not a member of the key's star any more; try another server";
+        let text = "this server is no longer a member of the key's star; try another server";
         let refusal = ResponseBody::error(ErrorCode::NotServing, text);
         for waiter in std::mem::take(&mut self.waiting).into_values().flatten() {
             match waiter {

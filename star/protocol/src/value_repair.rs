@@ -53,7 +53,7 @@ struct Repair {
     sources: VecDeque<ServerId>,
     /// The servers that have not answered, or may still find a copy.
     unanswered: Vec<ServerId>,
-    /// A sound copy has arrived, and the store had no space for it.
+    /// An intact copy has arrived, and the store had no space for it.
     lacks_space: bool,
     /// When the latest request was sent, or the repair failed.
     at: Time,
@@ -101,12 +101,12 @@ impl Replica {
             cluster.present().filter(|server| server.level == 0 && server.id != cx.me()).map(|server| server.id);
         let unanswered = cluster.names(repair.unanswered.iter().copied().chain(released));
         let (code, reason) = if repair.lacks_space {
-            (ErrorCode::NotServing, "it has no space for the sound copy. Try another server".into())
+            (ErrorCode::NotServing, "that server has no space for an intact copy. Try another server".into())
         } else if cx.store.is_searching_for(key) {
-            (ErrorCode::NotServing, "it is still searching its files for a copy. Try again".into())
+            (ErrorCode::NotServing, "that server is still searching its files for a copy. Try again".into())
         } else if !unanswered.is_empty() {
-            let advice = "Try again once they run, or write the object again";
-            (ErrorCode::NotServing, format!("these servers have not answered with their copy: {unanswered}. {advice}"))
+            let advice = "Retry when they are running, or overwrite the object";
+            (ErrorCode::NotServing, format!("these servers have not supplied their copy: {unanswered}. {advice}"))
         } else {
             let advice = "Write the object again, for example from a backup, or delete it";
             (ErrorCode::Damaged, format!("no other server has a readable copy. {advice}"))
@@ -145,7 +145,7 @@ impl Replica {
         let tail = match cx.store.value_fault(&key) {
             _ if !has_version => None,
             Some(ValueFault::Damaged) if !cx.store.is_searching_for(&key) => None,
-            Some(_) => return, // The copy may be sound, so the requester must not treat it as lost.
+            Some(_) => return, // The copy may be intact, so the requester must not treat it as lost.
             None if cx.store.missing_bytes(&key, false) > 0 => {
                 let request = (from, key, version);
                 if !self.value_repairs.requests.contains(&request) {

@@ -20,9 +20,9 @@ impl Recovered {
         for mut batch in batches {
             while !batch.is_empty() {
                 match next_record(&mut batch)?.0 {
-                    Record::Run(run) => found.redo_incarnation(run),
+                    Record::Run(incarnation) => found.redo_incarnation(incarnation),
                     Record::Cluster(state) => found.redo_cluster(&state)?,
-                    Record::Positions(run, _) => found.confirm_incarnation(run),
+                    Record::Positions(incarnation, _) => found.confirm_incarnation(incarnation),
                     Record::Star(..) => {}
                 }
             }

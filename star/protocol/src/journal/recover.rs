@@ -86,8 +86,8 @@ impl<S: Store> StarNode<S> {
         let mut replays: Vec<StarReplay<'b>> = node.replicas.iter().map(|_| StarReplay::default()).collect();
         for snapshot in sort_snapshots(snapshots)? {
             let position = node.redo_snapshot(snapshot, &mut recovered)?;
-            let (star, moment) = snapshot_id(snapshot)?;
-            replays[node.index_of(star)?] = StarReplay::after_snapshot(moment, position);
+            let (star, id) = snapshot_id(snapshot)?;
+            replays[node.index_of(star)?] = StarReplay::after_snapshot(id, position);
         }
         for batch in log {
             match batch {
@@ -96,7 +96,7 @@ impl<S: Store> StarNode<S> {
             }
         }
         if node.shared.counters.no_space > 0 {
-            return Err("the store has no room for what it holds: raise [store] capacity_bytes".to_owned());
+            return Err("its objects do not fit into the store: increase [store] capacity_bytes".to_owned());
         }
         let last = recovered.runs.iter().copied().max().filter(|last| *last >= node.config.incarnation);
         if let Some(last) = last {
@@ -188,7 +188,7 @@ impl<S: Store> StarNode<S> {
     fn index_of(&self, star: StarId) -> Result<usize, String> {
         let stars = self.replicas.len();
         let index = Some(usize::from(star.0)).filter(|index| *index < stars);
-        index.ok_or_else(|| format!("it is of a cluster with more stars than {stars}"))
+        index.ok_or_else(|| format!("it belongs to a cluster with more than {stars} stars"))
     }
 }
 
@@ -204,15 +204,15 @@ fn key_of<'r>(record: &'r Record<'_>) -> Option<&'r Key> {
 fn sort_snapshots<'b>(snapshots: impl Iterator<Item = &'b [u8]>) -> Result<Vec<&'b [u8]>, String> {
     let mut snapshots =
         snapshots.map(|one| Ok((snapshot_id(one)?.1, one))).collect::<Result<Vec<(SnapshotId, &[u8])>, String>>()?;
-    snapshots.sort_unstable_by_key(|(moment, _)| *moment);
+    snapshots.sort_unstable_by_key(|(id, _)| *id);
     Ok(snapshots.into_iter().map(|(_, snapshot)| snapshot).collect())
 }
 
 /// Returns the star and the id of a snapshot.
 fn snapshot_id(mut snapshot: &[u8]) -> Result<(StarId, SnapshotId), String> {
     match next_record(&mut snapshot)?.0 {
-        Record::Star(star, Change::Snapshot(moment)) => Ok((star, moment)),
-        _ => Err("a snapshot does not say where it was taken".to_owned()),
+        Record::Star(star, Change::Snapshot(id)) => Ok((star, id)),
+        _ => Err("a snapshot does not begin with its log position".to_owned()),
     }
 }
 

@@ -108,7 +108,7 @@ impl<'b> StarReplay<'b> {
             Mode::Applying if self.is_counted && !is_complete && cx.config.planted_journal_bug().is_none() => {
                 let star = position.star;
                 return Err(format!(
-                    "its log lacks records of star {star} that only a lost snapshot had. Move it away"
+                    "its log lacks records of star {star} that only a lost snapshot had. Move the journal's directory aside"
                 ));
             }
             Mode::Applying | Mode::Collecting => {}
