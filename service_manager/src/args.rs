@@ -8,20 +8,22 @@ use crate::{record::Service, settings::ControlChoice};
 
 const EXAMPLES: &str = "\
 Services:
-  redis      a Redis server for the control plane, at [control] redis_url (of this machine, loopback only);
-             every write is on disk before it is confirmed, in <[service] directory>/redis
-  objstore   the star servers of this machine: those of [cluster] servers whose addresses are of this machine
-  triton     a Triton server, which runs models, at [triton] http and grpc; `make triton` installs it
-  all        redis and objstore; servers that are started this way use the control plane on Redis.
-             Also triton, where it is installed or [triton] differs from the defaults
+  redis      a Redis server for the control plane, at [control] redis_url (loopback only).
+             It syncs every write to <[service] directory>/redis before acknowledging it
+  objstore   the Star servers in [cluster] servers whose addresses belong to this machine
+  triton     a Triton inference server, at [triton] http and grpc; `make triton` installs it
+  all        redis and objstore, so new servers use Redis as their control plane.
+             Includes triton if it is installed, or if [triton] differs from the defaults
 
-Which control plane star servers get (--control auto): the one on Redis if [control] backend says so, or if the redis
-service managed here runs; else the embedded one. The output says which it was.
+With --control auto, the servers use Redis if [control] backend is \"redis\". Otherwise, servers that have data keep
+their previous control plane, which holds the metadata for that data. New servers use Redis if the redis service is
+running, and the embedded control plane if not. The output shows which one was chosen.
 
-Servers that kept objects when they were stopped get the control plane that they had: only that knows their objects.
-
-What stays after a stop: the objects, in <[store] directory>, until this machine restarts; the data of the control plane;
-and the logs, in <[service] directory>/logs. A log goes on in a new file after 16 MiB, and three old files are kept.
+A stop keeps:
+  journals        in [journal] directory, by default <[service] directory>/journal; the durable copy of the objects
+  mapped stores   in [store] directory, by default in memory until the next reboot
+  control plane   its data, embedded or in Redis
+  logs            in <[service] directory>/logs; rotated at 16 MiB, with three old files kept
 
 Examples:
   service_manager start redis && service_manager start objstore
@@ -30,10 +32,10 @@ Examples:
   service_manager stop all
 
 Exit codes:
-  0 done   1 error   2 wrong usage or configuration   3 (status) something that was started, or a Triton elsewhere, is dead or not healthy
-  130 ended early by Ctrl-C or SIGTERM";
+  0 success   1 error   2 invalid usage or configuration   130 interrupted by Ctrl-C or SIGTERM
+  3 (status) a started service or an external Triton is dead or unhealthy";
 
-/// Starts, stops and watches the services of this machine that Star needs.
+/// Starts, stops and monitors Star's services on this machine.
 #[derive(Debug, Parser)]
 #[command(name = "service_manager", version, about, after_help = EXAMPLES, arg_required_else_help = true)]
 pub(crate) struct Cli {
@@ -46,7 +48,7 @@ pub(crate) struct Cli {
 /// What every command takes.
 #[derive(Debug, Args)]
 pub(crate) struct GlobalArgs {
-    /// The configuration; without it `config.toml` in the current directory, if there is one
+    /// Configuration file [default: `config.toml` in the current directory, if it exists]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Print one JSON object instead of text
@@ -57,18 +59,18 @@ pub(crate) struct GlobalArgs {
 /// What to do.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Start a service and wait until it is ready; what runs already is left as it is
+    /// Start a service and wait until it is ready; running processes are not restarted
     Start {
         /// What to start
         service: Which,
         #[command(flatten)]
         start: StartArgs,
     },
-    /// Stop a service; what the star servers hold stays for the next start
+    /// Stop a service; the servers' data is kept for the next start
     Stop {
         /// What to stop
         service: Which,
-        /// Remove what the star servers hold as well
+        /// Also delete the mapped stores and journals of this machine's servers
         #[arg(long)]
         lose_objects: bool,
         #[command(flatten)]
@@ -83,19 +85,19 @@ pub(crate) enum Command {
         #[command(flatten)]
         stop: StopArgs,
     },
-    /// Show what runs, and whether it is healthy
+    /// Show the processes of each service and their health
     Status {
         /// What to show
         #[arg(default_value = "all")]
         service: Which,
     },
-    /// Print where `make triton` is to install Triton; nothing if the configuration asks for another one
+    /// Print the directory for `make triton`, or nothing if a different Triton is configured
     #[command(hide = true)]
     TritonDirectory,
-    /// Run Redis, and start it again where it gave up: what `start redis` starts
+    /// Supervise Redis, and restart it after it exits with an error; used by `start redis`
     #[command(hide = true)]
     KeepRedis {
-        /// The configuration of Redis
+        /// Redis configuration file
         configuration: PathBuf,
     },
 }
@@ -103,13 +105,13 @@ pub(crate) enum Command {
 /// How to start.
 #[derive(Debug, Args)]
 pub(crate) struct StartArgs {
-    /// Which control plane the star servers get
+    /// Control plane for the Star servers
     #[arg(long, value_name = "PLANE", default_value = "auto")]
     pub(crate) control: ControlChoice,
     /// How long to wait until a service is ready
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
-    /// Have the star servers begin without objects where no store certainly holds them all
+    /// Accept data loss: start the servers even if no store is known to hold all objects
     #[arg(long)]
     pub(crate) lose_objects: bool,
 }
@@ -117,7 +119,7 @@ pub(crate) struct StartArgs {
 /// How to stop.
 #[derive(Debug, Args)]
 pub(crate) struct StopArgs {
-    /// How long a process may take to end by itself before it is killed [default: 5s, for Triton 30s]
+    /// How long to wait after SIGTERM before killing a process [default: 5s, for Triton 30s]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) grace: Option<Duration>,
 }
@@ -127,12 +129,12 @@ pub(crate) struct StopArgs {
 pub(crate) enum Which {
     /// A Redis server for the control plane
     Redis,
-    /// The star servers of this machine
+    /// The Star servers on this machine
     #[value(alias = "plasma")]
     Objstore,
-    /// A Triton server, which runs models
+    /// A Triton inference server
     Triton,
-    /// All of them; Triton only where it is installed or configured
+    /// All services; Triton only if it is installed or configured
     All,
 }
 

@@ -43,7 +43,7 @@ pub(crate) async fn keep_redis(settings: &Settings, configuration: &Path) -> Res
         if !has_served && tries >= TRIES || matches!(status.code(), None | Some(0)) {
             return Ok(code(status));
         }
-        say(format!("redis ended by itself ({status}; a full disk does that): starting it again in {pause:?}"));
+        say(format!("redis exited ({status}), possibly because its disk is full; restarting it in {pause:?}"));
         tokio::select! {
             () = tokio::time::sleep(pause) => pause = (pause * 2).min(PAUSES[1]),
             () = signals.next() => return Ok(0),

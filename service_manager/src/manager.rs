@@ -79,7 +79,7 @@ impl Manager {
         // Another manager takes no longer than a start with everything that it must stop again.
         let limit = self.timeout + 2 * self.grace(Service::Triton) + Duration::from_secs(10);
         let at = directory.path().display();
-        directory.lock(limit, || say(format!("another service_manager is at work in {at}: waiting for it"))).await
+        directory.lock(limit, || say(format!("waiting for another service_manager, which has locked {at}"))).await
     }
 
     fn grace(&self, service: Service) -> Duration {
@@ -89,7 +89,7 @@ impl Manager {
     async fn start_locked(&self, services: &[Service], done: &mut Vec<Outcome>) -> Result<(), ServiceError> {
         for service in services {
             if *service == Service::Objstore && self.lacks_its_redis().await? {
-                say("objstore: its objects were made with the redis service, which does not run: starting that too");
+                say("objstore: its data depends on the redis service, which is not running: starting redis first");
                 done.push(self.start_one(Service::Redis).await?);
             }
             done.push(self.start_one(*service).await?);
@@ -270,7 +270,7 @@ impl Manager {
         if count == 0 {
             return;
         }
-        say(format!("{service}: stopping what was started again"));
+        say(format!("{service}: start failed, stopping the new processes"));
         let ended = self.end(service, &ours).await;
         record.processes.retain(|process| !ours.iter().any(|ended| ended.identity == process.identity));
         if record.processes.is_empty() {
@@ -294,7 +294,7 @@ impl Manager {
         let (alive, dead): (Vec<_>, Vec<_>) =
             record.processes.iter().cloned().partition(|process| record.is_alive(process));
         for process in &dead {
-            say(format!("{service}: {} was dead already (was pid {})", process.name, process.identity.pid));
+            say(format!("{service}: {} was already dead (was pid {})", process.name, process.identity.pid));
         }
         self.end(service, &alive).await?;
         let keeps = self.clear_up(service, &record.processes)?;
@@ -316,7 +316,7 @@ impl Manager {
             .map_err(|source| ServiceError::NotStopped { service, source })?;
         for process in processes {
             if killed.contains(&process.identity) {
-                say(format!("{service}: {} did not end by itself and was killed", process.name));
+                say(format!("{service}: {} did not exit within the grace period and was killed", process.name));
             }
             self.sweep(service, process)?;
         }
@@ -339,8 +339,7 @@ impl Manager {
         }
         if !kept.is_empty() {
             say(format!(
-                "{service}: kept: the stores of {}; the next start goes on with what they hold (stop --lose-objects removes \
-                 them)",
+                "{service}: kept the stores of {} for the next start (stop --lose-objects deletes them)",
                 kept.join(", ")
             ));
         }
@@ -383,7 +382,7 @@ impl Manager {
             let mut healths = Vec::new();
             for process in &record.processes {
                 healths.push(match record.service {
-                    _ if !record.is_alive(process) => Err("has ended".to_owned()),
+                    _ if !record.is_alive(process) => Err("has exited".to_owned()),
                     Service::Triton => triton_health(&process.addr).await,
                     _ => redis_health(&self.settings).await,
                 });
@@ -395,7 +394,7 @@ impl Manager {
             let (name, addr, alive) = (process.name.clone(), process.addr.clone(), record.is_alive(process));
             let writers = if is_one_of(started, process) { self.settings.config.server.writers } else { 1 };
             asked.spawn(async move {
-                let dead = Err("has ended".to_owned());
+                let dead = Err("has exited".to_owned());
                 (place, if alive { objstore::health(&name, &addr, writers, ANSWER).await } else { dead })
             });
         }

@@ -76,7 +76,7 @@ pub(crate) fn remove_stores(settings: &Settings) -> Result<(), ServiceError> {
         fs::write(&path, "").map_err(ServiceError::io("write", path))?;
     }
     for server in settings.local_servers()? {
-        let beside = |path: &Path| neighbours_beside(path).map_err(ServiceError::io("look beside", path));
+        let beside = |path: &Path| neighbours_beside(path).map_err(ServiceError::io("list the directory of", path));
         // Before the first is removed, and its directory with it.
         let (stores, journals) = (beside(&server.store)?, beside(&server.journal)?);
         stores.values().chain([&server.store]).try_for_each(|path| launch::remove_unused(path))?;
@@ -104,7 +104,7 @@ pub(crate) async fn health(name: &str, addr: &str, writers: usize, limit: Durati
         (serving, leading) = (serving + parts.0, leading + parts.1);
     }
     if others.len() + 1 < writers {
-        return Err(format!("{} of {writers} threads that write have joined", others.len() + 1));
+        return Err(format!("{} of {writers} write threads have joined", others.len() + 1));
     }
     Ok(Readiness::Ready { serving, leading }.to_string())
 }
@@ -114,10 +114,10 @@ async fn status(name: &str, addr: &str, limit: Duration) -> Result<ServerStatus,
     let client = TcpClient::new(addr.to_owned(), options);
     let answer = client.call(&RequestBody::Status.into()).await.map_err(|error| error.to_string())?;
     let ResponseBody::Status(text) = answer.body else {
-        return Err(format!("answers STATUS with {:?}", answer.body));
+        return Err(format!("unexpected response to STATUS: {:?}", answer.body));
     };
     let status: ServerStatus =
-        serde_json::from_str(&text).map_err(|error| format!("its status cannot be read: {error}"))?;
+        serde_json::from_str(&text).map_err(|error| format!("cannot parse its status: {error}"))?;
     if status.name == name { Ok(status) } else { Err(format!("another server, {}, answers at {addr}", status.name)) }
 }
 

@@ -67,7 +67,7 @@ pub(crate) async fn end(processes: &[Identity], grace: Duration) -> io::Result<V
     }
     match still_alive_after(&stubborn, KILLED_WITHIN).await.first() {
         None => Ok(stubborn),
-        Some(process) => Err(io::Error::other(format!("process {} is still there after SIGKILL", process.pid))),
+        Some(process) => Err(io::Error::other(format!("process {} still exists after SIGKILL", process.pid))),
     }
 }
 
@@ -112,6 +112,8 @@ fn parse_stat(line: &str) -> Option<Stat> {
 #[cfg(test)]
 mod tests {
     use std::process::{Command, Stdio};
+
+    use star_test_support::block_on;
 
     use super::*;
 
@@ -162,8 +164,8 @@ mod tests {
             io::Read::read_exact(child.stdout.as_mut().expect("a pipe"), &mut ready).expect("the shell says so");
         }
         let [one, two] = [&polite, &deaf].map(|child| Identity::of(child.id()).expect("it runs"));
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let killed = runtime.block_on(end(&[one, two], Duration::from_millis(300))).expect("both can be ended");
+        assert_eq!(block_on(end(&[one], Duration::from_mins(1))).expect("SIGTERM stops it"), []);
+        let killed = block_on(end(&[one, two], Duration::from_millis(300))).expect("both can be ended");
         assert_eq!(killed, [two]);
         assert!(!one.is_alive() && !two.is_alive(), "also before their parent waits for them");
         polite.wait().expect("ended");

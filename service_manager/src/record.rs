@@ -123,7 +123,7 @@ impl Directory {
     /// Makes the directory, and those for logs in it.
     pub(crate) fn create(&self) -> Result<(), ServiceError> {
         let logs = self.0.join("logs");
-        fs::create_dir_all(&logs).map_err(ServiceError::io("make the directory", logs))
+        fs::create_dir_all(&logs).map_err(ServiceError::io("create the directory", logs))
     }
 
     /// Where the output of a process goes.

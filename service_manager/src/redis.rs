@@ -23,7 +23,7 @@ const SENTINELS: &str = "redis+sentinel://";
 pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
     let url = &settings.config.control.redis_url;
     if url.starts_with(SENTINELS) {
-        let reason = "it names sentinels, and whoever runs those starts the servers that they watch".to_owned();
+        let reason = "it names sentinels, whose Redis servers are managed externally".to_owned();
         return Err(ServiceError::RedisUrl { reason });
     }
     let info = connection(url)?;
@@ -92,7 +92,7 @@ fn connection(url: &str) -> Result<ConnectionInfo, ServiceError> {
 fn loopback(info: &ConnectionInfo) -> Result<SocketAddr, ServiceError> {
     let refused = |reason: String| ServiceError::RedisUrl { reason };
     let ConnectionAddr::Tcp(host, port) = info.addr() else {
-        return Err(refused(format!("{} is no TCP address without encryption", info.addr())));
+        return Err(refused(format!("{} is not an unencrypted TCP address", info.addr())));
     };
     let ip = if host == "localhost" { Some(Ipv4Addr::LOCALHOST.into()) } else { host.parse::<IpAddr>().ok() };
     match ip {
@@ -104,7 +104,7 @@ fn loopback(info: &ConnectionInfo) -> Result<SocketAddr, ServiceError> {
 fn configuration(addr: SocketAddr, info: &ConnectionInfo, directory: &Path) -> Result<String, ServiceError> {
     let redis = info.redis_settings();
     if let Some(user) = redis.username().filter(|user| *user != "default") {
-        return Err(ServiceError::RedisUrl { reason: format!("only the user default is set up here, not {user}") });
+        return Err(ServiceError::RedisUrl { reason: format!("only the user \"default\" is supported, not {user}") });
     }
     let databases = redis.db().max(15) + 1;
     let mut text = format!(

@@ -49,11 +49,11 @@ impl fmt::Display for Control {
 /// Which control plane the star servers get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ControlChoice {
-    /// Redis if the configuration says so, or if the redis service of this machine runs; else embedded
+    /// Redis if configured; otherwise the one that existing data uses; otherwise Redis if its service is running, or embedded
     Auto,
-    /// The servers themselves
+    /// Raft inside the Star servers
     Embedded,
-    /// The Redis of the configuration
+    /// The Redis server at `control.redis_url`
     Redis,
 }
 
@@ -106,7 +106,7 @@ impl Settings {
         let place = file.as_ref().unwrap_or(&directory).display().to_string();
         let set = ("service.directory".to_owned(), serde_json::json!(directory).to_string());
         let mut settings = Self::read(file, &[set])?;
-        settings.notes.insert(0, format!("these are the services of {place}"));
+        settings.notes.insert(0, format!("using the services of {place}"));
         Ok(settings)
     }
 
@@ -162,7 +162,7 @@ impl Settings {
 fn resolve(name: &str, addr: &str) -> Result<SocketAddr, ServiceError> {
     let unusable = |reason: String| ServiceError::Address { name: name.to_owned(), addr: addr.to_owned(), reason };
     let mut found = addr.to_socket_addrs().map_err(|error| unusable(error.to_string()))?;
-    found.next().ok_or_else(|| unusable("the name has no address".to_owned()))
+    found.next().ok_or_else(|| unusable("the host name does not resolve".to_owned()))
 }
 
 #[cfg(test)]

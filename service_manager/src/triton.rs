@@ -52,13 +52,13 @@ pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
         let others = env::var_os("PATH").unwrap_or_default();
         let path = env::join_paths(iter::once(own).chain(env::split_paths(&others)));
         let unusable =
-            |error| ServiceError::io("put into PATH", settings.directory.triton())(std::io::Error::other(error));
+            |error| ServiceError::io("extend PATH with", settings.directory.triton())(std::io::Error::other(error));
         variables.push(("PATH", path.map_err(unusable)?));
         installed.join("bin/tritonserver")
     } else {
         find(&config.program)?
     };
-    fs::create_dir_all(&models).map_err(ServiceError::io("make the directory", &models))?;
+    fs::create_dir_all(&models).map_err(ServiceError::io("create the directory", &models))?;
     let http_host = if http.is_ipv6() { format!("ipv6:{}", http.ip()) } else { http.ip().to_string() };
     let grpc_host = if grpc.is_ipv6() { format!("[{}]", grpc.ip()) } else { grpc.ip().to_string() };
     args.extend(
@@ -107,7 +107,7 @@ pub(crate) fn elsewhere(config: &TritonConfig) -> Option<String> {
         return Some(format!("triton.program is {:?}", config.program));
     }
     let is_here = resolve(&config.http).is_ok_and(is_local);
-    (!is_here).then(|| format!("triton.http, {}, is no address of this machine", config.http))
+    (!is_here).then(|| format!("triton.http, {}, is not an address of this machine", config.http))
 }
 
 /// Whether Triton is ready for requests; the error is a sentence for people.
@@ -124,8 +124,8 @@ pub(crate) async fn health(addr: &str) -> Result<String, String> {
     match line.split(' ').nth(1).filter(|_| line.starts_with("HTTP/")) {
         Some("200") => Ok("ready".to_owned()),
         // With its usual settings, which one that is started elsewhere may have.
-        Some("400") => Err("not ready: it loads a model, or could not load one".to_owned()),
-        _ => Err(format!("what answers at {addr} is no Triton: GET /v2/health/ready brings {line:?}")),
+        Some("400") => Err("not ready: a model is loading, or failed to load".to_owned()),
+        _ => Err(format!("the server at {addr} is not Triton: GET /v2/health/ready returned {line:?}")),
     }
 }
 
@@ -135,8 +135,8 @@ pub(crate) fn warning(config: &TritonConfig) -> Option<String> {
     let open: Vec<_> = [&config.http, &config.grpc].into_iter().filter(is_open).map(String::as_str).collect();
     (!open.is_empty()).then(|| {
         format!(
-            "WARNING: Triton listens at {}. Whoever reaches it there can run code on this machine, because a model may bring \
-             its own. Set triton.http and triton.grpc to addresses of 127.0.0.1, or keep others out with a firewall",
+            "WARNING: Triton listens at {}. Anyone who can reach it can run code on this machine, because models can \
+             contain code. Set triton.http and triton.grpc to 127.0.0.1, or restrict access with a firewall",
             open.join(" and ")
         )
     })
@@ -161,5 +161,5 @@ fn find(program: &str) -> Result<PathBuf, ServiceError> {
 fn resolve(addr: &str) -> Result<SocketAddr, ServiceError> {
     let unusable = |reason: String| ServiceError::Address { name: "triton".to_owned(), addr: addr.to_owned(), reason };
     let found = addr.to_socket_addrs().map_err(|error| unusable(error.to_string()))?;
-    found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| unusable("the name has no address".to_owned()))
+    found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| unusable("the host name does not resolve".to_owned()))
 }

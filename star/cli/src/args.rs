@@ -7,10 +7,10 @@ use clap::{Args, ValueEnum};
 /// What every command takes.
 #[derive(Clone, Debug, Args)]
 pub struct GlobalArgs {
-    /// The configuration; without it `config.toml` in the current directory, if there is one
+    /// Configuration file [default: `config.toml` in the current directory, if it exists]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Global options")]
     pub config: Option<PathBuf>,
-    /// Sets one key of the configuration, over file and environment; may be given several times
+    /// Override one setting of the file and the environment; can be repeated
     #[arg(
         long = "set",
         id = "overrides",
@@ -20,7 +20,7 @@ pub struct GlobalArgs {
         help_heading = "Global options"
     )]
     pub overrides: Vec<(String, String)>,
-    /// Print JSON, one value on a line
+    /// Print JSON, one value per line
     #[arg(long, global = true, help_heading = "Global options")]
     pub json: bool,
 }
@@ -28,13 +28,13 @@ pub struct GlobalArgs {
 /// How to reach the servers.
 #[derive(Clone, Debug, Args)]
 pub struct ConnectArgs {
-    /// Servers of the cluster; one that answers is enough [default: those of the configuration]
+    /// Server addresses; one reachable server is enough [default: the configured servers]
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub connect: Vec<String>,
-    /// How long to try before giving up
+    /// How long to retry before failing
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
     pub timeout: Duration,
-    /// Which way reads go: auto takes the mapped store of a server of this machine where it can answer
+    /// How to read objects: from a local server's shared memory, or over TCP
     #[arg(long, value_name = "WAY", default_value = "auto")]
     pub transport: TransportArg,
 }
@@ -42,11 +42,11 @@ pub struct ConnectArgs {
 /// Which way reads go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum TransportArg {
-    /// The mapped store of a server of this machine where there is one that can answer, else TCP
+    /// Shared memory of a server on this machine if possible, otherwise TCP
     Auto,
     /// Always TCP
     Tcp,
-    /// The mapped store; it is an error if there is none
+    /// Shared memory; fail if no mapped store is available on this machine
     Shm,
 }
 
@@ -64,7 +64,7 @@ impl From<TransportArg> for star::Transport {
 fn override_of(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((path, value)) if path.trim().contains('.') => Ok((path.trim().to_owned(), value.trim().to_owned())),
-        _ => Err("it must look like section.key=value, for example log.level=debug".to_owned()),
+        _ => Err("expected section.key=value, for example log.level=debug".to_owned()),
     }
 }
 

@@ -1,4 +1,4 @@
-//! The cluster's current document, and whether a star lost writes between two of them.
+//! Reads the cluster state from the servers, and detects whether writes may have been lost between two states.
 
 use std::time::Duration;
 
@@ -7,15 +7,15 @@ use star_core::{Clock, ClusterState};
 
 use crate::{error::CliError, status};
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns the newest document among the servers that hold a lease.
+/// Returns the newest cluster state among the servers that hold a lease.
 pub(crate) async fn current(client: &StarClient, timeout: Duration) -> Result<ClusterState, CliError> {
     let deadline = Clock.now() + timeout;
     let known: Vec<_> = client.addresses().into_iter().map(|addr| (addr.clone(), addr)).collect();
     loop {
-        let servers = status::gather(&known, ANSWER_WITHIN).await.servers;
+        let servers = status::gather(&known, STATUS_TIMEOUT).await.servers;
         let leased = servers.into_iter().filter_map(|server| server.own).filter(|own| own.lease_ms > 0);
         let epochs = |state: &ClusterState| state.stars.iter().map(|view| view.epoch.0).sum::<u64>();
         if let Some(state) = leased.filter_map(|own| own.cluster).max_by_key(epochs) {
@@ -25,11 +25,11 @@ pub(crate) async fn current(client: &StarClient, timeout: Duration) -> Result<Cl
             let error = CliError::new("cannot read the cluster's state: no server with a lease answers");
             return Err(error.hint("`star status` shows which servers answer"));
         }
-        tokio::time::sleep(RETRY_AFTER).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Describes the first event between two documents that may have lost objects.
+/// Describes the first event between two cluster states that may have lost objects.
 pub(crate) fn loss_between(before: &ClusterState, after: &ClusterState) -> Option<String> {
     if before.cluster != after.cluster {
         return Some(format!("cluster {} was replaced by {}", before.cluster, after.cluster));

@@ -16,24 +16,24 @@ use crate::{
 
 const EXAMPLES: &str = "\
 Examples:
-  star up                                a cluster of five servers, until Ctrl-C
+  star up                                run a local cluster of five servers until Ctrl-C
   star set greeting 'good morning'       store an object
   star get greeting                      print it
-  star set photo @photo.jpg              store a file; `-` stores what comes in on stdin
-  star set greeting hi --if-version 1    only if nobody changed it since version 1
-  star ls photos/ --json                 keys that begin with photos/
-  star watch photos/                     print what changes
-  star backup objects.bak                write all objects to a file; `star restore` writes them back
+  star set photo @photo.jpg              store a file; `-` reads the value from stdin
+  star set greeting hi --if-version 1    compare-and-set: write only if the version is still 1
+  star ls photos/ --json                 list the keys that start with photos/
+  star watch photos/                     print changes as they happen
+  star backup objects.bak                back up all objects; `star restore` restores them
   star model push mlp mlp.onnx           store a model; `star model load mlp` loads it into Triton
-  star bench --seconds 5                 a load, on the running cluster or on one of its own
-  star demo .                            store a directory, prove every object at every server
-  star chaos --seconds 60                break a cluster of its own under load, prove that nothing is lost
+  star bench --seconds 5                 benchmark the running cluster, or a temporary one
+  star demo .                            store a directory in a temporary cluster and verify every replica
+  star chaos --seconds 60                inject faults into a temporary cluster and check that no write is lost
 
 Exit codes:
-  0 done   1 error   2 wrong usage or configuration   3 no such object   4 the condition did not hold
-  130 ended early by Ctrl-C or SIGTERM";
+  0 success   1 error   2 invalid usage or configuration   3 key not found   4 condition not met
+  130 interrupted by Ctrl-C or SIGTERM";
 
-/// Star: a linearizable object store that any server takes writes for, and every server answers reads of by itself.
+/// A replicated, linearizable object store. Every server accepts writes and serves reads locally.
 #[derive(Debug, Parser)]
 #[command(name = "star", version, about, after_help = EXAMPLES, arg_required_else_help = true)]
 pub(crate) struct Cli {
@@ -47,7 +47,7 @@ pub(crate) struct Cli {
 #[derive(Debug, Args)]
 #[command(disable_help_flag = true)]
 pub(crate) struct LabArgs {
-    /// All of them
+    /// Arguments for `star-lab`
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGUMENTS")]
     arguments: Vec<OsString>,
 }
@@ -55,56 +55,56 @@ pub(crate) struct LabArgs {
 /// What to do.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a whole cluster on this machine, each server a process of its own
+    /// Run a cluster on this machine, one process per server
     Up(UpArgs),
     /// Run one server in the foreground
     Serve(ServeArgs),
-    /// Show, add, drain and remove servers of a running cluster
+    /// List, add, drain and remove servers of a running cluster
     Server(ServerArgs),
     /// Store an object
     #[command(visible_alias = "put")]
     Set(SetArgs),
     /// Print an object
     Get(GetArgs),
-    /// Remove an object
+    /// Delete an object
     Del(DelArgs),
     /// List keys
     Ls(LsArgs),
-    /// Print what changes, as it changes
+    /// Print changes as they happen
     Watch(WatchArgs),
     /// Store models, and load them into Triton
     Model(ModelArgs),
-    /// Show servers and stars
+    /// Show the state of the servers and the stars (shards)
     Status(StatusArgs),
-    /// Print the configuration that is in force, with all keys and their comments
+    /// Print the effective configuration, with a comment for every setting
     Config(ConfigArgs),
-    /// Write all objects of a running cluster to a file
+    /// Back up the objects of a running cluster to a file
     Backup(BackupArgs),
-    /// Write the objects of a backup to a running cluster
+    /// Restore a backup into a running cluster
     Restore(RestoreArgs),
-    /// Look into the mapped files and the journals of servers of this machine
+    /// Inspect or salvage this machine's mapped stores and journals (write-ahead logs)
     Store(StoreArgs),
-    /// Work with a cluster interactively, or run a script of commands
+    /// Run commands interactively, or from a script on stdin
     Shell(ShellArgs),
-    /// Put a load on a cluster and measure it
+    /// Measure a cluster's throughput and latency
     Bench(LabArgs),
-    /// Measure the same loads on Star and on other systems, side by side
+    /// Run the same benchmarks on Star and on other systems
     Compare(LabArgs),
     /// Check whether a recorded history is linearizable
     Check(CheckArgs),
-    /// Store a directory tree in a cluster and prove every object at every server
+    /// Store a directory tree in a temporary cluster, and verify every object on every server
     Demo(DemoArgs),
-    /// Cut a server's links, or end it like a crash
+    /// Inject a fault: cut a server's links, or crash it
     Fault(FaultArgs),
-    /// Break a cluster again and again under load, and prove that no write is lost and no read stale
+    /// Inject random faults under load, and check that no write is lost and no read is stale
     Chaos(LabArgs),
-    /// Run one of CRAQ's processes, as the program `craq` does
+    /// Run a CRAQ process, like the program `craq`
     #[command(hide = true)]
     Craq(LabArgs),
-    /// Run one of the processes of the store on Raft, as the program `raft` does
+    /// Run a process of the Raft key-value store, like the program `raft`
     #[command(hide = true)]
     Raft(LabArgs),
-    /// Print a script that completes this command line in a shell
+    /// Print a shell completion script
     Completions(CompletionsArgs),
 }
 

@@ -144,7 +144,7 @@ impl<E: std::error::Error + Send + Sync + 'static> From<E> for CliError {
 /// What to do next, where the error does not say it itself.
 fn hint(error: &anyhow::Error) -> Option<String> {
     if error.is::<ConfigError>() {
-        return Some("`star config` prints every key with its unit, what it means, and its value".to_owned());
+        return Some("`star config` prints every setting with its value and description".to_owned());
     }
     match error.downcast_ref::<ClientError>()? {
         ClientError::Refused(failure) if failure.code == star_core::ErrorCode::NoSpace => {
@@ -154,7 +154,7 @@ fn hint(error: &anyhow::Error) -> Option<String> {
             Some("write the object again, restore it with `star restore FILE --damaged`, or delete it".to_owned())
         }
         ClientError::Network(error) if error.may_have_been_done() => {
-            Some("a write may have been done all the same: `star get` shows what the key holds".to_owned())
+            Some("a write may still have been applied: check the key with `star get`".to_owned())
         }
         ClientError::Network(_) => Some("`star status` shows which servers answer".to_owned()),
         _ => None,

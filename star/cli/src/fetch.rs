@@ -4,27 +4,27 @@ use star::{Object, StarClient};
 
 use crate::error::CliError;
 
-/// A request aims at this many bytes of values. The server bounds an answer that turns out larger.
-const ANSWER_BYTES: usize = 1 << 20;
+/// The target size of the values in one response. The server caps a response that turns out larger.
+const RESPONSE_BYTES: usize = 1 << 20;
 const KEYS_MAX: usize = 1024;
 
-/// A reader that sizes each request by the previous answer.
+/// A reader that sizes each request by the previous response.
 pub(crate) struct Fetcher {
     client: StarClient,
-    keys_each: usize,
+    keys_per_request: usize,
 }
 
 impl Fetcher {
     pub(crate) fn new(client: &StarClient) -> Self {
-        Self { client: client.clone(), keys_each: 16 }
+        Self { client: client.clone(), keys_per_request: 16 }
     }
 
-    /// Reads the first keys of a list that is not empty. An error is about the first key.
-    pub(crate) async fn leading(&mut self, keys: &[&str]) -> Result<Vec<Option<Object>>, star::ClientError> {
-        let found = self.client.get_leading(&keys[..keys.len().min(self.keys_each)]).await?;
+    /// Reads one or more keys from the start of a non-empty list. An error applies to the first key.
+    pub(crate) async fn get_leading(&mut self, keys: &[&str]) -> Result<Vec<Option<Object>>, star::ClientError> {
+        let found = self.client.get_leading(&keys[..keys.len().min(self.keys_per_request)]).await?;
         let bytes: usize = found.iter().flatten().map(|object| object.value.len()).sum();
-        let fitting = ANSWER_BYTES * found.len() / bytes.max(1);
-        self.keys_each = fitting.clamp(1, KEYS_MAX.min(2 * found.len()));
+        let fitting = RESPONSE_BYTES * found.len() / bytes.max(1);
+        self.keys_per_request = fitting.clamp(1, KEYS_MAX.min(2 * found.len()));
         Ok(found)
     }
 }
@@ -34,7 +34,7 @@ pub(crate) fn unreadable(key: &str, error: star::ClientError) -> CliError {
     CliError::from(error).context(format!("cannot read {key:?}"))
 }
 
-/// Whether a read has failed because no server has a sound copy.
+/// Returns whether a read failed because no server has an intact copy.
 pub(crate) fn is_damaged(error: &star::ClientError) -> bool {
     matches!(error, star::ClientError::Refused(failure) if failure.code == star_core::ErrorCode::Damaged)
 }

@@ -114,7 +114,7 @@ impl Judgement {
             }
         }
         if self.is_contradiction() {
-            let text = "the checkers contradict each other: one of them is wrong. Please report it with the history";
+            let text = "the checkers contradict each other: please report this bug, and attach the history";
             output::line(format!("{BAD}{text}{BAD:#}"))?;
         }
         match self.word() {

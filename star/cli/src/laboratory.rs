@@ -32,7 +32,7 @@ pub(crate) fn run() -> CliResult {
     let program = program().unwrap_or_else(|| PathBuf::from(PROGRAM));
     let error = Command::new(&program).args(env::args_os().skip(1)).exec();
     Err(if error.kind() == io::ErrorKind::NotFound {
-        CliError::new(format!("this command needs the program {PROGRAM}, which is neither beside this one nor in PATH"))
+        CliError::new(format!("this command needs the program {PROGRAM}, which is neither next to `star` nor in PATH"))
             .hint("in a checkout, `make build` builds it; `cargo install --locked --path lab` installs it")
     } else {
         CliError::from(error).context(format!("cannot run {}", program.display()))

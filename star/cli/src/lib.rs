@@ -5,6 +5,7 @@
 //! (clients), [`status`] (what servers say of themselves), [`faults`] (breaking servers on demand), [`output`], [`error`].
 
 pub mod args;
+mod atomic_file;
 mod backup_file;
 pub mod change;
 mod cluster_state;
@@ -18,7 +19,6 @@ mod judgement;
 mod laboratory;
 pub mod names;
 pub mod output;
-mod part_file;
 pub mod processes;
 pub mod settings;
 pub mod status;

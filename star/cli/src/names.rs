@@ -23,8 +23,8 @@ pub fn server_name(number: usize) -> String {
 pub fn from_base_port(count: usize, base_port: u16) -> Result<Vec<ServerInfo>, CliError> {
     let last = usize::from(base_port) + count.saturating_sub(1);
     if last > usize::from(u16::MAX) {
-        return Err(CliError::usage(format!("{count} servers from port {base_port} on would need port {last}"))
-            .hint("ports end at 65535: choose a lower --base-port"));
+        return Err(CliError::usage(format!("{count} servers starting at port {base_port} would need port {last}"))
+            .hint("the highest port is 65535: choose a lower --base-port"));
     }
     Ok((0..count).map(|number| info(number, base_port + number as u16)).collect())
 }
@@ -43,7 +43,7 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>, CliError> {
             ports.push(port);
         }
     }
-    Err(CliError::new(format!("there are no {count} free ports on 127.0.0.1 from {FIRST_PORT} on")))
+    Err(CliError::new(format!("cannot find {count} free ports on 127.0.0.1, starting at {FIRST_PORT}")))
 }
 
 fn info(number: usize, port: u16) -> ServerInfo {

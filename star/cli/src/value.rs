@@ -27,12 +27,12 @@ const ROOM_BYTES_MIN: u64 = 64 << 10;
 /// else the word itself. Without a word it comes from stdin.
 pub(crate) fn read(word: Option<&str>, bytes_max: u64) -> Result<Bytes, CliError> {
     match word {
-        None if io::stdin().is_terminal() => Err(CliError::usage("there is no value")
-            .hint("give it as a word, as @FILE, or as - to type it (Ctrl-D ends it): star set KEY VALUE")),
+        None if io::stdin().is_terminal() => Err(CliError::usage("no value given")
+            .hint("pass VALUE, @FILE, or - to type it (end with Ctrl-D): star set KEY VALUE")),
         // Scripts that lack the value run with an empty stdin: nothing must take an object's place by mistake.
         None => match read_all(io::stdin().lock(), None, bytes_max, "stdin")? {
-            value if value.is_empty() => Err(CliError::usage("there is no value, and stdin is empty")
-                .hint("to store an empty object, say so: star set KEY '', or star set KEY -")),
+            value if value.is_empty() => Err(CliError::usage("no value given, and stdin is empty")
+                .hint("to store an empty value, run: star set KEY ''")),
             value => Ok(value),
         },
         Some("-") => read_all(io::stdin().lock(), None, bytes_max, "stdin"),
@@ -96,7 +96,7 @@ fn read_file(path: &Path, bytes_max: u64) -> Result<Bytes, CliError> {
     let found = file.metadata().map_err(failed)?;
     if found.is_dir() {
         return Err(CliError::usage(format!("{} is a directory", path.display()))
-            .hint("`star demo DIR` stores the files of a directory"));
+            .hint("store it as an archive: tar c DIR | star set KEY -"));
     }
     read_all(file, Some(found.len()), bytes_max, &path.display().to_string())
 }
@@ -104,8 +104,8 @@ fn read_file(path: &Path, bytes_max: u64) -> Result<Bytes, CliError> {
 fn read_all(mut input: impl Read, length: Option<u64>, bytes_max: u64, name: &str) -> Result<Bytes, CliError> {
     let too_large = || {
         let limit = output::bytes(bytes_max);
-        CliError::new(format!("{name} holds more than {limit}, the most that one object may have"))
-            .hint("limits.value_bytes_max in the configuration sets the limit; it must be the same at all servers")
+        CliError::new(format!("{name} exceeds the object size limit of {limit}"))
+            .hint("raise limits.value_bytes_max, to the same value on all servers")
     };
     if length.is_some_and(|length| length > bytes_max) {
         return Err(too_large());
@@ -133,7 +133,8 @@ fn read_all(mut input: impl Read, length: Option<u64>, bytes_max: u64, name: &st
 /// What a JSON text is stored as: a JSON string as its characters, any other value as its text.
 pub(crate) fn from_json(text: &[u8]) -> Result<(Bytes, Encoding), CliError> {
     let wrong = |error: serde_json::Error| {
-        CliError::usage(format!("the value is not JSON: {error}")).hint("without --json-value it is taken as it is")
+        CliError::usage(format!("the value is not JSON: {error}"))
+            .hint("omit --json-value to store the bytes unchanged")
     };
     let raw: &RawValue = serde_json::from_slice(text).map_err(wrong)?;
     if raw.get().starts_with('"') {
@@ -175,7 +176,7 @@ impl<'a> JsonObject<'a> {
 /// Writes a value to a file. An existing file stays as it was if that fails.
 pub(crate) fn write_file(path: &Path, value: &[u8]) -> Result<(), CliError> {
     let failed = |error: io::Error| CliError::from(error).context(format!("cannot write {}", path.display()));
-    let mut file = crate::part_file::PartFile::create_with_mode(path, 0o666).map_err(failed)?;
+    let mut file = crate::atomic_file::AtomicFile::create_with_mode(path, 0o666).map_err(failed)?;
     write_all(&mut file, value).and_then(|()| file.finish()).map_err(failed)
 }
 

@@ -12,29 +12,29 @@ use star::{Object, StarClient};
 use super::ls::Pages;
 use crate::{
     args::{ConnectArgs, GlobalArgs},
+    atomic_file::{self, AtomicFile},
     backup_file::Writer,
     cluster_state, connection,
     error::{CliError, CliResult, Exit},
     fetch::{self, Fetcher},
     output,
-    part_file::{self, PartFile},
     signals::Signals,
     value,
 };
 
 const EXAMPLES: &str = "\
 Examples:
-  star backup objects.bak                    all objects
-  star backup photos.bak --prefix photos/    a part of them
+  star backup objects.bak                    back up all objects
+  star backup photos.bak --prefix photos/    back up only the keys that start with photos/
   star backup - | gzip > objects.bak.gz      `-` is stdout
-  star restore objects.bak                   writes them back
-The cluster serves meanwhile. So the file has each object as it was at some moment of the run, not all of them as they were at
-one moment. The file gets its name when it is whole and on disk, and only you may read it.
-It holds every key that existed throughout the run. Otherwise the command fails, and an earlier file stays as it was.
-A run that fails because of damaged objects lists all their keys.";
+  star restore objects.bak                   restore them
+The cluster keeps serving, so a backup is not a point-in-time snapshot: each object is copied at some moment of the run.
+The backup contains every key that existed throughout the run. If that cannot be guaranteed, the command fails.
+The file is replaced only when the backup is complete and synced to disk. Only you can read it.
+If damaged objects make the backup fail, all their keys are listed.";
 
 const BUFFER_BYTES: usize = 1 << 20;
-/// How often a key is read again that stays listed although it has no object.
+/// The maximum number of reads of a key that is listed but not found.
 const REREADS: usize = 16;
 
 #[derive(Debug, Args)]
@@ -42,7 +42,7 @@ const REREADS: usize = 16;
 pub(crate) struct BackupArgs {
     /// The file to write; `-` is stdout
     file: PathBuf,
-    /// Only keys that begin with this
+    /// Only keys with this prefix
     #[arg(long, value_name = "TEXT", default_value = "")]
     prefix: String,
     #[command(flatten)]
@@ -50,19 +50,19 @@ pub(crate) struct BackupArgs {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
-    if args.file == Path::new("-") || part_file::is_stdout(&args.file) {
+    if args.file == Path::new("-") || atomic_file::is_stdout(&args.file) {
         if output::stdout_is_terminal() {
-            let error = CliError::usage("a backup is no text for a terminal");
-            return Err(error.hint("name a file, or send it on: star backup - | gzip > FILE"));
+            let error = CliError::usage("cannot write a binary backup to a terminal");
+            return Err(error.hint("name a file, or use a pipe: star backup - | gzip > FILE"));
         }
-        // There is no file to remove, so signals may end the program by themselves.
-        let (copied, _) = connection::runtime()?.block_on(copy(global, args, io::stdout().lock(), "stdout"))?;
-        output::note(copied.text("stdout"));
+        // There is no file to remove, so signals keep their default action.
+        let (totals, _) = connection::runtime()?.block_on(copy(global, args, io::stdout().lock(), "stdout"))?;
+        output::note(totals.summary("stdout"));
         return Ok(Exit::Done);
     }
     let name = args.file.display().to_string();
     connection::runtime()?.block_on(async {
-        if part_file::replaceable(&args.file).map_err(|error| unwritable(&name, &error))?.is_none() {
+        if atomic_file::replaceable(&args.file).map_err(|error| unwritable(&name, &error))?.is_none() {
             // A FIFO can block for ever, so signals keep their default action.
             return to_file(global, args, &name).await;
         }
@@ -70,7 +70,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
         tokio::select! {
             done = to_file(global, args, &name) => done,
             () = signals.next() => {
-                output::note(format!("ended early: {name} was not written"));
+                output::note(format!("interrupted: {name} was not written"));
                 Ok(Exit::Interrupted)
             }
         }
@@ -78,48 +78,48 @@ pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
 }
 
 async fn to_file(global: &GlobalArgs, args: &BackupArgs, name: &str) -> CliResult {
-    let file = PartFile::create(&args.file).map_err(|error| unwritable(name, &error))?;
-    let (copied, file) = copy(global, args, file, name).await?;
+    let file = AtomicFile::create(&args.file).map_err(|error| unwritable(name, &error))?;
+    let (totals, file) = copy(global, args, file, name).await?;
     file.finish().map_err(|error| unwritable(name, &error))?;
     if global.json {
-        let Copied { objects, value_bytes } = copied;
+        let Totals { objects, value_bytes } = totals;
         output::json_line(&json!({"status": "OK", "file": name, "objects": objects, "value_bytes": value_bytes}))?;
     } else {
-        output::line(copied.text(name))?;
+        output::line(totals.summary(name))?;
     }
     Ok(Exit::Done)
 }
 
-/// How much is in a backup.
+/// The number of objects and value bytes in a backup.
 #[derive(Default)]
-struct Copied {
+struct Totals {
     objects: u64,
     value_bytes: u64,
 }
 
-impl Copied {
-    fn text(&self, name: &str) -> String {
+impl Totals {
+    fn summary(&self, name: &str) -> String {
         let Self { objects, value_bytes } = self;
         format!("{name} has {} objects, {} of values", output::count(*objects), output::bytes(*value_bytes))
     }
 }
 
-async fn copy<W: Write>(global: &GlobalArgs, args: &BackupArgs, out: W, name: &str) -> Result<(Copied, W), CliError> {
+async fn copy<W: Write>(global: &GlobalArgs, args: &BackupArgs, out: W, name: &str) -> Result<(Totals, W), CliError> {
     let client = connection::client(global, &args.connect).await?;
     // A list waits until every star has its first view.
     client.list(&args.prefix, None, 1).await?;
     let before = cluster_state::current(&client, args.connect.timeout).await?;
     let (mut pages, mut fetcher) = (Pages::new(&client, &args.prefix, usize::MAX), Fetcher::new(&client));
     let failed = |error: io::Error| unwritable(name, &error);
-    let mut writer = Writer::begin(BufWriter::with_capacity(BUFFER_BYTES, out)).map_err(failed)?;
-    let (mut copied, mut damage) = (Copied::default(), None);
+    let mut writer = Writer::new(BufWriter::with_capacity(BUFFER_BYTES, out)).map_err(failed)?;
+    let (mut totals, mut damage) = (Totals::default(), None);
     let progress = value::waiting("reading", None);
     while let Some(page) = pages.next().await? {
         let page: Vec<&str> = page.iter().map(String::as_str).collect();
         let mut keys = page.as_slice();
         while let Some(first) = keys.first() {
-            let found = match fetcher.leading(keys).await {
-                // The backup has failed. It reads on, to name every damaged key.
+            let found = match fetcher.get_leading(keys).await {
+                // The backup has failed. Keep reading, to list every damaged key.
                 Err(error) if fetch::is_damaged(&error) => {
                     progress.suspend(|| output::note(format!("damaged: {}", output::key_field(first))));
                     damage.get_or_insert_with(|| fetch::unreadable(first, error));
@@ -134,10 +134,10 @@ async fn copy<W: Write>(global: &GlobalArgs, args: &BackupArgs, out: W, name: &s
                 let object = if object.is_some() { object } else { confirm_deleted(&client, key).await? };
                 let Some(Object { value, version, encoding }) = object else { continue };
                 writer.add(key, version, encoding, &value).map_err(failed)?;
-                copied.objects += 1;
-                copied.value_bytes += value.len() as u64;
+                totals.objects += 1;
+                totals.value_bytes += value.len() as u64;
             }
-            progress.set_message(copied.text(name));
+            progress.set_message(totals.summary(name));
         }
     }
     progress.finish_and_clear();
@@ -146,14 +146,14 @@ async fn copy<W: Write>(global: &GlobalArgs, args: &BackupArgs, out: W, name: &s
     }
     let after = cluster_state::current(&client, args.connect.timeout).await?;
     if let Some(loss) = cluster_state::loss_between(&before, &after) {
-        let error = CliError::new(format!("the backup may lack objects, because {loss} during the run"));
-        return Err(error.hint("keep your earlier backups, check `star status`, and run the backup again"));
+        let error = CliError::new(format!("the backup may be incomplete: {loss} during the run"));
+        return Err(error.hint("run the backup again, and keep your earlier backups"));
     }
     let out = writer.finish().and_then(|buffered| buffered.into_inner().map_err(io::IntoInnerError::into_error));
-    Ok((copied, out.map_err(failed)?))
+    Ok((totals, out.map_err(failed)?))
 }
 
-/// In words alone: a closed pipe must not count as the end that somebody wanted.
+/// Builds a write error without an `io::Error` as its source, because a broken pipe would then exit with code 0.
 fn unwritable(name: &str, error: &io::Error) -> CliError {
     CliError::new(format!("cannot write {name}: {error}"))
 }
@@ -168,6 +168,6 @@ async fn confirm_deleted(client: &StarClient, key: &str) -> Result<Option<Object
             return Ok(Some(object));
         }
     }
-    let error = CliError::new(format!("the backup would lack {key:?}: the key is listed, but reads find no object"));
-    Err(error.hint("check `star status` for damage, then write or delete that key"))
+    let error = CliError::new(format!("cannot back up {key:?}: the key is listed, but reads do not find it"));
+    Err(error.hint("write or delete that key"))
 }

@@ -16,15 +16,15 @@ use crate::{
 const EXAMPLES: &str = "\
 Example:
   star bench --seconds 5 --history run.jsonl && star check run.jsonl
-Two checkers that know nothing of each other judge the history: one by the versions, one by search.
-Exit code 0: it is linearizable. 1: it is not, or it could not be decided.";
+Two independent checkers run: one uses the versions, the other searches for a valid order of the operations.
+Exit code 0: linearizable. 1: not linearizable, or undecided.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct CheckArgs {
-    /// The history: one JSON object on each line, as `star bench --history` writes it
+    /// History file from `star bench --history`: one JSON object per line
     file: PathBuf,
-    /// How many states the search may try for each key before it gives up
+    /// Maximum number of states to search per key
     #[arg(long, value_name = "COUNT", default_value_t = wgl::STATES_MAX)]
     states: usize,
 }
@@ -37,8 +37,11 @@ pub(crate) fn run(global: &GlobalArgs, args: &CheckArgs) -> CliResult {
     let history = History::read(BufReader::with_capacity(1 << 20, file))
         .map_err(|error| CliError::from(error).context(format!("cannot read {}", args.file.display())))?;
     if history.operations().is_empty() {
-        return Err(CliError::new(format!("{} has no operation: there is nothing to check", args.file.display()))
-            .hint("`star bench --history FILE` writes a history"));
+        return Err(CliError::new(format!(
+            "{} contains no operations, so there is nothing to check",
+            args.file.display()
+        ))
+        .hint("`star bench --history FILE` writes a history"));
     }
     let read = clock.now().since(begin);
     let judgement = Judgement::of(&history, args.states);

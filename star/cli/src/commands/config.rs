@@ -15,12 +15,12 @@ use crate::{
 const DOCUMENTED: &str = include_str!("../../../../config.toml");
 
 const EXAMPLES: &str = "\
-Values come from flags, the environment and the file, in this order; else they are the defaults.
-A password in control.redis_url is printed as well.
+Precedence, highest first: flags, environment, configuration file, defaults.
+The output includes any password in control.redis_url.
 
 Examples:
-  star config > config.toml              a file to begin with
-  star config | grep capacity_bytes      what is in force here";
+  star config > config.toml              create a configuration file
+  star config | grep capacity_bytes      show an effective value";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

@@ -14,12 +14,12 @@ use crate::{
 };
 
 #[derive(Debug, Args)]
-#[command(after_help = "Exit code 3: there is no such object. 4: it has another version.")]
+#[command(after_help = "Exit code 3: key not found. 4: the object has a different version.")]
 pub(crate) struct DelArgs {
     /// The key
     #[arg(allow_negative_numbers = true)]
     key: String,
-    /// Only if the key's object has this version
+    /// Delete only if the object has this version
     #[arg(long, value_name = "VERSION")]
     if_version: Option<u64>,
     #[command(flatten)]

@@ -15,23 +15,23 @@ use crate::{
 
 const EXAMPLES: &str = "\
 Examples:
-  star fault fail-link --at a b      a sends nothing to b and takes nothing from it
+  star fault fail-link --at a b      a drops all messages to and from b
   star fault fix-link --at a b
-  star fault fail-process --at c     c ends as kill -9 would end it
-Servers refuse all of this unless they run with [faults] allow = true. `star chaos` does it at random, with proof.";
+  star fault fail-process --at c     c exits immediately, as with kill -9
+Servers accept these commands only with [faults] allow = true. `star chaos` injects random faults and checks the results.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct FaultArgs {
     #[command(subcommand)]
     what: What,
-    /// The server that is to have the fault
+    /// The server to inject the fault into
     #[arg(long, value_name = "SERVER", global = true, required = false)]
     at: Option<String>,
-    /// Servers of the cluster; one that answers is enough [default: those of the configuration]
+    /// Server addresses; one reachable server is enough [default: the configured servers]
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', global = true)]
     connect: Vec<String>,
-    /// How long to wait for each answer
+    /// Timeout for each request
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration, global = true)]
     timeout: Duration,
 }
@@ -43,18 +43,18 @@ enum What {
         /// The other server
         server: String,
     },
-    /// Mend the link to another server
+    /// Restore the link to another server
     FixLink {
         /// The other server
         server: String,
     },
-    /// End the server's process at once, like a crash
+    /// Crash the server's process
     FailProcess,
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &FaultArgs) -> CliResult {
     let at = args.at.as_deref().ok_or_else(|| {
-        CliError::usage("which server is to have the fault?").hint("name it: star fault fail-link --at a b")
+        CliError::usage("no target server for the fault").hint("name one with --at: star fault fail-link --at a b")
     })?;
     let fault = match &args.what {
         What::FailLink { server } => Fault::FailLink { server: server.into() },
@@ -89,9 +89,9 @@ pub(super) async fn have(global: &GlobalArgs, name: &str, addr: &str, fault: &Fa
         let state = if has_ended { json!({"ended": true}) } else { json!({"failed_links": failed_links}) };
         output::json_line(&json!({"status": "OK", "at": name, "server": state}))?;
     } else if has_ended {
-        output::line(format!("server {name} has ended"))?;
+        output::line(format!("server {name} has exited"))?;
     } else if failed_links.is_empty() {
-        output::line(format!("server {name} uses all its links"))?;
+        output::line(format!("server {name} has no cut links"))?;
     } else {
         output::line(format!("server {name} has cut its links to {}", failed_links.join(", ")))?;
     }

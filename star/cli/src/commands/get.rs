@@ -18,9 +18,9 @@ const EXAMPLES: &str = "\
 Examples:
   star get greeting
   star get photos/cat -o cat.jpg
-  star get greeting --version            the version alone, for `star set … --if-version`
+  star get greeting --version            print only the version, for `star set … --if-version`
   star get config --json                 {\"status\":\"OK\",\"key\":…,\"value\":…,\"version\":…}
-Exit code 3: there is no such object.";
+Exit code 3: key not found.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -31,7 +31,7 @@ pub(crate) struct GetArgs {
     /// Write the value to this file
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Print the version; the value only goes to the file of -o
+    /// Print the version instead of the value; -o still writes the value
     #[arg(long)]
     version: bool,
     #[command(flatten)]
@@ -73,7 +73,7 @@ pub(super) fn missing(global: &GlobalArgs, key: &str) -> CliResult {
     if global.json {
         output::json_line(&json!({"status": "NOT_FOUND", "key": key}))?;
     } else {
-        output::note(format!("{key:?} has no object"));
+        output::note(format!("key {key:?} not found"));
     }
     Ok(Exit::NotFound)
 }

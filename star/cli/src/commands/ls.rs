@@ -19,21 +19,21 @@ const PAGE_KEYS: usize = 1000;
 const EXAMPLES: &str = "\
 Examples:
   star ls                     the first 1000 keys
-  star ls photos/ --all       every key that begins with photos/
+  star ls photos/ --all       every key that starts with photos/
   star ls --limit 10 --json   {\"keys\":[…],\"more\":true}
   star ls tmp/ --all -z | xargs -0 -n 1 star del
-Each page is read at one moment, the whole listing is not.";
+Keys are fetched in pages, so a listing is not a point-in-time snapshot.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct LsArgs {
-    /// What the keys begin with
+    /// Only keys with this prefix
     #[arg(default_value = "", allow_negative_numbers = true)]
     prefix: String,
-    /// The most keys to print
+    /// Maximum number of keys to print
     #[arg(long, value_name = "COUNT", default_value_t = PAGE_KEYS, conflicts_with = "all")]
     limit: usize,
-    /// All keys
+    /// Print all keys
     #[arg(long)]
     all: bool,
     /// End each key with a NUL byte instead of a line break, for `xargs -0`
@@ -57,7 +57,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &LsArgs) -> CliResult {
             if args.null { print_with_nul(&keys)? } else { print_lines(&keys)? }
         }
         if pages.more {
-            output::note(format!("there are more; --all prints them, or --limit with more than {limit}"));
+            output::note(format!("stopped after {limit} keys; use --all or a higher --limit to list more"));
         }
         Ok(Exit::Done)
     })

@@ -19,12 +19,12 @@ use crate::{
 const EXAMPLES: &str = "\
 Examples:
   star model push mlp ./mlp              store a model directory (config.pbtxt, 1/model.py …)
-  star model push mlp mlp.onnx           or one ONNX file; its configuration is made for you
-  star model load mlp                    load it into the Triton of this machine
-  star model infer mlp x=[[1,2,3,4]]     ask it; x=@in.npy takes a file of numpy
-  star model infer mlp x=star:in         take an array of the store; the model reads it in place if it can
-  star model follow                      keep the Triton of this machine at what is pushed
-  star model rm mlp                      remove it; whoever follows unloads it";
+  star model push mlp mlp.onnx           or one ONNX file; its configuration is generated
+  star model load mlp                    load it into the configured Triton server
+  star model infer mlp x=[[1,2,3,4]]     run inference; x=@in.npy reads a NumPy file
+  star model infer mlp x=star:in         use a stored array; the model reads it in place if it can
+  star model follow                      keep Triton in sync with the pushed models
+  star model rm mlp                      remove it; `star model follow` then unloads it";
 
 /// How often `follow` looks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -40,30 +40,30 @@ pub(crate) struct ModelArgs {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Store a model, in place of the one with its name
+    /// Store a model, replacing any model of the same name
     Push {
-        /// Its name
+        /// Model name
         name: String,
-        /// A model directory as Triton knows it, or an .onnx file
+        /// A Triton model directory, or an .onnx file
         path: PathBuf,
         #[command(flatten)]
         connect: ConnectArgs,
     },
-    /// List the models of the store
+    /// List the stored models
     Ls {
         #[command(flatten)]
         connect: ConnectArgs,
     },
     /// Remove a model from the store; `follow` then unloads it everywhere
     Rm {
-        /// Its name
+        /// Model name
         name: String,
         #[command(flatten)]
         connect: ConnectArgs,
     },
-    /// Load a model of the store into Triton
+    /// Load a stored model into Triton
     Load {
-        /// Its name
+        /// Model name
         name: String,
         #[command(flatten)]
         triton: TritonArgs,
@@ -72,30 +72,30 @@ enum What {
     },
     /// Unload a model from Triton; it stays in the store
     Unload {
-        /// Its name
+        /// Model name
         name: String,
         #[command(flatten)]
         triton: TritonArgs,
     },
-    /// Ask a loaded model, over the standard `/v2` protocol: Triton, or another server
+    /// Run inference on a loaded model, on Triton or another server with the standard `/v2` protocol
     Infer {
-        /// Its name
+        /// Model name
         name: String,
-        /// An input: a value as JSON, a file with one (.npy or JSON), or an array in the store
+        /// An input: a JSON value, a .npy or JSON file, or the key of a stored array
         #[arg(value_name = "INPUT=JSON|@FILE|star:KEY", value_parser = input)]
         inputs: Vec<(String, String)>,
         /// Write each output to OUTPUT.npy in this directory
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
-        /// The server, with its port for HTTP [default: `triton.http` of the configuration]
+        /// HTTP address of the inference server [default: the setting `triton.http`]
         #[arg(long, value_name = "HOST:PORT")]
         triton: Option<String>,
         #[command(flatten)]
         connect: ConnectArgs,
     },
-    /// Keep Triton at what is pushed, until Ctrl-C
+    /// Keep Triton in sync with the pushed models, until Ctrl-C
     Follow {
-        /// Only these models; all if there is none
+        /// Models to follow [default: all models]
         names: Vec<String>,
         #[command(flatten)]
         triton: TritonArgs,
@@ -106,7 +106,7 @@ enum What {
 
 #[derive(Debug, Args)]
 struct TritonArgs {
-    /// A Triton, with its port for HTTP; may be given several times [default: `triton.http` of the configuration]
+    /// HTTP address of a Triton server; can be repeated [default: the setting `triton.http`]
     #[arg(long = "triton", value_name = "HOST:PORT")]
     addrs: Vec<String>,
 }
@@ -206,7 +206,7 @@ async fn list(global: &GlobalArgs, connect: &ConnectArgs) -> CliResult {
         });
         output::json_line(&json!({"models": models.collect::<Vec<_>>()}))?;
     } else if pushed.is_empty() {
-        output::note("there is no model; `star model push NAME PATH` stores one");
+        output::note("no models are stored; `star model push NAME PATH` stores one");
     } else {
         let mut table = output::table(&["model", "version", "files", "size"], &[1, 2, 3]);
         for pushed in &pushed {
@@ -251,7 +251,7 @@ async fn load(global: &GlobalArgs, name: &str, addrs: &[String], connect: &Conne
 fn input(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err("it must look like x=[[1,2]], x=@file.npy or x=star:KEY".to_owned()),
+        _ => Err("expected x=[[1,2]], x=@file.npy or x=star:KEY".to_owned()),
     }
 }
 
@@ -267,7 +267,7 @@ async fn stored(
     }
     match connection::client(global, connect).await?.get(key).await? {
         Some(object) => Input::of_object(key, &object.value).map_err(failed),
-        None => Err(CliError::new(format!("{key:?} has no object")).exit(Exit::NotFound)),
+        None => Err(CliError::new(format!("key {key:?} not found")).exit(Exit::NotFound)),
     }
 }
 
@@ -288,14 +288,14 @@ async fn infer(
             stored(global, (name, input, key), triton, connect).await?
         } else {
             Input::Json(serde_json::from_str(text).map_err(|error| {
-                CliError::usage(format!("input {input:?} is no JSON: {error}")).hint(format!(
+                CliError::usage(format!("input {input:?} is not valid JSON: {error}")).hint(format!(
                     "give a value like {input}='[[1,2]]' or {input}='[\"text\"]', a file: {input}=@file.npy, or {input}=star:KEY"
                 ))
             })?)
         };
         values.push((input.clone(), value));
     }
-    let waiting = value::waiting(format!("asking {name}"), None);
+    let waiting = value::waiting(format!("running {name}"), None);
     let outputs = triton.infer(name, &values).await;
     waiting.finish_and_clear();
     let outputs = outputs.map_err(failed)?;
@@ -323,7 +323,7 @@ async fn infer(
 
 fn save(global: &GlobalArgs, model: &str, outputs: &[Tensor], directory: &std::path::Path) -> CliResult {
     std::fs::create_dir_all(directory)
-        .map_err(|error| CliError::new(format!("cannot make {}: {error}", directory.display())))?;
+        .map_err(|error| CliError::new(format!("cannot create {}: {error}", directory.display())))?;
     for output in outputs {
         let path = directory.join(format!("{}.npy", output.name.replace('/', "_")));
         value::write_file(&path, &output.to_npy())?;
@@ -340,13 +340,13 @@ async fn follow(global: &GlobalArgs, names: &[String], addrs: &[String], connect
     let models = loop {
         match models(global, connect).await {
             Ok(models) => break models,
-            Err(error) if !told => output::note(format!("waiting for the store: {}", error.message())),
+            Err(error) if !told => output::note(format!("waiting for the cluster: {}", error.message())),
             Err(_) => {}
         }
         told = true;
         tokio::time::sleep(LOOK_EVERY).await;
     };
-    output::note(format!("following for {}", addrs.join(", ")));
+    output::note(format!("syncing models to {}", addrs.join(", ")));
     let mut all = JoinSet::new();
     for addr in addrs {
         let follower = Follower::new(models.clone(), Triton::new(addr), names.to_vec());
@@ -355,7 +355,7 @@ async fn follow(global: &GlobalArgs, names: &[String], addrs: &[String], connect
     // They go on for ever, but for output that cannot be written.
     match all.join_next().await {
         Some(Ok(error)) => Err(error),
-        _ => Err(CliError::new("it ended unexpectedly")),
+        _ => Err(CliError::new("a model sync task stopped unexpectedly")),
     }
 }
 
@@ -369,9 +369,9 @@ async fn keep(global: GlobalArgs, mut follower: Follower, addr: String) -> CliEr
             return error;
         }
         match &round {
-            Ok(()) if is_down => output::note(format!("{addr}: following again")),
+            Ok(()) if is_down => output::note(format!("{addr}: sync resumed")),
             // Servers restart; it is said once.
-            Err(error) if !is_down => output::note(format!("{addr}: nothing changes for now: {error}")),
+            Err(error) if !is_down => output::note(format!("{addr}: sync failed, retrying: {error}")),
             _ => {}
         }
         is_down = round.is_err();

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::{
     args::{ConnectArgs, GlobalArgs},
-    backup_file::{Head, Reader},
+    backup_file::{ObjectHeader, Reader},
     cluster_state, connection,
     error::{CliError, CliResult, Exit},
     fetch::{self, Fetcher, is_damaged},
@@ -30,18 +30,19 @@ const EXAMPLES: &str = "\
 Examples:
   star restore objects.bak
   gunzip < objects.bak.gz | star restore -
-  star restore objects.bak --overwrite       also objects that others have changed since
-  star restore objects.bak --damaged         only objects that answer DAMAGED; deleted keys stay deleted
-The whole file is checked before anything is written; what comes from a pipe is kept in the directory for temporary files ($TMPDIR)
-until then. Objects get versions above all in the backup. Objects that are not in the backup stay. After an interruption, run the command again: it
-continues with what is missing. A damaged object is replaced if the backup has its version.
-Exit code 1: some keys hold other objects, and were left as they are.";
+  star restore objects.bak --overwrite       also replace objects that differ from the backup
+  star restore objects.bak --damaged         only objects whose reads fail with DAMAGED; deleted keys stay deleted
+The whole file is verified before anything is written. Input from a pipe is first copied to a temporary file in $TMPDIR.
+Restored objects get versions higher than any in the backup. Objects that are not in the backup are kept.
+A damaged object is replaced if the backup has the same version of it.
+After an interruption, run the command again to restore the rest.
+Exit code 1: some keys hold different objects, and were skipped.";
 
-/// So many batches are under way at a time.
-const BATCHES: usize = 8;
-/// They have at most so many bytes of values together, but for an object that is larger by itself.
-const UNDER_WAY_BYTES: u64 = 16 << 20;
-/// So many objects are looked up together, if they are short.
+/// The maximum number of batches in flight.
+const IN_FLIGHT_BATCHES: usize = 8;
+/// The maximum number of value bytes in flight. A single larger object may exceed it.
+const IN_FLIGHT_BYTES: u64 = 16 << 20;
+/// The maximum number of objects in a batch.
 const BATCH_OBJECTS: usize = 64;
 const BATCH_BYTES: u64 = 1 << 20;
 
@@ -62,62 +63,61 @@ pub(crate) struct RestoreArgs {
 
 pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
     let (mut file, name) = open(&args.file)?;
-    let highest = check(&file, &name)?;
+    let highest = verify(&file, &name)?;
     file.rewind().map_err(|error| unreadable(&name, &error))?;
     connection::runtime()?.block_on(async {
         let mut signals = Signals::new()?;
         let client = connection::client(global, &args.connect).await?;
         let generation = generation(&client, args, highest).await?;
-        let mut restoring = Restoring {
+        let mut restorer = Restorer {
             global,
             client: client.clone(),
             mode: Mode { overwrites: args.overwrite, only_damaged: args.damaged, generation },
             fetcher: Fetcher::new(&client),
-            count: Count::default(),
+            totals: Totals::default(),
             progress: value::progress(file.metadata().map_or(0, |found| found.len()), "restoring"),
-            under_way: JoinSet::new(),
-            under_way_bytes: 0,
+            in_flight: JoinSet::new(),
+            in_flight_bytes: 0,
         };
         tokio::select! {
-            done = restoring.all(&file, &name) => done?,
+            done = restorer.restore_all(&file, &name) => done?,
             () = signals.next() => {
-                restoring.progress.finish_and_clear();
-                output::note(format!("ended early: {}. Run it again to go on", restoring.count.text()));
+                restorer.progress.finish_and_clear();
+                output::note(format!("interrupted: {}. Run the command again to continue", restorer.totals.summary()));
                 return Ok(Exit::Interrupted);
             }
         }
         if args.damaged && !global.json {
             output::note("damaged objects that are not in the backup stay damaged: `star backup` lists them");
         }
-        restoring.count.report(global)
+        restorer.totals.report(global)
     })
 }
 
-/// The backup as a file that can be read twice.
+/// Opens the backup as a seekable file, because it is read twice.
 fn open(path: &Path) -> Result<(File, String), CliError> {
     if path == Path::new("-") {
         if io::stdin().is_terminal() {
-            return Err(
-                CliError::usage("a backup cannot be typed").hint("name a file, or send one: … | star restore -")
-            );
+            return Err(CliError::usage("cannot read a backup from a terminal")
+                .hint("name a file, or use a pipe: … | star restore -"));
         }
-        return Ok((keep(io::stdin().lock(), "stdin")?, "stdin".to_owned()));
+        return Ok((spool(io::stdin().lock(), "stdin")?, "stdin".to_owned()));
     }
     let name = path.display().to_string();
     let file = File::open(path).map_err(|error| unreadable(&name, &error))?;
     let found = file.metadata().map_err(|error| unreadable(&name, &error))?;
     if found.is_dir() {
-        return Err(CliError::usage(format!("{name} is a directory, and a backup is a file")));
+        return Err(CliError::usage(format!("{name} is a directory, not a backup file")));
     }
-    Ok((if found.is_file() { file } else { keep(file, &name)? }, name))
+    Ok((if found.is_file() { file } else { spool(file, &name)? }, name))
 }
 
-/// Copies what can be read only once to a file that goes away with this program.
-fn keep(mut input: impl Read, name: &str) -> Result<File, CliError> {
+/// Copies a stream to an unlinked temporary file.
+fn spool(mut input: impl Read, name: &str) -> Result<File, CliError> {
     let path = std::env::temp_dir().join(format!("star-restore-{}", std::process::id()));
     let failed = |error: io::Error| {
         CliError::new(format!("cannot copy {name} to {}: {error}", path.display()))
-            .hint("set TMPDIR to a directory with room for the backup, or name a file")
+            .hint("set TMPDIR to a directory with enough free space")
     };
     let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path);
     let mut file = file.map_err(failed)?;
@@ -131,12 +131,12 @@ fn unreadable(name: &str, error: &io::Error) -> CliError {
     CliError::new(format!("cannot read {name}: {error}"))
 }
 
-/// Chooses the generation of the restored versions. It also exceeds versions that the old cluster gave after the backup.
+/// Chooses the generation of the restored versions. It also exceeds versions that the old cluster assigned after the backup.
 async fn generation(client: &StarClient, args: &RestoreArgs, highest: Version) -> Result<Option<u32>, CliError> {
     let generation = highest.after_loss().generation();
     if generation > Version::GENERATION_MAX {
         let error = CliError::new(format!("the backup has version {highest}, which is too high to continue from"));
-        return Err(error.hint("restore another backup: Star gives no such versions"));
+        return Err(error.hint("restore another backup: Star never assigns such versions"));
     }
     if cluster_state::current(client, args.connect.timeout).await?.level() >= 1 {
         return Ok(Some(generation));
@@ -149,46 +149,46 @@ async fn generation(client: &StarClient, args: &RestoreArgs, highest: Version) -
 }
 
 /// Verifies the file, and returns its highest version.
-fn check(file: &File, name: &str) -> Result<Version, CliError> {
+fn verify(file: &File, name: &str) -> Result<Version, CliError> {
     let mut highest = Version(0);
     let progress = value::progress(file.metadata().map_or(0, |found| found.len()), "checking");
-    let mut reader = Reader::begin(progress.wrap_read(BufReader::with_capacity(BATCH_BYTES as usize, file)), name)?;
-    while let Some(head) = reader.next()? {
-        highest = highest.max(head.version);
-        reader.pass(&head)?;
+    let mut reader = Reader::new(progress.wrap_read(BufReader::with_capacity(BATCH_BYTES as usize, file)), name)?;
+    while let Some(header) = reader.next()? {
+        highest = highest.max(header.version);
+        reader.skip_value(&header)?;
     }
     progress.finish_and_clear();
     Ok(highest)
 }
 
-/// What came of the objects so far.
+/// The number of objects with each outcome.
 #[derive(Debug, Default)]
-struct Count {
+struct Totals {
     restored: u64,
     unchanged: u64,
-    /// Keys that hold other objects.
-    others: u64,
+    /// Keys that hold different objects, and were skipped.
+    conflicts: u64,
 }
 
-impl Count {
-    fn text(&self) -> String {
+impl Totals {
+    fn summary(&self) -> String {
         let (restored, unchanged) = (output::count(self.restored), output::count(self.unchanged));
-        format!("{restored} objects restored, {unchanged} were there already")
+        format!("{restored} objects restored, {unchanged} unchanged")
     }
 
     fn report(&self, global: &GlobalArgs) -> CliResult {
-        let Self { restored, unchanged, others } = *self;
-        let (status, exit) = if others == 0 { ("OK", Exit::Done) } else { ("CONFLICT", Exit::Error) };
+        let Self { restored, unchanged, conflicts } = *self;
+        let (status, exit) = if conflicts == 0 { ("OK", Exit::Done) } else { ("CONFLICT", Exit::Error) };
         if global.json {
-            let line = json!({"status": status, "restored": restored, "unchanged": unchanged, "others": others});
+            let line = json!({"status": status, "restored": restored, "unchanged": unchanged, "others": conflicts});
             output::json_line(&line)?;
         } else {
-            output::line(self.text())?;
+            output::line(self.summary())?;
         }
-        if others > 0 {
-            let others = output::count(others);
+        if conflicts > 0 {
+            let conflicts = output::count(conflicts);
             output::note(format!(
-                "{others} keys hold other objects, which were left: --overwrite replaces them by the backup's"
+                "{conflicts} keys were skipped because they hold different objects; use --overwrite to replace them"
             ));
         }
         Ok(exit)
@@ -196,7 +196,7 @@ impl Count {
 }
 
 /// An object of the backup.
-struct Wanted {
+struct BackupObject {
     key: String,
     version: Version,
     encoding: Encoding,
@@ -219,19 +219,19 @@ enum Found {
     /// A damaged object whose version is not known yet.
     Unreadable,
     Equal(Version),
-    Other(Version),
+    Different(Version),
     /// An object whose value is unreadable at every server.
     Damaged(Version),
 }
 
 impl Found {
-    fn of(object: Option<&star::Object>, wanted: &Wanted) -> Self {
+    fn of(object: Option<&star::Object>, wanted: &BackupObject) -> Self {
         match object {
             None => Self::Nothing,
             Some(found) if found.encoding == wanted.encoding && found.value == wanted.value => {
                 Self::Equal(found.version)
             }
-            Some(found) => Self::Other(found.version),
+            Some(found) => Self::Different(found.version),
         }
     }
 }
@@ -239,61 +239,61 @@ impl Found {
 enum Outcome {
     Restored,
     Unchanged,
-    /// The key holds another object, of this version.
-    Other(String, Version),
+    /// The key holds a different object, of this version.
+    Different(String, Version),
     /// The key holds a damaged object of this version, which is not the backup's.
     Damaged(String, Version),
 }
 
-/// What came of some objects, and the bytes of their values.
-type Batch = (u64, Vec<Outcome>);
+/// The value bytes of a batch, and the outcome of each of its objects.
+type BatchResult = (u64, Vec<Outcome>);
 
-struct Restoring<'g> {
+struct Restorer<'g> {
     global: &'g GlobalArgs,
     client: StarClient,
     fetcher: Fetcher,
     mode: Mode,
-    count: Count,
+    totals: Totals,
     progress: ProgressBar,
-    under_way: JoinSet<Result<Batch, CliError>>,
-    under_way_bytes: u64,
+    in_flight: JoinSet<Result<BatchResult, CliError>>,
+    in_flight_bytes: u64,
 }
 
-impl Restoring<'_> {
-    async fn all(&mut self, file: &File, name: &str) -> Result<(), CliError> {
+impl Restorer<'_> {
+    async fn restore_all(&mut self, file: &File, name: &str) -> Result<(), CliError> {
         let input = BufReader::with_capacity(BATCH_BYTES as usize, file);
-        let mut reader = Reader::begin(self.progress.wrap_read(input), name)?;
+        let mut reader = Reader::new(self.progress.wrap_read(input), name)?;
         let (mut batch, mut batch_bytes) = (Vec::new(), 0);
-        while let Some(head) = reader.next()? {
-            let value_bytes = u64::from(head.value_bytes);
+        while let Some(header) = reader.next()? {
+            let value_bytes = u64::from(header.value_bytes);
             if batch.len() == BATCH_OBJECTS || batch_bytes + value_bytes > BATCH_BYTES {
-                self.begin(std::mem::take(&mut batch), std::mem::take(&mut batch_bytes)).await?;
+                self.start_batch(std::mem::take(&mut batch), std::mem::take(&mut batch_bytes)).await?;
             }
-            while self.under_way.len() >= BATCHES
-                || !self.under_way.is_empty() && self.under_way_bytes + value_bytes > UNDER_WAY_BYTES
+            while self.in_flight.len() >= IN_FLIGHT_BATCHES
+                || !self.in_flight.is_empty() && self.in_flight_bytes + value_bytes > IN_FLIGHT_BYTES
             {
-                self.finish_one().await?;
+                self.finish_batch().await?;
             }
-            let value = reader.value(&head)?;
-            let Head { key, version, encoding, .. } = head;
-            batch.push(Wanted { key, version, encoding, value });
+            let value = reader.read_value(&header)?;
+            let ObjectHeader { key, version, encoding, .. } = header;
+            batch.push(BackupObject { key, version, encoding, value });
             batch_bytes += value_bytes;
         }
-        self.begin(batch, batch_bytes).await?;
-        while !self.under_way.is_empty() {
-            self.finish_one().await?;
+        self.start_batch(batch, batch_bytes).await?;
+        while !self.in_flight.is_empty() {
+            self.finish_batch().await?;
         }
         self.progress.finish_and_clear();
         Ok(())
     }
 
     /// Compares a batch with the cluster, and starts its writes. Only one answer with the cluster's values is in memory at a time.
-    async fn begin(&mut self, batch: Vec<Wanted>, bytes: u64) -> Result<(), CliError> {
+    async fn start_batch(&mut self, batch: Vec<BackupObject>, bytes: u64) -> Result<(), CliError> {
         let keys: Vec<&str> = batch.iter().map(|wanted| wanted.key.as_str()).collect();
         let mut found = Vec::with_capacity(keys.len());
         while found.len() < keys.len() {
             let at = found.len();
-            match self.fetcher.leading(&keys[at..]).await {
+            match self.fetcher.get_leading(&keys[at..]).await {
                 Ok(objects) => {
                     found.extend(objects.iter().zip(&batch[at..]).map(|(one, wanted)| Found::of(one.as_ref(), wanted)));
                 }
@@ -302,22 +302,22 @@ impl Restoring<'_> {
             }
         }
         let (client, mode) = (self.client.clone(), self.mode);
-        self.under_way_bytes += bytes;
-        self.under_way.spawn(async move { Ok((bytes, put_all(client, batch, found, mode).await?)) });
+        self.in_flight_bytes += bytes;
+        self.in_flight.spawn(async move { Ok((bytes, put_all(client, batch, found, mode).await?)) });
         Ok(())
     }
 
-    async fn finish_one(&mut self) -> Result<(), CliError> {
-        let Some(done) = self.under_way.join_next().await else { return Ok(()) };
-        let (bytes, outcomes) = done.expect("a write does not panic, and nobody aborts it")?;
-        self.under_way_bytes -= bytes;
+    async fn finish_batch(&mut self) -> Result<(), CliError> {
+        let Some(done) = self.in_flight.join_next().await else { return Ok(()) };
+        let (bytes, outcomes) = done.expect("write tasks neither panic nor are aborted")?;
+        self.in_flight_bytes -= bytes;
         for outcome in outcomes {
             match outcome {
-                Outcome::Restored => self.count.restored += 1,
-                Outcome::Unchanged => self.count.unchanged += 1,
-                Outcome::Other(key, version) => self.report_conflict(&key, version, "holds another object")?,
+                Outcome::Restored => self.totals.restored += 1,
+                Outcome::Unchanged => self.totals.unchanged += 1,
+                Outcome::Different(key, version) => self.report_conflict(&key, version, "holds a different object")?,
                 Outcome::Damaged(key, version) => {
-                    self.report_conflict(&key, version, "holds a damaged object that is not the backup's")?;
+                    self.report_conflict(&key, version, "holds a damaged object that differs from the backup")?;
                 }
             }
         }
@@ -325,12 +325,12 @@ impl Restoring<'_> {
     }
 
     fn report_conflict(&mut self, key: &str, version: Version, reason: &str) -> io::Result<()> {
-        self.count.others += 1;
+        self.totals.conflicts += 1;
         self.progress.suspend(|| {
             if self.global.json {
                 return output::json_line(&json!({"status": "CONFLICT", "key": key, "version": version}));
             }
-            output::note(format!("left as it is: {key:?} {reason}, version {version}"));
+            output::note(format!("skipped: {key:?} {reason}, version {version}"));
             Ok(())
         })
     }
@@ -338,12 +338,12 @@ impl Restoring<'_> {
 
 async fn put_all(
     client: StarClient,
-    batch: Vec<Wanted>,
+    batch: Vec<BackupObject>,
     found: Vec<Found>,
     mode: Mode,
 ) -> Result<Vec<Outcome>, CliError> {
     let mut writes = JoinSet::new();
-    let is_selected = |(_, found): &(Wanted, Found)| !mode.only_damaged || matches!(found, Found::Unreadable);
+    let is_selected = |(_, found): &(BackupObject, Found)| !mode.only_damaged || matches!(found, Found::Unreadable);
     for (wanted, found) in batch.into_iter().zip(found).filter(is_selected) {
         let client = client.clone();
         writes.spawn(async move {
@@ -353,24 +353,26 @@ async fn put_all(
     }
     let mut outcomes = Vec::with_capacity(writes.len());
     while let Some(done) = writes.join_next().await {
-        outcomes.push(done.expect("a write does not panic, and nobody aborts it")?);
+        outcomes.push(done.expect("write tasks neither panic nor are aborted")?);
     }
     Ok(outcomes)
 }
 
 /// Writes an object by compare-and-set, unless its key holds it already, or holds another one that must stay.
-async fn put(client: &StarClient, wanted: &Wanted, mut found: Found, mode: Mode) -> Result<Outcome, ClientError> {
-    let Wanted { key, version, encoding, value } = wanted;
+async fn put(client: &StarClient, wanted: &BackupObject, mut found: Found, mode: Mode) -> Result<Outcome, ClientError> {
+    let BackupObject { key, version, encoding, value } = wanted;
     loop {
         let expected = match found {
             // Another client has written or deleted the key meanwhile.
-            Found::Nothing | Found::Equal(_) | Found::Other(_) if mode.only_damaged => return Ok(Outcome::Unchanged),
+            Found::Nothing | Found::Equal(_) | Found::Different(_) if mode.only_damaged => {
+                return Ok(Outcome::Unchanged);
+            }
             Found::Equal(has) if has >= *version || mode.generation.is_none() => return Ok(Outcome::Unchanged),
-            Found::Other(has) if !mode.overwrites => return Ok(Outcome::Other(key.clone(), has)),
+            Found::Different(has) if !mode.overwrites => return Ok(Outcome::Different(key.clone(), has)),
             Found::Damaged(has) if has != *version && !mode.overwrites => {
                 return Ok(Outcome::Damaged(key.clone(), has));
             }
-            Found::Equal(has) | Found::Other(has) | Found::Damaged(has) => has,
+            Found::Equal(has) | Found::Different(has) | Found::Damaged(has) => has,
             Found::Nothing => Version(0),
             // No object has this version, so the conflict returns the real one.
             Found::Unreadable => Version(u64::MAX),
@@ -382,7 +384,7 @@ async fn put(client: &StarClient, wanted: &Wanted, mut found: Found, mode: Mode)
         found = match client.write(key, value.clone(), *encoding, condition).await? {
             CasOutcome::Written(_) => return Ok(Outcome::Restored),
             CasOutcome::Conflict(Version(0)) => Found::Nothing,
-            CasOutcome::Conflict(has) if mode.overwrites && !mode.only_damaged => Found::Other(has),
+            CasOutcome::Conflict(has) if mode.overwrites && !mode.only_damaged => Found::Different(has),
             CasOutcome::Conflict(has) => match client.get(key).await {
                 Err(error) if is_damaged(&error) => Found::Damaged(has),
                 object => Found::of(object?.as_ref(), wanted),

@@ -19,26 +19,26 @@ use crate::{
 
 const EXAMPLES: &str = "\
 Examples:
-  star serve --name a                             server a of the configuration
+  star serve --name a                             run server a of the configuration
   star serve --name a --set log.level=debug
-  star serve --name a --listen 0.0.0.0            on all addresses; others use the one of the configuration
+  star serve --name a --listen 0.0.0.0            bind all interfaces; peers still use the configured address
   STAR_CONTROL__BACKEND=redis star serve --name a
-The log goes to stderr. Ctrl-C or SIGTERM stops the server in good order.";
+The log goes to stderr. Ctrl-C or SIGTERM shuts the server down gracefully.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ServeArgs {
-    /// The server: one of those that the configuration names
+    /// Server name, as listed in [cluster] servers
     #[arg(long)]
     name: String,
-    /// Where to listen, if not at the server's own address: HOST:PORT, or HOST alone [default: cluster.listen]
+    /// Address to bind instead of the server's configured one: HOST:PORT or HOST [default: cluster.listen]
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
-    /// Give up all objects that no store of a running server has: replace a store that cannot be used, and go on without servers
-    /// that are missing
+    /// Accept data loss: replace an unusable store, and recover without missing servers. Objects that no running server holds
+    /// are lost
     #[arg(long)]
     lose_objects: bool,
-    /// Stop when stdin is closed: for programs that start servers and must not leave any behind
+    /// Stop when stdin is closed: for parent processes that must not leave servers running
     #[arg(long, hide = true)]
     until_stdin_closes: bool,
 }
@@ -94,11 +94,11 @@ async fn wait(server: &StarServer, mut signals: Signals, until_stdin_closes: boo
         () = stdin_closes(), if until_stdin_closes => Ok(Exit::Done),
         failed = failure.wait_for(Option::is_some) => match failed {
             Ok(why) => Err(CliError::new(format!(
-                "server {} had to stop: {}",
+                "server {} failed: {}",
                 server.name(),
-                why.as_deref().unwrap_or("for no reason that it names")
+                why.as_deref().unwrap_or("unknown cause")
             ))),
-            Err(_) => Err(CliError::new(format!("the thread of server {} ended", server.name()))),
+            Err(_) => Err(CliError::new(format!("the thread of server {} exited unexpectedly", server.name()))),
         },
     }
 }

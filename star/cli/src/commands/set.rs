@@ -17,12 +17,12 @@ use crate::{
 const EXAMPLES: &str = "\
 Examples:
   star set greeting 'good morning'
-  star set photos/cat @cat.jpg           the value is the file
-  tar c . | star set backup -            the value is what comes in on stdin
-  star set lock me --if-absent           only if there is no such object: exit code 4 if there is
+  star set photos/cat @cat.jpg           store a file
+  tar c . | star set backup -            read the value from stdin
+  star set lock me --if-absent           write only if the key does not exist; exit code 4 if it does
   star set config '{\"a\": 1}' --json-value
-A file of 64 KiB or more is read into the store of a server of this machine, if there is one, and not copied again.
-A value that begins with @ is written with two of them: @@home.";
+A file of 64 KiB or more is read directly into a local server's shared memory, if available.
+To store a value that starts with @, double it: @@home.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -30,16 +30,16 @@ pub(crate) struct SetArgs {
     /// The key
     #[arg(allow_negative_numbers = true)]
     key: String,
-    /// The value: a word, @FILE, or - for stdin (as without any value)
+    /// The value, @FILE, or - for stdin; stdin is also read if this is omitted
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
-    /// Only if the key's object has this version; 0 stands for no object
+    /// Write only if the object has this version; 0 means that the key does not exist
     #[arg(long, value_name = "VERSION", conflicts_with = "if_absent")]
     if_version: Option<u64>,
-    /// Only if the key has no object
+    /// Write only if the key does not exist
     #[arg(long)]
     if_absent: bool,
-    /// The value is JSON: JSON clients get it back as the same value, not as a string
+    /// Store the value as JSON, so that JSON clients receive it as a value and not as a string
     #[arg(long)]
     json_value: bool,
     #[command(flatten)]
@@ -117,8 +117,8 @@ pub(super) fn report(global: &GlobalArgs, key: &str, outcome: CasOutcome) -> Cli
 /// Why a condition did not hold.
 pub(super) fn conflict(key: &str, version: Version) -> String {
     if version == Version(0) {
-        format!("not done: {key:?} has no object")
+        format!("condition not met: {key:?} does not exist")
     } else {
-        format!("not done: {key:?} has version {version}")
+        format!("condition not met: {key:?} has version {version}")
     }
 }

@@ -19,20 +19,25 @@ use crate::{
 };
 
 const EXAMPLES: &str = "\
-States of a server: up, starting (no views yet), joining (not serving all of its stars yet),
-no lease (answers no reads), no answer (it listens, but says nothing), down.
-Where a server copies stars from others it is said how many objects it has, of how many that others have in as many stars.
-On disk and sync: what the journal takes of its disk, and how long it took lately to bring writes there.
-Below the tables: damaged journals, repairs, the last scrub pass, and why a star is not served.
-Exit code 1: no server answers, or a star that once had members has none.";
+Keys are sharded into stars, each with its own replicas (members) and leader.
+Server states:
+  up          ready
+  starting    has not received its stars' views (memberships) yet
+  joining     does not serve all of its stars yet
+  no lease    cannot serve reads until it renews its lease
+  no answer   the status request timed out
+  down        not reachable
+`on disk` is the size of the journal (write-ahead log, snapshots and value files). `sync` is its recent sync latency.
+Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, and why a star is not served.
+Exit code 1: no server answers, or a star has lost all its members.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct StatusArgs {
-    /// Servers of the cluster; one that answers is enough [default: those of the configuration]
+    /// Server addresses; one reachable server is enough [default: the configured servers]
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
     connect: Vec<String>,
-    /// How long to wait for each answer
+    /// Timeout for each request
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
@@ -86,17 +91,17 @@ pub(super) fn print(cluster: &ClusterStatus) -> std::io::Result<()> {
     for own in cluster.servers.iter().filter_map(|server| server.own.as_ref()) {
         let from = own.cluster.as_ref().map(|known| known.names(own.slow_links_from.iter().copied()));
         if let Some(from) = from.filter(|from| !from.is_empty()) {
-            output::line(format!("{}: the link from {from} is slow, so values go around it", own.name))?;
+            output::line(format!("{}: the link from {from} is slow, so values are routed around it", own.name))?;
         }
     }
     for (name, journal) in cluster.servers.iter().filter_map(|server| Some((&server.name, journal(server)?))) {
         let what = match journal {
-            JournalUsage { is_tight: true, .. } => "nearly full: delete objects or other files there",
-            JournalUsage { is_slow: true, .. } => "slow: see what the system's log says of it",
+            JournalUsage { is_tight: true, .. } => "nearly full: delete objects, or other files on that disk",
+            JournalUsage { is_slow: true, .. } => "slow: check the kernel log",
             _ => continue,
         };
         output::line(format!(
-            "{name}: the disk of its journal is {what}. The others go on without this server where they can"
+            "{name}: the journal disk is {what}. The other servers continue without this one where possible"
         ))?;
     }
     let exposed: Vec<_> =
@@ -104,7 +109,7 @@ pub(super) fn print(cluster: &ClusterStatus) -> std::io::Result<()> {
     if !exposed.is_empty() {
         let exposed = exposed.join(" ");
         output::line(format!(
-            "open to the network: {exposed}. Whoever reaches their ports can read, overwrite and delete every object"
+            "open to the network: {exposed}. Anyone who can reach their ports can read, overwrite and delete every object"
         ))?;
     }
     let noted = cluster.servers.iter().filter_map(|server| Some((&server.name, server.note.as_ref()?)));
@@ -132,12 +137,12 @@ fn readers(cluster: &ClusterStatus) -> Option<String> {
     } else {
         std::iter::once(first).chain(rest).map(told).collect::<Vec<_>>().join(", ")
     };
-    Some(format!("reader threads of each server: {ways}"))
+    Some(format!("reader threads per server: {ways}"))
 }
 
 /// The servers with what they say of themselves.
 pub(super) fn server_table(cluster: &ClusterStatus) -> comfy_table::Table {
-    let mut header = vec!["server", "address", "pid", "state", "leads stars", "objects", "used", "of", "lease"];
+    let mut header = vec!["server", "address", "pid", "state", "leads stars", "objects", "used", "capacity", "lease"];
     let keep_journals = cluster.servers.iter().any(|server| journal(server).is_some());
     if keep_journals {
         header.extend(["on disk", "sync"]);

@@ -26,12 +26,12 @@ use crate::{
 
 const EXAMPLES: &str = "\
 Examples:
-  star up                               the servers of the configuration, by default a to e on ports 7000 to 7004
+  star up                               run the configured servers, by default a to e on ports 7000 to 7004
   star up --servers 3 --base-port 9000
-  star up --data star-data              the same objects again at the next start
-  star up --json | head -1              one line of JSON as soon as all servers serve
-Ctrl-C or SIGTERM stops all servers. Without --data the objects are only in memory, and go away with them.
-Writes count where they were ordered (at the star's leader); reads from mapped stores are not seen by the servers.";
+  star up --data star-data              keep the objects across restarts
+  star up --json | head -1              print one line of JSON when all servers are ready
+Ctrl-C or SIGTERM stops all servers. Without --data, objects are kept only in memory and are lost on exit.
+The table counts each write at its star's leader. It does not count reads from shared memory, which bypass the servers.";
 
 /// How often the table is drawn anew.
 const DRAW_EVERY: Duration = Duration::from_secs(1);
@@ -39,13 +39,13 @@ const DRAW_EVERY: Duration = Duration::from_secs(1);
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct UpArgs {
-    /// How many servers, named a, b, c … [default: the servers of the configuration]
+    /// Number of servers, named a, b, c … [default: the configured servers]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     servers: Option<u16>,
-    /// The port of the first server on 127.0.0.1; the others take the next ones [default: 7000]
+    /// Port of the first server on 127.0.0.1; the others use the following ports [default: 7000]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     base_port: Option<u16>,
-    /// Keep the objects in this directory, which is made if there is none. An acknowledged write is on disk there
+    /// Keep the data in this directory (created if missing). Writes are synced to disk before they are acknowledged
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
 }
@@ -69,7 +69,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &UpArgs) -> CliResult {
     let data = args.data.as_deref().map(|data| {
         fs::create_dir_all(data)
             .and_then(|()| fs::canonicalize(data))
-            .map_err(|error| CliError::from(error).context(format!("the objects cannot be kept in {}", data.display())))
+            .map_err(|error| CliError::from(error).context(format!("cannot use the data directory {}", data.display())))
     });
     let plan = Plan::of_config(global, args.servers(global)?.as_deref(), data.transpose()?.as_deref())?;
     connection::runtime()?.block_on(async {
@@ -99,7 +99,7 @@ async fn run_cluster(global: &GlobalArgs, processes: &mut Processes) -> CliResul
         }))?;
     } else if !is_live() {
         let servers = cluster.servers.iter().map(|server| format!("{} {}", server.name, server.addr));
-        output::line(format!("{} servers serve: {}", cluster.servers.len(), servers.collect::<Vec<_>>().join(", ")))?;
+        output::line(format!("{} servers ready: {}", cluster.servers.len(), servers.collect::<Vec<_>>().join(", ")))?;
     }
     let mut screen = Screen::new(!global.json && is_live());
     let mut known_dead = 0;
@@ -113,7 +113,7 @@ async fn run_cluster(global: &GlobalArgs, processes: &mut Processes) -> CliResul
             screen.below(&report_dead(processes, &dead));
         }
         if known_dead == states.len() {
-            return Err(CliError::new("all servers have ended"));
+            return Err(CliError::new("all servers have exited"));
         }
         tokio::time::sleep(DRAW_EVERY).await;
     }
@@ -123,7 +123,7 @@ async fn ready(processes: &mut Processes) -> Result<ClusterStatus, CliError> {
     let count = processes.addrs().len() as u64;
     let bar = if output::stderr_is_terminal() { ProgressBar::new(count) } else { ProgressBar::hidden() };
     bar.set_style(
-        ProgressStyle::with_template("starting {bar:20} {pos}/{len} servers serve").expect("a template that is known"),
+        ProgressStyle::with_template("starting {bar:20} {pos}/{len} servers ready").expect("a template that is known"),
     );
     let cluster = processes.ready(|serving| bar.set_position(serving as u64)).await;
     bar.finish_and_clear();
@@ -134,7 +134,7 @@ fn report_dead(processes: &Processes, dead: &[&ProcessState]) -> String {
     let report = |state: &&ProcessState| {
         let how = state.ended.as_deref().unwrap_or_default();
         let tail = processes.log_tail(&state.info.name);
-        format!("server {} ended ({how}); the end of its log:\n{tail}", state.info.name)
+        format!("server {} exited ({how}); last lines of its log:\n{tail}", state.info.name)
     };
     dead.iter().map(report).collect()
 }

@@ -15,19 +15,20 @@ use crate::{
 
 const EXAMPLES: &str = "\
 Examples:
-  star watch                  every change, until Ctrl-C
-  star watch photos/ --json   {\"key\":\"photos/cat\",\"version\":3,\"size\":51234}, one on a line
-  star watch --count 1        ends after the first change
-It listens to as many servers as it takes to hear of all keys, and tells of each change after it was committed. Where some may have
-been missed, because this end reads too slowly or a server has ended, it says so and goes on: look at the keys then.";
+  star watch                  print every change, until Ctrl-C
+  star watch photos/ --json   {\"key\":\"photos/cat\",\"version\":3,\"size\":51234}, one per line
+  star watch --count 1        exit after the first change
+The command subscribes to enough servers to cover all keys, and prints each change after it is committed.
+Changes can be missed if the output is read too slowly or a server fails. The command then reports the gap and continues:
+read the keys again to get their current state.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct WatchArgs {
-    /// What the keys begin with
+    /// Only keys with this prefix
     #[arg(default_value = "", allow_negative_numbers = true)]
     prefix: String,
-    /// End after so many changes
+    /// Exit after this many changes
     #[arg(long, value_name = "COUNT")]
     count: Option<u64>,
     #[command(flatten)]
@@ -58,7 +59,7 @@ async fn watch(global: &GlobalArgs, args: &WatchArgs, client: &StarClient) -> Cl
             }
             Event::Missed if global.json => output::json_line(&json!({"missed": true}))?,
             Event::Missed => {
-                output::note("some changes were missed: look at the keys themselves (`star ls`, `star get`)");
+                output::note("some changes were missed: read the current state with `star ls` and `star get`");
             }
         }
     }

@@ -70,10 +70,10 @@ impl Child {
         let tail = self.log_tail();
         match self.port_holder() {
             Some((port, holder)) => CliError::new(format!(
-                "server {name} ended ({how}): port {port} is in use by {holder}; the end of its log:\n{tail}"
+                "server {name} exited ({how}): port {port} is in use by {holder}; last lines of its log:\n{tail}"
             ))
-            .hint("stop that process, or take other ports: --base-port, or [cluster] servers"),
-            None => CliError::new(format!("server {name} ended ({how}); the end of its log:\n{tail}")),
+            .hint("stop that process, or choose other ports with --base-port or [cluster] servers"),
+            None => CliError::new(format!("server {name} exited ({how}); last lines of its log:\n{tail}")),
         }
     }
 
@@ -117,7 +117,7 @@ impl Child {
         let name = &self.info.name;
         match tokio::time::timeout(wait, self.program.process().wait()).await {
             Ok(Ok(status)) => {
-                (!status.success() && !self.is_killed).then(|| format!("server {name} ended with {status}"))
+                (!status.success() && !self.is_killed).then(|| format!("server {name} exited with {status}"))
             }
             Ok(Err(error)) => Some(format!("cannot wait for server {name}: {error}")),
             Err(_) => {

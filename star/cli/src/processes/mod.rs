@@ -175,7 +175,7 @@ impl Processes {
         let states: Vec<String> = late.clone().map(|server| format!("{} ({})", server.name, server.state)).collect();
         let logs: String = late.map(|server| self.log_tail(&server.name)).collect();
         let seconds = READY_WITHIN.as_secs();
-        CliError::new(format!("not all servers serve after {seconds} s: {}\n{logs}", states.join(", ")))
-            .hint("the end of their logs above says what they wait for")
+        CliError::new(format!("some servers are not ready after {seconds} s: {}\n{logs}", states.join(", ")))
+            .hint("the log lines above show what they are waiting for")
     }
 }

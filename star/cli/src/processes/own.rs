@@ -46,7 +46,7 @@ impl OwnDirectory {
                 return Ok(Self { path, _lock: lock });
             }
         }
-        Err(io::Error::other("no name is free for a directory of its own"))
+        Err(io::Error::other("cannot find an unused name for a temporary directory"))
     }
 
     /// Where it is.
@@ -71,7 +71,7 @@ fn remove(directory: &Path) {
     if let Err(error) = fs::remove_dir_all(directory)
         && error.kind() != ErrorKind::NotFound
     {
-        output::note(format!("{} was not removed: {error}", directory.display()));
+        output::note(format!("cannot remove {}: {error}", directory.display()));
     }
 }
 

@@ -134,7 +134,7 @@ impl Plan {
             shared.into_iter().filter(|directory| !directory.exists()).map(Path::to_path_buf).collect();
         let make = |parent: &Path| {
             OwnDirectory::make(parent, what).map_err(|error| {
-                CliError::from(error).context(format!("cannot make a directory in {}", parent.display()))
+                CliError::from(error).context(format!("cannot create a directory in {}", parent.display()))
             })
         };
         let records = make(records)?;
@@ -234,13 +234,13 @@ fn place_for_stores(config: &Config) -> PathBuf {
     let why = match free_bytes(wanted) {
         Some(free) if free >= needed => return wanted.clone(),
         Some(free) => format!("has {} free, and {servers} servers need {}", output::bytes(free), output::bytes(needed)),
-        None => "cannot be written".to_owned(),
+        None => "is not writable".to_owned(),
     };
     if *wanted != StoreConfig::default().directory || free_bytes(&instead).is_none_or(|free| free < needed) {
         return wanted.clone();
     }
     output::note(format!(
-        "{} {why}: the stores are in {}. Reads in place may be slower there. In a container, --shm-size gives more",
+        "{} {why}: the stores are in {}. Local reads may be slower there. In a container, raise --shm-size",
         wanted.display(),
         instead.display()
     ));

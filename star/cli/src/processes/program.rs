@@ -1,4 +1,4 @@
-//! A process that runs for as long as this program needs it, with its output in a file.
+//! Runs a child process with its output in a log file, and kills it on drop.
 
 use std::{
     fs::{self, File},
@@ -10,7 +10,7 @@ use std::{
 use star_core::logger;
 use tokio::process::{Child, Command};
 
-/// A running program. Dropping it kills it.
+/// A child process with a log file. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Program {
     process: Child,
@@ -20,13 +20,13 @@ pub struct Program {
 }
 
 impl Program {
-    /// Starts the command. What it prints goes to the end of the file `log`.
+    /// Starts the command, and appends its stdout and stderr to the file `log`.
     pub fn start(mut command: Command, log: PathBuf) -> io::Result<Self> {
         let output: File = logger::open_file(&log)?;
         let process = command
             .stdout(output.try_clone()?)
             .stderr(output)
-            // Ctrl-C at the terminal is for this program, which stops the other in good order.
+            // Ctrl-C must reach only the parent, which then shuts the child down gracefully.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()?;
@@ -34,17 +34,17 @@ impl Program {
         Ok(Self { process, pid, log, ended: None })
     }
 
-    /// The process, to wait for it or to write to it.
+    /// Returns the process handle, to wait for the process or to write to its stdin.
     pub fn process(&mut self) -> &mut Child {
         &mut self.process
     }
 
-    /// Its number in the system, also when it has ended.
+    /// Returns the process id, even after the process has exited.
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// How it ended, if it did.
+    /// Returns the exit status, or `None` while the process runs.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         if self.ended.is_none() {
             self.ended = self.process.try_wait().ok().flatten();
@@ -52,9 +52,9 @@ impl Program {
         self.ended
     }
 
-    /// Ends it at once, as a crash would, and waits until it is gone.
+    /// Sends SIGKILL, and waits until the process has exited.
     pub fn kill(&mut self) {
-        // Killing fails only for a process that has ended.
+        // Killing fails only for a process that has exited.
         let _ = self.process.start_kill();
         while matches!(self.process.try_wait(), Ok(None)) {
             std::thread::yield_now();
@@ -62,7 +62,7 @@ impl Program {
         self.ended();
     }
 
-    /// The last lines of its log, indented.
+    /// Returns the last lines of the log, indented.
     pub fn log_tail(&self, lines: usize) -> String {
         tail(&self.log, lines)
     }

@@ -74,7 +74,7 @@ fn wanted(these: &BTreeSet<u16>, lines: &[ServerLine], stars: &[StarLine]) -> Op
 impl std::fmt::Display for Arrival {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let stars: Vec<String> = self.stars.iter().map(u16::to_string).collect();
-        write!(f, "{} is on the way into stars {}: ", self.server, stars.join(" "))?;
+        write!(f, "{} is joining stars {}: ", self.server, stars.join(" "))?;
         match self.of {
             Some(of) => write!(f, "has {} of {} objects", output::count(self.objects), output::count(of)),
             None => write!(f, "has {} objects", output::count(self.objects)),
@@ -119,11 +119,11 @@ mod tests {
     fn a_new_server_is_compared_with_one_that_serves_the_same() {
         let lines = [server("a", 40_000, [0, 0]), server("b", 40_000, [0, 0]), server("f", 12_000, [0, 12_000])];
         let stars = [star(0, "ab", "", "f"), star(1, "abf", "f", ""), star(2, "ab", "", "f")];
-        assert_eq!(said(&lines, &stars), ["f is on the way into stars 0 1 2: has 12,000 of 40,000 objects"]);
+        assert_eq!(said(&lines, &stars), ["f is joining stars 0 1 2: has 12,000 of 40,000 objects"]);
         let here = [star(0, "abf", "", ""), star(1, "abf", "", ""), star(2, "ab", "", "f")];
-        assert_eq!(said(&lines, &here), ["f is on the way into stars 2: has 12,000 of 40,000 objects"]);
+        assert_eq!(said(&lines, &here), ["f is joining stars 2: has 12,000 of 40,000 objects"]);
         assert_eq!(said(&lines, &[star(0, "abf", "", "")]), Vec::<String>::new());
-        assert_eq!(said(&lines[2..], &stars), ["f is on the way into stars 0 1 2: has 12,000 objects"], "nobody knows");
+        assert_eq!(said(&lines[2..], &stars), ["f is joining stars 0 1 2: has 12,000 objects"], "nobody knows");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Stars that are not served, and damage on the servers' disks.
+//! The health section of `star status`: stars that are not served, and damage in the servers' journals.
 
 use std::{fmt, time::Duration};
 
@@ -73,7 +73,7 @@ impl Health {
             if damaged_values + damaged_files > 0 {
                 lines.push(format!(
                     "{server}: its journal has {damaged_values} damaged values and {damaged_files} damaged files. Keep all \
-                     servers running, so that it can repair them. Write objects again that still answer DAMAGED"
+                     servers running, so that it can repair them. Rewrite objects whose reads still fail with DAMAGED"
                 ));
             }
         }

@@ -92,7 +92,7 @@ impl Load {
 
     /// Overwrites, deletes, compares-and-sets for so long.
     pub(super) async fn change(&self, time: Duration, progress: &Progress) -> Result<(), CliError> {
-        let stage = progress.stage("changing under load", time.as_millis().max(1) as u64);
+        let stage = progress.stage("updating under load", time.as_millis().max(1) as u64);
         let shared = &self.0.shared;
         let (begin, before) = (shared.now(), self.counts());
         let work = self.all_writers(move |inner, writer| inner.change_for(writer, time));
@@ -117,13 +117,13 @@ impl Load {
 
     /// Makes every object what its file is, and removes the counters.
     pub(super) async fn put_back(&self, progress: &Progress) -> Result<(), CliError> {
-        let stage = Rc::new(progress.stage("putting back", self.0.tree.files.len() as u64));
+        let stage = Rc::new(progress.stage("restoring originals", self.0.tree.files.len() as u64));
         let watch = Rc::clone(&stage);
         self.all_writers(move |inner, writer| Rc::clone(&inner).restore(writer, Rc::clone(&watch))).await?;
         for counter in 0..COUNTERS {
             self.0.shared.write(0, &counter_key(counter), Change::Delete).await?;
         }
-        finish(stage, "every object put back as on disk");
+        finish(stage, "restored every object to its file's contents");
         Ok(())
     }
 
@@ -286,11 +286,13 @@ pub(super) fn counter_key(counter: usize) -> String {
 /// The number that a counter holds.
 pub(super) fn counter_value(value: &[u8], key: &str) -> Result<u64, CliError> {
     let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-    number.ok_or_else(|| CliError::new(format!("{key} holds {:?}, which is no number", String::from_utf8_lossy(value))))
+    number.ok_or_else(|| {
+        CliError::new(format!("{key} holds {:?}, which is not a number", String::from_utf8_lossy(value)))
+    })
 }
 
 fn surprise(what: &str, key: &str, outcome: Outcome) -> CliError {
-    CliError::new(format!("{what} of {key:?} came out as {outcome:?}, which its only writer cannot explain"))
+    CliError::new(format!("{what} of {key:?} unexpectedly returned {outcome:?}"))
 }
 
 fn finish(stage: Rc<Stage>, text: &str) {

@@ -40,13 +40,15 @@ use crate::{
 
 const EXAMPLES: &str = "\
 Examples:
-  star demo                      the git checkout around the current directory
+  star demo                      use the git checkout that contains the current directory
   star demo ~/pictures --servers 3 --seconds 20
-What it does: stores every file through servers chosen at random while other clients read through all servers;
-proves each object byte for byte from every server; overwrites, deletes and compares-and-sets under load; proves
-again; puts everything back and proves that; kills all servers, removes their mapped stores, restarts them from
-their journals and proves everything again; then checks the recorded history of all clients for linearizability.
-Directories named .git and target, and symbolic links, are left out. Exit code 1: a proof failed.";
+The demo starts a temporary cluster. After each of steps 1 to 4, it compares every object byte for byte on every server.
+  1. Store every file through random servers, while other clients read from all servers.
+  2. Overwrite, delete and compare-and-set objects under load.
+  3. Restore the original contents.
+  4. Kill all servers, remove their mapped stores, and restart them from their journals.
+  5. Check the recorded history of all clients for linearizability.
+Symbolic links and directories named .git, .star or target are skipped. Exit code 1: a check failed.";
 
 /// Room in each store beside twice the tree's bytes: for versions under way and the store's own overhead.
 const STORE_EXTRA_BYTES: u64 = 64 << 20;
@@ -54,18 +56,18 @@ const STORE_EXTRA_BYTES: u64 = 64 << 20;
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct DemoArgs {
-    /// The directory [default: the git checkout around the current directory, else the current directory]
+    /// Directory to store [default: the enclosing git checkout, otherwise the current directory]
     directory: Option<PathBuf>,
-    /// How many servers to start
+    /// Number of servers
     #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=16))]
     servers: u16,
-    /// How long the load of overwrites, deletes and reads lasts
+    /// Duration of the load of overwrites, deletes and reads
     #[arg(long, default_value_t = 8.0, value_parser = seconds)]
     seconds: f64,
-    /// The most bytes of files in all; more are left out, and said so
+    /// Maximum total size of the files; files that exceed it are skipped and reported
     #[arg(long, value_name = "SIZE", default_value = "256MiB")]
     limit: ByteSize,
-    /// Run without journals, and leave out the restart
+    /// Run without journals, and skip the restart
     #[arg(long)]
     memory_only: bool,
 }
@@ -73,7 +75,7 @@ pub(crate) struct DemoArgs {
 fn seconds(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(seconds) if (0.0..=3600.0).contains(&seconds) => Ok(seconds),
-        _ => Err("it must be a number from 0 to 3600".to_owned()),
+        _ => Err("expected a number from 0 to 3600".to_owned()),
     }
 }
 
@@ -106,11 +108,11 @@ pub(crate) fn run(global: &GlobalArgs, args: &DemoArgs) -> CliResult {
         drop(work);
         match processes.stop_after(outcome).await? {
             None => {
-                output::note("ended early; all servers are stopped");
+                output::note("interrupted; all servers are stopped");
                 Ok(Exit::Interrupted)
             }
             Some(report) => {
-                progress::done("all servers stopped, nothing left behind");
+                progress::done("all servers stopped, temporary files removed");
                 report.print(global.json)?;
                 Ok(if report.passed() { Exit::Done } else { Exit::Error })
             }
@@ -129,7 +131,7 @@ async fn demonstrate(
     let count = usize::from(args.servers);
     let stage = progress.stage("starting servers", count as u64);
     let cluster = processes.ready(|serving| stage.set(serving as u64)).await?;
-    stage.done(&format!("{count} servers serve"));
+    stage.done(&format!("{count} servers ready"));
 
     let shared = Rc::new(Shared::new(&cluster, config).await?);
     let load = Load::new(Rc::clone(&shared), Rc::clone(tree));

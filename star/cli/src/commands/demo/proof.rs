@@ -92,7 +92,7 @@ impl<'a> Proof<'a> {
     /// Asks every server for every object of the tree, over TCP and through its mapped store.
     pub(super) async fn everywhere(&self, name: &'static str, progress: &Progress) -> Result<Check, CliError> {
         let servers = self.shared.servers.len();
-        let stage = Rc::new(progress.stage("proving", (self.tree.files.len() * servers) as u64));
+        let stage = Rc::new(progress.stage("verifying", (self.tree.files.len() * servers) as u64));
         let mut provers = JoinSet::new();
         for server in 0..servers {
             for part in 0..AT_ONCE {
@@ -110,9 +110,11 @@ impl<'a> Proof<'a> {
             check.add(part??);
         }
         if let Ok(stage) = Rc::try_unwrap(stage) {
-            let verdict = if check.passed() { "the same byte for byte" } else { "NOT the same" };
+            let verdict = if check.passed() { "match byte for byte" } else { "DO NOT match" };
             let (count, mapped) = (objects(self.tree.files.len()), output::count(check.mapped));
-            stage.done(&format!("{name}: {count} at {servers} servers {verdict}, {mapped} also through mapped stores"));
+            stage.done(&format!(
+                "{name}: {count} on {servers} servers {verdict}, {mapped} also read from shared memory"
+            ));
         }
         Ok(check)
     }
@@ -131,7 +133,10 @@ impl<'a> Proof<'a> {
             }
             let raised = self.load.increments();
             if sum != raised {
-                check.faults.push(format!("server {}: they say {sum}, and were raised {raised} times", door.name));
+                check.faults.push(format!(
+                    "server {}: the counters add up to {sum}, but were incremented {raised} times",
+                    door.name
+                ));
             }
         }
         Ok(check)
@@ -155,7 +160,9 @@ impl<'a> Proof<'a> {
             check.compared += keys.len() as u64;
             if keys != expected {
                 let (keys, files) = (keys.len(), expected.len());
-                check.faults.push(format!("server {} lists {keys} keys, not those of the {files} files", door.name));
+                check
+                    .faults
+                    .push(format!("server {} lists {keys} keys, which do not match the {files} files", door.name));
             }
         }
         Ok(check)

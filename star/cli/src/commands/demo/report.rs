@@ -131,7 +131,7 @@ impl DemoReport {
             self.seconds
         ))?;
         for skipped in self.skipped.iter().take(SKIPPED_NAMED) {
-            output::line(format!("  left out {}: {}", skipped.path, skipped.why))?;
+            output::line(format!("  skipped {}: {}", skipped.path, skipped.why))?;
         }
         if self.skipped.len() > SKIPPED_NAMED {
             output::line(format!("  and {} more", self.skipped.len() - SKIPPED_NAMED))?;
@@ -142,12 +142,12 @@ impl DemoReport {
         if !self.changed_on_disk.is_empty() {
             let (count, first) = (self.changed_on_disk.len(), &self.changed_on_disk[0]);
             output::line(format!(
-                "{count} files changed on disk meanwhile ({first} …); proved is what was read of them"
+                "{count} files changed on disk during the run ({first} …); the checks used their earlier contents"
             ))?;
         }
         if self.passed {
             return output::line(format!(
-                "{GOOD}all proofs hold{GOOD:#}: every object byte for byte at every server, the history linearizable"
+                "{GOOD}all proofs hold{GOOD:#}: every object matches byte for byte on every server, and the history is linearizable"
             ));
         }
         for fault in self.checks.iter().flat_map(|check| &check.faults) {

@@ -72,7 +72,7 @@ impl Shared {
             servers.push(Door { name: server.name.clone(), client, addr: server.addr.clone(), reader });
         }
         if servers.is_empty() {
-            return Err(CliError::new("no server is left"));
+            return Err(CliError::new("the cluster has no servers"));
         }
         Ok(Self {
             record: RefCell::new(Record::new(servers.len())),

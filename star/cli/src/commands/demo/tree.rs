@@ -67,7 +67,7 @@ impl Tree {
             }
         }
         if tree.files.is_empty() {
-            return Err(CliError::new(format!("there is no file to store in {}", tree.root.display()))
+            return Err(CliError::new(format!("found no files to store in {}", tree.root.display()))
                 .hint("name another directory: star demo DIR"));
         }
         Ok(tree)
@@ -91,17 +91,17 @@ impl Tree {
 
     fn load(&self, path: &Path, limits: &LimitsConfig, bytes_max: u64) -> Result<TreeFile, String> {
         let relative = path.strip_prefix(&self.root).unwrap_or(path);
-        let key = relative.to_str().ok_or("its name is not UTF-8, and keys are")?.to_owned();
+        let key = relative.to_str().ok_or("its path is not valid UTF-8, so it cannot be a key")?.to_owned();
         if key.len() as u64 > limits.key_bytes_max {
-            return Err(format!("its name is longer than a key may be, {} bytes", limits.key_bytes_max));
+            return Err(format!("its path exceeds the key limit of {} bytes", limits.key_bytes_max));
         }
         let length = fs::metadata(path).map_err(|error| error.to_string())?.len();
         if length > limits.value_bytes_max {
             let limit = output::bytes(limits.value_bytes_max);
-            return Err(format!("{} is more than the limit of an object, {limit}", output::bytes(length)));
+            return Err(format!("{} exceeds the object size limit of {limit}", output::bytes(length)));
         }
         if self.bytes + length > bytes_max {
-            return Err(format!("it would be more than {} in all; --limit takes more", output::bytes(bytes_max)));
+            return Err(format!("the total would exceed {}; raise --limit", output::bytes(bytes_max)));
         }
         let value = fs::read(path).map_err(|error| error.to_string())?;
         Ok(TreeFile { key, path: path.to_path_buf(), value: value.into() })
@@ -139,7 +139,7 @@ mod tests {
         assert!(tree.changed_on_disk().is_empty());
         fs::write(root.join("z"), "other").expect("a file");
         assert_eq!(tree.changed_on_disk(), ["z"]);
-        assert!(tree.skipped[2].1.contains("limit of an object"), "{:?}", tree.skipped[2]);
+        assert!(tree.skipped[2].1.contains("object size limit"), "{:?}", tree.skipped[2]);
         assert!(Tree::read(&root.join("target"), &LimitsConfig { value_bytes_max: 0, ..limits }, 12).is_err());
     }
 }

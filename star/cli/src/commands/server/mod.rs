@@ -24,16 +24,16 @@ use crate::{
 
 const EXAMPLES: &str = "\
 Examples:
-  star server list                       who is in the cluster, with what, and who cannot reach whom
-  star server add f 127.0.0.1:7005       run one more server here, in the foreground
-  star server drain b                    have others take its place, and wait until they have
-  star server drain b --undo             take it back
-  star server remove b                   forget a server that was drained and stopped
-  star server remove b --lose-objects    forget one that has ended for good, with what only it has
+  star server list                       show the servers, their stars, and broken links
+  star server add f 127.0.0.1:7005       run an additional server on this machine, in the foreground
+  star server drain b                    move its stars to other servers, and wait until that is done
+  star server drain b --undo             cancel the drain
+  star server remove b                   remove a server that is drained and stopped
+  star server remove b --lose-objects    remove a permanently dead server; data that only it had is lost
 
-What is said of a server holds for all of its write threads ([server] writers): a means a.1 as well.
-All of it goes by the control plane that the configuration names, not by --connect. A server that was added has no part in the
-embedded control plane, which stays where it is.";
+A server's name covers all its write threads ([server] writers): a includes a.1.
+These commands use the control plane of the configuration, so they have no --connect.
+An added server does not become a member of the embedded control plane.";
 
 /// How often the control plane is asked how far it is.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -49,36 +49,36 @@ pub(crate) struct ServerArgs {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Show the servers and their part in the stars
+    /// List the servers and their roles in the stars
     List,
-    /// Run a server that the configuration does not name, in the foreground, in a cluster that runs
+    /// Add a server that is not in the configuration to a running cluster, and run it in the foreground
     Add {
-        /// Its name, new in the cluster, or that of a server that was removed
+        /// A new server name, or that of a removed server
         name: String,
-        /// Where it is to listen
+        /// The server's address
         #[arg(value_name = "HOST:PORT")]
         addr: String,
     },
-    /// Have other servers take a server's place, star by star
+    /// Move a server's stars to other servers
     Drain {
-        /// The server
+        /// Server name
         name: String,
-        /// Have it come into views again
+        /// Cancel the drain, so that the server can hold stars again
         #[arg(long)]
         undo: bool,
-        /// Do not wait until it is in no view any more
+        /// Do not wait until the server has left all stars
         #[arg(long)]
         no_wait: bool,
         /// How long to wait
         #[arg(long, value_name = "TIME", default_value = "10min", value_parser = humantime::parse_duration)]
         timeout: Duration,
     },
-    /// Forget a server that is in no view and does not run
+    /// Remove a server that is drained and stopped
     Remove {
-        /// The server
+        /// Server name
         name: String,
-        /// Also if it is in views and has ended for good. Stars that no other server holds go on with older objects then, where
-        /// another server still has some, and else begin empty
+        /// Remove a permanently dead server that is still a member. This can lose data: a star with no other current replica falls
+        /// back to an older copy, or starts empty
         #[arg(long)]
         lose_objects: bool,
     },
@@ -104,7 +104,7 @@ async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
     let plane = star::control_plane(config)?;
     let (_, state) = state(&plane).await?;
     let leases = plane.leases().await?;
-    let header = ["server", "address", "standing", "lease", "views", "leads", "on the way", "cannot reach"];
+    let header = ["server", "address", "standing", "lease", "views", "leads", "joining/leaving", "cannot reach"];
     let mut table = output::table(&header, &[4, 5, 6]);
     let mut servers = Vec::new();
     for server in state.servers.iter().filter(|one| one.standing != Standing::Removed) {
@@ -161,20 +161,23 @@ impl Part {
 /// Runs one more server, as `star serve` does one that the configuration names.
 fn add(mut config: Config, name: &str, addr: &str) -> CliResult {
     if config.cluster.servers.iter().any(|server| server.name == name) {
-        let hint = format!("star serve --name {name} runs it");
-        return Err(CliError::usage(format!("the configuration names server {name:?} already")).hint(hint));
+        let hint = format!("run it with `star serve --name {name}`");
+        return Err(CliError::usage(format!("server {name:?} is already in the configuration")).hint(hint));
     }
     let (_, state) = connection::runtime()?.block_on(async { state(&star::control_plane(&config)?).await })?;
     let is_taken = |one: &&star_control::ServerRecord| one.standing != Standing::Removed && one.addr == addr;
     if let Some(other) = state.servers.iter().find(|one| is_taken(one) && one.name != name) {
-        return Err(CliError::usage(format!("server {:?} has the address {addr}: choose another", other.name)));
+        return Err(CliError::usage(format!("server {:?} already uses {addr}: choose another address", other.name)));
     }
     // Who keeps the embedded control plane does not change because one more server comes.
     let control = ServerOptions::from_config(&config, &config.cluster.servers[0].name)?.control;
     config.cluster.servers.push(ServerInfo::new(name, addr));
     let options = ServerOptions { control, ..ServerOptions::from_config(&config, name)? };
     let stars = state.stars.len();
-    output::note(format!("server {name} joins {} with {stars} stars; `star status` shows how far", state.name()));
+    output::note(format!(
+        "server {name} is joining {}, which has {stars} stars; `star status` shows the progress",
+        state.name()
+    ));
     serve::serve(&config, name, false, || StarServer::start_on(options.bind()?, options))
 }
 
@@ -193,19 +196,19 @@ async fn drain(
             let others =
                 state.servers.iter().filter(|one| !meant.contains(&one.id) && one.standing.is_active()).count();
             if standing == Standing::Draining && others == 0 {
-                return Err(CliError::usage(format!("no other server could take the place of {name}")));
+                return Err(CliError::usage(format!("cannot drain {name}: it is the only active server")));
             }
             Ok(marked(state, id, standing))
         }
     })
     .await?;
-    let Some(timeout) = wait else { return done(global, name, standing) };
+    let Some(timeout) = wait else { return done(global, name, standing, false) };
     let (ends, mut said, mut shown) = (Clock.now() + timeout, BTreeSet::new(), Clock.now());
     loop {
         let (_, state) = state(&plane).await?;
         let left: usize = state.meant_by(id).into_iter().map(|id| Part::of(&state, id).views).sum();
         if left == 0 {
-            return done(global, name, standing);
+            return done(global, name, standing, true);
         }
         if said.insert(left) && !global.json {
             output::note(format!("server {name} is in {left} of {} stars", state.stars.len()));
@@ -216,7 +219,9 @@ async fn drain(
         }
         if Clock.now() >= ends {
             let why = format!("server {name} is still in {left} stars after {}", humantime::format_duration(timeout));
-            return Err(CliError::new(why).hint("it goes on by itself; `star server list` shows who is in the way"));
+            return Err(
+                CliError::new(why).hint("the drain continues in the background; `star server list` shows its progress")
+            );
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
@@ -249,7 +254,8 @@ async fn change(
             Ok(CasOutcome::Done(_)) => return Ok(id),
             Ok(CasOutcome::Conflict) => {}
             Ok(CasOutcome::Leased(name)) => {
-                return Err(CliError::new(format!("server {name} runs, or did a moment ago")).hint("stop it first"));
+                return Err(CliError::new(format!("server {name} is running, or its lease has not expired yet"))
+                    .hint("stop it first"));
             }
             // It may have been done: the next look tells.
             Err(PlaneError::Unreachable { .. }) => tokio::time::sleep(LOOK_EVERY).await,
@@ -260,17 +266,19 @@ async fn change(
 
 async fn state(plane: &Plane) -> Result<(Revision, ClusterState), CliError> {
     let found = plane.get(CLUSTER_KEY).await?;
-    let found = found.ok_or_else(|| CliError::new("no cluster was made yet").hint("`star up` starts one"))?;
+    let found =
+        found.ok_or_else(|| CliError::new("the cluster has not been created yet").hint("`star up` starts one"))?;
     Ok((found.revision, ClusterState::decode(&found.value).map_err(CliError::new)?))
 }
 
-fn done(global: &GlobalArgs, name: &str, standing: Standing) -> CliResult {
+fn done(global: &GlobalArgs, name: &str, standing: Standing, is_drained: bool) -> CliResult {
     if global.json {
         output::json_line(&json!({ "status": "OK", "server": name, "standing": standing }))?;
     } else {
         output::line(match standing {
-            Standing::Active => format!("server {name} comes into views again"),
-            Standing::Draining => format!("server {name} is drained, as far as it was waited for"),
+            Standing::Active => format!("server {name} is active again"),
+            Standing::Draining if is_drained => format!("server {name} is drained"),
+            Standing::Draining => format!("server {name} is draining; `star server list` shows the progress"),
             Standing::Stopping | Standing::Removed => format!("server {name} is removed"),
         })?;
     }

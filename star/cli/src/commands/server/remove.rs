@@ -66,10 +66,8 @@ fn refused(state: &ClusterState, id: ServerId, alive: &BTreeSet<ServerId>, why: 
         return CliError::new(format!("server {name} cannot be removed: {why}"));
     }
     let stars = listed(&stars);
-    CliError::new(format!(
-        "server {name} cannot be removed: it has ended, and stars {stars} wait for the objects it had"
-    ))
-    .hint(format!("start it again, or give up what only it has: star server remove {name} --lose-objects"))
+    CliError::new(format!("server {name} cannot be removed: it is down, and stars {stars} are waiting for its data"))
+        .hint(format!("restart it, or accept the loss of that data: star server remove {name} --lose-objects"))
 }
 
 /// The state in which the stars that a removal leaves without members have some again. Planners wait with such stars until as
@@ -116,12 +114,12 @@ impl Fates {
     fn sentences(&self) -> Vec<String> {
         let say = |stars: &[u16], what: &dyn Fn(String) -> String| (!stars.is_empty()).then(|| what(listed(stars)));
         [
-            say(&self.lost, &|stars| format!("the objects of stars {stars} are lost: these stars begin empty")),
+            say(&self.lost, &|stars| format!("the objects of stars {stars} are lost: these stars start empty")),
             say(&self.older, &|stars| {
-                format!("the objects of stars {stars} are lost: these stars go on with older ones, where another server has some")
+                format!("the objects of stars {stars} are lost: these stars fall back to an older copy, if another server has one")
             }),
             say(&self.waiting, &|stars| format!("stars {stars} have no server yet: start one")),
-            say(&self.resumed, &|stars| format!("stars {stars} go on with what the store of another server held")),
+            say(&self.resumed, &|stars| format!("stars {stars} resume from another server's store")),
         ]
         .into_iter()
         .flatten()
@@ -178,7 +176,7 @@ mod tests {
         assert_eq!((&next.stars[1].members, next.stars[1].founded), (&vec![ServerId(0)], Epoch(1)));
         assert_eq!(next.stars[2], state.stars[2], "nothing of it is given up");
         assert_eq!(next.stars[3], state.stars[3], "somebody may come with its objects still");
-        assert_eq!(fates.sentences(), ["the objects of stars 0 are lost: these stars begin empty"]);
+        assert_eq!(fates.sentences(), ["the objects of stars 0 are lost: these stars start empty"]);
     }
 
     #[test]
@@ -198,7 +196,7 @@ mod tests {
             refused(&state, D, &alive, &why).message()
         };
         assert!(hint(&[0, 1, 2, 3]).contains("drain it first"));
-        assert!(hint(&[0, 1, 2]).contains("it has ended, and stars 0 wait for the objects it had"), "{}", hint(&[0]));
-        assert!(hint(&[1]).contains("stars 0 1 wait"));
+        assert!(hint(&[0, 1, 2]).contains("it is down, and stars 0 are waiting for its data"), "{}", hint(&[0]));
+        assert!(hint(&[1]).contains("stars 0 1 are waiting"));
     }
 }

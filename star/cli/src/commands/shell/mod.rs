@@ -30,8 +30,8 @@ use crate::{
 const EXAMPLES: &str = "\
 Examples:
   star shell                          then: set greeting hello, get greeting, help, quit
-  printf 'set k 1\\nget k\\n' | star shell     a script: a command on each line, # begins a comment
-A script goes on after a failure; the exit code is that of the last command that failed, 0 if none did.";
+  printf 'set k 1\\nget k\\n' | star shell     run a script: one command per line, # starts a comment
+A script continues after a failure. The exit code is that of the last failed command, or 0.";
 
 /// Lines kept in the history file.
 const HISTORY_LINES: usize = 1000;
@@ -75,7 +75,7 @@ fn interactive(runtime: &Rc<tokio::runtime::Runtime>, session: Session) -> CliRe
         // There is none before the first time.
         let _ = editor.load_history(path);
     }
-    output::line("help shows the commands; Tab completes; Ctrl-D ends")?;
+    output::line("Type help to list the commands. Tab completes, Ctrl-D exits.")?;
     loop {
         let prompt = session.borrow().prompt();
         let line = match editor.readline(&prompt) {
@@ -89,7 +89,7 @@ fn interactive(runtime: &Rc<tokio::runtime::Runtime>, session: Session) -> CliRe
         let step = runtime.block_on(async {
             tokio::select! {
                 step = session.run(&line) => step,
-                _ = tokio::signal::ctrl_c() => Err(CliError::new("given up; a write may have been done all the same")),
+                _ = tokio::signal::ctrl_c() => Err(CliError::new("interrupted; a write may still have been applied")),
             }
         });
         match step {
@@ -102,13 +102,13 @@ fn interactive(runtime: &Rc<tokio::runtime::Runtime>, session: Session) -> CliRe
         && !editor.history().is_empty()
         && let Err(error) = editor.save_history(path)
     {
-        output::note(format!("the history was not saved to {}: {error}", path.display()));
+        output::note(format!("cannot save the history to {}: {error}", path.display()));
     }
     Ok(Exit::Done)
 }
 
 fn editor_failed(error: ReadlineError) -> CliError {
-    CliError::from(error).context("the terminal does not do what line editing needs")
+    CliError::from(error).context("line editing failed on this terminal")
 }
 
 /// `$XDG_STATE_HOME/star_history`, else `~/.star_history`.

@@ -24,20 +24,24 @@ use crate::{
 /// Name, arguments, and what it does.
 pub(super) const COMMANDS: &[(&str, &str, &str)] = &[
     ("get", "KEY", "print an object"),
-    ("set", "KEY VALUE", "store an object (put is the same); VALUE may be @FILE"),
-    ("put", "KEY VALUE", "the same as set"),
-    ("cas", "KEY VERSION VALUE", "store it only if the key has this version; 0: no object"),
-    ("del", "KEY", "remove an object"),
+    ("set", "KEY VALUE", "store an object; VALUE may be @FILE"),
+    ("put", "KEY VALUE", "alias of set"),
+    ("cas", "KEY VERSION VALUE", "store an object only if the key has this version (0: does not exist)"),
+    ("del", "KEY", "delete an object"),
     ("ls", "[PREFIX]", "list keys, at most 1000"),
-    ("status", "", "servers and stars"),
-    ("servers", "", "servers alone"),
-    ("use", "[NAME]", "send everything to one server; without a name to any again"),
-    ("failLink", "[AT] SERVER", "server AT, or the one in use, cuts its link to SERVER (needs [faults] allow = true)"),
-    ("fixLink", "[AT] SERVER", "it uses that link again"),
-    ("failProcess", "[AT]", "server AT, or the one in use, ends as in a crash"),
-    ("time", "on|off", "say how long each command took"),
-    ("help", "", "this list"),
-    ("quit", "", "end (exit and Ctrl-D do the same)"),
+    ("status", "", "show servers and stars"),
+    ("servers", "", "show only the servers"),
+    ("use", "[NAME]", "send all requests to one server; without NAME, to any server"),
+    (
+        "failLink",
+        "[AT] SERVER",
+        "cut the link from AT (default: the server in use) to SERVER (needs [faults] allow = true)",
+    ),
+    ("fixLink", "[AT] SERVER", "restore that link"),
+    ("failProcess", "[AT]", "crash server AT (default: the server in use)"),
+    ("time", "on|off", "print the duration of each command"),
+    ("help", "", "show this list"),
+    ("quit", "", "leave the shell (also exit, or Ctrl-D)"),
 ];
 
 /// The most keys of `ls`.
@@ -128,7 +132,8 @@ impl Session {
             ["set" | "put", key, value] => self.set(key, value, Condition::Always).await,
             ["cas", key, version, value] => {
                 let version = version.parse().map_err(|_| {
-                    CliError::usage(format!("{version:?} is no version")).hint("cas KEY VERSION VALUE; 0 for no object")
+                    CliError::usage(format!("{version:?} is not a version number"))
+                        .hint("usage: cas KEY VERSION VALUE; version 0 means a new key")
                 })?;
                 self.set(key, value, Condition::IfVersion(Version(version))).await
             }
@@ -163,7 +168,7 @@ impl Session {
 
     async fn set(&self, key: &str, word: &str, condition: Condition) -> CliResult {
         if word == "-" {
-            return Err(CliError::usage("stdin is where the commands come from").hint("a file is @FILE"));
+            return Err(CliError::usage("the shell cannot read a value from stdin").hint("use @FILE"));
         }
         let outcome = match value::large_file(Some(word), self.value_bytes_max)? {
             Some(file) => set::store_file(self.client(), key, file, condition).await?,
@@ -196,7 +201,7 @@ impl Session {
             super::super::ls::print_lines(&keys)?;
         }
         if more {
-            output::note(format!("there are more than {LIST_KEYS}: ask for a longer prefix, or use `star ls --all`"));
+            output::note(format!("stopped after {LIST_KEYS} keys; `star ls --all` lists all of them"));
         }
         Ok(Exit::Done)
     }
@@ -223,9 +228,8 @@ impl Session {
     async fn fault(&self, at: Option<&&str>, fault: Fault) -> CliResult {
         let used = self.used.as_ref().map(|(name, _)| name.as_str());
         let Some(name) = at.copied().or(used) else {
-            return Err(
-                CliError::usage("which server is to have the fault?").hint("failLink AT SERVER, or first: use AT")
-            );
+            return Err(CliError::usage("no target server for the fault")
+                .hint("name it as the first argument, or run `use NAME`"));
         };
         let addr = fault::addr_of(&self.servers, name, STATUS_WITHIN).await?;
         fault::have(&self.global, name, &addr, &fault, STATUS_WITHIN).await
@@ -255,12 +259,12 @@ fn help() -> std::io::Result<()> {
         .map(|(name, arguments, text)| format!("  {:26} {text}", format!("{name} {arguments}")))
         .collect();
     output::line(lines.join("\n"))?;
-    output::line("Quotes keep words together: set greeting \"good morning\". # begins a comment.")
+    output::line("Quote arguments that contain spaces: set greeting \"good morning\". # starts a comment.")
 }
 
 fn usage_of(command: &str) -> CliError {
     match COMMANDS.iter().find(|(name, ..)| *name == command) {
-        Some((name, arguments, _)) => CliError::usage(format!("wrong arguments: it is {name} {arguments}").trim_end()),
-        None => CliError::usage(format!("there is no command {command:?}")).hint("help shows the commands"),
+        Some((name, arguments, _)) => CliError::usage(format!("wrong arguments; usage: {name} {arguments}").trim_end()),
+        None => CliError::usage(format!("unknown command {command:?}")).hint("`help` lists the commands"),
     }
 }

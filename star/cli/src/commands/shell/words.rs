@@ -11,7 +11,7 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
             (_, Some(open)) if letter == open => quote = None,
             ('\\', None | Some('"')) => match letters.next() {
                 Some(escaped) => word.get_or_insert_default().push(escaped),
-                None => return Err("the line ends with a backslash that stands before nothing".to_owned()),
+                None => return Err("the line ends with an unescaped backslash".to_owned()),
             },
             ('"' | '\'', None) => {
                 quote = Some(letter);

@@ -1,4 +1,4 @@
-//! Journals of servers that are stopped.
+//! `star store stat`, `verify` and `dump` for the journal (write-ahead log, snapshots and value files) of a stopped server.
 
 use std::{
     borrow::Cow,
@@ -24,19 +24,20 @@ use crate::{
     output,
 };
 
-/// What a server does with a journal that does not count.
-const IGNORED: &str = "a server drops it, and goes on with its mapped store, or with copies from others";
+/// What a server does with an incomplete journal.
+const IGNORED: &str = "a server discards it, and recovers from its mapped store or from other replicas";
 
-const SALVAGE: &str = "`star store salvage DIR... FILE` writes what the cluster's journals still have as a backup";
+const SALVAGE: &str =
+    "`star store salvage DIR... FILE` recovers the readable objects of the cluster's journals into a backup";
 
-/// A journal that no server uses meanwhile.
-pub(super) struct Opened {
+/// A journal that is open for reading. No server can use it while it is open.
+pub(super) struct OfflineJournal {
     path: PathBuf,
     journal: Journal,
     damage: Vec<JournalError>,
 }
 
-impl Opened {
+impl OfflineJournal {
     pub(super) fn new(path: &Path) -> Result<Self, JournalError> {
         let (journal, damage) = Journal::open_to_read(path)?;
         Ok(Self { path: path.to_owned(), journal, damage })
@@ -46,7 +47,7 @@ impl Opened {
         &self.journal
     }
 
-    /// Returns the name of its directory, which is the server's name unless it was copied.
+    /// Returns the directory's name without its extension. That is the server's name, unless the journal was copied.
     pub(super) fn name(&self) -> String {
         self.path.file_stem().unwrap_or_default().to_string_lossy().into_owned()
     }
@@ -57,8 +58,8 @@ impl Opened {
         !(self.journal.lacks_end() || self.journal.is_incomplete() || is_given_up)
     }
 
-    /// What it says of its server. Where something is damaged, what the rest says.
-    pub(super) fn look(&self) -> Result<Recovered, JournalError> {
+    /// Reads the cluster state and the incarnations from the intact records, without a replay.
+    pub(super) fn metadata(&self) -> Result<Recovered, JournalError> {
         Recovered::look(self.journal.states().chain(self.journal.batches())).map_err(|what| self.damaged(what))
     }
 
@@ -84,7 +85,7 @@ impl Opened {
     }
 
     fn contents(&self) -> Result<Contents<'_>, JournalError> {
-        let stars = self.look()?.cluster.map(|cluster| cluster.stars.len() as u16);
+        let stars = self.metadata()?.cluster.map(|cluster| cluster.stars.len() as u16);
         if stars.is_none() && !self.damage.is_empty() {
             return Err(self.damaged("it has no readable record of its cluster".to_owned()));
         }
@@ -142,28 +143,28 @@ fn lost_records(stars: &[u16]) -> String {
     format!("records are lost in star {}", stars.join(", star "))
 }
 
-/// Why a journal cannot be opened, and what may help.
-pub(super) fn refused(error: JournalError) -> CliError {
-    let is_none = matches!(&error, JournalError::Io { source, .. } if source.kind() == ErrorKind::NotFound);
+/// Converts an error from opening a journal, and adds a hint if the directory is not a journal.
+pub(super) fn open_error(error: JournalError) -> CliError {
+    let is_missing = matches!(&error, JournalError::Io { source, .. } if source.kind() == ErrorKind::NotFound);
     let error = CliError::from(error);
-    if is_none { error.hint("a journal is a directory <journal.directory>/<cluster>/<server>") } else { error }
+    if is_missing { error.hint("a journal is a directory <journal.directory>/<cluster>/<server>") } else { error }
 }
 
-pub(super) fn tell_in_use(global: &GlobalArgs, path: &Path) -> CliResult {
+pub(super) fn print_in_use(global: &GlobalArgs, path: &Path) -> CliResult {
     if global.json {
         output::json_line(&json!({"journal": path.display().to_string(), "in_use": true}))?;
     } else {
-        output::line(format!("{}\n  in use by a server: `star status` shows how long it is", path.display()))?;
+        output::line(format!("{}\n  in use by a server: `star status` shows its size", path.display()))?;
     }
     Ok(Exit::Done)
 }
 
-pub(super) fn stat(global: &GlobalArgs, opened: &Opened) -> CliResult {
-    let Opened { path, journal, damage } = opened;
-    let Recovered { cluster, runs, .. } = opened.look()?;
+pub(super) fn stat(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult {
+    let OfflineJournal { path, journal, damage } = opened;
+    let Recovered { cluster, runs, .. } = opened.metadata()?;
     let (snapshots, snapshot_bytes) =
         journal.snapshots().fold((0, 0), |(count, sum), (_, bytes)| (count + 1, sum + bytes));
-    let (batches, run) = (journal.batches().count() as u64, runs.iter().max());
+    let (batches, incarnation) = (journal.batches().count() as u64, runs.iter().max());
     // Only damage is worth a replay. A deleted snapshot is in no list of damage.
     let stars = cluster.as_ref().map_or(0, |cluster| cluster.stars.len() as u16);
     let is_suspect = !journal.is_incomplete() && (!damage.is_empty() || journal.check_snapshots(stars).is_err());
@@ -181,7 +182,7 @@ pub(super) fn stat(global: &GlobalArgs, opened: &Opened) -> CliResult {
             "damaged_stars": damaged_stars,
             "cluster": cluster.as_ref().map(|cluster| &cluster.cluster),
             "stars": cluster.as_ref().map(|cluster| cluster.stars.len()),
-            "incarnation": run.map(|run| run.0),
+            "incarnation": incarnation.map(|incarnation| incarnation.0),
             "log_bytes": journal.log_bytes(),
             "batches": batches,
             "snapshot_bytes": snapshot_bytes,
@@ -193,10 +194,10 @@ pub(super) fn stat(global: &GlobalArgs, opened: &Opened) -> CliResult {
     output::line(format!("{}", path.display()))?;
     output::line(match &cluster {
         Some(cluster) => format!("  journal, cluster {}, {} stars", cluster.cluster, cluster.stars.len()),
-        None => "  journal, its server was in no cluster yet".to_owned(),
+        None => "  journal, its server had not joined a cluster yet".to_owned(),
     })?;
-    if let Some(run) = run {
-        output::line(format!("  last written by incarnation {run}, which began {}", date(*run)))?;
+    if let Some(incarnation) = incarnation {
+        output::line(format!("  last written by incarnation {incarnation}, started {}", start_time(*incarnation)))?;
     }
     output::line(format!("  log {} in {} batches", output::bytes(journal.log_bytes()), output::count(batches)))?;
     output::line(format!("  snapshots {}, of {snapshots} stars", output::bytes(snapshot_bytes)))?;
@@ -205,24 +206,25 @@ pub(super) fn stat(global: &GlobalArgs, opened: &Opened) -> CliResult {
         output::line(format!("  {}", lost_records(&stars)))?;
     }
     output::line(match (journal.is_incomplete(), is_intact) {
-        (true, _) => format!("  does not count (it has the file `incomplete`): {IGNORED}"),
-        (false, false) => "  damaged: `star store verify` says where".to_owned(),
+        (true, _) => format!("  not usable (the file `incomplete` exists): {IGNORED}"),
+        (false, false) => "  damaged: `star store verify` shows where".to_owned(),
         (false, true) if journal.lacks_end() => {
-            "  may lack the last writes, because its machine has failed: a server copies them from others".to_owned()
+            "  may lack the last writes, because its machine crashed: a server fetches them from other replicas"
+                .to_owned()
         }
-        (false, true) => "  counts: a server goes on from it".to_owned(),
+        (false, true) => "  usable: a server can recover from it".to_owned(),
     })?;
     Ok(Exit::Done)
 }
 
-/// Incarnations are dates, but for those that began while the clock was behind.
-fn date(run: Incarnation) -> String {
-    let date = UNIX_EPOCH.checked_add(Duration::from_millis(run.0));
+/// Formats an incarnation as a time. It is the server's start time, unless the clock was behind then.
+fn start_time(incarnation: Incarnation) -> String {
+    let date = UNIX_EPOCH.checked_add(Duration::from_millis(incarnation.0));
     date.map_or_else(String::new, |date| humantime::format_rfc3339_seconds(date).to_string())
 }
 
-pub(super) fn verify(global: &GlobalArgs, opened: &Opened) -> CliResult {
-    let Opened { path, journal, damage } = opened;
+pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult {
+    let OfflineJournal { path, journal, damage } = opened;
     let mut damage: Vec<String> = damage.iter().map(ToString::to_string).collect();
     let (mut objects, mut stars, mut values, mut is_replayed) = (None, Vec::new(), Vec::new(), true);
     if !journal.is_incomplete() {
@@ -256,14 +258,14 @@ pub(super) fn verify(global: &GlobalArgs, opened: &Opened) -> CliResult {
     } else {
         let objects = objects.map(|objects| format!("{} objects and ", output::count(objects))).unwrap_or_default();
         let batches = output::count(batches);
-        output::line(format!("{path}: {objects}{batches} batches whole, {} damaged places", damage.len()))?;
+        output::line(format!("{path}: {objects}{batches} batches intact, {} errors", damage.len()))?;
         damage.iter().try_for_each(|one| output::line(format!("  {one}")))?;
         if !stars.is_empty() {
             output::line(format!("  {}", lost_records(&stars)))?;
         }
     }
     if journal.is_incomplete() {
-        output::note(format!("the journal does not count: {IGNORED}"));
+        output::note(format!("the journal is incomplete: {IGNORED}"));
     } else if !is_replayed {
         output::note(format!("keep the journal. If no other server has its objects, {SALVAGE}"));
     } else if !damage.is_empty() {
@@ -276,10 +278,10 @@ pub(super) fn verify(global: &GlobalArgs, opened: &Opened) -> CliResult {
 }
 
 pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult {
-    let mut opened = Opened::new(path).map_err(refused)?;
+    let mut opened = OfflineJournal::new(path).map_err(open_error)?;
     if opened.journal.is_incomplete() {
-        let message = format!("the journal {} does not have all objects: it has the file `incomplete`", path.display());
-        return Err(CliError::new(message).hint("the mapped store of its server has them: star store dump FILE"));
+        let message = format!("the journal {} does not have all objects: the file `incomplete` exists", path.display());
+        return Err(CliError::new(message).hint("dump the server's mapped store instead: star store dump FILE"));
     }
     let refuse = |error: JournalError| CliError::from(error).hint(SALVAGE);
     if !opened.damage.is_empty() {
@@ -290,7 +292,7 @@ pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult 
         return Err(refuse(opened.damaged(lost_records(&contents.damaged_stars))));
     }
     let unreadable = |key: &str| refuse(opened.damaged(format!("the value of {key:?} cannot be read")));
-    // A partial dump could be taken for a whole one, so all values are checked first.
+    // A partial dump could be taken for a complete one, so all values are checked first.
     if let Some(key) = contents.damaged_values().first() {
         return Err(unreadable(key));
     }
@@ -299,11 +301,11 @@ pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult 
         let value = contents.value(key).ok_or_else(|| unreadable(key.as_str()))?;
         print_object(global, key.as_str(), &value, store.encoding_of(key).unwrap_or_default(), version)?;
     }
-    let open = store.dirty_keys().filter(|key| key.as_str().starts_with(prefix)).count() as u64;
-    if open > 0 {
+    let uncommitted = store.dirty_keys().filter(|key| key.as_str().starts_with(prefix)).count() as u64;
+    if uncommitted > 0 {
         output::note(format!(
-            "{} of the keys have a later write that this server does not know to be committed",
-            output::count(open)
+            "{} of the keys have a later write that this journal does not record as committed",
+            output::count(uncommitted)
         ));
     }
     Ok(Exit::Done)

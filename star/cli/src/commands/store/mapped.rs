@@ -36,9 +36,9 @@ pub(super) fn stat(global: &GlobalArgs, path: &Path) -> CliResult {
         share(stat.objects, stat.entries_max),
         output::bytes(stat.value_bytes)
     ))?;
-    output::line(format!("  room {used} of {capacity} ({})", share(stat.used_bytes, stat.capacity_bytes)))?;
+    output::line(format!("  space {used} of {capacity} ({})", share(stat.used_bytes, stat.capacity_bytes)))?;
     output::line(format!(
-        "  under way {} dirty keys, {} values placed; {} objects pinned by readers",
+        "  in flight {} dirty keys, {} values placed; {} objects pinned by readers",
         stat.dirty, stat.placed, stat.pinned
     ))?;
     output::line(format!("  at most {} keys in a bucket", stat.bucket_keys_max))?;
@@ -49,10 +49,10 @@ pub(super) fn stat(global: &GlobalArgs, path: &Path) -> CliResult {
 fn writer(stat: &Stat) -> String {
     let life = stat.incarnation;
     match (stat.in_use, stat.writer_pid) {
-        (true, 0) => format!("a process that is about to stop, incarnation {life}"),
-        (true, pid) => format!("process {pid}, which runs, incarnation {life}"),
-        (false, 0) => format!("nobody: stopped in good order, incarnation {life}"),
-        (false, pid) => format!("nobody: process {pid} ended without closing it, incarnation {life}"),
+        (true, 0) => format!("a process that is shutting down, incarnation {life}"),
+        (true, pid) => format!("process {pid} (running), incarnation {life}"),
+        (false, 0) => format!("a process that shut down cleanly, incarnation {life}"),
+        (false, pid) => format!("process {pid}, which exited without closing it, incarnation {life}"),
     }
 }
 
@@ -61,22 +61,22 @@ fn holds(stat: &Stat) -> String {
     let whole = format!("{} of {} stars", stat.whole.len(), stat.stars);
     match stat.whole_but_for_damage.len() {
         0 => whole,
-        damaged => format!("{whole}, and of {damaged} more all but objects that were damaged or lost"),
+        damaged => format!("{whole}, and of {damaged} more except for damaged or lost objects"),
     }
 }
 
 fn permission(stat: &Stat, now: Time) -> String {
     if stat.superseded {
-        return "were told that another file took this one's place".to_owned();
+        return "may not use it: a newer file has replaced it".to_owned();
     }
     if !stat.this_boot {
-        return "may not use it: last served before this machine started".to_owned();
+        return "may not use it: it was last served before the latest reboot".to_owned();
     }
     if now >= stat.lease_until {
         return "must ask the server: it has no lease".to_owned();
     }
     let left = stat.lease_until.since(now);
-    format!("may answer for {} of {} stars, for {left:.0?} yet", stat.serving.len(), stat.stars)
+    format!("may read {} of {} stars; the lease expires in {left:.0?}", stat.serving.len(), stat.stars)
 }
 
 fn json_of(path: &Path, stat: &Stat, now: Time) -> Value {
@@ -117,7 +117,7 @@ pub(super) fn verify(global: &GlobalArgs, path: &Path) -> CliResult {
         output::json_line(&line)?;
     } else {
         let count = output::count(objects);
-        output::line(format!("{path}: {count} objects whole, {} damaged places", damage.len()))?;
+        output::line(format!("{path}: {count} objects intact, {} errors", damage.len()))?;
         for one in damage.iter().take(DAMAGES_NAMED) {
             output::line(format!("  bucket {}: {}", one.bucket, one.what))?;
         }
@@ -125,15 +125,14 @@ pub(super) fn verify(global: &GlobalArgs, path: &Path) -> CliResult {
             output::line(format!("  and {} more", damage.len() - DAMAGES_NAMED))?;
         }
         if unsettled > 0 {
-            output::line(format!("  {unsettled} buckets kept changing: they were not looked at"))?;
+            output::line(format!("  {unsettled} buckets were skipped because they kept changing"))?;
         }
     }
     if damage.is_empty() {
         return Ok(Exit::Done);
     }
     output::note(
-        "a server that opens the file drops what is damaged and keeps the rest; other servers that have the objects give \
-         them to it again",
+        "a server that opens the file discards the damaged objects, and fetches them from other replicas that have them",
     );
     Ok(Exit::Error)
 }

@@ -1,4 +1,4 @@
-//! `star store`: what is in the mapped files and the journals of servers. Asks no server, and changes nothing.
+//! `star store`: inspects mapped stores and journals directly, without contacting a server or modifying the files.
 
 mod journal;
 mod mapped;
@@ -22,15 +22,15 @@ use crate::{
 
 const EXAMPLES: &str = "\
 Examples:
-  star store stat                               every store and journal of this machine's cluster
-  star store verify /dev/shm/star/star/a        checksums of all objects; exit code 1 if something is damaged
-  star store verify .star/journal/star/a        the journal of a server that is stopped
-  star store dump /dev/shm/star/star/a --json   every object, as `star get --json` shows it
-  star store salvage .star/journal/star/* FILE  a backup of what damaged journals still have
-A FILE that is a directory is a journal. Its server must be stopped, and cannot start meanwhile. Reading a journal takes memory
-for its log and snapshots, but not for its value files.
-A mapped file can be looked at while its server runs. What it shows is what this server has: not the linearizable answer, which
-`star get` gives.";
+  star store stat                               show the cluster's stores and journals on this machine
+  star store verify /dev/shm/star/star/a        verify all checksums; exit code 1 if anything is damaged
+  star store verify .star/journal/star/a        verify the journal of a stopped server
+  star store dump /dev/shm/star/star/a --json   print every object, like `star get --json`
+  star store salvage .star/journal/star/* FILE  recover objects from damaged journals into a backup
+A directory is read as a journal. Its server must be stopped, and cannot start until the command ends.
+Reading a journal needs memory for its log and snapshots, but not for its value files.
+A mapped store (a server's shared-memory file) can be inspected while its server runs. The output is that replica's local
+state, which may be stale. Use `star get` for a linearizable read.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -41,75 +41,75 @@ pub(crate) struct StoreArgs {
 
 #[derive(Debug, Subcommand)]
 enum StoreCommand {
-    /// How full stores are, who writes them, and what readers may do with them; how long journals are
+    /// Show the usage, writer and lease of mapped stores, and the size of journals
     Stat(FilesArgs),
-    /// Check every object: its place in the index, its key, its checksum; of a journal, everything
+    /// Verify each object's index entry, key and checksum, or all records of a journal
     Verify(FilesArgs),
     /// Print every object: version, bytes and key; with --json also its value
     Dump(DumpArgs),
-    /// Write what stopped, possibly damaged journals still have as a backup, and list what is missing
+    /// Recover objects from the journals of stopped servers into a backup, and list what is missing
     Salvage(salvage::SalvageArgs),
 }
 
 #[derive(Debug, Args)]
 struct FilesArgs {
-    /// Mapped files, and directories of journals [default: those of the configuration's cluster]
+    /// Mapped store files and journal directories [default: those of the configured cluster]
     files: Vec<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 struct DumpArgs {
-    /// The mapped file, or the directory of the journal
+    /// A mapped store file or a journal directory
     file: PathBuf,
-    /// Only keys that begin with this
+    /// Only keys with this prefix
     #[arg(long, value_name = "TEXT", default_value = "")]
     prefix: String,
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &StoreArgs) -> CliResult {
     match &args.command {
-        StoreCommand::Stat(args) => each(global, args, mapped::stat, journal::stat),
-        StoreCommand::Verify(args) => each(global, args, mapped::verify, journal::verify),
+        StoreCommand::Stat(args) => for_each_file(global, args, mapped::stat, journal::stat),
+        StoreCommand::Verify(args) => for_each_file(global, args, mapped::verify, journal::verify),
         StoreCommand::Dump(DumpArgs { file, prefix }) if file.is_dir() => journal::dump(global, file, prefix),
         StoreCommand::Dump(DumpArgs { file, prefix }) => mapped::dump(global, file, prefix),
         StoreCommand::Salvage(args) => salvage::run(global, args),
     }
 }
 
-/// Looks at each file. One that is refused does not keep the others from being looked at.
-fn each(
+/// Runs a command on each file. A file that cannot be opened does not stop the others.
+fn for_each_file(
     global: &GlobalArgs,
     args: &FilesArgs,
-    of_mapped: fn(&GlobalArgs, &Path) -> CliResult,
-    of_journal: fn(&GlobalArgs, &journal::Opened) -> CliResult,
+    on_mapped: fn(&GlobalArgs, &Path) -> CliResult,
+    on_journal: fn(&GlobalArgs, &journal::OfflineJournal) -> CliResult,
 ) -> CliResult {
     let is_named = !args.files.is_empty();
     let files = if is_named { args.files.clone() } else { files_of_cluster(global)? };
-    let (mut exit, mut refused) = (Exit::Done, None);
+    let (mut exit, mut last_error) = (Exit::Done, None);
     for file in files {
-        let looked = if file.is_dir() {
-            match journal::Opened::new(&file) {
-                // Nobody has asked for the journal of this server, which runs.
-                Err(JournalError::InUse { .. }) if !is_named => journal::tell_in_use(global, &file),
-                opened => opened.map_err(journal::refused).and_then(|journal| of_journal(global, &journal)),
+        let result = if file.is_dir() {
+            match journal::OfflineJournal::new(&file) {
+                // A running server's journal is an error only if the user named it.
+                Err(JournalError::InUse { .. }) if !is_named => journal::print_in_use(global, &file),
+                opened => opened.map_err(journal::open_error).and_then(|journal| on_journal(global, &journal)),
             }
         } else {
-            of_mapped(global, &file)
+            on_mapped(global, &file)
         };
-        match looked {
+        match result {
             Ok(Exit::Done) => {}
             Ok(other) => exit = other,
             Err(error) => {
-                if let Some(earlier) = refused.replace(error) {
+                if let Some(earlier) = last_error.replace(error) {
                     earlier.report(global.json);
                 }
             }
         }
     }
-    refused.map_or(Ok(exit), Err)
+    last_error.map_or(Ok(exit), Err)
 }
 
-/// The mapped files and the journals of the configuration's cluster.
+/// Lists the mapped stores and the journals of the configured cluster.
 fn files_of_cluster(global: &GlobalArgs) -> Result<Vec<PathBuf>, CliError> {
     let config = settings::load(global)?;
     let entries = |directory: &Path| -> Vec<PathBuf> {
@@ -120,19 +120,17 @@ fn files_of_cluster(global: &GlobalArgs) -> Result<Vec<PathBuf>, CliError> {
     };
     let mut files: Vec<PathBuf> =
         settings::store_directories(&config).iter().flat_map(|directory| entries(directory)).collect();
-    // What is being made is not there yet.
+    // Skips stores that are still being created.
     files.retain(|path| path.is_file() && path.extension().is_none_or(|extension| extension != "tmp"));
     files.sort_unstable();
     let journals = config.journal_directory().join(&config.cluster.name);
-    // An archived journal has an extension, and no server's name has a dot.
+    // Skips names with an extension: archived journals, and also those of additional write threads (`a.1`).
     files.extend(entries(&journals).into_iter().filter(|path| path.is_dir() && path.extension().is_none()));
     if files.is_empty() {
         let stores = config.store.directory.join(&config.cluster.name);
         let message = format!("there is no store in {}, and no journal in {}", stores.display(), journals.display());
-        return Err(CliError::new(message).hint(
-            "name a file, or the directory and cluster with --set store.directory=… --set journal.directory=… --set \
-             cluster.name=…",
-        ));
+        return Err(CliError::new(message)
+            .hint("name the file or directory to inspect, or the cluster's configuration with --config"));
     }
     Ok(files)
 }

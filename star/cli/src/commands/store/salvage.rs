@@ -1,4 +1,4 @@
-//! `star store salvage`: writes what stopped journals still have as a backup, and lists what is missing.
+//! `star store salvage`: recovers objects from the journals of stopped servers into a backup, and lists what is missing.
 
 use std::{
     borrow::Cow,
@@ -13,19 +13,19 @@ use star::protocol::salvage::{Loss, Merged, Source};
 use star_core::{key::Key, store::Object};
 use star_objstore::journal::{Entry, Journal};
 
-use super::journal::{Opened, digest_of, refused};
+use super::journal::{OfflineJournal, digest_of, open_error};
 use crate::{
     args::GlobalArgs,
+    atomic_file::{self, AtomicFile},
     backup_file::Writer,
     error::{CliError, CliResult, Exit},
     output,
-    part_file::{self, PartFile},
 };
 
 const EXAMPLES: &str = "\
 Example:
   star store salvage .star/journal/star/* saved.bak    then, in a new cluster: star restore saved.bak
-Name the journals of all servers: each fills gaps in the others, and one alone may not know of later writes.
+Name the journals of all servers: each fills gaps in the others, and a single one may lack later writes.
 The servers must be stopped. The journals are not changed. The backup can include writes that were still in flight.
 Where a write is missing, the backup may lack its key, have an older value, or have a deleted object.
 Exit code 1: something is or may be missing. The backup is still written.";
@@ -40,7 +40,7 @@ pub(super) struct SalvageArgs {
     file: PathBuf,
 }
 
-/// What a salvage has written, and what it could not.
+/// The totals of a salvage, and what it could not recover.
 #[derive(Default)]
 struct Report {
     objects: u64,
@@ -48,13 +48,13 @@ struct Report {
     losses: Vec<Loss>,
     /// The keys whose values are unreadable in every journal.
     unreadable: Vec<String>,
-    /// Why journals were left out.
+    /// Why journals were skipped.
     skipped: Vec<String>,
 }
 
 pub(super) fn run(global: &GlobalArgs, args: &SalvageArgs) -> CliResult {
     check_target(args)?;
-    let journals = args.directories.iter().map(|path| Opened::new(path).map_err(refused));
+    let journals = args.directories.iter().map(|path| OfflineJournal::new(path).map_err(open_error));
     let journals = journals.collect::<Result<Vec<_>, _>>()?;
     let stars = stars_of(&journals)?;
     let (mut report, mut sources) = (Report::default(), Vec::new());
@@ -70,13 +70,13 @@ pub(super) fn run(global: &GlobalArgs, args: &SalvageArgs) -> CliResult {
     }
     let mut merged = Merged::of(&sources);
     let mut entries = Entries::new();
-    for journal in journals.iter().map(Opened::journal) {
+    for journal in journals.iter().map(OfflineJournal::journal) {
         for entry in journal.salvage().flat_map(|(_, _, entries)| entries) {
             merged.add_remnant(&entry.key, entry.version, entry.encoding, digest_of(&entry));
             entries.entry(entry.key.clone()).or_default().push((journal, entry));
         }
     }
-    for journal in journals.iter().map(Opened::journal) {
+    for journal in journals.iter().map(OfflineJournal::journal) {
         for entry in journal.objects().flat_map(|(_, entries)| entries).flatten() {
             if merged.objects.get(&entry.key).is_some_and(|found| found.value.is_err()) {
                 entries.entry(entry.key.clone()).or_default().push((journal, entry));
@@ -96,7 +96,7 @@ fn check_target(SalvageArgs { directories, file }: &SalvageArgs) -> Result<(), C
     let real = file.canonicalize().or_else(|_| std::path::absolute(file)).unwrap_or_default();
     let parent = real.parent().and_then(|parent| parent.canonicalize().ok());
     let is_inside = parent.is_some() && directories.iter().any(|directory| directory.canonicalize().ok() == parent);
-    if is_inside || file.is_dir() || file == Path::new("-") || part_file::is_stdout(file) {
+    if is_inside || file.is_dir() || file == Path::new("-") || atomic_file::is_stdout(file) {
         let error = CliError::usage(format!("cannot write the backup to {}", file.display()));
         return Err(error.hint("the last argument must name a file outside the journals. Stdout gets the report"));
     }
@@ -104,8 +104,8 @@ fn check_target(SalvageArgs { directories, file }: &SalvageArgs) -> Result<(), C
 }
 
 /// Returns the number of stars of the one cluster that the journals belong to.
-fn stars_of(journals: &[Opened]) -> Result<u16, CliError> {
-    let clusters = journals.iter().filter_map(|opened| opened.look().ok()?.cluster);
+fn stars_of(journals: &[OfflineJournal]) -> Result<u16, CliError> {
+    let clusters = journals.iter().filter_map(|opened| opened.metadata().ok()?.cluster);
     let mut clusters: Vec<_> = clusters.map(|state| (state.cluster, state.stars.len() as u16)).collect();
     clusters.dedup();
     match &clusters[..] {
@@ -119,12 +119,12 @@ fn stars_of(journals: &[Opened]) -> Result<u16, CliError> {
     }
 }
 
-/// The places in snapshots where a key's value may be.
+/// The snapshot entries that may hold each key's value.
 type Entries<'j> = BTreeMap<Key, Vec<(&'j Journal, Entry<'j>)>>;
 
 /// Writes the backup. It holds one value from the value files in memory at a time.
 fn write(path: &Path, merged: &Merged<'_>, entries: &Entries<'_>, report: &mut Report) -> io::Result<()> {
-    let mut writer = Writer::begin(BufWriter::new(PartFile::create(path)?))?;
+    let mut writer = Writer::new(BufWriter::new(AtomicFile::create(path)?))?;
     for (key, found) in &merged.objects {
         let (version, encoding) = (found.version, found.encoding);
         let value = match found.value {
@@ -173,7 +173,7 @@ impl Report {
         }
         skipped.iter().try_for_each(|why| output::line(format!("journal skipped: {why}")))?;
         if self.is_complete() {
-            return output::line("nothing is missing, except what an earlier --lose-objects has given up");
+            return output::line("nothing is missing, except what an earlier --lose-objects discarded");
         }
         output::note("the backup may be incomplete: keep the journals, and add those of any other servers");
         Ok(())

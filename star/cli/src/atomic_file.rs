@@ -1,4 +1,4 @@
-//! A file that has its name only once it is whole and on disk.
+//! Replaces a file atomically: writes a temporary file, syncs it, and renames it.
 
 use std::{
     fs::{self, File},
@@ -10,25 +10,25 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The kernel follows no longer chain of links.
+/// The kernel's limit on a chain of symbolic links.
 const LINKS_MAX: usize = 40;
 
-/// Until [`Self::finish`] the bytes are in `<name>.<pid>.part`, which goes away when this is dropped.
+/// An output file that is written as `<name>.<pid>.part` until [`Self::finish`]. Dropping it earlier removes that file.
 #[derive(Debug)]
-pub(crate) struct PartFile {
+pub(crate) struct AtomicFile {
     file: File,
     path: PathBuf,
-    /// `None` for a device or a pipe, and once the file has its name.
+    /// The temporary file. `None` for a device or a pipe, and after the rename.
     part: Option<PathBuf>,
 }
 
-impl PartFile {
-    /// Begins a file that only this user may read. Symbolic links are followed, and stay links.
+impl AtomicFile {
+    /// Creates a file that only this user may read. Symbolic links are followed, and stay links.
     pub(crate) fn create(path: &Path) -> io::Result<Self> {
         Self::create_with_mode(path, 0o600)
     }
 
-    /// Begins a file with these permissions, less the umask.
+    /// Creates a file with these permissions, less the umask.
     pub(crate) fn create_with_mode(path: &Path, mode: u32) -> io::Result<Self> {
         let Some(path) = replaceable(path)? else {
             let file = if is_stdout(path) { stdout()? } else { File::options().append(true).open(path)? };
@@ -41,7 +41,7 @@ impl PartFile {
         Ok(Self { file, path, part: Some(part) })
     }
 
-    /// Waits until everything is on disk, and gives the file its name.
+    /// Syncs the file, renames it to its final name, and syncs the directory.
     pub(crate) fn finish(mut self) -> io::Result<()> {
         let Some(part) = &self.part else { return Ok(()) };
         self.file.sync_all()?;
@@ -80,7 +80,7 @@ fn stdout() -> io::Result<File> {
     Ok(io::stdout().as_fd().try_clone_to_owned()?.into())
 }
 
-impl Write for PartFile {
+impl Write for AtomicFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write(bytes)
     }
@@ -90,10 +90,10 @@ impl Write for PartFile {
     }
 }
 
-impl Drop for PartFile {
+impl Drop for AtomicFile {
     fn drop(&mut self) {
         if let Some(part) = &self.part {
-            // What counts is why it is not whole.
+            // The caller reports the error that left the file incomplete.
             let _ = fs::remove_file(part);
         }
     }
