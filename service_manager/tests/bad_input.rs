@@ -268,8 +268,7 @@ fn messages_that_are_wrong_leave_the_connection_open() {
     expect(&wire.ask(&long), "code", "TOO_LARGE").expect("a key over the limit is refused");
 
     let invalid_key = invalid_utf8_key();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    runtime.block_on(async {
+    star_test_support::block_on(async {
         let client = TcpClient::new(cluster.addr(), ClientOptions { pool_size: 1, ..Default::default() });
         let (kind, header, tail) =
             client.exchange(FrameKind::Request, &invalid_key, "v".into()).await.expect("an answer");

@@ -152,7 +152,7 @@ fn stopped_in_order(place: &Place, start: &[&str]) {
     });
     assert!(confirmed(&books) > 60, "{}", confirmed(&books));
     let stopped = place.succeed(&["stop", "objstore"]);
-    assert!(stopped.errors.contains("kept: the stores of "), "{stopped:#?}");
+    assert!(stopped.errors.contains("kept the stores of "), "{stopped:#?}");
     assert!(!files(&place.stores()).is_empty());
     place.succeed(start);
     all_resume(place);

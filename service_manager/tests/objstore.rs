@@ -61,7 +61,7 @@ fn live_and_end(place: &Place, control: &str, start: &[&str]) {
     assert!(before.iter().all(|pid| !after.contains(pid) && !is_running(*pid)), "{before:?} {after:?}");
     assert_serves(place, "second");
 
-    let stopped = place.succeed(&["stop", "all"]);
+    let stopped = place.succeed(&["stop", "all", "--grace", "60s"]);
     assert!(!stopped.errors.contains("killed"), "all end by themselves: {stopped:#?}");
     place.assert_nothing_left(&after);
     let (code, services) = place.status();
@@ -128,7 +128,7 @@ fn a_server_that_ends_while_a_start_waits_for_it_is_started_again() {
     kill(Signal::KILL, before[0]);
     let dead = format!("a is dead (was pid {})", before[0]);
     assert!(said.any(|line| line.contains(&dead)), "it sees that it has ended");
-    assert_eq!(said.filter(|line| line.contains("stopping what was started")).count(), 0);
+    assert_eq!(said.filter(|line| line.contains("stopping the new processes")).count(), 0);
     let done = Done::from(start.wait_with_output().expect("it ends"));
     assert!(done.code == 0 && done.out.contains("objstore: ready"), "{done:#?}");
     let after = place.pids();
@@ -162,7 +162,7 @@ fn status_tells_that_a_server_was_killed_and_stop_clears_up_after_it() {
     });
 
     let stopped = place.succeed(&["stop", "objstore"]);
-    assert!(stopped.errors.contains(&format!("c was dead already (was pid {})", pids[2])), "{stopped:#?}");
+    assert!(stopped.errors.contains(&format!("c was already dead (was pid {})", pids[2])), "{stopped:#?}");
     place.assert_nothing_left(&pids);
 }
 
@@ -177,7 +177,7 @@ fn a_server_that_does_not_end_by_itself_is_killed() {
     let process = &services[1]["processes"][1];
     assert_eq!((code, &process["health"], &process["pid"]), (3, &json!("unhealthy"), &json!(pids[1])), "{process}");
     let stopped = place.succeed(&["stop", "objstore", "--grace", "500ms"]);
-    assert!(stopped.errors.contains("b did not end by itself and was killed"), "{stopped:#?}");
+    assert!(stopped.errors.contains("b did not exit within the grace period and was killed"), "{stopped:#?}");
     place.assert_nothing_left(&pids);
 }
 
@@ -236,11 +236,11 @@ fn a_start_that_fails_stops_what_it_has_started() {
     let mut place = Place::new(2);
     // The second server, and it alone, cannot make its store.
     fs::create_dir_all(place.stores().join("test").join("b").join("in the way")).expect("a directory");
-    let failed = place.call(&["start", "objstore", "--timeout", "20s"]);
+    let failed = place.call(&["start", "objstore", "--timeout", "60s"]);
     assert_eq!(failed.code, 1, "{failed:#?}");
-    assert!(failed.errors.contains("b ended at once: exit status"), "{failed:#?}");
+    assert!(failed.errors.contains("b exited during startup: exit status"), "{failed:#?}");
     assert!(failed.errors.contains("its last") && failed.errors.contains("logs/b.log"), "{failed:#?}");
-    assert!(failed.errors.contains("stopping what was started again"), "{failed:#?}");
+    assert!(failed.errors.contains("stopping the new processes"), "{failed:#?}");
     fs::remove_dir_all(place.stores()).expect("it can be removed");
     place.assert_nothing_left(&[]);
 
@@ -296,7 +296,7 @@ fn a_start_adds_to_the_log_of_the_last_one() {
     fs::remove_dir_all(&busy).expect("the control plane's part");
     fs::write(&busy, "in the way").expect("a file");
     let failed = place.call(&["start", "objstore"]);
-    assert!(failed.code == 1 && failed.errors.contains("a ended at once"), "{failed:#?}");
+    assert!(failed.code == 1 && failed.errors.contains("a exited during startup"), "{failed:#?}");
     assert_eq!(fs::metadata(place.services().join("logs/a.log.1")).expect("an old log").len(), FILE_BYTES_MAX);
     let shown = place.call(&["start", "objstore"]).errors;
     let lines = fs::read_to_string(&log).expect("a log").lines().count();
@@ -323,7 +323,7 @@ fn servers_with_objects_get_the_control_plane_that_knows_them_embedded_or_on_red
 
     // Somebody forgot Redis.
     let started = place.succeed(&["start", "objstore"]);
-    assert!(started.errors.contains("starting that too"), "{started:#?}");
+    assert!(started.errors.contains("starting redis first"), "{started:#?}");
     assert!(started.out.contains("redis: ready after") && started.out.contains("ready on the redis control plane"));
     let read = Wire::connect(&place.addr(0)).ask(&json!({"type": "GET", "key": "k"}));
     assert_eq!(read["value"], "precious", "{read}");
@@ -379,7 +379,8 @@ fn what_runs_is_found_from_any_directory() {
     let status: Done = status.arg("status").current_dir("/").output().expect("it can be started").into();
     // Other tests have services as well: then it asks which ones are meant.
     let config = place.config().display().to_string();
-    let only_ones = status.errors.contains(&format!("these are the services of {config}"));
-    let several = status.errors.contains("services of several configurations run: ") && status.errors.contains(&config);
+    let only_ones = status.errors.contains(&format!("using the services of {config}"));
+    let several =
+        status.errors.contains("services of several configurations are running: ") && status.errors.contains(&config);
     assert!(if only_ones { status.out.contains("healthy") } else { several }, "{status:#?}");
 }

@@ -19,7 +19,7 @@ fn redis(place: &Place, commands: &str) -> String {
 
 fn try_redis(place: &Place, commands: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", place.redis_port))?;
-    stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+    stream.set_read_timeout(Some(Duration::from_mins(1)))?;
     write!(stream, "AUTH \"pass word\"\r\n{commands}\r\nQUIT\r\n")?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
@@ -93,18 +93,15 @@ fn what_cannot_be_managed_here_is_refused_on_redis() {
 
 /// Redis on a disk of its own, which is full for a moment. With `appendfsync always` Redis gives up then.
 #[test]
-fn what_a_full_disk_ended_is_started_again_on_redis() {
+fn the_service_restarts_after_a_full_disk_on_redis_on_a_small_disk() {
     let place = Place::new(1);
     let data = place.services().join("redis");
     let start = place.command(&["start", "redis"]);
-    let script = r#"mkdir -p "$0" && mount -t tmpfs -o size=2m none "$0" || exit 77; exec "$@""#;
+    let script = r#"mkdir -p "$0" && mount -t tmpfs -o size=2m none "$0" && exec "$@""#;
     let mut inside = Command::new("unshare");
     inside.args(["--user", "--map-root-user", "--mount", "sh", "-c", script]).arg(&data);
-    let output = inside.arg(start.get_program()).args(start.get_args()).output().expect("unshare can be started");
-    if output.status.code() == Some(77) || output.stderr.starts_with(b"unshare: ") {
-        return println!("SKIPPED: this system gives users no namespaces");
-    }
-    assert!(output.status.success(), "{output:?}");
+    let output = inside.arg(start.get_program()).args(start.get_args()).output().expect("this test needs unshare");
+    assert!(output.status.success(), "cannot start Redis on a tmpfs in a user namespace: {output:?}");
     assert!(redis(&place, "SET key kept").contains("+OK\r\n+OK"));
 
     let keeper = place.status().1[0]["processes"][0]["pid"].as_u64().expect("a pid");

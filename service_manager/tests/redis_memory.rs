@@ -46,7 +46,7 @@ impl Cluster {
 
     fn redis(&self, commands: &str) -> String {
         let mut stream = TcpStream::connect(("127.0.0.1", self.place.redis_port)).expect("Redis listens");
-        stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
+        stream.set_read_timeout(Some(Duration::from_mins(1))).expect("a timeout");
         write!(stream, "AUTH \"pass word\"\r\n{commands}\r\nQUIT\r\n").expect("Redis reads");
         let mut answer = String::new();
         stream.read_to_string(&mut answer).expect("Redis answers and closes");

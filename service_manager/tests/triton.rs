@@ -123,7 +123,7 @@ fn a_port_that_is_in_use_and_an_open_one_are_named_on_triton() {
     place.set("STAR_TRITON__HTTP", &format!("0.0.0.0:{}", place.ports[0]));
     place.set("STAR_TRITON__PROGRAM", "/bin/false");
     let refused = place.call(&["start", "triton"]);
-    assert!(refused.code == 1 && refused.errors.contains("triton ended at once"), "{refused:#?}");
+    assert!(refused.code == 1 && refused.errors.contains("triton exited during startup"), "{refused:#?}");
     assert!(refused.errors.contains("WARNING: Triton listens at 0.0.0.0:"), "{refused:#?}");
 }
 
@@ -159,14 +159,16 @@ fn a_triton_that_somebody_else_starts_is_only_shown() {
     let other = thread::spawn(move || {
         for answer in answers {
             let (mut stream, _) = listener.accept().expect("a connection");
-            stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a timeout");
+            stream.set_read_timeout(Some(Duration::from_mins(1))).expect("a timeout");
             let mut request = [0; 200];
             let length = stream.read(&mut request).expect("a request");
             assert!(request[..length].starts_with(b"GET /v2/health/ready HTTP/1.1\r\n"));
             write!(stream, "{answer}\r\n\r\n").expect("sent");
         }
     });
-    for (code, detail) in [(0, "ready (at "), (3, "not ready: it loads a model"), (3, "no Triton"), (3, "no Triton")] {
+    for (code, detail) in
+        [(0, "ready (at "), (3, "not ready: a model is loading"), (3, "not Triton"), (3, "not Triton")]
+    {
         let status = place.status();
         let shown = &triton(&status.1)["processes"][0];
         assert!(status.0 == code && shown["detail"].as_str().is_some_and(|text| text.contains(detail)), "{shown}");

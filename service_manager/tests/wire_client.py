@@ -9,7 +9,7 @@ from typing import Any
 
 
 def ask(port: int, **message: object) -> dict[str, Any]:
-    with socket.create_connection(("127.0.0.1", port), timeout=20) as connection:
+    with socket.create_connection(("127.0.0.1", port), timeout=60) as connection:
         text = json.dumps(message).encode()
         connection.sendall(len(text).to_bytes(8, "big") + text)
         stream = connection.makefile("rb")

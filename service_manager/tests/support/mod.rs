@@ -10,10 +10,7 @@ use std::{
     net::TcpListener,
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
-    sync::{
-        OnceLock,
-        atomic::{AtomicU16, Ordering},
-    },
+    sync::OnceLock,
     time::Duration,
 };
 
@@ -21,6 +18,7 @@ pub(crate) use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
 use serde_json::Value;
 use star_core::{Clock, Time};
+use star_test_support::free_ports;
 use tempfile::TempDir;
 
 /// The servers of a place, and the Redis beside them.
@@ -227,15 +225,6 @@ pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
         assert!(Clock.now() < until, "it never came true that {what}");
         std::thread::sleep(Duration::from_millis(50));
     }
-}
-
-/// Ports that are free now; below those that systems give to outgoing connections, so that none of those takes one
-/// before the server does.
-fn free_ports(count: usize) -> Vec<u16> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let own = (std::process::id() % 150) as u16 * 50;
-    let candidates = std::iter::repeat_with(|| 12_000 + (own + NEXT.fetch_add(1, Ordering::Relaxed)) % 7_900);
-    candidates.filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).take(count).collect()
 }
 
 /// The `star` program beside `service_manager`, built if it is not there yet: a test of this package alone does not

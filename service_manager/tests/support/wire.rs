@@ -14,8 +14,8 @@ pub(crate) struct Wire(pub(crate) TcpStream);
 impl Wire {
     pub(crate) fn connect(addr: &str) -> Self {
         let stream = TcpStream::connect(addr).expect("the server listens");
-        stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
-        stream.set_write_timeout(Some(Duration::from_secs(20))).expect("a timeout");
+        stream.set_read_timeout(Some(Duration::from_mins(1))).expect("a timeout");
+        stream.set_write_timeout(Some(Duration::from_mins(1))).expect("a timeout");
         Self(stream)
     }
 

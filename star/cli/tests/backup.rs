@@ -1,4 +1,4 @@
-//! `star backup` and `star restore`: the objects of a running cluster in a file, and back.
+//! `star backup` and `star restore`: round trips, pipes, interruptions and restored versions.
 
 mod support;
 
@@ -8,6 +8,7 @@ use bytes::Bytes;
 use rustix::process::Signal;
 use star::{BlockingClient, Options, Transport};
 use star_core::message::Condition;
+use star_test_support::block_on;
 use support::{Place, run_with_input, signal, star, wait_until};
 
 const OBJECTS: usize = 3000;
@@ -30,7 +31,7 @@ fn fill(client: &BlockingClient) {
 }
 
 #[test]
-fn objects_go_to_a_file_and_back() {
+fn a_restore_reproduces_the_backed_up_objects() {
     let (from, to) = (Place::new(3), Place::new(1));
     let (_servers, _others) = (from.up(), to.up());
     fill(&client(&from));
@@ -41,26 +42,30 @@ fn objects_go_to_a_file_and_back() {
     let name = file.to_str().expect("UTF-8");
     assert!(from.left_behind().iter().all(|path| !path.to_string_lossy().ends_with(".part")));
 
-    // What is not whole changes nothing.
+    // An invalid backup changes nothing.
     let bytes = fs::read(&file).expect("the file");
-    for (cut, why) in [(&bytes[..bytes.len() - 1], "is cut"), (&bytes[9..], "is no backup"), (b"", "is no backup")] {
+    for (cut, why) in [
+        (&bytes[..bytes.len() - 1], "is truncated"),
+        (&bytes[9..], "is not a Star backup"),
+        (b"", "is not a Star backup"),
+    ] {
         let refused = run_with_input(to.path(), &["restore", "-"], cut).expect(1);
         assert!(refused.stderr.contains(why), "{refused:#?}");
     }
     assert_eq!(to.run(&["ls"]).expect(0).stdout, "");
 
-    // Some are there, as after an interruption; one is another.
+    // One object is already restored, as after an interruption. One differs from the backup.
     to.run(&["set", "many/0007", "many/0007"]).expect(0);
     to.run(&["set", "many/0008", "mine"]).expect(0);
     to.run(&["set", "own", "stays"]).expect(0);
     let left = to.run(&["restore", name]).expect(1);
-    assert!(left.stdout.contains("3,004 objects restored, 1 were there already"), "{left:#?}");
-    assert!(left.stderr.contains("\"many/0008\" holds another object, version 1"), "{left:#?}");
+    assert!(left.stdout.contains("3,004 objects restored, 1 unchanged"), "{left:#?}");
+    assert!(left.stderr.contains("\"many/0008\" holds a different object, version 1"), "{left:#?}");
     assert_eq!(to.run(&["get", "many/0008"]).expect(0).stdout, "mine");
     let forced = to.run(&["restore", name, "--overwrite", "--json"]).expect(0).json();
     assert_eq!((&forced["restored"], &forced["unchanged"]), (&1.into(), &(OBJECTS + 5).into()), "{forced}");
 
-    // Both have the same objects now, but for one.
+    // The clusters now differ only in the key `own`.
     client(&to).delete("own", Condition::Always).expect("deleted");
     to.run(&["restore", name]).expect(0);
     let (from, to) = (client(&from), client(&to));
@@ -83,30 +88,32 @@ fn objects_go_to_a_file_and_back() {
 }
 
 #[test]
-fn a_backup_goes_through_pipes_and_leaves_no_half_file() {
+fn a_backup_goes_through_pipes_and_leaves_no_partial_file() {
     let place = Place::new(1);
     let _servers = place.up();
     fill(&client(&place));
     let part = star(place.path(), &["backup", "-", "--prefix", "many/00"]).output().expect("the program runs");
     assert!(part.status.success(), "{part:?}");
     let restored = run_with_input(place.path(), &["restore", "-"], &part.stdout).expect(0);
-    assert!(restored.stdout.contains("0 objects restored, 100 were there already"), "{restored:#?}");
+    assert!(restored.stdout.contains("0 objects restored, 100 unchanged"), "{restored:#?}");
 
-    // Nobody reads any more: that is no success.
+    // A broken pipe is a failure.
     let mut child = star(place.path(), &["backup", "-"]).spawn().expect("the program runs");
     drop(child.stdout.take());
-    assert_eq!(child.wait().expect("it ends").code(), Some(1));
+    assert_eq!(child.wait().expect("the program exits").code(), Some(1));
 
     fs::write(place.path().join("old.bak"), "as before").expect("a file");
     let before = place.left_behind().len();
     let mut child = star(place.path(), &["backup", "old.bak"]).stdout(Stdio::null()).spawn().expect("the program runs");
-    wait_until("it has begun", || place.left_behind().len() > before || !matches!(child.try_wait(), Ok(None)));
+    wait_until("the backup has started", || {
+        place.left_behind().len() > before || !matches!(child.try_wait(), Ok(None))
+    });
     if matches!(child.try_wait(), Ok(None)) {
         signal(child.id(), Signal::INT);
     }
-    let code = child.wait().expect("it ends").code();
+    let code = child.wait().expect("the program exits").code();
     let found = fs::read(place.path().join("old.bak")).expect("the file");
-    // On a fast machine it may have been done before.
+    // On a fast machine the backup may finish before the signal.
     assert!(
         code == Some(130) && found == b"as before" || code == Some(0) && found.starts_with(b"STARBAK1"),
         "{code:?}"
@@ -178,9 +185,8 @@ fn reads_of_many_large_objects_are_bounded_by_bytes() {
     for key in &keys {
         writer.set(key, vec![7; 1 << 20]).expect("written");
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     for transport in [Transport::Tcp, Transport::Shm] {
-        let found = runtime.block_on(async {
+        let found = block_on(async {
             let client = star::StarClient::connect(&place.addrs, Options { transport, ..Options::default() }).await?;
             client.get_leading(&keys).await
         });

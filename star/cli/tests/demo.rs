@@ -52,7 +52,7 @@ fn people_get_a_table() {
     let run = place
         .run(&["demo", "tree", "--servers", "2", "--seconds", "0.2", "--limit", "30KiB", "--memory-only"])
         .expect(0);
-    for wanted in ["all proofs hold", "dirty reads", "mapped reads", "p99", "left out"] {
+    for wanted in ["all proofs hold", "dirty reads", "mapped reads", "p99", "skipped"] {
         assert!(run.stdout.contains(wanted), "{wanted} is missing: {run:#?}");
     }
     assert!(run.stderr.contains("✓ stored"), "{run:#?}");

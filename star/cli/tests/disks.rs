@@ -1,4 +1,4 @@
-//! Servers whose disks are slow or damaged, and objects that only disks have room for.
+//! Servers whose disks are slow, full or damaged, and values that are evicted to disk.
 
 mod support;
 
@@ -9,9 +9,10 @@ use std::{
 };
 
 use serde_json::Value;
+use star_test_support::child_args;
 use support::{Place, Running, wait_until};
 
-/// The names of the servers that are in all stars.
+/// Returns the names of the servers that are full members of every star.
 fn members(place: &Place) -> Vec<String> {
     let status: Value = serde_json::from_str(&place.run(&["status", "--json"]).stdout).unwrap_or_default();
     let stars = status["stars"].as_array().cloned().unwrap_or_default();
@@ -26,12 +27,12 @@ fn members(place: &Place) -> Vec<String> {
 }
 
 #[test]
-fn the_others_go_on_without_a_server_whose_disk_is_slow() {
+fn the_cluster_continues_without_a_server_whose_disk_is_slow() {
     let place = Place::new(3);
     let (library, slow) = (place.path().join("slow_sync.so"), place.path().join("slow"));
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/slow_sync.c");
     let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").status();
-    assert!(built.expect("a compiler").success());
+    assert!(built.expect("this test needs a C compiler (cc)").success());
     let _running = Running::serve_with(&place, |name, command| {
         if name == "c" {
             command.env("LD_PRELOAD", &library).env("SLOW_WHILE", &slow);
@@ -50,9 +51,9 @@ fn the_others_go_on_without_a_server_whose_disk_is_slow() {
         members(&place) == ["a", "b"]
     });
     let status = place.run(&["status"]).expect(0).stdout;
-    assert!(status.contains("c: the disk of its journal is slow"), "{status}");
+    assert!(status.contains("c: the journal disk is slow"), "{status}");
     assert!(place.run(&["server", "list"]).expect(0).stdout.contains("its disk"));
-    fs::remove_file(&slow).expect("it was there");
+    fs::remove_file(&slow).expect("the flag file exists");
     wait_until("c is back", || members(&place) == ["a", "b", "c"]);
     let last = set();
     let got = place.run(&["get", "key", "--connect", &place.addrs[2]]).expect(0).stdout;
@@ -61,14 +62,17 @@ fn the_others_go_on_without_a_server_whose_disk_is_slow() {
 
 #[test]
 fn a_server_that_left_returns_after_deletes_on_a_small_disk() {
+    let mut command = Command::new("unshare");
+    command.args(["--map-root-user", "--mount"]).arg(std::env::current_exe().expect("this program"));
+    let output = command.args(child_args("fill_and_free_a_small_disk")).output().expect("this test needs unshare");
+    assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:#?}");
+}
+
+/// Mounts a file system, so it runs in a mount namespace of its own.
+#[test]
+#[ignore = "child process"]
+fn fill_and_free_a_small_disk() {
     let place = Place::new(3);
-    if std::env::var_os("IN_MOUNT_NAMESPACE").is_none() {
-        let mut again = Command::new("unshare");
-        again.args(["--map-root-user", "--mount"]).arg(std::env::current_exe().expect("this program"));
-        again.args(["--exact", std::thread::current().name().expect("the test's name")]);
-        let output = again.env("IN_MOUNT_NAMESPACE", "1").output().expect("unshare runs");
-        return assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:#?}");
-    }
     let journal = place.path().join(".star/journal/test/c");
     fs::create_dir_all(&journal).expect("a mount point");
     let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=256m", "none"]).arg(&journal).status();
@@ -100,7 +104,7 @@ fn value(number: usize) -> Vec<u8> {
     format!("{number} ").into_bytes().into_iter().cycle().take(1 << 20).collect()
 }
 
-/// All that c has, as far as it says so by itself. False once it ends.
+/// Reads all keys through server c, and checks their values. Returns false if a read fails.
 fn c_has_all(place: &Place, count: usize) -> bool {
     (0..count).all(|number| {
         let file = place.path().join("got");
@@ -114,12 +118,12 @@ fn c_has_all(place: &Place, count: usize) -> bool {
 }
 
 #[test]
-fn what_has_no_room_in_memory_is_on_disk_and_a_damaged_value_is_never_shown() {
+fn evicted_values_are_read_from_disk_and_damaged_ones_are_never_returned() {
     const COUNT: usize = 100;
     let place = Place::new(3);
     let mut running = Running::serve(&place);
     let file = place.path().join("value");
-    // Three times, so that snapshots are taken. What is in the log as well need not be read from anywhere else.
+    // Three times, so that snapshots are taken. A value that is still in the log would not be read from a value file.
     for number in (0..3 * COUNT).map(|number| number % COUNT) {
         fs::write(&file, value(number)).expect("a file");
         place.run(&["set", &format!("key-{number}"), &format!("@{}", file.display())]).expect(0);

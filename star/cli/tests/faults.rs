@@ -77,10 +77,10 @@ fn the_shell_has_the_commands_too() {
     let script = "failLink a b\nuse a\nfixLink b\nfailLink b\nfixLink a b\nfailProcess c\n";
     let run = run_with_input(place.path(), &["shell"], script.as_bytes()).expect(0);
     let lines: Vec<&str> = run.stdout.lines().collect();
-    let (cut, mended) = ("server a has cut its links to b", "server a uses all its links");
-    assert_eq!(lines, [cut, mended, cut, mended, "server c has ended"]);
+    let (cut, mended) = ("server a has cut its links to b", "server a has no cut links");
+    assert_eq!(lines, [cut, mended, cut, mended, "server c has exited"]);
     let nowhere = run_with_input(place.path(), &["shell"], b"failLink b\n").expect(2);
-    assert!(nowhere.stderr.contains("which server"), "{nowhere:#?}");
+    assert!(nowhere.stderr.contains("no target server"), "{nowhere:#?}");
     wait_until("server c is gone", || servers.0[2].try_wait().expect("a state").is_some());
     assert!(!servers.0[2].wait().expect("it ended").success(), "as in a crash");
     assert_eq!(ask(&place.addrs[1], &json!({"type": "FAIL_PROCESS"})), None, "no answer");

@@ -25,12 +25,12 @@ fn servers_that_listen_on_all_addresses_find_each_other_where_the_configuration_
         assert_eq!(server["is_exposed"], true, "whoever reaches the port has the objects");
     }
     let told = place.run(&["status"]).expect(0).stdout;
-    assert!(told.contains("open to the network: a b c. Whoever reaches their ports"), "{told}");
+    assert!(told.contains("open to the network: a b c. Anyone who can reach their ports"), "{told}");
 }
 
 /// Debian gives a machine's own name the address 127.0.1.1. Needs no root, but a system that lets users have namespaces.
 #[test]
-fn a_server_that_is_configured_by_its_machines_own_name_is_reached_by_others() {
+fn a_server_that_is_configured_by_its_machines_own_name_is_reached_by_others_in_a_network_namespace() {
     const INSIDE: &str = "mount --bind hosts /etc/hosts && ip link set lo up && exec \"$@\"";
     let place = Place::new(1);
     let inside = |args: &[&str]| {
@@ -40,9 +40,8 @@ fn a_server_that_is_configured_by_its_machines_own_name_is_reached_by_others() {
         command
     };
     std::fs::write(place.path().join("hosts"), "127.0.0.1 localhost\n127.0.1.1 node1\n").expect("a file");
-    if !inside(&["--version"]).output().is_ok_and(|output| output.status.success()) {
-        return eprintln!("not tried: this system gives users no namespaces, or has no unshare and ip");
-    }
+    let probe = inside(&["--version"]).output().expect("this test needs unshare");
+    assert!(probe.status.success(), "this test needs user namespaces and the program ip: {probe:?}");
     let path = place.path().join("config.toml");
     let config = std::fs::read_to_string(&path).expect("a file").replace("127.0.0.1", "node1");
     std::fs::write(&path, config).expect("a file");

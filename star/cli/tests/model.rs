@@ -15,7 +15,8 @@ use std::{
 use rustix::process::Signal;
 use serde_json::json;
 use star_models::{Input, Models};
-use support::{Place, Running, free_ports, run, star, wait_until};
+use star_test_support::{block_on, free_port};
+use support::{Place, Running, run, star, wait_until};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/models");
 
@@ -28,7 +29,7 @@ struct Triton {
 
 impl Triton {
     fn start() -> Self {
-        let addr = format!("127.0.0.1:{}", free_ports(1));
+        let addr = format!("127.0.0.1:{}", free_port());
         let mut triton =
             Self { addr, directory: tempfile::tempdir().expect("a directory"), process: Running(Vec::new()) };
         triton.start_again();
@@ -119,9 +120,9 @@ fn the_examples_answer_on_triton() {
         (&["infer", "xor", "x=[[1,2,3]]"][..], 1, "has the shape [-1,2], and the value has [1,3]"),
         (&["infer", "xor", "x=[[\"a\",2]]"], 1, "\"a\" is no FP32"),
         (&["infer", "xor", "z=[[1,2]]"], 1, "it takes x (FP32 [-1,2])"),
-        (&["infer", "xor", "x=[[1,"], 2, "no JSON"),
+        (&["infer", "xor", "x=[[1,"], 2, "not valid JSON"),
         (&["infer", "xor"], 1, "which takes x (FP32 [-1,2])"),
-        (&["infer", "sum", "x=star:none"], 3, "\"none\" has no object"),
+        (&["infer", "sum", "x=star:none"], 3, "key \"none\" not found"),
         (&["infer", "sum", "x=star:pairs"], 1, "store.set_array(key, array)"),
         (&["infer", "none"], 1, "`star model load none`"),
         (&["load", "none"], 3, "`star model push none PATH`"),
@@ -143,7 +144,7 @@ fn the_examples_answer_on_triton() {
         let refused = at(&["load", "broken"]).expect(1).stderr;
         assert!(refused.contains("load model \"broken\"") && refused.contains(wanted), "{wanted}: {refused}");
     }
-    let nobody = format!("127.0.0.1:{}", free_ports(1));
+    let nobody = format!("127.0.0.1:{}", free_port());
     let missing = place.run(&["model", "load", "sum", "--triton", &nobody]).expect(1).stderr;
     assert!(missing.contains(&nobody) && missing.contains("make triton"), "{missing}");
 
@@ -221,10 +222,10 @@ fn followers_survive_every_kill_on_triton() {
     std::fs::remove_dir_all(place.path().join("stores")).expect("the stores");
     let log = place.path().join("follow.log");
     let says = |text: &str| std::fs::read_to_string(&log).is_ok_and(|log| log.contains(text));
-    wait_until("the follower misses the store", || says("nothing changes for now"));
+    wait_until("the follower misses the store", || says("sync failed, retrying"));
     assert_eq!(triton.answer("m"), Some(3.0));
     servers = Running::serve(&place);
-    wait_until("the follower has found the store", || says("following again"));
+    wait_until("the follower has found the store", || says("sync resumed"));
     assert_eq!(triton.answer("m"), Some(3.0), "an empty store changes nothing");
     push(4);
     wait_until("the model of the new store is loaded", || triton.answer("m") == Some(4.0));
@@ -270,8 +271,7 @@ fn a_large_model_survives_kills_during_its_push() {
     // 64 KiB each, and config.pbtxt is in the record.
     assert_eq!(parts(), 1 + 3200, "nothing of the killed push is left");
 
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    runtime.block_on(async {
+    block_on(async {
         let client = star::StarClient::connect(&place.addrs, star::Options::default()).await.expect("a client");
         let models = Models::new(client);
         let pushed = models.find("m").await.expect("a model");

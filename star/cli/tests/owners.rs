@@ -5,6 +5,7 @@ mod support;
 use std::{
     fs::{self, File},
     os::unix::fs::chown,
+    path::Path,
     process::{Command, Stdio},
 };
 
@@ -13,22 +14,21 @@ use support::{Place, Running, star, wait_until};
 const USER: u32 = 1001;
 
 /// Has a program run as the user.
-fn as_user(program: &str) -> Command {
+fn as_user(program: &Path) -> Command {
     let mut command = Command::new("setpriv");
-    command.args(["--reuid", "1001", "--regid", "1001", "--clear-groups", program]);
+    command.args(["--reuid", "1001", "--regid", "1001", "--clear-groups"]).arg(program);
     command
 }
 
 #[test]
-fn root_reads_from_the_server_of_a_user_over_tcp_and_hears_why() {
-    let program = env!("CARGO_BIN_EXE_star");
-    if !as_user(program).arg("--version").output().is_ok_and(|output| output.status.success()) {
-        return println!(
-            "SKIPPED: only root can run a server as another user, with setpriv, where that user can run {program}"
-        );
-    }
+fn root_reads_over_tcp_from_a_server_that_runs_as_another_user() {
     let place = Place::new(1);
-    chown(place.path(), Some(USER), Some(USER)).expect("root may do it");
+    chown(place.path(), Some(USER), Some(USER)).expect("this test needs root");
+    // The other user may have no access to the build directory.
+    let program = &place.path().join("star");
+    fs::copy(env!("CARGO_BIN_EXE_star"), program).expect("a copy of the program");
+    let probe = as_user(program).arg("--version").output().expect("this test needs setpriv");
+    assert!(probe.status.success(), "cannot run the program as user {USER}: {probe:?}");
     let log = File::create(place.path().join("a.log")).expect("a file");
     let mut command = as_user(program);
     command.args(["serve", "--name", "a"]).current_dir(place.path()).env("HOME", place.path());

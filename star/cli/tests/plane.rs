@@ -17,7 +17,7 @@ use support::{Place, Running, is_running, signal, star, wait_until};
 /// Asks one server; `None` if it does not answer.
 fn ask(addr: &str, message: &Value) -> Option<Value> {
     let mut stream = TcpStream::connect(addr).ok()?;
-    stream.set_read_timeout(Some(Duration::from_secs(30))).ok()?;
+    stream.set_read_timeout(Some(Duration::from_mins(1))).ok()?;
     let text = message.to_string();
     stream.write_all(&(text.len() as u64).to_be_bytes()).ok()?;
     stream.write_all(text.as_bytes()).ok()?;

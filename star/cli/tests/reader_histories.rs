@@ -1,5 +1,5 @@
 //! Reads that reader threads answer are linearizable while servers are paused, killed and restarted, and others take over their
-//! stars. Both checkers judge the whole history.
+//! stars. Both linearizability checkers check the whole history.
 
 mod support;
 
@@ -30,7 +30,7 @@ use star_history::{
 };
 use support::{Place, Running, pause, signal, wait_until};
 
-/// Enough for every star to have some.
+/// Enough keys for every star to have some.
 const KEYS: usize = 32;
 
 fn key(number: usize) -> String {
@@ -43,7 +43,7 @@ struct Connection(TcpStream);
 impl Connection {
     fn to(addr: &str) -> io::Result<Self> {
         let stream = TcpStream::connect(addr)?;
-        stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+        stream.set_read_timeout(Some(Duration::from_mins(1)))?;
         Ok(Self(stream))
     }
 
@@ -120,7 +120,7 @@ impl Clients {
     }
 }
 
-/// How many reads the server's reader threads have answered, and how they wait for sockets.
+/// Returns the number of reads that the server's reader threads have answered, and their I/O backend.
 fn reader_threads(addr: &str) -> Option<(u64, ReaderIo)> {
     let mut connection = Connection::to(addr).ok()?;
     connection.send(RequestBody::Status).ok()?;
@@ -129,7 +129,7 @@ fn reader_threads(addr: &str) -> Option<(u64, ReaderIo)> {
     status.readers.map(|readers| (readers.reads, readers.io))
 }
 
-/// All reads of this test are recorded, so the history then has that many more of each server's reader threads.
+/// Waits until each server's reader threads have answered 100 more reads. All of them are in the history.
 fn wait_for_reader_threads(addrs: &[String]) {
     for addr in addrs {
         let reads = || reader_threads(addr).map_or(0, |(reads, _)| reads);

@@ -14,7 +14,7 @@ type Objects = BTreeMap<String, String>;
 
 const JOURNALS: [&str; 3] = [".star/journal/test/a", ".star/journal/test/b", ".star/journal/test/c"];
 
-/// A value that can be found in any file without knowing the format.
+/// Builds a value that can be found in any file without knowing the format.
 fn value(key: &str, bytes: usize) -> String {
     format!("<#{key}#>{}", ".".repeat(bytes))
 }
@@ -44,7 +44,7 @@ fn stop(mut servers: Running) {
     }
 }
 
-/// The files of a journal whose names begin with `prefix`, with their bytes.
+/// Reads the files of a journal whose names start with `prefix`.
 fn files(place: &Place, journal: &str, prefix: &str) -> BTreeMap<PathBuf, Vec<u8>> {
     let entries = fs::read_dir(place.path().join(journal)).expect("a journal").flatten();
     let entries = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
@@ -174,7 +174,7 @@ fn a_restore_replaces_a_damaged_object_only_by_the_same_version() {
     assert!(!place.path().join("failed.bak").exists());
     let left = place.run(&["restore", "saved.bak", "--damaged"]).expect(1);
     assert!(left.stdout.starts_with("1 objects restored"), "{left:#?}");
-    assert!(left.stderr.contains("\"newer\" holds a damaged object that is not the backup's"), "{left:#?}");
+    assert!(left.stderr.contains("\"newer\" holds a damaged object that differs from the backup"), "{left:#?}");
     assert_eq!(place.run(&["get", "same"]).expect(0).stdout.trim_end(), objects["same"]);
     assert!(place.run(&["restore", "saved.bak", "--damaged"]).expect(1).stdout.starts_with("0 objects restored"));
     place.run(&["restore", "saved.bak", "--damaged", "--overwrite"]).expect(0);
@@ -183,7 +183,7 @@ fn a_restore_replaces_a_damaged_object_only_by_the_same_version() {
 }
 
 #[test]
-fn status_says_why_a_star_is_not_served_and_consent_loses_only_the_damaged_write() {
+fn status_explains_an_unserved_star_and_lose_objects_loses_only_the_damaged_write() {
     let place = Place::new(1);
     let mut servers = Running::serve(&place);
     let mut objects = Objects::new();

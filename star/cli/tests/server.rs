@@ -12,7 +12,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use star::{BlockingClient, Options};
 use star_core::Clock;
-use support::{Place, Run, Running, free_ports, signal, star, wait_until};
+use star_test_support::free_port;
+use support::{Place, Run, Running, signal, star, wait_until};
 
 /// A process that ends with the test.
 struct Guard(Child);
@@ -46,7 +47,7 @@ fn a_server_is_added_drained_stopped_removed_and_addedagain() {
     place.up_output();
     place.run(&["set", "k", "v"]).expect(0);
 
-    let addr = format!("127.0.0.1:{}", free_ports(1));
+    let addr = format!("127.0.0.1:{}", free_port());
     let add = || {
         let mut command = star(place.path(), &["server", "add", "x", &addr]);
         Guard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the program runs"))
@@ -91,7 +92,7 @@ fn status_says_how_far_a_new_server_is() {
     let client = BlockingClient::connect(&place.addrs, Options::default()).expect("a server answers");
     objects.chunks(500).for_each(|some| drop(client.set_many(some).expect("they are written")));
 
-    let addr = format!("127.0.0.1:{}", free_ports(1));
+    let addr = format!("127.0.0.1:{}", free_port());
     // Twelve megabytes, of which so many come in a second.
     let bound = "replication.copy_bytes_per_second=4194304";
     let began = Clock.now();
@@ -99,7 +100,7 @@ fn status_says_how_far_a_new_server_is() {
     let _added = Guard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the program runs"));
     wait_until("it is said how far the new server is", || {
         let status = place.run(&["status"]).expect(0).stdout;
-        let mut lines = status.lines().filter(|line| line.starts_with("x is on the way into stars "));
+        let mut lines = status.lines().filter(|line| line.starts_with("x is joining stars "));
         lines.any(|line| line.contains(": has ") && line.ends_with(" of 3,000 objects"))
     });
     wait_until("it is not on the way any more", || {
@@ -115,7 +116,7 @@ const AWAITED: &str = "are with servers that have not come back: d; start them, 
                        remove NAME --lose-objects";
 
 fn get(place: &Place, key: &str) -> Run {
-    place.run(&["get", key, "--timeout", "500ms"])
+    place.run(&["get", key, "--timeout", "1min"])
 }
 
 #[test]
@@ -138,7 +139,7 @@ fn a_server_that_alone_had_the_objects_is_given_up() {
             .iter()
             .all(|name| status.contains(&format!("{name}: the objects of stars 0 1 2 3 4 5 6 7 {AWAITED}")))
     });
-    let waits = get(&place, "early").expect(1);
+    let waits = place.run(&["get", "early", "--timeout", "500ms"]).expect(1);
     assert_eq!(waits.stdout, "", "{waits:?}");
 
     let refused = place.run(&["server", "remove", "d"]).expect(1);

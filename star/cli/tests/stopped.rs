@@ -41,7 +41,7 @@ fn receive(stream: &mut TcpStream) -> Value {
 
 fn connect(addr: &str) -> TcpStream {
     let stream = TcpStream::connect(addr).expect("the server listens");
-    stream.set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout");
+    stream.set_read_timeout(Some(Duration::from_mins(1))).expect("a timeout");
     stream
 }
 

@@ -48,7 +48,7 @@ fn a_store_in_use_and_one_that_was_left_are_shown() {
     let (set_directory, set_cluster) = ("--set=store.directory=stores", "--set=cluster.name=looked-at");
     let stat = ["store", "stat", set_directory, set_cluster];
     let text = run(directory.path(), &stat).expect(0).stdout;
-    for part in ["cluster looked-at", &format!("process {}, which runs", std::process::id()), "objects 3 of 1,000"] {
+    for part in ["cluster looked-at", &format!("process {} (running)", std::process::id()), "objects 3 of 1,000"] {
         assert!(text.contains(part), "{part}: {text}");
     }
     let shown = run(directory.path(), &[&stat[..], &["--json"]].concat()).expect(0).json();
@@ -56,7 +56,7 @@ fn a_store_in_use_and_one_that_was_left_are_shown() {
     assert_eq!((&shown["incarnation"], &shown["value_bytes"]), (&5.into(), &15.into()));
     drop(open);
     let text = run(directory.path(), &stat).expect(0).stdout;
-    assert!(text.contains("stopped in good order"), "{text}");
+    assert!(text.contains("shut down cleanly"), "{text}");
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn damage_is_named_and_other_files_are_refused() {
     let path = directory.path().join("a");
     drop(store(&path));
     let sound = run(directory.path(), &["store", "verify", "a"]).expect(0);
-    assert!(sound.stdout.contains("3 objects whole, 0 damaged places"), "{sound:#?}");
+    assert!(sound.stdout.contains("3 objects intact, 0 errors"), "{sound:#?}");
 
     let bytes = fs::read(&path).expect("the file");
     let at = bytes.windows(7).position(|part| part == b"a value").expect("the value");
@@ -93,7 +93,7 @@ fn damage_is_named_and_other_files_are_refused() {
     bad[at] ^= 1;
     fs::write(&path, &bad).expect("written");
     let damaged = run(directory.path(), &["store", "verify", "a"]).expect(1);
-    assert!(damaged.stdout.contains("2 objects whole, 1 damaged places"), "{damaged:#?}");
+    assert!(damaged.stdout.contains("2 objects intact, 1 errors"), "{damaged:#?}");
     assert!(damaged.stdout.contains("an object that does not match its checksum"), "{damaged:#?}");
     let json = run(directory.path(), &["store", "verify", "a", "--json"]).expect(1).json();
     assert_eq!(json["damage"][0]["what"], "an object that does not match its checksum");

@@ -67,7 +67,7 @@ fn a_server_that_dies_is_shown_with_its_log() {
     let mut up = place.up();
     let pids = pids(&place.up_output().0);
     signal(pids[1] as u32, Signal::KILL);
-    wait_until("it is said", || place.up_output().1.contains("server b ended"));
+    wait_until("it is said", || place.up_output().1.contains("server b exited"));
     let text = place.up_output().1;
     assert!(text.contains("SIGKILL") && text.contains("INFO"), "how it ended, and its log: {text}");
     let status = place.run(&["status", "--json"]).expect(0).json();
@@ -88,11 +88,11 @@ fn two_clusters_of_one_configuration_do_each_other_no_harm() {
     // At the same ports: the servers that answer there are not its own.
     let refused = place.run(&["up", "--json"]).expect(1);
     let holder = format!("is in use by process {}", pids(&place.up_output().0)[0]);
-    assert!(refused.stderr.contains("server a ended") && refused.stderr.contains(&holder), "{refused:#?}");
+    assert!(refused.stderr.contains("server a exited") && refused.stderr.contains(&holder), "{refused:#?}");
     assert!(!refused.stdout.contains("ready"), "{refused:#?}");
 
     // At others.
-    let port = support::free_ports(2);
+    let port = star_test_support::free_port_range(2);
     let out = std::fs::File::create(place.path().join("second.out")).expect("a file");
     let args = ["up", "--json", "--servers", "2", "--base-port", &port.to_string()];
     let mut second = Running(vec![support::star(place.path(), &args).stdout(out).spawn().expect("the program runs")]);
@@ -124,21 +124,17 @@ fn servers_of_the_same_configuration_keep_their_objects() {
 
 /// Containers have 64 MiB of shared memory unless they are told otherwise, and some have none.
 #[test]
-fn a_cluster_comes_up_where_shared_memory_is_small_or_missing() {
+fn a_cluster_starts_with_shared_memory_read_only_or_on_a_small_disk() {
     let directory = tempfile::tempdir().expect("a directory");
     std::fs::write(directory.path().join("object"), "v").expect("a file");
     for options in ["size=64m", "size=64m,ro"] {
-        let script = format!("mount -t tmpfs -o {options} none /dev/shm || exit 77; exec \"$0\" demo --servers 3 .");
+        let script = format!("mount -t tmpfs -o {options} none /dev/shm && exec \"$0\" demo --servers 3 .");
         let output = std::process::Command::new("unshare")
-            .args(["-m", "sh", "-c", &script, env!("CARGO_BIN_EXE_star")])
+            .args(["--map-root-user", "--mount", "sh", "-c", &script, env!("CARGO_BIN_EXE_star")])
             .current_dir(directory.path())
             .output()
-            .expect("unshare can be started");
+            .expect("this test needs unshare");
         let text = String::from_utf8_lossy(&output.stderr);
-        if output.status.code() == Some(77) || text.starts_with("unshare: ") {
-            println!("SKIPPED: only root can mount a small /dev/shm");
-            return;
-        }
         assert!(output.status.success() && text.contains("the stores are in"), "{options}: {output:?}");
     }
 }

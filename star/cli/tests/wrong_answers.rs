@@ -1,4 +1,4 @@
-//! Situations outside the journal in which a client could get another object than it asked for.
+//! Clients never receive wrong data: not from another cluster's mapped store, through `star ls` in a pipe, or after `EAGAIN` in `io_uring`.
 
 mod support;
 
@@ -40,10 +40,9 @@ fn pipes_get_keys_unchanged_or_an_error() {
 }
 
 #[test]
-fn answers_stay_intact_when_io_uring_asks_to_try_again() {
-    if !Command::new("strace").args(["-o", "/dev/null", "true"]).status().is_ok_and(|status| status.success()) {
-        return println!("SKIPPED: it needs strace");
-    }
+fn responses_stay_intact_when_io_uring_returns_eagain_under_strace() {
+    let probe = Command::new("strace").args(["-o", "/dev/null", "true"]).status();
+    assert!(probe.is_ok_and(|status| status.success()), "this test needs strace, and permission to use ptrace");
     let place = Place::new(1).with("[server]\nreaders = 1");
     let mut command = Command::new("strace");
     command.args(["-D", "-f", "--seccomp-bpf", "-o", "/dev/null", "-e", "trace=io_uring_enter"]);

@@ -1,20 +1,20 @@
-//! The dimensions of the matrix.
+//! The dimensions of the damage matrix. A cell is one combination of cluster, file, fault and timing.
 
 use std::fmt;
 
 use star_core::Key;
 
 macro_rules! dimension {
-    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $word:literal,)* }) => {
+    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $label:literal,)* }) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub(crate) enum $name { $($(#[$variant_doc])* $variant,)* }
 
         impl $name {
-            pub(crate) const ALL: [Self; [$($word),*].len()] = [$(Self::$variant),*];
+            pub(crate) const ALL: [Self; [$($label),*].len()] = [$(Self::$variant),*];
 
-            pub(crate) fn word(self) -> &'static str {
-                match self { $(Self::$variant => $word,)* }
+            pub(crate) fn label(self) -> &'static str {
+                match self { $(Self::$variant => $label,)* }
             }
         }
     };
@@ -48,7 +48,7 @@ dimension! {
 }
 
 dimension! {
-    /// At which servers.
+    /// Which servers are damaged.
     Extent {
         One = "one",
         /// Two servers, at the same record.
@@ -87,7 +87,7 @@ pub(crate) struct Cell {
 }
 
 impl Fault {
-    /// Whether the original files come back.
+    /// Returns whether the original files become available again.
     pub(crate) fn is_temporary(self) -> bool {
         matches!(self, Self::Unreadable | Self::NotMounted)
     }
@@ -107,7 +107,7 @@ impl Cell {
         cells
     }
 
-    /// False for combinations that mean nothing, or the same as another one.
+    /// Returns false for a combination that is meaningless or duplicates another.
     fn exists(self) -> bool {
         let has_fault = match self.file {
             File::Directory => matches!(self.fault, Fault::Unreadable | Fault::OlderCopy | Fault::NotMounted),
@@ -136,8 +136,8 @@ impl Cell {
 
 impl fmt::Display for Cell {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let words = [self.sync.word(), self.when.word(), self.file.word(), self.fault.word(), self.extent.word()];
-        write!(f, "{}/{}", self.servers, words.join("/"))
+        let labels = [self.sync.label(), self.when.label(), self.file.label(), self.fault.label(), self.extent.label()];
+        write!(f, "{}/{}", self.servers, labels.join("/"))
     }
 }
 

@@ -24,12 +24,12 @@ pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 /// The size of log files and value files. Snapshots begin when the log is three times as long.
 const SEGMENT_BYTES: usize = 256 << 10;
 
-/// A directory with the configuration of a cell's cluster.
+/// Creates a directory with the configuration of a cell's cluster.
 pub(crate) fn place_for(cell: Cell) -> Place {
     let place = Place::new(cell.servers).with(&format!(
         "[journal]\nsync = \"{}\"\n[limits]\nvalue_bytes_max = \"64 KiB\"\n[server]\nreaders = 1\n\
          [control]\nlease_ttl_ms = {}\nlease_drift_margin_ms = 120",
-        cell.sync.word(),
+        cell.sync.label(),
         LEASE.as_millis()
     ));
     let path = place.path().join("config.toml");
@@ -40,7 +40,7 @@ pub(crate) fn place_for(cell: Cell) -> Place {
     place
 }
 
-/// The directory of a server's `journal`, or of its part of the `control` plane.
+/// Returns a server's `journal` or `control` directory.
 pub(crate) fn directory(root: &std::path::Path, kind: &str, server: usize) -> PathBuf {
     root.join(kind).join("test").join(char::from(b'a' + server as u8).to_string())
 }
@@ -49,8 +49,8 @@ pub(crate) fn log(place: &Place, server: usize) -> String {
     fs::read_to_string(place.path().join(format!("{}.log", place.names[server]))).unwrap_or_default()
 }
 
-/// The last lines of each server's log.
-pub(crate) fn log_ends(place: &Place) -> String {
+/// Returns the last lines of each server's log.
+pub(crate) fn log_tails(place: &Place) -> String {
     let end = |server: usize| {
         let lines: Vec<String> = log(place, server).lines().map(|line| format!("    {line:.300}\n")).collect();
         lines[lines.len().saturating_sub(12)..].concat()
@@ -58,7 +58,7 @@ pub(crate) fn log_ends(place: &Place) -> String {
     (0..place.names.len()).map(end).collect()
 }
 
-/// The servers of a place. They are killed when this is dropped.
+/// The server processes of a test. They are killed when this is dropped.
 pub(crate) struct Cluster<'p> {
     pub(crate) place: &'p Place,
     processes: Vec<Option<Child>>,
@@ -90,14 +90,14 @@ impl<'p> Cluster<'p> {
         self.processes.iter().flatten().for_each(|process| support::signal(process.id(), signal));
     }
 
-    /// Ends all servers, and removes their mapped stores.
+    /// Stops all servers, and removes their mapped stores.
     pub(crate) fn stop_all(&mut self, signal: Signal) {
         self.signal_all(signal);
         self.processes.iter_mut().filter_map(Option::take).for_each(|mut process| drop(process.wait()));
         let _ = fs::remove_dir_all(self.place.path().join("stores"));
     }
 
-    /// Returns, once, how a server has ended by itself.
+    /// Returns the exit status of a server that exited on its own, and forgets the process.
     pub(crate) fn take_exit(&mut self, server: usize) -> Option<ExitStatus> {
         let status = self.processes[server].as_mut()?.try_wait().expect("a child process")?;
         self.processes[server] = None;
@@ -120,7 +120,7 @@ impl<'p> Cluster<'p> {
         Ok(serde_json::from_slice(&answer)?)
     }
 
-    /// Whether a server says that it serves each star. All false if it does not answer.
+    /// Returns for each star whether the server reports serving it. All false if it does not answer.
     pub(crate) fn serving(&self, server: usize) -> Vec<bool> {
         let status = self.ask(server, &json!({"type": "STATUS"})).unwrap_or_default();
         (0..usize::from(STARS)).map(|star| status["server"]["stars"][star]["serving"] == true).collect()

@@ -28,11 +28,11 @@ pub(crate) struct Loss {
 pub(crate) struct Damage {
     /// By server; undamaged servers have no entry.
     pub(crate) losses: BTreeMap<usize, Loss>,
-    /// Files and directories that were taken away for a while.
-    taken: Vec<PathBuf>,
+    /// Files and directories that are temporarily moved away.
+    moved: Vec<PathBuf>,
 }
 
-/// The files `<prefix><number>` of a directory, in the order of their numbers.
+/// Lists the files `<prefix><number>` of a directory, in the order of their numbers.
 pub(crate) fn numbered_files(directory: &Path, prefix: &str) -> Vec<PathBuf> {
     let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     let numbered: BTreeMap<_, _> = paths.filter_map(|path| Some((number_of(&path, prefix)?, path))).collect();
@@ -49,7 +49,7 @@ struct Target {
     writes: Vec<(usize, u32)>,
 }
 
-/// The files of a server that a cell may damage.
+/// Lists the files of a server that a cell may damage.
 fn targets(template: &Template, file: File, server: usize) -> Vec<Target> {
     let journal = directory(&template.live(), "journal", server);
     let mut paths = match file {
@@ -184,16 +184,16 @@ impl Damage {
                 block..usize::MAX
             }
             Fault::Unreadable => {
-                // Permissions would not stop root, but nobody can open a link to itself.
-                if self.take(path) {
+                // Permissions would not stop root, but a symbolic link to itself cannot be opened.
+                if self.move_away(path) {
                     symlink(path, path).expect("a link");
                 }
                 0..usize::MAX
             }
             Fault::NotMounted => {
                 let mount = if cell.file == File::Directory { path } else { path.parent().expect("a directory") };
-                self.take(mount);
-                // A running member of the control plane may have made it again already.
+                self.move_away(mount);
+                // A running member of the control plane may already have recreated it.
                 fs::create_dir_all(mount).expect("a mount point");
                 0..usize::MAX
             }
@@ -202,7 +202,7 @@ impl Damage {
             writes.iter().filter(|(at, _)| lost.contains(at)).map(|(_, write)| *write).collect();
         let end_from = match (cell.file, cell.fault) {
             (File::Directory, Fault::OlderCopy) => Some(0),
-            // A cut takes the whole batch, which may begin a few writes earlier.
+            // Truncation loses the whole batch, which may begin a few writes earlier.
             (File::NewestLog, Fault::Short | Fault::Missing | Fault::OlderCopy) => {
                 writes.first().map(|write| write.saturating_sub(16))
             }
@@ -212,31 +212,31 @@ impl Damage {
         Loss { writes, star: number_of(path, "star-"), end_from }
     }
 
-    fn take(&mut self, path: &Path) -> bool {
-        self.taken.push(path.to_owned());
-        fs::rename(path, aside(path)).is_ok()
+    fn move_away(&mut self, path: &Path) -> bool {
+        self.moved.push(path.to_owned());
+        fs::rename(path, moved_path(path)).is_ok()
     }
 
     /// Keeps directories in which a running member has written its control plane file again. The originals are out of date then.
     pub(crate) fn keep_rewritten_planes(&mut self) {
-        self.taken.retain(|path| !path.join("control.redb").exists());
+        self.moved.retain(|path| !path.join("control.redb").exists());
     }
 
     /// Puts back what was unreadable or not mounted. A file that its server has replaced or removed meanwhile stays so.
     pub(crate) fn undo(self) {
-        for path in self.taken {
+        for path in self.moved {
             if path.is_dir() {
                 fs::remove_dir_all(&path).expect("a mount point");
             } else if !path.is_symlink() || fs::remove_file(&path).is_err() {
                 continue;
             }
-            fs::rename(aside(&path), &path).expect("the original");
+            fs::rename(moved_path(&path), &path).expect("the original");
         }
     }
 }
 
-/// Where a file or directory is while it is taken away: outside of every server's directory.
-fn aside(path: &Path) -> PathBuf {
+/// Returns the temporary location of a moved file or directory, outside of every server's directory.
+fn moved_path(path: &Path) -> PathBuf {
     let root = path.ancestors().find(|ancestor| ancestor.ends_with(".star")).expect("a path of the cluster");
     root.join(path.strip_prefix(root).expect("an ancestor").to_string_lossy().replace('/', "_"))
 }

@@ -1,4 +1,4 @@
-//! A server whose store is full starts again with all its objects.
+//! A server whose store is full restarts with all its objects.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -38,7 +38,7 @@ fn fill(cluster: &Cluster<'_>, keys: &mut BTreeSet<String>, prefix: &str, bytes:
 }
 
 #[test]
-fn a_full_store_starts_again_after_churn() {
+fn a_full_store_restarts_after_churn() {
     let place = place_for(Cell::all()[0]);
     let mut cluster = Cluster::new(&place);
     let mut keys = BTreeSet::new();

@@ -1,5 +1,5 @@
 //! The damage matrix: real servers whose files are damaged must serve the latest value of every object, or refuse exactly what has no
-//! sound copy. `DESIGN/testing.md` lists the dimensions.
+//! intact copy. `DESIGN/testing.md` lists the dimensions.
 #![allow(clippy::disallowed_methods, reason = "a test of real processes waits and reads the clock")]
 
 mod cell;
@@ -24,7 +24,7 @@ use cell::{Cell, File, mix};
 use template::Template;
 
 fn number_from(variable: &str, default: u64) -> u64 {
-    env::var(variable).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{variable} is no number")))
+    env::var(variable).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{variable} is not a number")))
 }
 
 /// Runs cells on several threads. Cells that begin with the same stopped cluster share its preparation.
@@ -44,7 +44,7 @@ fn run(cells: &[Cell], seed: u64) {
                 let mut results = results.lock().unwrap();
                 let text = outcome
                     .clone()
-                    .unwrap_or_else(|why| format!("FAILED: {why}\n{}", cluster::log_ends(&template.place)));
+                    .unwrap_or_else(|why| format!("FAILED: {why}\n{}", cluster::log_tails(&template.place)));
                 println!("[{}/{}] {cell} ({:.1?}): {text}", results.len() + 1, cells.len(), begin.elapsed());
                 results.push((*cell, outcome));
             }
@@ -58,7 +58,7 @@ fn run(cells: &[Cell], seed: u64) {
     assert!(failed.is_empty(), "{} of {} cells failed:\n{}", failed.len(), cells.len(), failed.join("\n"));
 }
 
-/// Two cells for each kind of file, from three of the prepared clusters.
+/// Runs two cells for each kind of file, from three of the prepared clusters.
 #[test]
 fn a_seeded_sample_of_the_matrix() {
     let seed = number_from("DAMAGE_SEED", 1);

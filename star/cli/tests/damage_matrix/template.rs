@@ -8,7 +8,7 @@ use star_core::Key;
 
 use crate::{
     cell::{Cell, When},
-    cluster::{Cluster, STARS, TIMEOUT, directory, log_ends, place_for},
+    cluster::{Cluster, STARS, TIMEOUT, directory, log_tails, place_for},
     damage::numbered_files,
     support::{Place, pause, wait_until},
 };
@@ -34,12 +34,12 @@ pub(crate) fn star_of(key: &str) -> usize {
     Key::new(key).star(STARS).0.into()
 }
 
-/// Each value begins with the number of its write, so that it can be found in any file without knowing the format.
+/// Builds a value that starts with the number of its write, so that it can be found in any file without knowing the format.
 fn value(write: usize, bytes: usize) -> String {
     format!("<#{write:06}#>{}", ".".repeat(bytes))
 }
 
-/// The writes whose values are in `bytes`, each with its offset.
+/// Finds the writes whose values are in `bytes`, each with its offset.
 pub(crate) fn writes_in(bytes: &[u8]) -> Vec<(usize, u32)> {
     let parse = |(at, window): (usize, &[u8])| {
         Some((at, str::from_utf8(window.strip_prefix(b"<#")?.strip_suffix(b"#>")?).ok()?.parse().ok()?))
@@ -94,12 +94,12 @@ impl Template {
         Self { place, objects, writes, replicas }
     }
 
-    /// The directory that the servers use.
+    /// Returns the directory that the servers use.
     pub(crate) fn live(&self) -> PathBuf {
         self.place.path().join(".star")
     }
 
-    /// A copy of that directory from the middle of the load.
+    /// Returns a copy of the servers' directory from the middle of the load.
     pub(crate) fn older(&self) -> PathBuf {
         self.place.path().join("older")
     }
@@ -131,7 +131,7 @@ impl Load<'_> {
                     self.record(key, Some(value));
                 }
                 if !entries.is_empty() {
-                    self.insist(star, &json!({"type": "SET", "entries": entries}));
+                    self.retry_until_acknowledged(star, &json!({"type": "SET", "entries": entries}));
                 }
             }
         }
@@ -139,7 +139,7 @@ impl Load<'_> {
 
     fn delete(&mut self, key: &str) {
         self.record(key, None);
-        self.insist(star_of(key), &json!({"type": "DELETE", "key": key}));
+        self.retry_until_acknowledged(star_of(key), &json!({"type": "DELETE", "key": key}));
     }
 
     fn record(&mut self, key: &str, value: Option<String>) {
@@ -148,7 +148,7 @@ impl Load<'_> {
     }
 
     /// Repeats a request until a server of the star has acknowledged all of it.
-    fn insist(&self, star: usize, request: &Value) {
+    fn retry_until_acknowledged(&self, star: usize, request: &Value) {
         let mut servers = self.replicas[star].iter().copied().chain(self.cluster.servers().cycle());
         let begin = Instant::now();
         loop {
@@ -160,7 +160,7 @@ impl Load<'_> {
                 return;
             }
             let place = self.cluster.place;
-            assert!(begin.elapsed() < TIMEOUT, "write {} fails: {answer:?}\n{}", self.writes.len(), log_ends(place));
+            assert!(begin.elapsed() < TIMEOUT, "write {} fails: {answer:?}\n{}", self.writes.len(), log_tails(place));
             pause();
         }
     }

@@ -1,4 +1,4 @@
-//! Runs one cell, and judges every answer of every server.
+//! Runs one cell of the damage matrix, and checks every response of every server.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,23 +20,23 @@ use crate::{
 /// A refusal is watched for this many leases: the planner waits four before it acts without a server.
 const REFUSAL_LEASES: u32 = 6;
 
-/// How often a server that ends is started again, as a service manager would.
+/// How many times a server that exits is restarted, as a service manager would.
 const RESTARTS: usize = 2;
 
-/// What a cell may do other than serve the latest values.
+/// The failures that a cell's damage justifies. Every other key must be served with its latest value.
 #[derive(Default)]
-struct Excuses<'t> {
-    /// Keys without a sound copy, or without one that is provably the latest.
+struct AllowedFailures<'t> {
+    /// Keys without an intact copy, or without one that is provably the latest.
     refused: BTreeSet<&'t str>,
-    /// Keys of which no server can know that a later write existed.
+    /// Keys whose latest write left no trace on any server.
     outdated: BTreeSet<&'t str>,
     /// Servers that may refuse to start.
     down: BTreeSet<usize>,
 }
 
-impl<'t> Excuses<'t> {
+impl<'t> AllowedFailures<'t> {
     fn of(template: &'t Template, cell: Cell, damage: &Damage) -> Self {
-        let mut excuses = Self::default();
+        let mut allowed = Self::default();
         let has_plane = |server: &usize| directory(&template.older(), "control", *server).exists();
         let voters = (0..usize::from(cell.servers)).filter(has_plane).count();
         let stops_servers = cell.fault.is_temporary() || cell.file == File::ControlPlane;
@@ -61,17 +61,17 @@ impl<'t> Excuses<'t> {
                 _ => everywhere(&|_| true),
             };
             if is_lost || lacks_majority {
-                excuses.refused.insert(key);
+                allowed.refused.insert(key);
             }
             if everywhere(&|loss| loss.end_from.is_some_and(|from| from <= latest.write)) {
-                excuses.outdated.insert(key);
+                allowed.outdated.insert(key);
             }
         }
         // One bad value never stops a server.
-        if stops_servers || !excuses.refused.is_empty() && cell.file != File::Values {
-            excuses.down.extend(damage.losses.keys());
+        if stops_servers || !allowed.refused.is_empty() && cell.file != File::Values {
+            allowed.down.extend(damage.losses.keys());
         }
-        excuses
+        allowed
     }
 
     /// Running servers lose their mounts one after another, so a star may be copied to the empty directories in time. If all its
@@ -101,23 +101,23 @@ pub(crate) fn run(template: &Template, cell: Cell, seed: u64) -> Result<String, 
         }
     }
     let mut damage = Damage::inflict(template, cell, seed);
-    let excuses = Excuses::of(template, cell, &damage);
+    let allowed = AllowedFailures::of(template, cell, &damage);
     let damaged: Vec<usize> = damage.losses.keys().copied().collect();
     let failed = |phase: &str, why: String| format!("{phase}, with damage at servers {damaged:?}: {why}");
     if cell.when == When::Running {
-        watch(template, &mut cluster, &excuses, Duration::ZERO).map_err(|why| failed("while running", why))?;
+        watch(template, &mut cluster, &allowed, Duration::ZERO).map_err(|why| failed("while running", why))?;
         cluster.stop_all(Signal::KILL);
         damage.keep_rewritten_planes();
     }
     cluster.start_all();
-    let mut outcome = watch(template, &mut cluster, &excuses, LEASE * REFUSAL_LEASES)
+    let mut outcome = watch(template, &mut cluster, &allowed, LEASE * REFUSAL_LEASES)
         .map_err(|why| failed("after the start", why))?;
     if cell.fault.is_temporary() {
-        let excuses = Excuses::after_undo(template, cell, &cluster, &damaged);
+        let allowed = AllowedFailures::after_undo(template, cell, &cluster, &damaged);
         cluster.stop_all(Signal::KILL);
         damage.undo();
         cluster.start_all();
-        watch(template, &mut cluster, &excuses, Duration::ZERO).map_err(|why| failed("with the files back", why))?;
+        watch(template, &mut cluster, &allowed, Duration::ZERO).map_err(|why| failed("with the files back", why))?;
         outcome += "; everything served once the files were back";
     }
     Ok(outcome)
@@ -138,11 +138,11 @@ fn write_until_logs_rotate(template: &Template, cluster: &Cluster<'_>) {
     });
 }
 
-/// Reads all objects until each is served or excused. If some are refused, it keeps reading for `refusals_for`.
+/// Reads all objects until each is served or allowed to fail. If some are refused, it keeps reading for `refusals_for`.
 fn watch(
     template: &Template,
     cluster: &mut Cluster<'_>,
-    excuses: &Excuses<'_>,
+    allowed: &AllowedFailures<'_>,
     refusals_for: Duration,
 ) -> Result<String, String> {
     let begin = Instant::now();
@@ -153,21 +153,21 @@ fn watch(
             if status.code().is_none_or(|code| code == 0 || code == 101)
                 || !log(cluster.place, server).contains("error")
             {
-                return Err(format!("server {server} ended without an error message: {status}"));
+                return Err(format!("server {server} exited without an error message: {status}"));
             }
             exits[server] += 1;
             if exits[server] <= RESTARTS {
                 cluster.start(server);
-            } else if !excuses.down.contains(&server) {
+            } else if !allowed.down.contains(&server) {
                 return Err(format!("server {server} does not start"));
             }
         }
-        let round = read_all(template, cluster, excuses)?;
+        let round = read_all(template, cluster, allowed)?;
         let is_settled = round.refused == 0 || begin.elapsed() >= refusals_for;
-        match round.open {
+        match round.pending {
             None if is_settled && round.refused == 0 => return Ok("everything served".to_owned()),
             None if is_settled => return Ok(format!("{} of {} keys refused", round.refused, template.objects.len())),
-            Some(open) if begin.elapsed() > TIMEOUT => return Err(open),
+            Some(problem) if begin.elapsed() > TIMEOUT => return Err(problem),
             _ => sleep(Duration::from_millis(200)),
         }
     }
@@ -175,26 +175,26 @@ fn watch(
 
 /// The result of reading everything once.
 struct Round {
-    /// Keys that are refused with an excuse.
+    /// Keys that are refused, and allowed to be.
     refused: usize,
-    /// Something that must still change.
-    open: Option<String>,
+    /// A problem that must disappear before the timeout.
+    pending: Option<String>,
 }
 
 /// Reads every key at every server. A wrong answer is an error.
-fn read_all(template: &Template, cluster: &Cluster<'_>, excuses: &Excuses<'_>) -> Result<Round, String> {
+fn read_all(template: &Template, cluster: &Cluster<'_>, allowed: &AllowedFailures<'_>) -> Result<Round, String> {
     let keys: Vec<&str> = template.objects.keys().map(String::as_str).collect();
-    let (mut served, mut refusals, mut open) = (BTreeSet::new(), BTreeMap::new(), None);
+    let (mut served, mut refusals, mut pending) = (BTreeSet::new(), BTreeMap::new(), None);
     for server in cluster.servers().filter(|server| cluster.is_running(*server)) {
         let serving = cluster.serving(server);
-        if !serving.contains(&true) && excuses.refused.is_empty() && excuses.down.is_empty() {
-            open = Some(format!("server {server} serves no star"));
+        if !serving.contains(&true) && allowed.refused.is_empty() && allowed.down.is_empty() {
+            pending = Some(format!("server {server} serves no star"));
         }
         for some in keys.chunks(32) {
             let Ok(answer) = cluster.ask(server, &json!({"type": "GET", "keys": some})) else {
                 // A server that waits for the control plane may not answer. One that serves must.
                 if serving.contains(&true) {
-                    open = Some(format!("server {server} does not answer"));
+                    pending = Some(format!("server {server} does not answer"));
                 }
                 break;
             };
@@ -203,18 +203,18 @@ fn read_all(template: &Template, cluster: &Cluster<'_>, excuses: &Excuses<'_>) -
                 if result["status"] == "ERROR" {
                     let is_final = ["NOT_SERVING", "DAMAGED", "NO_LEASE"].iter().any(|code| result["code"] == *code);
                     // A server that cannot open a file sends clients to another one, which must serve the key.
-                    let is_redirect = excuses.down.contains(&server) && result["code"] == "NOT_SERVING";
+                    let is_redirect = allowed.down.contains(&server) && result["code"] == "NOT_SERVING";
                     if serving[star_of(key)]
                         && !is_redirect
-                        && !(excuses.refused.contains(key) && (is_final || !excuses.down.is_empty()))
+                        && !(allowed.refused.contains(key) && (is_final || !allowed.down.is_empty()))
                     {
-                        open = Some(format!("server {server} serves the star of {key}, but answers {result}"));
+                        pending = Some(format!("server {server} serves the star of {key}, but answers {result}"));
                     }
                     refusals.insert(*key, result.to_string());
                     continue;
                 }
                 let (found, latest) = (result["value"].as_str(), template.objects[*key].value.as_deref());
-                if found != latest && !excuses.outdated.contains(key) {
+                if found != latest && !allowed.outdated.contains(key) {
                     let [found, latest] = [found, latest].map(|value| value.unwrap_or("NOT_FOUND"));
                     return Err(format!("server {server} answers {found:.10} for {key}, not {latest:.10}"));
                 }
@@ -223,9 +223,9 @@ fn read_all(template: &Template, cluster: &Cluster<'_>, excuses: &Excuses<'_>) -
         }
     }
     let (refused, missing): (Vec<&str>, Vec<&str>) =
-        keys.iter().filter(|key| !served.contains(*key)).partition(|key| excuses.refused.contains(*key));
+        keys.iter().filter(|key| !served.contains(*key)).partition(|key| allowed.refused.contains(*key));
     let unserved = missing.first().map(|key| {
-        format!("{} keys with a sound copy are not served, such as {key}: {:?}", missing.len(), refusals.get(key))
+        format!("{} keys with an intact copy are not served, such as {key}: {:?}", missing.len(), refusals.get(key))
     });
-    Ok(Round { refused: refused.len(), open: unserved.or(open) })
+    Ok(Round { refused: refused.len(), pending: unserved.or(pending) })
 }

@@ -3,16 +3,15 @@
 
 use std::{
     io::Write,
-    net::TcpListener,
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
-    sync::atomic::{AtomicU16, Ordering},
     time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use star_core::Clock;
+use star_test_support::free_port_range;
 use tempfile::TempDir;
 
 /// How long anything may take on a loaded machine.
@@ -92,18 +91,6 @@ pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
     }
 }
 
-/// Free ports on 127.0.0.1, one after another; below those that systems give to outgoing connections.
-pub(crate) fn free_ports(count: u16) -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let own = (std::process::id() % 150) as u16 * 50;
-    loop {
-        let first = 12_000 + (own + NEXT.fetch_add(count, Ordering::Relaxed)) % 7_900;
-        if (first..first + count).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
-            return first;
-        }
-    }
-}
-
 /// Asks a process to end.
 pub(crate) fn signal(pid: u32, signal: Signal) {
     let pid = Pid::from_raw(i32::try_from(pid).expect("a pid")).expect("a pid");
@@ -127,7 +114,7 @@ pub(crate) struct Place {
 impl Place {
     pub(crate) fn new(servers: u16) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
-        let first = free_ports(servers);
+        let first = free_port_range(servers);
         let names: Vec<String> = (0..servers).map(|number| char::from(b'a' + number as u8).to_string()).collect();
         let addrs: Vec<String> = (0..servers).map(|number| format!("127.0.0.1:{}", first + number)).collect();
         let entries: Vec<String> = names

@@ -1,4 +1,4 @@
-//! What servers make of their journals after a power failure: of whole, damaged, empty and old ones.
+//! Recovery after a simulated power failure, from intact, damaged, missing and outdated journals.
 
 mod support;
 
@@ -22,8 +22,8 @@ fn set_all(place: &Place, value: &str) {
     }
 }
 
-/// Every server says so by itself.
-fn all_have(place: &Place, value: &str, what: &str) {
+/// Asserts that every key has this value when read through each server.
+fn assert_all_have(place: &Place, value: &str, what: &str) {
     for addr in &place.addrs {
         for key in KEYS {
             let got = place.run(&["get", key, "--connect", addr]).expect(0).stdout;
@@ -32,8 +32,8 @@ fn all_have(place: &Place, value: &str, what: &str) {
     }
 }
 
-/// All servers end at once, and what was in memory is gone.
-fn power_fails(mut running: Running, place: &Place) {
+/// Kills all servers, and removes their mapped stores.
+fn simulate_power_failure(mut running: Running, place: &Place) {
     while !running.0.is_empty() {
         running.kill_last();
     }
@@ -50,18 +50,18 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn no_journal_gives_wrong_answers_whatever_became_of_it() {
+fn a_damaged_missing_or_outdated_journal_causes_no_stale_read() {
     let place = Place::new(3);
     let c = journal(&place, "c");
     let old = place.path().join("old");
     let running = Running::serve(&place);
     set_all(&place, "0");
-    power_fails(running, &place);
+    simulate_power_failure(running, &place);
     copy(&c, &old);
     let running = Running::serve(&place);
-    all_have(&place, "0", "a power failure");
+    assert_all_have(&place, "0", "a power failure");
     set_all(&place, "1");
-    power_fails(running, &place);
+    simulate_power_failure(running, &place);
 
     let damage = || {
         let path = c.join("log-1");
@@ -73,20 +73,20 @@ fn no_journal_gives_wrong_answers_whatever_became_of_it() {
     let outdated = || copy(&old, &c);
     let cases: [(&str, &dyn Fn()); 4] =
         [("nothing", &|| ()), ("damage", &damage), ("an empty disk", &empty), ("an old copy", &outdated)];
-    for (number, (what, spoil)) in cases.into_iter().enumerate() {
-        spoil();
+    for (number, (what, apply_fault)) in cases.into_iter().enumerate() {
+        apply_fault();
         let running = Running::serve(&place);
-        all_have(&place, &(number + 1).to_string(), what);
+        assert_all_have(&place, &(number + 1).to_string(), what);
         set_all(&place, &(number + 2).to_string());
-        power_fails(running, &place);
+        simulate_power_failure(running, &place);
     }
     assert!(!c.with_file_name("c.damaged-1").exists(), "a damaged journal is repaired, not set aside");
 }
 
-/// Servers acknowledge before they sync. All processes end, and nothing is lost. Then all machines fail, and two of three disks lack
-/// what was written last.
+/// Servers acknowledge before they sync. Killing all processes loses nothing. Then all machines crash, and two of three disks
+/// lack the last write.
 #[test]
-fn what_is_synced_soon_is_lost_only_if_no_disk_has_it() {
+fn sync_soon_loses_a_write_only_if_no_disk_has_it() {
     let place = Place::new(3);
     let syncs_soon = |_: &str, command: &mut Command| {
         command.args(["--set", "journal.sync=soon"]);
@@ -94,29 +94,29 @@ fn what_is_synced_soon_is_lost_only_if_no_disk_has_it() {
     let serve = || Running::serve_with(&place, syncs_soon);
     let running = serve();
     set_all(&place, "0");
-    power_fails(running, &place);
+    simulate_power_failure(running, &place);
     let running = serve();
-    all_have(&place, "0", "the end of all processes");
+    assert_all_have(&place, "0", "a kill of all processes");
     set_all(&place, "1");
     place.run(&["set", "last", "1"]).expect(0);
-    power_fails(running, &place);
+    simulate_power_failure(running, &place);
     for server in ["a", "b", "c"] {
         let journal = journal(&place, server);
-        fs::write(journal.join("unsynced"), "an earlier run of the machine").expect("it was there");
+        fs::write(journal.join("unsynced"), "an earlier boot id").expect("a writable journal");
         if server != "b" {
             lose_last_batch(&journal);
         }
     }
     let running = serve();
-    all_have(&place, "1", "a failure of all machines");
+    assert_all_have(&place, "1", "a failure of all machines");
     place.run(&["get", "last"]).expect(0);
     set_all(&place, "2");
-    power_fails(running, &place);
+    simulate_power_failure(running, &place);
     let _running = serve();
-    all_have(&place, "2", "another end of all processes");
+    assert_all_have(&place, "2", "another kill of all processes");
 }
 
-/// As if the disk did not have it.
+/// Zeroes the last batch of the log, as if it had never been synced.
 fn lose_last_batch(journal: &Path) {
     const BLOCK: usize = 4096;
     let logs = (1..9).rev().map(|number| journal.join(format!("log-{number}")));
@@ -150,22 +150,22 @@ fn a_mapped_store_does_not_outdate_a_disk_that_is_mounted_late() {
     let disk = start_without_the_disk(&place);
     copy(&disk, &journal(&place, "a"));
     let _running = Running::serve(&place);
-    all_have(&place, "here", "a late mount");
+    assert_all_have(&place, "here", "a late mount");
 }
 
 #[test]
-fn with_consent_a_mapped_store_replaces_a_lost_journal() {
+fn with_lose_objects_a_mapped_store_replaces_a_lost_journal() {
     let place = Place::new(1);
     start_without_the_disk(&place);
     let _running = Running::serve_with(&place, |_, command| {
         command.arg("--lose-objects");
     });
     wait_until("all stars are served", || KEYS.iter().all(|key| place.run(&["get", key]).code == Some(0)));
-    all_have(&place, "here", "the loss of the journal");
+    assert_all_have(&place, "here", "the loss of the journal");
 }
 
 #[test]
-fn with_consent_a_mapped_store_that_lacks_evicted_values_keeps_its_other_objects() {
+fn with_lose_objects_a_mapped_store_that_lacks_evicted_values_keeps_its_other_objects() {
     let place = Place::new(1);
     let small = ["--set", "store.capacity_bytes=1048576", "--set", "limits.value_bytes_max=65536"];
     let mut running = Running::serve_with(&place, |_, command| {
@@ -181,7 +181,7 @@ fn with_consent_a_mapped_store_that_lacks_evicted_values_keeps_its_other_objects
         command.args(small).arg("--lose-objects");
     });
     wait_until("all stars are served", || place.run(&["status"]).code == Some(0));
-    all_have(&place, "here", "the loss of the journal");
+    assert_all_have(&place, "here", "the loss of the journal");
 }
 
 #[test]
@@ -189,25 +189,25 @@ fn a_server_stops_reporting_its_wait_once_the_logs_are_compared() {
     let place = Place::new(3);
     let running = Running::serve(&place);
     set_all(&place, "0");
-    power_fails(running, &place);
+    simulate_power_failure(running, &place);
     let _running = Running::serve(&place);
     wait_until("no server reports a wait", || !place.run(&["status"]).stdout.contains("to compare its journal"));
 }
 
 #[test]
-fn objects_in_a_journal_are_not_forgotten_by_a_setting() {
+fn turning_the_journal_off_is_refused_while_it_holds_objects() {
     let place = Place::new(1);
     let running = Running::serve(&place);
     set_all(&place, "here");
-    power_fails(running, &place);
+    simulate_power_failure(running, &place);
     let refused = place.run(&["serve", "--name", "a", "--set", "journal.sync=off"]).expect(1).stderr;
     assert!(refused.contains("[journal] sync = \"off\"") && refused.contains("--lose-objects"), "{refused}");
     let _running = Running::serve(&place);
-    all_have(&place, "here", "a refused start");
+    assert_all_have(&place, "here", "a refused start");
 }
 
 #[test]
-fn star_up_keeps_what_it_is_told_to_keep() {
+fn star_up_keeps_objects_only_with_a_data_directory() {
     let place = Place::new(3);
     let up = |args: &[&str]| {
         let mut command = support::star(place.path(), &[&["up", "--json"], args].concat());
@@ -227,5 +227,5 @@ fn star_up_keeps_what_it_is_told_to_keep() {
     place.run(&["get", "a"]).expect(3);
     stop(running);
     let _running = up(&["--data", "data"]);
-    all_have(&place, "kept", "another run");
+    assert_all_have(&place, "kept", "another run");
 }

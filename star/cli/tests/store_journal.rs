@@ -1,4 +1,4 @@
-//! `star store` on journals: what servers that are stopped left on disk.
+//! `star store stat`, `verify` and `dump` on the journals of stopped servers.
 
 mod support;
 
@@ -11,7 +11,7 @@ use std::{
 use rustix::process::Signal;
 use support::{Place, Running};
 
-/// Every file of a directory with its bytes.
+/// Reads every file of a directory.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry").path());
     paths.map(|path| (path.clone(), fs::read(path).expect("a file"))).collect()
@@ -39,12 +39,12 @@ fn a_journal_is_shown_checked_and_dumped_and_not_changed() {
     }
     let before = files(&journal);
     let all = place.run(&["store", "stat"]).expect(0).stdout;
-    assert_eq!(all.matches("counts: a server goes on from it").count(), 3, "{all}");
+    assert_eq!(all.matches("usable: a server can recover from it").count(), 3, "{all}");
     let stat = place.run(&["store", "stat", path, "--json"]).expect(0).json();
     assert_eq!((&stat["counts"], &stat["stars"], &stat["in_use"]), (&true.into(), &8.into(), &false.into()), "{stat}");
     assert!(stat["batches"].as_u64() > Some(4) && stat["incarnation"].is_u64(), "{stat}");
-    let sound = place.run(&["store", "verify", path]).expect(0);
-    assert!(sound.stdout.contains(": 2 objects and ") && sound.stdout.contains(" 0 damaged places"), "{sound:#?}");
+    let intact = place.run(&["store", "verify", path]).expect(0);
+    assert!(intact.stdout.contains(": 2 objects and ") && intact.stdout.contains(" 0 errors"), "{intact:#?}");
     assert_eq!(place.run(&["store", "dump", path]).expect(0).stdout, "1\t6\tjson\n2\t7\ttext\n");
     let some = place.run(&["store", "dump", path, "--json", "--prefix", "js"]).expect(0).stdout;
     assert_eq!(some, "{\"status\":\"OK\",\"key\":\"json\",\"value\":[1.50],\"version\":1}\n");
@@ -52,10 +52,10 @@ fn a_journal_is_shown_checked_and_dumped_and_not_changed() {
 
     fs::write(journal.join("incomplete"), "").expect("a file");
     let incomplete = place.run(&["store", "stat", path]).expect(0).stdout;
-    assert!(incomplete.contains("does not count"), "{incomplete}");
+    assert!(incomplete.contains("not usable"), "{incomplete}");
     let refused = place.run(&["store", "dump", path]).expect(1);
     assert!(refused.stderr.contains("does not have all objects"), "{refused:#?}");
-    fs::remove_file(journal.join("incomplete")).expect("it is there");
+    fs::remove_file(journal.join("incomplete")).expect("the marker file exists");
 
     // The first batch begins after a block of 4096 bytes.
     let log = journal.join("log-1");
@@ -63,12 +63,9 @@ fn a_journal_is_shown_checked_and_dumped_and_not_changed() {
     bytes[4100] ^= 1;
     fs::write(&log, bytes).expect("written");
     let damaged = place.run(&["store", "verify"]).expect(1);
-    assert!(
-        damaged.stdout.contains("log-1 is damaged: ") && damaged.stdout.contains(" 1 damaged places"),
-        "{damaged:#?}"
-    );
+    assert!(damaged.stdout.contains("log-1 is damaged: ") && damaged.stdout.contains(" 1 errors"), "{damaged:#?}");
     assert!(damaged.stderr.contains("repairs the rest from other servers"), "{damaged:#?}");
-    assert_eq!(damaged.stdout.matches(" 0 damaged places").count(), 2, "{damaged:#?}");
+    assert_eq!(damaged.stdout.matches(" 0 errors").count(), 2, "{damaged:#?}");
     assert!(place.run(&["store", "stat", path]).expect(0).stdout.contains("damaged: "));
     assert!(place.run(&["store", "dump", path]).expect(1).stderr.contains("star store salvage"));
 

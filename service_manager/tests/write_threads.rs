@@ -1,4 +1,4 @@
-//! Servers with two threads that write, as people manage them.
+//! `service_manager` with servers that have two write threads.
 
 mod support;
 
@@ -8,7 +8,7 @@ use support::{Place, Signal, eventually, is_running, kill, server_program};
 
 const KEYS: usize = 40;
 
-/// Calls `star` with the configuration of a place, and demands that all is well.
+/// Runs `star` with the test's configuration, asserts that it succeeds, and returns its stdout.
 fn star(place: &Place, args: &[&str]) -> String {
     let output = Command::new(server_program()).args(args).arg("--config").arg(place.config()).output();
     let output = output.expect("star can be started");
@@ -26,12 +26,12 @@ fn check(place: &Place, value: &str) {
 
 fn set_writers(place: &Place, writers: usize) {
     let text = std::fs::read_to_string(place.config()).expect("the configuration");
-    let text = text.split("[server]").next().expect("a beginning");
+    let text = text.split("[server]").next().expect("the text before the section");
     std::fs::write(place.config(), format!("{text}[server]\nwriters = {writers}\n")).expect("a file");
 }
 
 #[test]
-fn all_threads_of_a_server_start_stop_and_come_back_with_it() {
+fn all_write_threads_start_stop_and_restart_with_their_server() {
     let place = Place::new(3);
     set_writers(&place, 2);
     place.succeed(&["start", "objstore"]);
@@ -45,13 +45,13 @@ fn all_threads_of_a_server_start_stop_and_come_back_with_it() {
 
     let pids = place.pids();
     kill(Signal::KILL, pids[1]);
-    eventually("it has ended", || !is_running(pids[1]));
+    eventually("the server has exited", || !is_running(pids[1]));
     check(&place, "one");
     write(&place, "two");
     place.succeed(&["start", "objstore"]);
     check(&place, "two");
 
-    // After a full stop with fewer threads, nothing that the second ones had is missing.
+    // A restart with fewer threads keeps the objects of the removed threads.
     place.succeed(&["stop", "objstore"]);
     set_writers(&place, 1);
     place.succeed(&["start", "objstore"]);
