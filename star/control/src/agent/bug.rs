@@ -16,7 +16,7 @@ use crate::{
     view::{ClusterState, View},
 };
 
-/// See the module.
+/// A deliberate mistake in the agent. It has an effect only with the cargo feature `planted-bugs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// A lease that has run out once is taken for held all along: nobody reads the views first.
@@ -53,6 +53,26 @@ pub enum Bug {
     DamagedKeepsPlace,
     /// The last holders of a star are taken for servers that kept it in memory.
     LossUnguarded,
+}
+
+/// The bug that is planted in an agent, if any. Every check for a bug goes through this type.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Planted(Option<Bug>);
+
+impl Planted {
+    pub(super) fn new(bug: Option<Bug>) -> Self {
+        Self(bug)
+    }
+
+    /// Returns the planted bug. Without the feature `planted-bugs` this is a constant `None`, so the compiler removes the bugs.
+    pub(super) fn bug(self) -> Option<Bug> {
+        if cfg!(any(test, feature = "planted-bugs")) { self.0 } else { None }
+    }
+
+    /// Returns whether `bug` is planted: a constant `false` without the feature `planted-bugs`.
+    pub(super) fn has_bug(self, bug: Bug) -> bool {
+        self.bug() == Some(bug)
+    }
 }
 
 impl Bug {

@@ -87,7 +87,7 @@ impl Agent {
     }
 
     fn skips_views(&self) -> bool {
-        match self.bug {
+        match self.planted.bug() {
             Some(Bug::LeaseBeforeViews) => true,
             Some(Bug::LeaseRevived) => self.keeping.had_lease,
             _ => false,
@@ -105,7 +105,7 @@ impl Agent {
             Answer::Lease(false) => Ok(LeaseReply::Refused),
             Answer::Document(found) => {
                 let revision = found.as_ref().map_or(Revision::ABSENT, |found| found.revision);
-                let is_older = revision < known && self.bug != Some(Bug::OldStateFollowed);
+                let is_older = revision < known && !self.planted.has_bug(Bug::OldStateFollowed);
                 let went_back = || PlaneError::WentBack { key: CLUSTER_KEY.into(), known, found: revision };
                 let found = found.filter(|_| !is_older).ok_or_else(went_back)?;
                 self.accept(found).map(|()| LeaseReply::Done)

@@ -51,7 +51,7 @@ impl Agent {
         let state = found.state.map_err(AgentError::Forgot)?;
         let known = self.known().map(|(revision, state)| (revision, &**state));
         let follows_all =
-            self.bug == Some(Bug::OldStateFollowed) && known.is_none_or(|known| known.0 != found.revision);
+            self.planted.has_bug(Bug::OldStateFollowed) && known.is_none_or(|known| known.0 != found.revision);
         if !follows_all && !state.is_news(found.revision, known).map_err(AgentError::Forgot)? {
             return Ok(());
         }

@@ -171,7 +171,7 @@ impl Agent {
         let (state, alive) = (Arc::clone(state), self.alive(state, leases));
         let (next, is_last) = handed_over(&state, self.me.id, self.steps(now, word), &alive);
         let Some(next) = next else { return Some(is_last) };
-        let next = bug::meant(self.bug, &state, next);
+        let next = bug::meant(self.planted.bug(), &state, next);
         self.install(Purpose::HandOver(Asked::Set(Arc::clone(&next), is_last)), revision, &state, &next);
         None
     }

@@ -26,7 +26,7 @@ use star_core::{
 };
 
 pub use self::{bug::Bug, error::AgentError, leave::handed_over, register::check_knows};
-use self::{keep::Keeping, knowledge::Knowledge, leave::Leaving, register::Registering, tend::Tending};
+use self::{bug::Planted, keep::Keeping, knowledge::Knowledge, leave::Leaving, register::Registering, tend::Tending};
 use crate::{
     lease::{LeaseConfig, LeaseRequest, LeaseState},
     plan::{PlanConfig, ended_lives},
@@ -232,7 +232,7 @@ pub struct Agent {
     config: AgentConfig,
     store: StoreFacts,
     journal: Option<JournalFacts>,
-    bug: Option<Bug>,
+    planted: Planted,
     stage: Stage,
     knowledge: Knowledge,
     /// The calls that are not answered yet, by their numbers.
@@ -257,7 +257,7 @@ impl Agent {
             config,
             store: StoreFacts::default(),
             journal: None,
-            bug: None,
+            planted: Planted::default(),
             stage: Stage::Registers,
             knowledge: Knowledge::default(),
             calls: BTreeMap::new(),
@@ -280,9 +280,9 @@ impl Agent {
         self.journal = Some(journal);
     }
 
-    /// Makes a mistake on purpose, so that a test can show that it is noticed.
+    /// Plants a bug, so that a test can show that it is detected. It has an effect only with the cargo feature `planted-bugs`.
     pub fn plant(&mut self, bug: Option<Bug>) {
-        self.bug = bug;
+        self.planted = Planted::new(bug);
     }
 
     /// The latest state of the cluster that it has seen, and its revision; none before the server is registered.
@@ -370,10 +370,10 @@ impl Agent {
     fn install(&mut self, purpose: Purpose, expected: Revision, before: &ClusterState, after: &Arc<ClusterState>) {
         let by = (self.stage != Stage::Registers).then_some(self.me.id);
         let mut unleased = ended_lives(before, after, by);
-        if self.bug.is_some_and(Bug::ignores_leases) {
+        if self.planted.bug().is_some_and(Bug::ignores_leases) {
             unleased.clear();
         }
-        if self.bug == Some(Bug::OwnLeaseIgnored) {
+        if self.planted.has_bug(Bug::OwnLeaseIgnored) {
             unleased.retain(|name| *name != self.me.name);
         }
         self.ask(purpose, Call::Set { expected, after: Arc::clone(after), unleased }, None);
@@ -415,7 +415,7 @@ impl Agent {
 
     /// The servers that live, as far as their leases say.
     fn alive(&self, state: &ClusterState, leases: &[Lease]) -> BTreeSet<ServerId> {
-        match self.bug {
+        match self.planted.bug() {
             Some(bug) => bug.alive(state, leases, self.config.lease.ttl),
             None => crate::plan::alive(state, leases),
         }

@@ -81,7 +81,7 @@ impl Agent {
         } else if now >= self.registering.at {
             self.config.lease.check().map_err(AgentError::Mismatch)?;
             self.registering.at = NEVER;
-            let says = word.offers.is_some() && self.bug != Some(Bug::LivingNotAsked);
+            let says = word.offers.is_some() && !self.planted.has_bug(Bug::LivingNotAsked);
             self.me.lacks = says.then(BTreeSet::new);
             self.ask(Purpose::Register(Asked::Document), Call::Get, None);
         }
@@ -142,7 +142,7 @@ impl Agent {
     /// Refuses a control plane that knows less than the journal.
     fn check_follows_journal(&self, found: Option<&Found>) -> Result<(), AgentError> {
         let recalled = self.journal.as_ref().and_then(|journal| journal.cluster.as_ref());
-        let Some(recalled) = recalled.filter(|_| self.bug != Some(Bug::DocumentForgotten)) else { return Ok(()) };
+        let Some(recalled) = recalled.filter(|_| !self.planted.has_bug(Bug::DocumentForgotten)) else { return Ok(()) };
         match found.map(|found| found.state.as_ref()) {
             None => check_knows(None, recalled),
             Some(Ok(state)) => check_knows(Some(state), recalled),
@@ -174,7 +174,7 @@ impl Agent {
         let certain: BTreeSet<ServerId> = alive.iter().copied().filter(lives).collect();
         let logs = self.journal.as_ref().map(|journal| journal.logs.clone()).unwrap_or_default();
         self.check_not_diverged(&before.state, &logs)?;
-        let logs = match self.bug {
+        let logs = match self.planted.bug() {
             Some(bug) => bug.logs(logs),
             None => logs,
         };
@@ -193,7 +193,7 @@ impl Agent {
             Some((after, id)) => {
                 self.tending.patient_until =
                     self.registering.posted_at.unwrap_or(now) + self.config.lease.ttl * PATIENT_LEASES;
-                let after = match self.bug {
+                let after = match self.planted.bug() {
                     Some(bug) => bug.returned(&before.state, after, id),
                     None => after,
                 };
@@ -201,7 +201,8 @@ impl Agent {
             }
             None => registered(&before.state, &self.me, &alive),
         };
-        let after = bug::meant(self.bug, &before.state, with_held(&before.state, after, id, self.journal.as_ref()));
+        let after =
+            bug::meant(self.planted.bug(), &before.state, with_held(&before.state, after, id, self.journal.as_ref()));
         if before.revision != Revision::ABSENT && after == before.state {
             return self.is_registered(now, id, before.revision, after);
         }
@@ -273,7 +274,7 @@ impl Agent {
     fn goes_on(&self, state: &ClusterState) -> bool {
         let Some(journal) = self.journal.as_ref().filter(|journal| !journal.lacks_end) else { return false };
         let last = state.server_named(&self.me.name).map(|record| record.incarnation);
-        last.is_some_and(|last| journal.runs.contains(&last) || self.bug == Some(Bug::AnyJournalTrusted))
+        last.is_some_and(|last| journal.runs.contains(&last) || self.planted.has_bug(Bug::AnyJournalTrusted))
     }
 
     fn was_entered(

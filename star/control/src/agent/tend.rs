@@ -172,13 +172,13 @@ impl Agent {
                 gives_up.then(|| given_up(&state, self.config.plan.replicas, &alive)).flatten()
             })
             .or_else(|| {
-                let spared = newcomers.iter().filter(|_| self.bug != Some(Bug::NewcomerTakenOut));
+                let spared = newcomers.iter().filter(|_| !self.planted.has_bug(Bug::NewcomerTakenOut));
                 let lives = alive.iter().chain(spared).copied().collect();
                 plan(&state, &self.config.plan, &lives).filter(|_| !is_patient)
             });
         match next {
             Some(next) => {
-                let next = bug::meant(self.bug, &state, next);
+                let next = bug::meant(self.planted.bug(), &state, next);
                 self.install(Purpose::Tend(Asked::Set(Arc::clone(&next))), revision, &state, &next);
             }
             None => {
