@@ -16,7 +16,9 @@ pub mod reach;
 pub mod redis;
 mod task;
 
-pub use agent::{Agent, AgentConfig, AgentError, ControlEvent, StoreFacts, Word};
+#[doc(hidden)]
+pub use agent::ServerReport as Word;
+pub use agent::{Agent, AgentConfig, AgentError, ControlEvent, ServerReport, StoreFacts};
 pub use embedded::EmbeddedClient;
 pub use lease::{LeaseConfig, LeaseKeeper, LeaseRequests, LeaseState};
 pub use machine::Machine;
@@ -25,5 +27,7 @@ pub use plane::{Acquired, CasOutcome, ControlPlane, Lease, Plane, PlaneError, Re
 pub use reach::ReachKeeper;
 pub use redis::{RedisOptions, RedisPlane};
 pub use star_core::{document, view};
-pub use task::{AgentTask, WordFrom};
+#[doc(hidden)]
+pub use task::ReportChannels as WordFrom;
+pub use task::{AgentTask, ReportChannels};
 pub use view::{Claim, ClusterState, Offer, Past, Resumed, ServerRecord, Standing, View};

@@ -4,35 +4,38 @@
 //! installs it, which demands that nobody whose life in the views it ends holds a lease: see [`ended_lives`].
 //! The rules, with their table and the reasons, are in `DESIGN/planner.md`.
 
-mod compare;
-mod held;
 mod join;
 mod leave;
 mod left;
 mod moves;
-mod offered;
-mod permit;
 mod reach;
+mod recovery;
 mod register;
 mod resume;
-mod returned;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use compare::{diverged, needs_comparison, not_posted, posted};
-pub use held::{confirmed, with_held};
 pub use leave::{advanced, stopped};
 pub use left::{Left, awaited, given_up, left};
-pub use offered::offered;
+pub use recovery::{
+    compare_logs::{diverged_stars, needs_comparison, publish_logs, servers_yet_to_publish},
+    last_holders::{clear_last_holders, record_log_ends},
+    reports::record_offers,
+    restart::{register_restarted, register_restarted_with_logs, restore_dropped_fields, withdraw_claims},
+};
+#[doc(hidden)]
+pub use recovery::{
+    reports::record_offers as offered,
+    restart::{register_restarted as returned, restore_dropped_fields as said_again, withdraw_claims as withdrawn},
+};
 pub use register::{
     CannotRemove, SeenRenewed, can_do_without, has_unconfirmed_holder, marked, may_end_soon, registered, removed,
     reported,
 };
 pub use resume::chronicled;
-pub use returned::{returned, returned_with_logs, said_again, withdrawn};
 use star_core::ids::{Epoch, ServerId, StarId};
 
-use self::permit::Permit;
+use self::recovery::{last_holders::drop_stale_log_ends, permit::Permit};
 use crate::{
     plane::Lease,
     view::{ClusterState, ServerRecord, View},
@@ -123,7 +126,7 @@ pub fn plan(state: &ClusterState, wanted: &PlanConfig, alive: &BTreeSet<ServerId
     }
     (next != *state).then(|| {
         let mut next = chronicled(state, next);
-        held::forget_held(&mut next);
+        drop_stale_log_ends(&mut next);
         next
     })
 }
@@ -292,8 +295,6 @@ fn named(view: &View) -> impl Iterator<Item = ServerId> + '_ {
 mod cases;
 #[cfg(test)]
 mod full_stops;
-#[cfg(test)]
-mod journals;
 #[cfg(test)]
 mod settles;
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! Runs an [`Agent`] against a real control plane.
 //!
-//! It belongs on a thread of its own, away from the work of the server: a lease must not lapse because there is much to
-//! do.
+//! Run it on a thread of its own, so that a busy server does not lose its lease.
 
 use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
@@ -16,33 +15,33 @@ use tokio::{
 
 use crate::{
     agent::{
-        Agent, AgentConfig, AgentError, Answer, Call, ControlEvent, Effect, Found, Input, JournalFacts, StoreFacts,
-        Word,
+        Agent, AgentConfig, AgentError, Answer, Call, ControlEvent, Effect, Found, Input, JournalFacts, ServerReport,
+        StoreFacts,
     },
     document::CLUSTER_KEY,
     plane::{Acquired, ControlPlane, Renewed, Versioned},
     view::{ClusterState, Offer, ServerRecord},
 };
 
-/// Where a server says its word to its agent; see [`Word`].
+/// The channels on which a server sends the fields of its [`ServerReport`] to its agent.
 #[derive(Clone, Debug)]
-pub struct WordFrom {
-    /// See [`Word::ready`].
+pub struct ReportChannels {
+    /// The stars in which the server may take its next step: [`ServerReport::ready`].
     pub ready: watch::Receiver<Vec<(StarId, Epoch)>>,
-    /// See [`Word::cut`].
+    /// The unreachable servers: [`ServerReport::cut`].
     pub cut: watch::Receiver<BTreeMap<ServerId, Time>>,
-    /// See [`Word::disk_trouble`].
+    /// The start of a disk problem: [`ServerReport::disk_trouble`].
     pub disk_trouble: watch::Receiver<Option<Time>>,
-    /// See [`Word::settled`].
+    /// The stars whose work is finished and recorded: [`ServerReport::settled`].
     pub settled: Option<watch::Receiver<Vec<(StarId, Epoch)>>>,
-    /// See [`Word::leaves`].
+    /// The request to stop gracefully: [`ServerReport::leaves`].
     pub leave: watch::Receiver<bool>,
-    /// See [`Word::offers`].
+    /// The server's copies of stars without members: [`ServerReport::offers`].
     pub offers: watch::Receiver<Option<Vec<Offer>>>,
 }
 
-impl WordFrom {
-    /// Of a server that never says anything.
+impl ReportChannels {
+    /// Returns channels for a server that never reports anything.
     pub fn silent() -> Self {
         Self {
             ready: watch::channel(Vec::new()).1,
@@ -54,8 +53,8 @@ impl WordFrom {
         }
     }
 
-    fn word(&self) -> Word {
-        Word {
+    fn latest(&self) -> ServerReport {
+        ServerReport {
             ready: self.ready.borrow().clone(),
             cut: self.cut.borrow().clone(),
             disk_trouble: *self.disk_trouble.borrow(),
@@ -66,7 +65,7 @@ impl WordFrom {
     }
 }
 
-/// One server's agent at work.
+/// The task that drives one server's agent and executes its calls to the control plane.
 #[derive(Debug)]
 pub struct AgentTask<P> {
     plane: P,
@@ -74,55 +73,56 @@ pub struct AgentTask<P> {
     ttl: Duration,
     agent: Agent,
     events: UnboundedSender<ControlEvent>,
-    word: WordFrom,
+    report: ReportChannels,
 }
 
 impl<P: ControlPlane> AgentTask<P> {
-    /// See [`Agent::new`].
+    /// Creates the task for server `me`. [`Agent::new`] describes `me` and `config`.
     pub fn new(
         plane: P,
         me: ServerRecord,
         config: AgentConfig,
         events: UnboundedSender<ControlEvent>,
-        word: WordFrom,
+        report: ReportChannels,
     ) -> Self {
         let (name, ttl) = (me.name.as_str().into(), config.lease.ttl);
-        Self { plane, name, ttl, agent: Agent::new(me, config), events, word }
+        Self { plane, name, ttl, agent: Agent::new(me, config), events, report }
     }
 
-    /// The same, for a server with a store that others may rely on.
+    /// Describes the store of the server, if other servers may rely on it.
     #[must_use]
     pub fn with_store(mut self, store: StoreFacts) -> Self {
         self.agent.know_store(store);
         self
     }
 
-    /// The same, for a server that goes on from its journal.
+    /// Describes the journal from which the server recovers.
     #[must_use]
     pub fn with_journal(mut self, journal: JournalFacts) -> Self {
         self.agent.know_journal(journal);
         self
     }
 
-    /// Works until `stop` is ready, or until the server must stop.
+    /// Runs the agent until `stop` completes, or until the server must stop.
     ///
-    /// The server must have stopped to answer reads and to ack before `stop` is ready: the lease is given back then, and
-    /// from that moment others may go on without this server. Where the agent ends by itself, or is dropped, the lease
-    /// runs out instead.
+    /// The server must have stopped answering reads and sending acks before `stop` completes: the lease is then released, and from that
+    /// moment the other servers may continue without it. If the agent fails or is dropped, the lease expires instead.
     pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), AgentError> {
         tokio::pin!(stop);
-        let mut leave = self.word.leave.clone();
+        let mut leave = self.report.leave.clone();
         let (mut is_stopped, mut is_leaving) = (false, false);
-        // Ended with this future, like all that is waited for in it.
+        // Dropping this future aborts the calls in flight.
         let mut calls = JoinSet::new();
         let mut input = Input::Look;
         loop {
             let now = Clock.now();
-            for effect in self.agent.step(now, &self.word.word(), input) {
+            for effect in self.agent.step(now, &self.report.latest(), input) {
                 match effect {
-                    // A server that does not listen any more is stopping, and stops its agent in a moment.
+                    // A server that has closed the channel is stopping, and will stop its agent shortly.
                     Effect::Tell(event) => drop(self.events.send(event)),
-                    Effect::Ask { number, call, limit } => drop(calls.spawn(self.answer(number, call, limit))),
+                    Effect::Ask { number, call, limit } => {
+                        drop(calls.spawn(self.call_with_timeout(number, call, limit)))
+                    }
                     Effect::End(outcome) => return outcome,
                 }
             }
@@ -131,13 +131,13 @@ impl<P: ControlPlane> AgentTask<P> {
                 biased;
                 () = &mut stop, if !is_stopped => {
                     is_stopped = true;
-                    // None of them may take the lease again once it is given back.
+                    // No call in flight may acquire the lease again after it is released.
                     calls.abort_all();
                     Input::Stop
                 }
-                asked = leave.wait_for(|leave| *leave), if !is_leaving => {
-                    is_leaving = true; // Or nobody is left who could say so.
-                    drop(asked);
+                requested = leave.wait_for(|leave| *leave), if !is_leaving => {
+                    is_leaving = true; // Or the sender was dropped.
+                    drop(requested);
                     Input::Look
                 }
                 Some(answered) = calls.join_next() => match answered {
@@ -150,8 +150,8 @@ impl<P: ControlPlane> AgentTask<P> {
         }
     }
 
-    /// A call on its way.
-    fn answer(
+    /// Returns a future that executes a call within `limit`, and yields its number and result.
+    fn call_with_timeout(
         &self,
         number: u64,
         call: Call,
@@ -159,7 +159,7 @@ impl<P: ControlPlane> AgentTask<P> {
     ) -> impl Future<Output = (u64, Result<Answer, AgentError>)> + Send + 'static + use<P> {
         let (plane, name, ttl) = (self.plane.clone(), Arc::clone(&self.name), self.ttl);
         async move {
-            let answer = ask(&plane, &name, ttl, call);
+            let answer = execute(&plane, &name, ttl, call);
             let answer = match limit {
                 None => answer.await,
                 Some(limit) => tokio::time::timeout(limit, answer).await.unwrap_or(Err(AgentError::Slow(limit))),
@@ -169,10 +169,12 @@ impl<P: ControlPlane> AgentTask<P> {
     }
 }
 
-async fn ask<P: ControlPlane>(plane: &P, name: &str, ttl: Duration, call: Call) -> Result<Answer, AgentError> {
+async fn execute<P: ControlPlane>(plane: &P, name: &str, ttl: Duration, call: Call) -> Result<Answer, AgentError> {
     Ok(match call {
-        Call::Get => Answer::Document(plane.get(CLUSTER_KEY).await?.as_ref().map(found)),
-        Call::Changed(revision) => Answer::Document(Some(found(&plane.changed(CLUSTER_KEY, revision).await?))),
+        Call::Get => Answer::Document(plane.get(CLUSTER_KEY).await?.as_ref().map(decode_document)),
+        Call::Changed(revision) => {
+            Answer::Document(Some(decode_document(&plane.changed(CLUSTER_KEY, revision).await?)))
+        }
         Call::Set { expected, after, unleased } => {
             Answer::Set(plane.compare_and_set(CLUSTER_KEY, expected, after.encode(), &unleased).await?)
         }
@@ -186,6 +188,6 @@ async fn ask<P: ControlPlane>(plane: &P, name: &str, ttl: Duration, call: Call) 
     })
 }
 
-fn found(document: &Versioned) -> Found {
+fn decode_document(document: &Versioned) -> Found {
     Found { revision: document.revision, state: ClusterState::decode(&document.value).map(Arc::new) }
 }

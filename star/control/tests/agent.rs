@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use star_control::{
     AgentConfig, AgentError, AgentTask, CasOutcome, ClusterState, ControlEvent, ControlPlane, LeaseConfig, PlanConfig,
-    Revision, ServerRecord, WordFrom, document::CLUSTER_KEY,
+    ReportChannels, Revision, ServerRecord, document::CLUSTER_KEY,
 };
 use star_core::{Clock, Epoch, Incarnation, ServerId, Time};
 use support::{Backend, Host, Local, Redis, TTL_MAX, Tcp, TcpHost, local_plane, settle, tcp_plane};
@@ -51,7 +51,7 @@ impl Running {
     fn start<P: ControlPlane>(plane: P, me: ServerRecord, config: AgentConfig) -> Self {
         let (sender, events) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel();
-        let agent = AgentTask::new(plane, me, config, sender, WordFrom::silent());
+        let agent = AgentTask::new(plane, me, config, sender, ReportChannels::silent());
         let task = tokio::spawn(agent.run(async move {
             let _ = stopped.await;
         }));
@@ -380,7 +380,7 @@ async fn a_server_that_does_not_fit_the_cluster_is_told_why() {
     no_lease.lease.ttl = Duration::ZERO;
     for (wrong, expected) in [(other_stars, "6 stars"), (other_name, "\"another\""), (no_lease, "0ns")] {
         let (events, _kept) = mpsc::unbounded_channel();
-        let agent = AgentTask::new(plane.clone(), record("s2", 2), wrong, events, WordFrom::silent());
+        let agent = AgentTask::new(plane.clone(), record("s2", 2), wrong, events, ReportChannels::silent());
         let error = timeout(LATE, agent.run(std::future::pending())).await.expect("in time").expect_err(expected);
         assert!(matches!(error, AgentError::Mismatch(_)) && error.to_string().contains(expected), "{error}");
     }

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use star_control::{
     Acquired, AgentConfig, AgentTask, CasOutcome, ControlEvent, ControlPlane, EmbeddedClient, Lease, LeaseConfig,
-    PlanConfig, PlaneError, Renewed, Revision, ServerRecord, Versioned, WordFrom,
+    PlanConfig, PlaneError, Renewed, ReportChannels, Revision, ServerRecord, Versioned,
     embedded::{Carried, Carrier, CarryError, ClusterTimes},
 };
 use star_core::{Clock, Incarnation, ServerId};
@@ -78,8 +78,13 @@ async fn a_server_keeps_its_lease_while_the_plane_answers_late() {
     let plan = PlanConfig { stars: 1, initial_servers: 1, replicas: None, follow_alive: true };
     let (sender, mut events) = mpsc::unbounded_channel();
     let (stop, stopped) = oneshot::channel::<()>();
-    let agent =
-        AgentTask::new(plane, me, AgentConfig { cluster: "test".into(), plan, lease }, sender, WordFrom::silent());
+    let agent = AgentTask::new(
+        plane,
+        me,
+        AgentConfig { cluster: "test".into(), plan, lease },
+        sender,
+        ReportChannels::silent(),
+    );
     let task = tokio::spawn(agent.run(async move { drop(stopped.await) }));
     let until = async {
         loop {

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use star_control::{
     AgentConfig, AgentTask, ClusterState, ControlEvent, ControlPlane, EmbeddedClient, LeaseConfig, PlanConfig,
-    ServerRecord, Standing, View, WordFrom, document::CLUSTER_KEY,
+    ReportChannels, ServerRecord, Standing, View, document::CLUSTER_KEY,
 };
 use star_core::{Clock, Epoch, Incarnation, ServerId, StarId, Time};
 use support::{Host, local_plane};
@@ -47,7 +47,7 @@ impl Running {
             plan: PlanConfig { stars: 6, initial_servers: servers, replicas: None, follow_alive: true },
             lease: LeaseConfig { ttl: TTL, drift_margin: TTL / 10 },
         };
-        let word = WordFrom { ready: is_ready, cut: is_cut, leave: leaves, ..WordFrom::silent() };
+        let word = ReportChannels { ready: is_ready, cut: is_cut, leave: leaves, ..ReportChannels::silent() };
         let agent = AgentTask::new(plane, me, config, events, word);
         let agent = tokio::spawn(async move {
             agent.run(async { drop(stopped.await) }).await.expect("a clean end");

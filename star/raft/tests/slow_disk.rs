@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use star_control::{
-    AgentConfig, AgentTask, CasOutcome, ControlEvent, ControlPlane, LeaseConfig, PlanConfig, Revision, ServerRecord,
-    WordFrom, embedded::ClusterTimes,
+    AgentConfig, AgentTask, CasOutcome, ControlEvent, ControlPlane, LeaseConfig, PlanConfig, ReportChannels, Revision,
+    ServerRecord, embedded::ClusterTimes,
 };
 use star_core::{Clock, Incarnation, ServerId, Time};
 use star_raft::RaftTimes;
@@ -50,7 +50,7 @@ impl Server {
         let (sender, events) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel::<()>();
         let config = AgentConfig { cluster: "test".into(), plan, lease };
-        let agent = AgentTask::new(cluster.client_at(index, times), me, config, sender, WordFrom::silent());
+        let agent = AgentTask::new(cluster.client_at(index, times), me, config, sender, ReportChannels::silent());
         let task = tokio::spawn(async move {
             agent.run(async move { drop(stopped.await) }).await.expect("a clean end");
         });

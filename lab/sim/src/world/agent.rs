@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use star_control::{
     AgentConfig, AgentError, CasOutcome, ClusterState, ControlEvent, Revision, ServerRecord, StoreFacts, View,
-    agent::{Agent, Answer, Call, Effect, Found, Input, JournalFacts, Word},
+    agent::{Agent, Answer, Call, Effect, Found, Input, JournalFacts, ServerReport},
 };
 use star_core::{ids::ServerId, time::Time};
 
@@ -159,14 +159,14 @@ impl<S: Subject> World<S> {
     }
 
     /// What a server says to its agent.
-    fn word(&mut self, id: ServerId) -> Word {
+    fn word(&mut self, id: ServerId) -> ServerReport {
         let (now, lease) = (self.server_clock(id), self.settings.lease.ttl);
         let server = self.server(id);
-        let (Some(node), leaves) = (&server.node, server.stop.is_some()) else { return Word::default() };
+        let (Some(node), leaves) = (&server.node, server.stop.is_some()) else { return ServerReport::default() };
         let settled = if leaves { node.settled() } else { None };
-        let disk_trouble = server.pace.trouble(now, lease);
+        let disk_trouble = server.disk_latency.unhealthy_since(now, lease);
         let offers = node.offers();
-        Word { ready: node.may_advance(), cut: server.cut.clone(), disk_trouble, settled, leaves, offers }
+        ServerReport { ready: node.may_advance(), cut: server.cut.clone(), disk_trouble, settled, leaves, offers }
     }
 
     fn tell(&mut self, id: ServerId, event: ControlEvent) {
@@ -263,7 +263,7 @@ impl<S: Subject> World<S> {
         unleased: &[String],
     ) -> Result<CasOutcome, String> {
         let before = self.plane.document();
-        if self.lacks_comparison(by, &before.1, after) || self.leaves_only_unsynced(&before.1, after) {
+        if self.would_skip_comparison(by, &before.1, after) || self.leaves_only_unsynced(&before.1, after) {
             return Ok(CasOutcome::Conflict);
         }
         // What comes after a star went on with a store that lacks writes cannot be judged. So people mostly remove all stores

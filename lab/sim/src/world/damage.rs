@@ -1,7 +1,7 @@
-//! Disks that are damaged or not mounted when their server starts.
+//! Injects disk faults when a server starts: unreadable files, truncated logs, and disks that are not mounted.
 //!
-//! This damage is reversible: at the end of a run the operator puts the files back. So no write may be lost, whatever is damaged
-//! meanwhile, and no star may be reset. Only a log that is cut short stays so; another holder then has the complete one.
+//! The damage is reversible: at the end of a run the simulated operator restores the files. So no write may be lost, whatever is damaged
+//! meanwhile, and no star may be reset. Only a truncated log stays truncated; another holder then has the complete one.
 
 use star_control::{ClusterState, View};
 use star_core::ids::{Incarnation, Seq, ServerId, StarId};
@@ -9,21 +9,21 @@ use star_core::ids::{Incarnation, Seq, ServerId, StarId};
 use super::{World, disk::Disk, settings::ControlBug};
 use crate::subject::Subject;
 
-/// What is wrong with one server's disk, beside what the disk itself knows.
+/// The faults of one server's disk that [`Disk`] does not track.
 #[derive(Debug, Default)]
 pub(crate) struct DiskFaults {
-    /// The real disk while the server runs on an empty directory, and the incarnations that its journal knows.
+    /// The real disk while the server runs on an empty directory, and the incarnations recorded in its journal.
     unmounted: Option<(Disk, Vec<Incarnation>)>,
-    /// The log has lost its end without a trace, and the server has not registered since.
-    is_cut: bool,
+    /// Whether the log was truncated without a trace, and the server has not registered since.
+    is_truncated: bool,
     /// Whether the running server has started with damage.
     has_seen_damage: bool,
 }
 
 impl<S: Subject> World<S> {
-    /// A server is about to start. Perhaps its disk is damaged now, or mounted again.
+    /// Randomly damages the disk of a server that is about to start, or mounts it again.
     pub(super) fn damage_disk(&mut self, id: ServerId) {
-        // Only its journal tells a server that the control plane has lost its memory.
+        // A server needs its journal to detect that the control plane has lost its state.
         if !self.settings.damage || self.plane.has_lost_memory() {
             return;
         }
@@ -34,10 +34,10 @@ impl<S: Subject> World<S> {
             }
             return;
         }
-        // A server that may lack its end relies on the sound copy of another one.
-        let is_fragile = self.servers.iter().any(|server| server.faults.is_cut || server.disk.lacks_end());
+        // A server whose log tail may be missing relies on another server's intact copy.
+        let is_fragile = self.servers.iter().any(|server| server.faults.is_truncated || server.disk.lacks_end());
         let choice = if self.settings.only_cuts { 50 } else { self.fault_random.below(100) };
-        let can_cut = self.can_cut(id);
+        let can_truncate = self.can_truncate(id);
         let Self { servers, fault_random: random, settings, .. } = self;
         let server = &mut servers[usize::from(id.0)];
         let what = match choice {
@@ -51,9 +51,9 @@ impl<S: Subject> World<S> {
                 server.faults.unmounted = Some((std::mem::take(&mut server.disk), std::mem::take(&mut server.lineage)));
                 Some("its disk is not mounted")
             }
-            50..75 if can_cut => {
-                server.faults.is_cut = server.disk.cut_short(random);
-                server.faults.is_cut.then_some("its log is cut short")
+            50..75 if can_truncate => {
+                server.faults.is_truncated = server.disk.truncate_tail(random);
+                server.faults.is_truncated.then_some("its log is cut short")
             }
             75..85 => {
                 server.disk.reveal();
@@ -69,23 +69,23 @@ impl<S: Subject> World<S> {
         }
     }
 
-    /// Whether no disk has reversible damage.
-    pub(super) fn are_disks_sound(&self) -> bool {
+    /// Returns whether no disk has an injected fault of this module.
+    pub(super) fn are_disks_intact(&self) -> bool {
         self.servers.iter().all(|server| {
-            let DiskFaults { unmounted, is_cut, has_seen_damage } = &server.faults;
-            unmounted.is_none() && !is_cut && !has_seen_damage && !server.disk.hides_any()
+            let DiskFaults { unmounted, is_truncated, has_seen_damage } = &server.faults;
+            unmounted.is_none() && !is_truncated && !has_seen_damage && !server.disk.hides_any()
         })
     }
 
-    /// Whether another holder that keeps its place has the complete log of every star.
-    fn can_cut(&self, id: ServerId) -> bool {
+    /// Returns whether a server's log may be truncated: another holder that stays in the view has the complete log of every star.
+    fn can_truncate(&self, id: ServerId) -> bool {
         let is_exact = !self.settings.syncs_soon && self.settings.keeps_stores;
         let is_settled = self.plane.state().stars.iter().all(|view| view.leaving.is_empty());
         let is_spare = || self.is_held_by_others(id, |other| other.stop.is_none());
-        is_exact && is_settled && self.are_disks_sound() && !self.plane.is_leased(id, self.now) && is_spare()
+        is_exact && is_settled && self.are_disks_intact() && !self.plane.is_leased(id, self.now) && is_spare()
     }
 
-    /// Whether every star that this server holds has a copy at another server that `counts`.
+    /// Returns whether every star that this server holds has a copy on another server for which `counts` is true.
     fn is_held_by_others(&self, id: ServerId, counts: impl Fn(&super::Server<S>) -> bool) -> bool {
         let state = self.plane.state();
         let others = || self.servers.iter().enumerate().filter(|(at, other)| *at != usize::from(id.0) && counts(other));
@@ -93,18 +93,20 @@ impl<S: Subject> World<S> {
         held.all(|view| others().any(|(at, other)| other.is_copy(at, state, view)))
     }
 
-    /// Whether the directory under the mount point has nothing that is needed.
+    /// Returns whether the disk may be mounted: the directory under the mount point has nothing that is needed.
     fn can_mount(&self, id: ServerId) -> bool {
-        let has_place = |view: &View| view.is_member(id) || view.learners.contains(&id);
-        let is_settled = |view: &View| !has_place(view) || view.is_settled();
-        // A server that is registering may have seen this one run, and then gives up its place as a holder.
+        let is_in_view = |view: &View| view.is_member(id) || view.learners.contains(&id);
+        let is_settled = |view: &View| !is_in_view(view) || view.is_settled();
+        // A registering server may have seen this one running, and then gives up its role as a holder.
         let is_registering = |other: &super::Server<S>| other.node.is_some() && other.steward.state().is_none();
         let stays = |other: &super::Server<S>| other.stop.is_none() && !is_registering(other);
         // A log that it has published may turn out to be the longest, and the star then waits for it.
         let state = self.plane.state();
-        let post = state.server(id).and_then(|record| record.returning.as_ref());
-        let is_posted = |view: &View| view.is_member(id) && post.is_some_and(|post| post.logs.contains_key(&view.star));
-        state.stars.iter().all(|view| is_settled(view) && !is_posted(view)) && self.is_held_by_others(id, stays)
+        let published = state.server(id).and_then(|record| record.returning.as_ref());
+        let is_published = |view: &View| {
+            view.is_member(id) && published.is_some_and(|published| published.logs.contains_key(&view.star))
+        };
+        state.stars.iter().all(|view| is_settled(view) && !is_published(view)) && self.is_held_by_others(id, stays)
     }
 
     fn mount(&mut self, id: ServerId) {
@@ -116,7 +118,7 @@ impl<S: Subject> World<S> {
         }
     }
 
-    /// While a star is not served, the operator puts files back, mounts disks, and restarts those servers.
+    /// Acts as the operator while a star has no members: restores files, mounts disks, and restarts those servers.
     pub(super) fn restore_disks(&mut self) {
         if !self.settings.damage || !self.plane.state().stars.iter().any(View::is_lost) {
             return;
@@ -132,7 +134,8 @@ impl<S: Subject> World<S> {
         }
     }
 
-    /// Ends stopping servers that wait for another sound disk, which may never come. Running servers must hold all their stars.
+    /// Ends and restarts stopping servers that wait for another intact disk, which may never come. Running servers must hold all their
+    /// stars.
     pub(super) fn end_blocked_stops(&mut self) {
         for id in (0..self.settings.servers).map(ServerId) {
             let stays = |other: &super::Server<S>| other.node.is_some() && other.stop.is_none();
@@ -143,41 +146,49 @@ impl<S: Subject> World<S> {
         }
     }
 
-    /// Whether a write must wait, because a server with a cut log would register without the log of another holder. Real servers do
-    /// that after a timeout, and the guarantees name that limit.
-    pub(super) fn lacks_comparison(&mut self, by: ServerId, before: &ClusterState, after: &ClusterState) -> bool {
+    /// Returns whether a control-plane write must wait, because a server with a truncated log would register without another holder's
+    /// log. Real servers do that after a timeout, and the guarantees name that limit.
+    pub(super) fn would_skip_comparison(&mut self, by: ServerId, before: &ClusterState, after: &ClusterState) -> bool {
         let at = usize::from(by.0);
-        // The cut may come between a plan and its write. That plan must not leave the cut log as the only one.
-        let is_unposted = |id: ServerId| before.server(id).is_some_and(|server| server.returning.is_none());
-        let is_cut = |id: ServerId| id != by && self.servers[usize::from(id.0)].faults.is_cut && is_unposted(id);
-        let has_only_cut = |view: &View| view.holders().next().is_some() && view.holders().all(is_cut);
-        if before.stars.iter().zip(&after.stars).any(|(view, next)| has_only_cut(next) && !has_only_cut(view)) {
+        // The truncation may happen between a plan and its write. That plan must not leave the truncated log as the only one.
+        let is_unpublished = |id: ServerId| before.server(id).is_some_and(|server| server.returning.is_none());
+        let is_truncated =
+            |id: ServerId| id != by && self.servers[usize::from(id.0)].faults.is_truncated && is_unpublished(id);
+        let has_only_truncated = |view: &View| view.holders().next().is_some() && view.holders().all(is_truncated);
+        if before
+            .stars
+            .iter()
+            .zip(&after.stars)
+            .any(|(view, next)| has_only_truncated(next) && !has_only_truncated(view))
+        {
             return true;
         }
         // Any server may be the one that compares the logs.
-        let has_cut_post = |view: &View| view.holders().any(|id| self.servers[usize::from(id.0)].faults.is_cut);
+        let has_truncated_holder =
+            |view: &View| view.holders().any(|id| self.servers[usize::from(id.0)].faults.is_truncated);
         let misses =
             |state: &ClusterState, id, star| state.server(id).is_some_and(|one| one.missed.contains_key(&star));
         let is_skipped =
             |view: &View| view.holders().any(|id| misses(after, id, view.star) && !misses(before, id, view.star));
-        if before.stars.iter().any(|view| has_cut_post(view) && is_skipped(view)) {
+        if before.stars.iter().any(|view| has_truncated_holder(view) && is_skipped(view)) {
             return true;
         }
         let registers = before.server(by).map(|one| one.incarnation) != after.server(by).map(|one| one.incarnation);
         let is_compared = self.settings.control_bug == Some(ControlBug::LogsNotCompared)
-            && before.server(by).and_then(|one| one.returning.as_ref()).is_some_and(|post| post.is_compared);
-        if !self.servers[at].faults.is_cut || !registers || is_compared {
+            && before.server(by).and_then(|one| one.returning.as_ref()).is_some_and(|published| published.is_compared);
+        if !self.servers[at].faults.is_truncated || !registers || is_compared {
             return false;
         }
-        let has_posted = |id: ServerId| before.server(id).is_some_and(|server| server.returning.is_some());
+        let has_published = |id: ServerId| before.server(id).is_some_and(|server| server.returning.is_some());
         // It is the only holder once a comparison has found its log to be the longest.
-        let is_compared = |view: &View| view.holders().any(|id| id != by && has_posted(id)) || view.holders().eq([by]);
+        let is_compared =
+            |view: &View| view.holders().any(|id| id != by && has_published(id)) || view.holders().eq([by]);
         let mut views = before.stars.iter().zip(&after.stars);
         views.any(|(view, next)| next.holders().any(|id| id == by) && !is_compared(view))
     }
 
-    /// Whether a write would take out a star's last holder with a complete log, in favor of one that lost power with `sync = "soon"`.
-    /// That may lose the last writes, as the guarantees say. So it must not happen in a world in which nothing may be lost.
+    /// Returns whether a control-plane write would remove a star's last holder with a complete log, in favor of one that lost power with
+    /// `sync = "soon"`. That may lose the last writes, as the guarantees say. So it must not happen in a run that allows no loss.
     pub(super) fn leaves_only_unsynced(&self, before: &ClusterState, after: &ClusterState) -> bool {
         // A holder that has registered since its power failure has copied what it lacked.
         let is_complete = |id: ServerId| {
@@ -190,7 +201,7 @@ impl<S: Subject> World<S> {
         self.settings.keeps_stores && before.stars.iter().zip(&after.stars).any(loses_end)
     }
 
-    /// A write to the control plane is done. It must not have given up data without the operator's consent.
+    /// Checks that a completed control-plane write has not discarded data without the operator's consent.
     pub(super) fn check_consent(
         &mut self,
         by: ServerId,
@@ -199,7 +210,7 @@ impl<S: Subject> World<S> {
     ) -> Result<(), String> {
         let state = self.plane.state();
         let server = &mut self.servers[usize::from(by.0)];
-        server.faults.is_cut &= state.server(by).is_none_or(|record| record.incarnation != server.incarnation);
+        server.faults.is_truncated &= state.server(by).is_none_or(|record| record.incarnation != server.incarnation);
         if self.settings.sync.is_none() || has_consent || self.plane.has_lost_memory() {
             return Ok(());
         }

@@ -1,5 +1,7 @@
-//! A server's disk with its journal, byte by byte. What is written comes to rest with a sync, which takes time. A power failure
-//! leaves what was synced, and of what was written after that any blocks.
+//! Simulates a server's disk and the journal on it, byte by byte.
+//!
+//! Written data becomes durable with a sync, which takes time. A power failure keeps what was synced, and an arbitrary subset of the
+//! blocks that were written later.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,39 +14,39 @@ use star_objstore::journal::{Chain, read};
 use super::settings::DiskBug;
 use crate::random::Random;
 
-/// So many bytes are on disk together or not at all.
+/// The size of a block in bytes. A block is written atomically.
 const BLOCK: usize = 64;
 
-/// So many batches may wait for the next sync.
+/// The maximum number of acknowledged batches that wait for the next sync.
 const UNSYNCED_MAX: u32 = 5;
 
-/// See the module.
+/// A simulated disk with one server's journal.
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
     bytes: Vec<u8>,
-    /// What a power failure leaves for certain.
+    /// The number of bytes that are certain to survive a power failure.
     synced: usize,
     chain: Chain,
-    /// What was handed over and is not written yet, and the number of the last turn in it.
-    waiting: Vec<u8>,
-    waiting_for: Option<u64>,
+    /// The records that are queued but not yet written, and the number of their last turn.
+    queued: Vec<u8>,
+    queued_turn: Option<u64>,
     last_turn: u64,
     /// The last turn in the batch that is written and not synced.
     in_flight: Option<u64>,
     is_syncing: bool,
-    /// So many batches were acknowledged since the last sync, where that may be.
+    /// The number of batches acknowledged since the last sync, with `sync = "soon"`.
     unsynced: u32,
-    /// The machine has failed since, so the end may be missing, until the server has decided what comes of that: whether it has, in what
-    /// waits, and in what is written.
+    /// Whether the tail of the log may be missing after a power failure. Cleared once the server's decision about that is synced.
     lacks_end: bool,
-    settles: (bool, bool),
-    /// It takes nothing any more.
+    /// Whether the server's decision about the missing tail is in the queued records, and whether it is in the written ones.
+    tail_resolved: (bool, bool),
+    /// Whether the disk has stopped completing writes.
     hangs: bool,
     files: Files,
-    /// Snapshots that are being written, since their turns were synced; and those whose turns are not.
-    coming: Vec<(Snapshot, usize)>,
-    taken: Vec<Snapshot>,
-    /// See [`Self::take_finished`].
+    /// The snapshots that are being written, each with the batch of its turn; and those whose turns are not written yet.
+    snapshots_in_flight: Vec<(Snapshot, usize)>,
+    queued_snapshots: Vec<Snapshot>,
+    /// The stars whose requested snapshots have reached the disk, until [`Self::take_finished`].
     finished: Vec<StarId>,
     /// The last turn that is synced, and its batch.
     last_synced: Option<(u64, usize)>,
@@ -52,15 +54,15 @@ pub(crate) struct Disk {
     checkpoint: Option<(u64, Vec<u8>)>,
 }
 
-/// What a disk has beside the bytes of its log. Batches are counted from 0.
+/// A disk's state apart from the bytes of its log. Batches are numbered from 0.
 #[derive(Clone, Debug, Default)]
 struct Files {
     /// The latest snapshot of each star, and the batch in which its turn is.
     snapshots: BTreeMap<StarId, (Snapshot, usize)>,
     /// The batches before this one are deleted.
     freed: usize,
-    /// The first batch of the last run.
-    run_begins: usize,
+    /// The first batch of the latest incarnation.
+    incarnation_start: usize,
     /// The latest checkpoint, and the batch that it follows.
     checkpoint: Option<(usize, Vec<u8>)>,
     /// Batches that are permanently unreadable.
@@ -71,22 +73,22 @@ struct Files {
 }
 
 impl Disk {
-    /// Whether nothing was ever written.
+    /// Returns whether nothing was ever written.
     pub(crate) fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 
-    /// Whether a start is certain to find everything that was acknowledged.
-    pub(crate) fn is_sound(&self) -> bool {
+    /// Returns whether a restart is certain to find everything that was acknowledged.
+    pub(crate) fn is_intact(&self) -> bool {
         !self.lacks_end && self.files.lost.is_empty() && !self.hides_any()
     }
 
-    /// Whether the last writes may be missing.
+    /// Returns whether the last writes may be missing.
     pub(crate) fn lacks_end(&self) -> bool {
         self.lacks_end
     }
 
-    /// The snapshots and the log that a start finds; `None` stands for lost batches.
+    /// Returns the snapshots and the log that a starting server finds; `None` stands for lost batches.
     pub(crate) fn open(&mut self, bug: Option<DiskBug>, stars: u16) -> (Vec<Snapshot>, Vec<Option<Vec<u8>>>) {
         let found = read(&self.bytes, BLOCK, Chain::default())
             .or_else(|torn| read(&self.bytes[..torn.at], BLOCK, Chain::default()))
@@ -102,13 +104,13 @@ impl Disk {
         let freed = files.freed;
         files.lost.retain(|batch| *batch >= freed);
         files.hidden.retain(|batch| *batch >= freed);
-        files.run_begins = found.records.len();
+        files.incarnation_start = found.records.len();
         let mut log = Vec::from_iter((freed > 0).then_some(None));
         for (number, records) in found.records.iter().enumerate().skip(freed) {
             if !files.lost.contains(&number) && !files.hidden.contains(&number) {
                 log.push(Some(records.to_vec()));
             } else if bug == Some(DiskBug::DamageIgnored) {
-                // Snapshots that belong behind the damage would show it.
+                // Drop the snapshots too: those taken after the damaged batch would reveal the damage.
                 let (mut bytes, mut chain) = (Vec::new(), Chain::default());
                 found.records[..number].iter().for_each(|records| chain.append(records, BLOCK, &mut bytes));
                 *self = Self { bytes, ..Self::default() };
@@ -128,7 +130,7 @@ impl Disk {
         (snapshots, log)
     }
 
-    /// Takes a checkpoint. It counts once its turn is on disk as the last one of a batch.
+    /// Queues a checkpoint. It takes effect once its turn is on disk as the last turn of a batch.
     pub(crate) fn checkpoint(&mut self, turn: u64, records: Vec<u8>) {
         self.checkpoint = Some((turn, records));
         self.store_checkpoint();
@@ -142,86 +144,89 @@ impl Disk {
         }
     }
 
-    /// The stars whose requested snapshots have reached the disk.
+    /// Returns and clears the stars whose requested snapshots have reached the disk.
     pub(crate) fn take_finished(&mut self) -> Vec<StarId> {
         std::mem::take(&mut self.finished)
     }
 
-    /// Takes what turns have written, by their numbers, and snapshots that were taken in the last of them.
+    /// Queues the records of numbered turns, and the snapshots that were taken in the last of them.
     pub(crate) fn write(&mut self, turns: Vec<(u64, Vec<u8>)>, snapshots: Vec<Snapshot>) {
-        self.taken.extend(snapshots);
+        self.queued_snapshots.extend(snapshots);
         for (number, records) in turns {
-            self.waiting.extend(records);
-            self.waiting_for = Some(number);
+            self.queued.extend(records);
+            self.queued_turn = Some(number);
             self.last_turn = number;
         }
     }
 
-    /// The server has decided what comes of a journal that lacked its end: that is in what was written last.
-    pub(crate) fn settle(&mut self) {
-        self.settles.0 = true;
-        self.waiting_for.get_or_insert(self.last_turn);
+    /// Records that the records queued last contain the server's decision about a missing log tail.
+    pub(crate) fn resolve_missing_tail(&mut self) {
+        self.tail_resolved.0 = true;
+        self.queued_turn.get_or_insert(self.last_turn);
     }
 
-    /// Writes all that waits as one batch and begins to sync it, unless there is nothing, or a sync is under way.
+    /// Writes the queued records as one batch and starts to sync it. Returns false if there is nothing to sync, if a sync is already in
+    /// flight, or if the disk hangs.
     pub(crate) fn begin_sync(&mut self, bug: Option<DiskBug>) -> bool {
         if self.is_syncing || (self.hangs && bug != Some(DiskBug::FailedSyncBelieved)) {
             return false;
         }
         if self.in_flight.is_none() {
-            self.in_flight = self.waiting_for.take();
-            let records = std::mem::take(&mut self.waiting);
-            // After a sync that failed its pages are gone, whatever later ones say.
+            self.in_flight = self.queued_turn.take();
+            let records = std::mem::take(&mut self.queued);
+            // The pages of a failed sync are lost, even if later syncs report success.
             if self.in_flight.is_some() && !self.hangs {
                 let batch = self.chain.number() as usize;
-                self.coming.extend(self.taken.drain(..).map(|snapshot| (snapshot, batch)));
+                self.snapshots_in_flight.extend(self.queued_snapshots.drain(..).map(|snapshot| (snapshot, batch)));
                 self.chain.append(&records, BLOCK, &mut self.bytes);
-                self.settles.1 |= std::mem::take(&mut self.settles.0);
+                self.tail_resolved.1 |= std::mem::take(&mut self.tail_resolved.0);
             }
         }
         self.is_syncing = self.in_flight.is_some();
         self.is_syncing
     }
 
-    /// The sync under way is done, or only the write if it may be `late`; up to which turn everything may be acknowledged.
-    pub(crate) fn end_sync(&mut self, bug: Option<DiskBug>, late: bool) -> Option<u64> {
+    /// Completes the sync in flight, or possibly only its write if `ack_before_sync`. Returns the last turn that may be acknowledged.
+    pub(crate) fn end_sync(&mut self, bug: Option<DiskBug>, ack_before_sync: bool) -> Option<u64> {
         self.is_syncing = false;
         if self.hangs && bug != Some(DiskBug::FailedSyncBelieved) {
             return None;
         }
-        let is_awaited = self.coming.iter().any(|(snapshot, _)| snapshot.is_requested);
-        self.unsynced = if late && !is_awaited && self.unsynced < UNSYNCED_MAX { self.unsynced + 1 } else { 0 };
+        let is_awaited = self.snapshots_in_flight.iter().any(|(snapshot, _)| snapshot.is_requested);
+        self.unsynced =
+            if ack_before_sync && !is_awaited && self.unsynced < UNSYNCED_MAX { self.unsynced + 1 } else { 0 };
         if !self.hangs && self.unsynced == 0 {
-            self.lacks_end &= !std::mem::take(&mut self.settles.1);
+            self.lacks_end &= !std::mem::take(&mut self.tail_resolved.1);
             self.synced = self.bytes.len();
             let last = (self.chain.number() as usize).saturating_sub(1);
             self.last_synced = self.in_flight.map(|turn| (turn, last));
             self.store_checkpoint();
-            // They were written at the same time; one by one they are whole. A requested one takes a sync more.
-            if self.coming.first().is_some_and(|(snapshot, batch)| !snapshot.is_requested || *batch < last) {
-                let (snapshot, batch) = self.coming.remove(0);
+            // Snapshots are written concurrently and complete one at a time. A requested snapshot takes one more sync.
+            if self.snapshots_in_flight.first().is_some_and(|(snapshot, batch)| !snapshot.is_requested || *batch < last)
+            {
+                let (snapshot, batch) = self.snapshots_in_flight.remove(0);
                 self.finished.extend(snapshot.is_requested.then_some(snapshot.star));
                 self.files.hidden_snapshots.remove(&snapshot.star);
                 self.files.snapshots.insert(snapshot.star, (snapshot, batch));
             }
         }
         if is_awaited {
-            self.waiting_for.get_or_insert(self.last_turn);
+            self.queued_turn.get_or_insert(self.last_turn);
         }
         self.in_flight.take()
     }
 
-    /// From now on it takes nothing. False if that is so already.
+    /// Makes the disk hang. Returns false if it already hangs.
     pub(crate) fn hang(&mut self) -> bool {
         !std::mem::replace(&mut self.hangs, true)
     }
 
-    /// It works again.
+    /// Ends a hang.
     pub(crate) fn recover(&mut self) {
         (self.hangs, self.is_syncing) = (false, false);
     }
 
-    /// The power is gone. Of the batch that was being written each block may be there or not.
+    /// Simulates a power failure. Each unsynced block may or may not survive.
     pub(crate) fn lose_power(&mut self, random: &mut Random, syncs_soon: bool) {
         if self.hangs || random.chance(300_000) {
             self.bytes.truncate(self.synced);
@@ -238,7 +243,7 @@ impl Disk {
             Self { bytes, synced: self.synced, files: std::mem::take(&mut self.files), lacks_end, ..Self::default() };
     }
 
-    /// The server ends in order: it waits for its disk.
+    /// Simulates a graceful shutdown, which syncs everything.
     pub(crate) fn close(&mut self) {
         self.recover();
         while self.begin_sync(None) {
@@ -246,19 +251,19 @@ impl Disk {
         }
     }
 
-    /// The server is killed. What it has written stays.
+    /// Simulates a kill of the process: written data survives, queued data does not.
     pub(crate) fn close_abruptly(&mut self) {
         let (bytes, files) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.files));
         *self = Self { synced: bytes.len(), bytes, files, lacks_end: self.lacks_end, ..Self::default() };
     }
 
-    /// The batches that a start would read.
+    /// Returns the batches that a starting server would read.
     fn batches(&self) -> Range<usize> {
         self.files.freed
             ..read(&self.bytes[..self.synced], BLOCK, Chain::default()).map_or(0, |found| found.records.len())
     }
 
-    /// One batch becomes permanently unreadable.
+    /// Makes one batch permanently unreadable.
     pub(crate) fn corrupt(&mut self, random: &mut Random) {
         let batches = self.batches();
         if !batches.is_empty() {
@@ -266,7 +271,7 @@ impl Disk {
         }
     }
 
-    /// One batch, or all from some batch on, become unreadable until [`Self::reveal`]. False if there are none.
+    /// Makes one or more consecutive batches unreadable until [`Self::reveal`]. Returns false if there are none.
     pub(crate) fn hide_batches(&mut self, random: &mut Random) -> bool {
         let batches = self.batches();
         if batches.is_empty() {
@@ -280,7 +285,7 @@ impl Disk {
         true
     }
 
-    /// A star's snapshot becomes unreadable until [`Self::reveal`]. False if there is none.
+    /// Makes a star's snapshot unreadable until [`Self::reveal`]. Returns false if it has no readable snapshot.
     pub(crate) fn hide_snapshot(&mut self, star: StarId) -> bool {
         self.files.snapshots.contains_key(&star) && self.files.hidden_snapshots.insert(star)
     }
@@ -289,16 +294,18 @@ impl Disk {
         !self.files.hidden.is_empty() || !self.files.hidden_snapshots.is_empty()
     }
 
-    /// What was hidden can be read again.
+    /// Makes the hidden batches and snapshots readable again.
     pub(crate) fn reveal(&mut self) {
         self.files.hidden.clear();
         self.files.hidden_snapshots.clear();
     }
 
-    /// The last batches of the last run vanish without a trace, as if the directory was replaced by an older copy. False if none can.
-    pub(crate) fn cut_short(&mut self, random: &mut Random) -> bool {
+    /// Removes the last batches of the latest incarnation without a trace, as if the directory was replaced by an older copy. Returns
+    /// false if no batch can be removed.
+    pub(crate) fn truncate_tail(&mut self, random: &mut Random) -> bool {
         let Ok(found) = read(&self.bytes, BLOCK, Chain::default()) else { return false };
-        let needed = self.files.snapshots.values().map(|(_, batch)| *batch).fold(self.files.run_begins, usize::max) + 1;
+        let needed =
+            self.files.snapshots.values().map(|(_, batch)| *batch).fold(self.files.incarnation_start, usize::max) + 1;
         let spare = found.records.len().saturating_sub(needed).min(*random.pick(&[3, 30, 300]));
         if spare == 0 {
             return false;
@@ -310,7 +317,7 @@ impl Disk {
         true
     }
 
-    /// A copy of what is on it.
+    /// Returns a copy of the disk's contents.
     pub(crate) fn backup(&self) -> Self {
         Self { bytes: self.bytes.clone(), synced: self.synced, files: self.files.clone(), ..Self::default() }
     }

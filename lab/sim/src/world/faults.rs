@@ -1,6 +1,6 @@
 //! What breaks, and for how long. Every fault ends by itself; at the end of a run all are ended at once.
 
-use star_control::{ClusterState, Revision, View, agent::check_knows};
+use star_control::{ClusterState, Revision, View, agent::check_not_rolled_back};
 use star_core::ids::{Incarnation, ServerId, StarId};
 
 use super::{
@@ -99,7 +99,7 @@ impl<S: Subject> Server<S> {
     pub(crate) fn is_copy(&self, id: usize, state: &ClusterState, view: &View) -> bool {
         let id = ServerId(id as u16);
         // What is on disk is there whether the server runs or not.
-        let counts = !self.disk.is_empty() && self.disk.is_sound();
+        let counts = !self.disk.is_empty() && self.disk.is_intact();
         let is_there = self.node.is_some() || counts;
         let is_this = |life| life == self.incarnation || (counts && self.lineage.contains(&life));
         let lives = is_there && state.server(id).is_some_and(|one| is_this(one.incarnation));
@@ -208,7 +208,7 @@ impl<S: Subject> World<S> {
             }
             FaultKind::SlowDisk => {
                 let (lasts, slowed_by) = (lasts(10 * lease), lasts(4 * lease));
-                self.server(first).pace.slowed_by = slowed_by;
+                self.server(first).disk_latency.slowed_by = slowed_by;
                 Some((Some(Undo::FastDisk(first)), lasts))
             }
             FaultKind::LastCopyLost
@@ -243,7 +243,7 @@ impl<S: Subject> World<S> {
                 self.plane.cut_off[usize::from(server.0)] -= 1;
                 self.reach_control(server);
             }
-            Undo::FastDisk(server) => self.server(server).pace.recover(),
+            Undo::FastDisk(server) => self.server(server).disk_latency.recover(),
             Undo::Restart(server) if self.plane.has_lost_memory() && !self.knows_better(server) => {
                 let lasts = self.settings.lease.look_every().as_nanos() as u64;
                 self.plan_undo(Undo::Restart(server), lasts);
@@ -320,7 +320,7 @@ impl<S: Subject> World<S> {
 
     /// Whether a server comes back with all that it has, whatever happens to its process.
     fn is_kept_by_disk(&self, id: ServerId) -> bool {
-        self.settings.sync.is_some() && self.servers[usize::from(id.0)].disk.is_sound()
+        self.settings.sync.is_some() && self.servers[usize::from(id.0)].disk.is_intact()
     }
 
     /// Whether a server may begin to stop. Where no copy may be lost, others must have all that it has that do not stop
@@ -335,7 +335,7 @@ impl<S: Subject> World<S> {
 
     /// Whether every star has another whole copy at a server that runs, and has it when it starts again.
     pub(super) fn is_spare(&self, id: ServerId) -> bool {
-        self.have_all_but(id, |other| other.disk.is_sound())
+        self.have_all_but(id, |other| other.disk.is_intact())
     }
 
     /// Whether every star has a whole copy at a server other than this that runs and that counts.
@@ -374,7 +374,7 @@ impl<S: Subject> World<S> {
         // Where writes wait for their sync, a machine may only fail if others have all that its server has.
         let syncs_soon = self.settings.syncs_soon;
         let may_lose = self.settings.loses_copies && !self.settings.keeps_stores;
-        let may_fail = !syncs_soon || may_lose || (self.is_spare(id) && self.are_disks_sound());
+        let may_fail = !syncs_soon || may_lose || (self.is_spare(id) && self.are_disks_intact());
         let only_process = syncs_soon && !(may_fail && self.fault_random.chance(500_000));
         let server = &mut self.servers[usize::from(id.0)];
         let before = server.node.take();
@@ -457,7 +457,10 @@ impl<S: Subject> World<S> {
     fn knows_better(&self, id: ServerId) -> bool {
         let (revision, state) = self.plane.document();
         let shown = Some(&*state).filter(|_| revision != Revision::ABSENT);
-        self.servers[usize::from(id.0)].document.as_ref().is_some_and(|known| check_knows(shown, known).is_err())
+        self.servers[usize::from(id.0)]
+            .document
+            .as_ref()
+            .is_some_and(|known| check_not_rolled_back(shown, known).is_err())
     }
 
     /// A server that was gone starts again, without its memory.

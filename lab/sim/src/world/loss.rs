@@ -49,7 +49,7 @@ impl<S: Subject> World<S> {
         let state = self.plane.state();
         let is_on_sound_disk = |view: &View| {
             let mut servers = self.servers.iter().enumerate();
-            view.founded.0 == 0 || servers.any(|(at, one)| one.disk.is_sound() && one.is_copy(at, state, view))
+            view.founded.0 == 0 || servers.any(|(at, one)| one.disk.is_intact() && one.is_copy(at, state, view))
         };
         self.settings.loses_copies || self.settings.sync.is_none() || state.stars.iter().all(is_on_sound_disk)
     }

@@ -20,7 +20,7 @@ use super::{
     agent::Steward,
     damage::DiskFaults,
     disk::Disk,
-    pace::Pace,
+    disk_latency::DiskLatency,
     parcel::{Outgoing, Parcel, Sent, digest},
     plane::{server_name, server_record},
     settings::{MS, Settings},
@@ -45,7 +45,7 @@ pub(crate) struct Server<S: Subject> {
     /// Its journal, if servers have any.
     pub(crate) disk: Disk,
     pub(crate) faults: DiskFaults,
-    pub(crate) pace: Pace,
+    pub(crate) disk_latency: DiskLatency,
     /// An earlier copy of it.
     pub(crate) backup: Option<Disk>,
     /// The lives that its journal knows, the present one too.
@@ -116,7 +116,7 @@ impl<S: Subject> Server<S> {
             left: None,
             disk: Disk::default(),
             faults: DiskFaults::default(),
-            pace: Pace::default(),
+            disk_latency: DiskLatency::default(),
             backup: None,
             lineage: Vec::new(),
             begins: false,
@@ -238,8 +238,8 @@ impl<S: Subject> World<S> {
             if !server.inbox.iter().any(|arrival| matches!(arrival, Arrival::Control(_))) {
                 server.syncing_document = server.steward.state();
             }
-            let takes = server.turn_random.between(least, most) + server.pace.slowed_by;
-            server.pace.begin(server.clock(self.now));
+            let takes = server.turn_random.between(least, most) + server.disk_latency.slowed_by;
+            server.disk_latency.begin(server.clock(self.now));
             let (at, life) = (self.now + takes, server.life);
             self.queue.plan(at, Event::Synced { server: id, life });
         }
@@ -250,7 +250,7 @@ impl<S: Subject> World<S> {
         let (bug, lease, now) = (self.settings.disk_bug, self.settings.lease.ttl, self.now);
         let syncs_soon = self.settings.syncs_soon;
         let server = self.server(id);
-        server.pace.end(server.clock(now), lease);
+        server.disk_latency.end(server.clock(now), lease);
         let may_be_late = syncs_soon && !server.begins;
         if let (Some(batch), Some(node)) = (server.disk.end_sync(bug, may_be_late), &mut server.node) {
             node.now_synced(batch, &server.disk.take_finished());
@@ -318,7 +318,7 @@ impl<S: Subject> World<S> {
                 server.disk.checkpoint(turn, records);
             }
             if node.take_settled() {
-                server.disk.settle();
+                server.disk.resolve_missing_tail();
             }
         }
         self.dispatch(id, &mut effects)?;

@@ -1,4 +1,4 @@
-//! Mistakes of an agent that can be planted, to show that the checks find them; those of the protocol are `star_protocol::Bug`.
+//! Bugs that tests can plant in the agent, to show that the checks detect them. The protocol's bugs are `star_protocol::Bug`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,39 +19,39 @@ use crate::{
 /// A deliberate mistake in the agent. It has an effect only with the cargo feature `planted-bugs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// A lease that has run out once is taken for held all along: nobody reads the views first.
+    /// A lease that expired and was acquired again counts as held throughout: the agent does not read the views first.
     LeaseRevived,
-    /// Servers are taken out of views before their leases have run out.
+    /// Servers are removed from views before their leases have expired.
     EvictionBeforeLeaseEnd,
     /// A lease that was just acquired counts before the views are read.
     LeaseBeforeViews,
-    /// A member that should leave is taken out at once, without its word and with its lease in its hand.
+    /// A member that is asked to leave is removed at once, without its confirmation and while it holds its lease.
     LeaverTakenOut,
-    /// The agent follows whatever the control plane shows, also what is older than what it knows.
+    /// The agent accepts any state from the control plane, even one that is older than its own.
     OldStateFollowed,
-    /// What a server's store held when it started is still believed when the server is in the star's view again.
+    /// A server's claim about its store at startup is kept after the server is back in the star's view.
     ClaimKept,
-    /// Nobody asks a living server what it has of a star that has lost its members.
+    /// Running servers do not report their copies of a star that has lost its members.
     LivingNotAsked,
-    /// A server that starts again from its journal goes on in the epochs in which it was.
+    /// A server that restarts from its journal continues in its previous epochs.
     SameEpochAgain,
-    /// A server that starts again comes back while the lease of its run before may still be held.
+    /// A restarted server registers while its previous incarnation may still hold the lease.
     OwnLeaseIgnored,
-    /// A server that starts again still is to stop.
+    /// A restarted server keeps the standing `Stopping`.
     StoppingAgain,
-    /// A server that starts again follows an older state than its journal knows.
+    /// A restarted server accepts a cluster state that is older than the one in its journal.
     DocumentForgotten,
-    /// Every journal is taken for the latest of its server, an empty one, too.
+    /// Every journal counts as its server's latest, even an empty one.
     AnyJournalTrusted,
-    /// A server that is in no view of a star goes on with it if no holder is alive.
+    /// A restarted server that is not a member of a star makes itself the star's only member.
     StrangerRevives,
-    /// A server that has come back with its journal, and has no lease yet, is taken for dead.
+    /// A server that has restarted from its journal, and has no lease yet, is treated as dead.
     NewcomerTakenOut,
-    /// After a full stop, servers get their places back whatever the length of their logs.
+    /// After a full stop, servers keep their memberships regardless of the length of their logs.
     LogsNotCompared,
-    /// A server keeps its place in a star although its log of that star is damaged.
+    /// A server stays in a star's view although its log of that star is damaged.
     DamagedKeepsPlace,
-    /// The last holders of a star are taken for servers that kept it in memory.
+    /// The last holders of a star are treated as if they had kept it only in memory.
     LossUnguarded,
 }
 
@@ -76,7 +76,7 @@ impl Planted {
 }
 
 impl Bug {
-    /// All of them.
+    /// All bugs of the agent.
     pub const ALL: [Self; 17] = [
         Self::LogsNotCompared,
         Self::DamagedKeepsPlace,
@@ -107,8 +107,8 @@ impl Bug {
         crate::plan::alive(state, &leases)
     }
 
-    /// What is installed instead of `after`.
-    pub(super) fn spoilt(self, before: &ClusterState, mut after: ClusterState) -> ClusterState {
+    /// Returns the faulty state that this bug installs instead of `after`.
+    pub(super) fn corrupt_state(self, before: &ClusterState, mut after: ClusterState) -> ClusterState {
         match self {
             Self::LeaverTakenOut => {
                 for view in &mut after.stars {
@@ -119,9 +119,9 @@ impl Bug {
                 }
             }
             Self::ClaimKept => {
-                for (now, then) in after.servers.iter_mut().zip(&before.servers) {
-                    if now.incarnation == then.incarnation {
-                        now.claims.clone_from(&then.claims);
+                for (new, old) in after.servers.iter_mut().zip(&before.servers) {
+                    if new.incarnation == old.incarnation {
+                        new.claims.clone_from(&old.claims);
                     }
                 }
             }
@@ -131,8 +131,8 @@ impl Bug {
         after
     }
 
-    /// The logs that a restarted server reports instead of these.
-    pub(super) fn logs(self, mut logs: BTreeMap<StarId, Replayed>) -> BTreeMap<StarId, Replayed> {
+    /// Returns the logs that a restarted server with this bug reports instead of `logs`.
+    pub(super) fn corrupt_logs(self, mut logs: BTreeMap<StarId, Replayed>) -> BTreeMap<StarId, Replayed> {
         match self {
             Self::LogsNotCompared => logs.retain(|_, log| log.is_damaged()),
             Self::DamagedKeepsPlace => logs.retain(|_, log| !log.is_damaged()),
@@ -141,8 +141,8 @@ impl Bug {
         logs
     }
 
-    /// What is installed instead of `after`, in which a server is back from its journal.
-    pub(super) fn returned(self, before: &ClusterState, mut after: ClusterState, id: ServerId) -> ClusterState {
+    /// Returns the faulty state that this bug installs instead of `after`, in which server `id` has restarted from its journal.
+    pub(super) fn corrupt_restart(self, before: &ClusterState, mut after: ClusterState, id: ServerId) -> ClusterState {
         match self {
             Self::SameEpochAgain => after.stars.clone_from(&before.stars),
             Self::StoppingAgain => {
@@ -160,10 +160,10 @@ impl Bug {
     }
 }
 
-/// What is to be installed.
-pub(super) fn meant(bug: Option<Bug>, before: &ClusterState, after: ClusterState) -> Arc<ClusterState> {
+/// Returns the state to install: `after`, unless a planted bug corrupts it.
+pub(super) fn state_to_install(bug: Option<Bug>, before: &ClusterState, after: ClusterState) -> Arc<ClusterState> {
     Arc::new(match bug {
-        Some(bug) => bug.spoilt(before, after),
+        Some(bug) => bug.corrupt_state(before, after),
         None => after,
     })
 }

@@ -7,7 +7,7 @@ use star_core::{
     time::Time,
 };
 
-use super::{Agent, AgentError, Answer, Bug, Call, Purpose, Word, knowledge::Part};
+use super::{Agent, AgentError, Answer, Bug, Call, Purpose, ServerReport, knowledge::Part};
 use crate::{
     document::CLUSTER_KEY,
     lease::{LeaseConfig, LeaseDue, LeaseReply, LeaseRequest, LeaseRequests, LeaseState},
@@ -37,10 +37,10 @@ impl Keeping {
 }
 
 impl Agent {
-    pub(super) fn keep_lease(&mut self, now: Time, word: &Word) -> Result<(), AgentError> {
+    pub(super) fn keep_lease(&mut self, now: Time, report: &ServerReport) -> Result<(), AgentError> {
         let Keeping { requests, reluctance, at, .. } = &mut self.keeping;
         if let Some((_, state)) = self.knowledge.known()
-            && reluctance.is_overdue(now, &self.config.lease, state, self.me.id, &word.ready)
+            && reluctance.is_overdue(now, &self.config.lease, state, self.me.id, &report.ready)
         {
             // It runs out by itself, at the plane and, a little earlier, here; whatever is answered still.
             requests.forget();
@@ -110,7 +110,7 @@ impl Agent {
                 let found = found.filter(|_| !is_older).ok_or_else(went_back)?;
                 self.accept(found).map(|()| LeaseReply::Done)
             }
-            _ => Err(AgentError::off_topic()),
+            _ => Err(AgentError::unexpected_answer()),
         });
         let (reply, outcome) = match reply {
             Ok(reply) => (reply, Ok(())),

@@ -109,7 +109,7 @@ impl Knowledge {
                 self.fine(part);
                 Ok(true)
             }
-            Err(error) if error.is_final() => Err(error),
+            Err(error) if error.is_fatal() => Err(error),
             Err(error) => {
                 self.trouble(part, &error);
                 Ok(false)
@@ -129,7 +129,7 @@ impl Knowledge {
     /// another one, because people must be told to act, or no more. A Redis that was away and comes back without what it
     /// knew is both, one after the other.
     pub(super) fn trouble(&mut self, part: Part, error: &AgentError) {
-        let trouble = if error.passes() { Trouble::Unanswered } else { Trouble::Unusable };
+        let trouble = if error.is_transient() { Trouble::Unanswered } else { Trouble::Unusable };
         if self.troubled.insert(part, trouble) != Some(trouble) {
             tracing::warn!(?part, %error, "the control plane cannot be used");
         }

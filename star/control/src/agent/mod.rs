@@ -4,12 +4,12 @@
 //! Pure: time and what the server says are arguments, and what the control plane is asked comes out as effects. Servers run
 //! it by [`crate::AgentTask`], and the simulator in its own world.
 
-mod awaiting;
+mod blocked_stars;
 mod bug;
 mod error;
+mod handover;
 mod keep;
 mod knowledge;
-mod leave;
 mod register;
 mod tend;
 
@@ -25,8 +25,14 @@ use star_core::{
     view::Replayed,
 };
 
-pub use self::{bug::Bug, error::AgentError, leave::handed_over, register::check_knows};
-use self::{bug::Planted, keep::Keeping, knowledge::Knowledge, leave::Leaving, register::Registering, tend::Tending};
+#[doc(hidden)]
+pub use self::{
+    ServerReport as Word, handover::next_handover_step as handed_over, register::check_not_rolled_back as check_knows,
+};
+pub use self::{bug::Bug, error::AgentError, handover::next_handover_step, register::check_not_rolled_back};
+use self::{
+    bug::Planted, handover::Handover, keep::Keeping, knowledge::Knowledge, register::Registration, tend::Tending,
+};
 use crate::{
     lease::{LeaseConfig, LeaseRequest, LeaseState},
     plan::{PlanConfig, ended_lives},
@@ -56,7 +62,7 @@ pub enum ControlEvent {
     Answers,
     /// Which stars wait for servers that have ended, and what to do; `None`: none does any more.
     Awaited(Option<String>),
-    /// What the server had was handed over, or cannot be in time: it may end now. Once, after [`Word::leaves`].
+    /// What the server had was handed over, or cannot be in time: it may end now. Once, after [`ServerReport::leaves`].
     Left {
         /// The control plane has just confirmed that other living servers hold all objects. Only then may the store go.
         others_hold_all: bool,
@@ -65,7 +71,7 @@ pub enum ControlEvent {
 
 /// What a server says to its agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Word {
+pub struct ServerReport {
     /// The stars in which the server may take its next step, in their epochs; see [`crate::plan::advanced`].
     pub ready: Vec<(StarId, Epoch)>,
     /// The servers that it cannot reach, and since when.
@@ -202,12 +208,12 @@ pub struct Found {
 /// What a call was for.
 #[derive(Debug)]
 enum Purpose {
-    Register(register::Asked),
+    Register(register::Pending),
     FollowViews,
     /// The request's number, and the revision that was known when it went out.
     Lease(u64, LeaseRequest, Revision),
     Tend(tend::Asked),
-    HandOver(leave::Asked),
+    HandOver(handover::Pending),
     Release,
 }
 
@@ -238,12 +244,12 @@ pub struct Agent {
     /// The calls that are not answered yet, by their numbers.
     calls: BTreeMap<u64, Purpose>,
     last_call: u64,
-    registering: Registering,
+    registration: Registration,
     keeping: Keeping,
     /// When it asks for changes of the views again.
     follow_at: Time,
     tending: Tending,
-    leaving: Leaving,
+    handover: Handover,
 }
 
 impl Agent {
@@ -262,11 +268,11 @@ impl Agent {
             knowledge: Knowledge::default(),
             calls: BTreeMap::new(),
             last_call: 0,
-            registering: Registering::default(),
+            registration: Registration::default(),
             keeping: Keeping::new(lease),
             follow_at: Time::ZERO,
             tending: Tending::new(lease),
-            leaving: Leaving::No,
+            handover: Handover::NotStarted,
         }
     }
 
@@ -290,18 +296,18 @@ impl Agent {
         self.knowledge.known()
     }
 
-    /// Something happens. `word`: what the server says at `now`, on the server's own clock.
-    pub fn step(&mut self, now: Time, word: &Word, input: Input) -> Vec<Effect> {
+    /// Something happens. `report`: what the server says at `now`, on the server's own clock.
+    pub fn step(&mut self, now: Time, report: &ServerReport, input: Input) -> Vec<Effect> {
         let outcome = match input {
             _ if self.stage == Stage::Ended => return Vec::new(),
             Input::Look => Ok(()),
-            Input::Answer(number, answer) => self.take(now, word, number, answer),
+            Input::Answer(number, answer) => self.take(now, report, number, answer),
             Input::Stop => {
                 self.stop();
                 Ok(())
             }
         };
-        if let Err(error) = outcome.and_then(|()| self.go_on(now, word)) {
+        if let Err(error) = outcome.and_then(|()| self.go_on(now, report)) {
             self.end(Err(error));
         }
         std::mem::take(&mut self.knowledge.effects)
@@ -310,23 +316,23 @@ impl Agent {
     /// When it wants to be asked again, if no answer comes before.
     pub fn next_look(&self) -> Time {
         match self.stage {
-            Stage::Registers => self.registering.at,
-            Stage::Works => self.keeping.at.min(self.follow_at).min(self.tending.at).min(self.leaving.next_look()),
+            Stage::Registers => self.registration.at,
+            Stage::Works => self.keeping.at.min(self.follow_at).min(self.tending.at).min(self.handover.next_tick()),
             Stage::Rests | Stage::GivesLeaseBack | Stage::Ended => NEVER,
         }
     }
 
-    fn go_on(&mut self, now: Time, word: &Word) -> Result<(), AgentError> {
+    fn go_on(&mut self, now: Time, report: &ServerReport) -> Result<(), AgentError> {
         match self.stage {
-            Stage::Registers => self.register(now, word),
+            Stage::Registers => self.register(now, report),
             Stage::Works => {
                 if now >= self.follow_at {
                     self.follow_at = NEVER;
                     self.ask(Purpose::FollowViews, Call::Changed(self.knowledge.revision()), None);
                 }
-                self.keep_lease(now, word)?;
-                self.tend_views(now, word);
-                self.leave_in_order(now, word);
+                self.keep_lease(now, report)?;
+                self.tend_views(now, report);
+                self.drive_handover(now, report);
                 Ok(())
             }
             Stage::Rests | Stage::GivesLeaseBack | Stage::Ended => Ok(()),
@@ -336,17 +342,17 @@ impl Agent {
     fn take(
         &mut self,
         now: Time,
-        word: &Word,
+        report: &ServerReport,
         number: u64,
         answer: Result<Answer, AgentError>,
     ) -> Result<(), AgentError> {
         match self.calls.remove(&number) {
-            Some(Purpose::Register(asked)) => self.take_for_registration(now, asked, answer),
+            Some(Purpose::Register(asked)) => self.on_registration_answer(now, asked, answer),
             Some(Purpose::FollowViews) => self.take_views(now, answer),
             Some(Purpose::Lease(number, what, known)) => self.take_for_lease(now, (number, what, known), answer),
-            Some(Purpose::Tend(asked)) => self.take_for_views(now, word, asked, answer),
+            Some(Purpose::Tend(asked)) => self.take_for_views(now, report, asked, answer),
             Some(Purpose::HandOver(asked)) => {
-                self.take_for_leaving(now, word, asked, answer);
+                self.on_handover_answer(now, report, asked, answer);
                 Ok(())
             }
             Some(Purpose::Release) => {
@@ -387,7 +393,7 @@ impl Agent {
     fn take_views(&mut self, now: Time, answer: Result<Answer, AgentError>) -> Result<(), AgentError> {
         let accepted = answer.and_then(|answer| match answer {
             Answer::Document(Some(found)) => self.accept(found),
-            _ => Err(AgentError::off_topic()),
+            _ => Err(AgentError::unexpected_answer()),
         });
         let is_fine = self.knowledge.judge(knowledge::Part::Views, accepted)?;
         self.follow_at = if is_fine { now } else { now + self.config.lease.look_every() };
@@ -425,13 +431,13 @@ impl Agent {
 fn leases(answer: Result<Answer, AgentError>) -> Result<Vec<Lease>, AgentError> {
     match answer? {
         Answer::Leases(leases) => Ok(leases),
-        _ => Err(AgentError::off_topic()),
+        _ => Err(AgentError::unexpected_answer()),
     }
 }
 
 fn outcome(answer: Result<Answer, AgentError>) -> Result<CasOutcome, AgentError> {
     match answer? {
         Answer::Set(outcome) => Ok(outcome),
-        _ => Err(AgentError::off_topic()),
+        _ => Err(AgentError::unexpected_answer()),
     }
 }

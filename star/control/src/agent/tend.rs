@@ -12,12 +12,15 @@ use star_core::{
 };
 
 use super::{
-    Agent, AgentError, Answer, Bug, Call, ControlEvent, NEVER, Purpose, Word, awaiting::Awaiting, bug, knowledge::Part,
-    leases, outcome,
+    Agent, AgentError, Answer, Bug, Call, ControlEvent, NEVER, Purpose, ServerReport, blocked_stars::BlockedStars, bug,
+    knowledge::Part, leases, outcome,
 };
 use crate::{
     lease::LeaseConfig,
-    plan::{advanced, can_do_without, confirmed, given_up, offered, plan, reported, said_again, withdrawn},
+    plan::{
+        advanced, can_do_without, clear_last_holders, given_up, plan, record_offers, reported, restore_dropped_fields,
+        withdraw_claims,
+    },
     plane::{CasOutcome, Lease, Revision},
     reach::ReachKeeper,
     view::{ClusterState, ServerRecord, Standing},
@@ -27,10 +30,10 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct Tending {
     reach: ReachKeeper,
-    awaiting: Awaiting,
+    blocked: BlockedStars,
     calm: Option<Calm>,
     /// Until when others are given time to come back.
-    pub(super) patient_until: Time,
+    pub(super) grace_until: Time,
     /// From when on a lease is of a server that lives: before, it may be of one that had just ended when this one came.
     pub(super) knows_others_at: Time,
     /// The lives of the servers, and since when this one knows of each that began meanwhile.
@@ -51,9 +54,9 @@ impl Tending {
     pub(super) fn new(lease: LeaseConfig) -> Self {
         Self {
             reach: ReachKeeper::new(lease),
-            awaiting: Awaiting::default(),
+            blocked: BlockedStars::default(),
             calm: None,
-            patient_until: Time::ZERO,
+            grace_until: Time::ZERO,
             knows_others_at: NEVER,
             lives: BTreeMap::new(),
             at: NEVER,
@@ -79,14 +82,14 @@ impl Tending {
     }
 
     /// Whether the last look showed that all is well, and nothing has changed here since.
-    fn is_calm(&self, now: Time, revision: Revision, word: &Word) -> bool {
+    fn is_calm(&self, now: Time, revision: Revision, report: &ServerReport) -> bool {
         self.calm.as_ref().is_some_and(|calm| {
             now < calm.until
                 && revision == calm.revision
-                && word.ready == calm.ready
-                && word.cut.is_empty()
-                && word.disk_trouble.is_none()
-                && word.offers.as_ref().is_none_or(Vec::is_empty)
+                && report.ready == calm.ready
+                && report.cut.is_empty()
+                && report.disk_trouble.is_none()
+                && report.offers.as_ref().is_none_or(Vec::is_empty)
                 && self.reach.is_calm()
         })
     }
@@ -95,11 +98,11 @@ impl Tending {
 impl Agent {
     /// Looks at the views again and again: soon, or as long as all is well when the first lease could be over. So servers
     /// with nothing to do do not ask the plane ten times as often.
-    pub(super) fn tend_views(&mut self, now: Time, word: &Word) {
+    pub(super) fn tend_views(&mut self, now: Time, report: &ServerReport) {
         if now < self.tending.at {
             return;
         }
-        if !self.tending.is_calm(now, self.knowledge.revision(), word) {
+        if !self.tending.is_calm(now, self.knowledge.revision(), report) {
             self.tending.calm = None;
             // Who may not count on its own view of the world does not change that of others.
             if self.knowledge.holds_lease(now) {
@@ -119,12 +122,12 @@ impl Agent {
     pub(super) fn take_for_views(
         &mut self,
         now: Time,
-        word: &Word,
+        report: &ServerReport,
         asked: Asked,
         answer: Result<Answer, AgentError>,
     ) -> Result<(), AgentError> {
         let outcome = match asked {
-            Asked::Leases(at) => leases(answer).map(|leases| self.propose(now, word, at, &leases)),
+            Asked::Leases(at) => leases(answer).map(|leases| self.propose(now, report, at, &leases)),
             Asked::Set(after) => match outcome(answer) {
                 Ok(CasOutcome::Done(revision)) => {
                     tracing::info!(%revision, "new views installed");
@@ -143,32 +146,33 @@ impl Agent {
     }
 
     /// Looks whether the views are as they should be, and installs what is missing.
-    fn propose(&mut self, now: Time, word: &Word, asked: Time, leases: &[Lease]) {
+    fn propose(&mut self, now: Time, report: &ServerReport, asked: Time, leases: &[Lease]) {
         let Some((revision, state)) = self.knowledge.known() else { return };
         let (me, state, alive) = (self.me.id, Arc::clone(state), self.alive(state, leases));
         let has_journal = self.journal.is_some() || (self.me.journals && state.relies_on_journals());
         let may_withdraw = has_journal && now >= self.tending.knows_others_at;
         let newcomers = self.tending.newcomers(now, &state, self.config.lease.ttl);
-        let steps = self.steps(now, word);
-        let Tending { reach, awaiting, patient_until, .. } = &mut self.tending;
-        if awaiting.look(now, self.config.lease.ttl, &state, &alive) {
-            self.knowledge.tell(ControlEvent::Awaited(awaiting.told.clone()));
+        let steps = self.ready_stars(now, report);
+        let Tending { reach, blocked, grace_until, .. } = &mut self.tending;
+        if blocked.update(now, self.config.lease.ttl, &state, &alive) {
+            self.knowledge.tell(ControlEvent::Awaited(blocked.message.clone()));
         }
-        let cut = word.cut.iter().map(|(id, since)| (*id, *since)).chain(word.disk_trouble.map(|since| (me, since)));
+        let cut =
+            report.cut.iter().map(|(id, since)| (*id, *since)).chain(report.disk_trouble.map(|since| (me, since)));
         let mut unreachable = reach.say(now, &cut.collect(), &alive).clone();
         if !can_do_without(&state, me, &alive) {
             unreachable.remove(&me);
         }
         // After a full stop the others come back, too. Nobody is taken out before.
-        let is_patient = now < *patient_until && !are_all_there(&state, &alive);
-        let next = said_again(&state, &self.me)
-            .or_else(|| confirmed(&state, &alive))
-            .or_else(|| offered(&state, me, word.offers.as_deref()?))
+        let is_patient = now < *grace_until && !are_all_there(&state, &alive);
+        let next = restore_dropped_fields(&state, &self.me)
+            .or_else(|| clear_last_holders(&state, &alive))
+            .or_else(|| record_offers(&state, me, report.offers.as_deref()?))
             .or_else(|| advanced(&state, me, steps, &alive))
             .or_else(|| reported(&state, me, &unreachable))
-            .or_else(|| may_withdraw.then(|| withdrawn(&state, me, &alive)).flatten())
+            .or_else(|| may_withdraw.then(|| withdraw_claims(&state, me, &alive)).flatten())
             .or_else(|| {
-                let gives_up = self.store.lose_objects && awaiting.is_in_vain(now, &self.config.lease);
+                let gives_up = self.store.lose_objects && blocked.has_timed_out(now, &self.config.lease);
                 gives_up.then(|| given_up(&state, self.config.plan.replicas, &alive)).flatten()
             })
             .or_else(|| {
@@ -178,12 +182,12 @@ impl Agent {
             });
         match next {
             Some(next) => {
-                let next = bug::meant(self.planted.bug(), &state, next);
+                let next = bug::state_to_install(self.planted.bug(), &state, next);
                 self.install(Purpose::Tend(Asked::Set(Arc::clone(&next))), revision, &state, &next);
             }
             None => {
                 let until = Calm::until(&state, &alive, leases, asked);
-                self.tending.calm = until.map(|until| Calm { revision, ready: word.ready.clone(), until });
+                self.tending.calm = until.map(|until| Calm { revision, ready: report.ready.clone(), until });
             }
         }
     }

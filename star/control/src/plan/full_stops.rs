@@ -7,7 +7,7 @@ use star_core::{
     note::cluster_mark,
 };
 
-use super::{Left, PlanConfig, awaited, given_up, left, offered, plan, registered, removed};
+use super::{Left, PlanConfig, awaited, given_up, left, plan, record_offers, registered, removed};
 use crate::view::{Claim, ClusterState, Offer, Past, ServerRecord, View};
 
 fn ids(of: impl IntoIterator<Item = u16>) -> BTreeSet<ServerId> {
@@ -117,14 +117,18 @@ fn a_living_server_says_what_it_has_of_a_star_that_lost_its_members() {
     assert_eq!(awaited(&state, 0, &all), ids([2]));
     let offer = |epoch, claim| Offer { star: StarId(0), epoch, claim };
     let has_more = busy(&state, 5, 21);
-    assert_eq!(offered(&state, ServerId(2), &[offer(Epoch(6), Some(has_more))]), None, "the view has changed since");
+    assert_eq!(
+        record_offers(&state, ServerId(2), &[offer(Epoch(6), Some(has_more))]),
+        None,
+        "the view has changed since"
+    );
     let epoch = state.stars[0].epoch;
-    let told = offered(&state, ServerId(2), &[offer(epoch, Some(has_more))]).expect("it is waited for");
-    assert_eq!(offered(&told, ServerId(2), &[offer(epoch, Some(has_more))]), None, "once is enough");
+    let told = record_offers(&state, ServerId(2), &[offer(epoch, Some(has_more))]).expect("it is waited for");
+    assert_eq!(record_offers(&told, ServerId(2), &[offer(epoch, Some(has_more))]), None, "once is enough");
     let next = plan(&told, &wanted(), &all).expect("a view");
     assert_eq!((next.stars[0].leader, next.stars[0].resumed.map(|from| from.seq)), (ServerId(2), Some(Seq(21))));
     // If it has nothing, the others go on.
-    let told = offered(&state, ServerId(2), &[offer(epoch, None)]).expect("it is waited for");
+    let told = record_offers(&state, ServerId(2), &[offer(epoch, None)]).expect("it is waited for");
     assert_eq!(told.servers[2].lacks, Some(BTreeSet::from([StarId(0)])));
     let next = plan(&told, &wanted(), &all).expect("a view");
     assert_eq!(next.stars[0].resumed.map(|from| from.seq), Some(Seq(20)));

@@ -6,7 +6,7 @@
 //!
 //! The holders of the last view are not always the last ones. A server that was killed before it took over that view has committed
 //! nothing in it. Those who were taken out with that view may then have committed more, so the star waits for them too.
-//! Those of them that live say what they have ([`super::offered`]).
+//! Those of them that live say what they have ([`super::record_offers`]).
 //!
 //! Where the last holders kept journals on disks, only copies with a [`Permit`] count, and an empty directory proves nothing.
 
@@ -18,9 +18,8 @@ use star_core::{
 };
 
 use super::{
-    Permit, chronicled, found,
-    held::forget_held,
-    named, offered,
+    Permit, chronicled, found, named,
+    recovery::{last_holders::drop_stale_log_ends, reports::has_yet_to_report},
     resume::{began, go_on},
     take_out,
 };
@@ -52,7 +51,7 @@ pub fn left(state: &ClusterState, star: usize, alive: &BTreeSet<ServerId>) -> Le
     let is_removed = |id: &ServerId| state.server(*id).is_none_or(|server| server.standing == Standing::Removed);
     let has_come_back =
         |id: &ServerId| is_removed(id) || alive.contains(id) || stores.iter().any(|store| store.id == *id);
-    let is_to_say = |id: &ServerId| state.server(*id).is_some_and(|server| offered::is_to_say(server, view));
+    let is_to_say = |id: &ServerId| state.server(*id).is_some_and(|server| has_yet_to_report(server, view));
     let ended = before.iter().filter(|id| !has_come_back(id));
     let missing: BTreeSet<ServerId> = ended.chain(alive.iter().filter(|id| is_to_say(id))).copied().collect();
     if !missing.is_empty() {
@@ -143,7 +142,7 @@ pub fn given_up(state: &ClusterState, replicas: Option<usize>, alive: &BTreeSet<
             None => found(&mut next, star, replicas, alive, &Permit::by_operator()),
         }
     }
-    forget_held(&mut next);
+    drop_stale_log_ends(&mut next);
     (next != *state).then(|| chronicled(state, next))
 }
 

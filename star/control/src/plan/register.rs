@@ -10,7 +10,7 @@ use star_core::{
     note::cluster_mark,
 };
 
-use super::{chronicled, named, resume, returned::is_named, take_out};
+use super::{chronicled, named, recovery::restart::is_in_view, resume, take_out};
 use crate::{
     plane::Lease,
     view::{Claim, ClusterState, ServerRecord, Standing, View},
@@ -139,7 +139,7 @@ pub fn may_end_soon(
     let place = state.server_named(&me.name).filter(|_| has_places).map(|one| one.id);
     me.claims
         .iter()
-        .filter(|claim| place.is_none_or(|id| !is_named(state, id, claim.star)))
+        .filter(|claim| place.is_none_or(|id| !is_in_view(state, id, claim.star)))
         .filter_map(|claim| state.stars.get(usize::from(claim.star.0)).filter(|view| claim.may_be_of(view)))
         .any(|view| view.holders().any(may_have_ended))
 }

@@ -79,7 +79,7 @@ pub(super) fn resume(
             let stays = next.server(id).is_some_and(|one| one.standing != Standing::Stopping);
             stays && (alive.contains(&id) || joined == Some(id))
         };
-        let able = Permit::of_stores(next, view).filter(|(id, ..)| may(*id));
+        let able = Permit::for_complete_stores(next, view).filter(|(id, ..)| may(*id));
         let best = able.max_by_key(|(id, claim, _)| {
             (claim.epoch, claim.committed, Reverse(led.get(id).copied().unwrap_or(0)), Reverse(*id))
         });

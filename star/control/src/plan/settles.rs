@@ -8,7 +8,7 @@ use super::{
     tests::cluster,
     *,
 };
-use crate::{agent::handed_over, view::Standing};
+use crate::{agent::next_handover_step, view::Standing};
 
 fn all(servers: u16) -> BTreeSet<ServerId> {
     (0..servers).map(ServerId).collect()
@@ -107,7 +107,7 @@ impl Walk {
         let stars = self.state.stars.iter().filter(|_| is_ready);
         let ready: Vec<(StarId, Epoch)> = stars.map(|view| (view.star, view.epoch)).collect();
         if self.ending.contains(&me) {
-            let (next, is_done) = handed_over(&self.state, me, &ready, &self.alive);
+            let (next, is_done) = next_handover_step(&self.state, me, &ready, &self.alive);
             if is_done {
                 self.ending.remove(&me);
                 self.alive.remove(&me);

@@ -1,26 +1,27 @@
-//! A server that has returned from its journal keeps its place until its first lease. Random worlds hardly ever show the need.
+//! Tests that a server which restarts from its journal stays a member until its first lease. Random simulations rarely reach this case.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use star_control::{
-    Agent, AgentConfig, CasOutcome, ClusterState, Lease, LeaseConfig, PlanConfig, Revision, ServerRecord, View, Word,
+    Agent, AgentConfig, CasOutcome, ClusterState, Lease, LeaseConfig, PlanConfig, Revision, ServerRecord, ServerReport,
+    View,
     agent::{Answer, Bug, Call, Effect, Found, Input},
-    plan::returned,
+    plan::register_restarted,
 };
 use star_core::{Epoch, Incarnation, ServerId, Time};
 
 /// The agent of server a, and a control plane that answers at once.
-struct Scene {
+struct Harness {
     agent: Agent,
     now: Time,
     revision: Revision,
     state: Arc<ClusterState>,
     leased: Vec<&'static str>,
-    /// The call that waits for a change of the document, and the revision that it knows.
-    follows: Option<(u64, Revision)>,
+    /// The call that waits for a change of the document, and the revision that it has seen.
+    watch: Option<(u64, Revision)>,
 }
 
-impl Scene {
+impl Harness {
     fn document(&self) -> Answer {
         Answer::Document(Some(Found { revision: self.revision, state: Ok(Arc::clone(&self.state)) }))
     }
@@ -31,7 +32,7 @@ impl Scene {
         Some(match call {
             Call::Get => self.document(),
             Call::Changed(known) => {
-                self.follows = Some((number, known));
+                self.watch = Some((number, known));
                 return None;
             }
             Call::Set { after, .. } => {
@@ -48,11 +49,11 @@ impl Scene {
         for _ in 0..millis / 10 {
             self.now = self.now + Duration::from_millis(10);
             let (revision, mut inputs) = (self.revision, vec![Input::Look]);
-            if let Some((number, _)) = self.follows.take_if(|(_, known)| *known != revision) {
+            if let Some((number, _)) = self.watch.take_if(|(_, known)| *known != revision) {
                 inputs.push(Input::Answer(number, Ok(self.document())));
             }
             while let Some(input) = inputs.pop() {
-                for effect in self.agent.step(self.now, &Word::default(), input) {
+                for effect in self.agent.step(self.now, &ServerReport::default(), input) {
                     if let Effect::Ask { number, call, .. } = effect {
                         inputs.extend(self.answer(number, call).map(|answer| Input::Answer(number, Ok(answer))));
                     }
@@ -62,7 +63,7 @@ impl Scene {
     }
 }
 
-/// Whether b is still a member so long after it has registered. It never gets a lease.
+/// Returns whether b is still a member `millis` after it has registered. It never acquires a lease.
 fn is_member_after(millis: u64, bug: Option<Bug>) -> bool {
     let record = |id, name: &str, incarnation| ServerRecord {
         id: ServerId(id),
@@ -80,17 +81,17 @@ fn is_member_after(millis: u64, bug: Option<Bug>) -> bool {
         Agent::new(record(0, "a", 1), AgentConfig { cluster: "test".into(), plan, lease: LeaseConfig::default() });
     agent.plant(bug);
     let (state, leased) = (Arc::new(state), vec!["a", "b"]);
-    let mut scene = Scene { agent, now: Time::ZERO, revision: Revision(1), state, leased, follows: None };
-    scene.run_for(500);
-    let (back, _) = returned(&scene.state, &record(1, "b", 2), &BTreeSet::new()).expect("b is known");
-    (scene.revision, scene.state, scene.leased) = (scene.revision.next(), Arc::new(back), vec!["a"]);
-    scene.run_for(millis);
-    scene.state.stars[0].is_member(ServerId(1))
+    let mut harness = Harness { agent, now: Time::ZERO, revision: Revision(1), state, leased, watch: None };
+    harness.run_for(500);
+    let (restarted, _) = register_restarted(&harness.state, &record(1, "b", 2), &BTreeSet::new()).expect("b is known");
+    (harness.revision, harness.state, harness.leased) = (harness.revision.next(), Arc::new(restarted), vec!["a"]);
+    harness.run_for(millis);
+    harness.state.stars[0].is_member(ServerId(1))
 }
 
 #[test]
-fn a_returned_server_keeps_its_place_until_its_first_lease_is_due() {
-    assert!(!is_member_after(400, Some(Bug::NewcomerTakenOut)), "the history shows the mistake");
+fn a_restarted_server_stays_a_member_until_its_first_lease_is_due() {
+    assert!(!is_member_after(400, Some(Bug::NewcomerTakenOut)), "this scenario exposes the planted bug");
     assert!(is_member_after(400, None));
-    assert!(!is_member_after(1_000, None), "by then it has a lease, or has ended");
+    assert!(!is_member_after(1_000, None), "by then it has a lease, or has stopped");
 }

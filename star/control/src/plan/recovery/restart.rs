@@ -1,4 +1,4 @@
-//! Servers that start again from their journals.
+//! Registers a server that restarts from its journal, and keeps its record in the cluster document up to date afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,35 +7,40 @@ use star_core::{
     view::Replayed,
 };
 
-use super::{
-    chronicled,
-    compare::compared,
-    lead_by_one_that_serves, leaderships, named,
-    register::{bound_claims, of_this_cluster, remembering_last_holders, standing_of},
-    take_out,
+use super::compare_logs::keep_longest_logs;
+use crate::{
+    plan::{
+        chronicled, lead_by_one_that_serves, leaderships, named,
+        register::{bound_claims, of_this_cluster, remembering_last_holders, standing_of},
+        take_out,
+    },
+    view::{Claim, ClusterState, ServerRecord, Standing, View},
 };
-use crate::view::{Claim, ClusterState, ServerRecord, Standing, View};
 
-/// The state in which a server has its places back that starts again from its journal, as the run `me`. Its journal must have
-/// everything that the run before it had, which is the one that `state` knows. It says what it has of stars that do not name it any
-/// more: those who do may have ended, too, and lack what it has.
+/// Registers `me`, the new incarnation of a server that restarts from its journal, and keeps its memberships. Returns the new state and
+/// the server's id; `None` if the server is unknown.
 ///
-/// A new epoch begins in every star that names the server: nothing that the run before said, or was told, counts in that. Where
-/// another server serves the star, the one that is back serves only after it has joined again. So nobody rests on its journal
-/// alone who need not. `alive`: servers that are certain to live; if one of them had just ended, and came back with an empty disk,
-/// the star would be lost.
-pub fn returned(
+/// The journal must contain everything that the previous incarnation had, which is the one recorded in `state`. The server reports its
+/// copies of stars whose views no longer include it: the servers in those views may have stopped too, and may lack what it has.
+///
+/// A new epoch begins in every star whose view includes the server: nothing that the previous incarnation sent or received counts in
+/// that epoch. If another server serves the star, the restarted server serves only after it has joined again. So a star depends on this
+/// journal alone only when it has to.
+///
+/// `alive`: servers that are certain to be running. If one of them had just stopped, and restarted with an empty disk, the star would be
+/// lost.
+pub fn register_restarted(
     state: &ClusterState,
     me: &ServerRecord,
     alive: &BTreeSet<ServerId>,
 ) -> Option<(ClusterState, ServerId)> {
-    returned_with_logs(state, me, &BTreeMap::new(), alive, alive)
+    register_restarted_with_logs(state, me, &BTreeMap::new(), alive, alive)
 }
 
-/// Compares the published logs, and then acts like [`returned`]. The server loses its place in each star whose log is damaged.
+/// Compares the published logs, and then acts like [`register_restarted`]. The server is removed from each star whose log is damaged.
 ///
 /// `running`: servers that were seen to renew their leases. `leased`: all servers with a lease.
-pub fn returned_with_logs(
+pub fn register_restarted_with_logs(
     state: &ClusterState,
     me: &ServerRecord,
     logs: &BTreeMap<StarId, Replayed>,
@@ -44,16 +49,17 @@ pub fn returned_with_logs(
 ) -> Option<(ClusterState, ServerId)> {
     let id = state.server_named(&me.name)?.id;
     let standing = standing_of(state, me);
-    // A server whose logs were compared has not waited for others. A later full stop must not be judged without them.
-    let has_waited = state.servers[usize::from(id.0)].returning.as_ref().is_some_and(|post| !post.is_compared);
-    let mut next = if has_waited { compared(state, running, leased) } else { state.clone() };
+    // A server whose logs were already compared has not waited for the others. It must not evaluate a later full stop without them.
+    let has_waited =
+        state.servers[usize::from(id.0)].returning.as_ref().is_some_and(|published| !published.is_compared);
+    let mut next = if has_waited { keep_longest_logs(state, running, leased) } else { state.clone() };
     for (star, _) in logs.iter().filter(|(_, log)| log.is_damaged()) {
-        if is_named(&next, id, *star) {
+        if is_in_view(&next, id, *star) {
             take_out(&mut next, usize::from(star.0), &BTreeSet::from([id]));
         }
     }
-    let is_taken_out = |claim: &Claim| !is_named(&next, id, claim.star);
-    let doubtful = of_this_cluster(state, me).filter(is_taken_out).collect();
+    let is_outside_view = |claim: &Claim| !is_in_view(&next, id, claim.star);
+    let doubtful = of_this_cluster(state, me).filter(is_outside_view).collect();
     let held = std::mem::take(&mut next.servers[usize::from(id.0)].held);
     next.servers[usize::from(id.0)] = ServerRecord { id, standing, claims: Vec::new(), doubtful, held, ..me.clone() };
     bound_claims(&mut next);
@@ -71,7 +77,7 @@ pub fn returned_with_logs(
             lead_by_one_that_serves(&mut next, star, &led);
         }
     }
-    // However many steps this was, it is one change of each view.
+    // All these steps together count as one change of each view.
     for (view, old) in next.stars.iter_mut().zip(&state.stars) {
         view.epoch = view.epoch.min(old.epoch.next());
     }
@@ -79,13 +85,13 @@ pub fn returned_with_logs(
     Some((remembering_last_holders(state, chronicled(state, next), has_holder), id))
 }
 
-/// Whether a star has a place for a server.
-pub(super) fn is_named(state: &ClusterState, id: ServerId, star: StarId) -> bool {
+/// Returns whether a server is in a star's view, as a member or a learner.
+pub(in crate::plan) fn is_in_view(state: &ClusterState, id: ServerId, star: StarId) -> bool {
     state.stars.get(usize::from(star.0)).is_some_and(|view| named(view).any(|one| one == id))
 }
 
 /// Restores the fields of a server's record that a server of an older release has dropped.
-pub fn said_again(state: &ClusterState, me: &ServerRecord) -> Option<ClusterState> {
+pub fn restore_dropped_fields(state: &ClusterState, me: &ServerRecord) -> Option<ClusterState> {
     let is_dropped = |record: &ServerRecord| {
         (&record.machine, record.level, record.durable) != (&me.machine, me.level, me.durable)
             // Another process was started under this name, and did not register.
@@ -98,12 +104,13 @@ pub fn said_again(state: &ClusterState, me: &ServerRecord) -> Option<ClusterStat
         record.returning = None;
         return Some(next);
     }
-    keeps_journal_again(state, me)
+    restore_journal_flag(state, me)
 }
 
-/// The same for the journal, once another server says it of itself. Where it leads, a new epoch begins: in the one before others may
-/// have taken its stamps for acks.
-fn keeps_journal_again(state: &ClusterState, me: &ServerRecord) -> Option<ClusterState> {
+/// Restores the dropped `journals` flag of server `me`, once another server has that flag set.
+///
+/// A new epoch begins in each star that `me` leads: in the previous epoch, other members may have counted its stamps as acks.
+fn restore_journal_flag(state: &ClusterState, me: &ServerRecord) -> Option<ClusterState> {
     let is_dropped = state.server(me.id).is_some_and(|record| !record.journals && record.standing == Standing::Active);
     if !me.journals || !is_dropped || !state.servers.iter().any(|other| other.journals) {
         return None;
@@ -116,8 +123,8 @@ fn keeps_journal_again(state: &ClusterState, me: &ServerRecord) -> Option<Cluste
     Some(chronicled(state, next))
 }
 
-/// The state in which a server does not offer any more what it has of stars that living servers hold.
-pub fn withdrawn(state: &ClusterState, me: ServerId, alive: &BTreeSet<ServerId>) -> Option<ClusterState> {
+/// Withdraws the claims of server `me` to stars that have another live holder. Returns `None` if nothing changes.
+pub fn withdraw_claims(state: &ClusterState, me: ServerId, alive: &BTreeSet<ServerId>) -> Option<ClusterState> {
     let mut next = state.clone();
     let record = next.servers.get_mut(usize::from(me.0))?;
     let is_held = |claim: &Claim| {
@@ -137,7 +144,7 @@ mod tests {
     use crate::{plan::registered, view::View};
 
     /// Servers a, b and c are the members of the only star; a leads it.
-    fn three() -> ClusterState {
+    fn three_members() -> ClusterState {
         let mut state = ClusterState::new("test-1", 1);
         for name in ["a", "b", "c"] {
             state = registered(&state, &record(name, 1), &BTreeSet::new()).0;
@@ -152,11 +159,11 @@ mod tests {
     }
 
     #[test]
-    fn after_a_full_stop_servers_have_their_places_back_in_new_epochs() {
-        let mut state = three();
+    fn after_a_full_stop_servers_keep_their_memberships_in_new_epochs() {
+        let mut state = three_members();
         state.servers[0].standing = Standing::Stopping;
         state.stars[0].leaving = vec![ServerId(0)];
-        let (next, _) = returned(&state, &record("a", 2), &BTreeSet::new()).expect("it is known");
+        let (next, _) = register_restarted(&state, &record("a", 2), &BTreeSet::new()).expect("a known server");
         assert_eq!(next.servers[0].standing, Standing::Active);
         let view = &next.stars[0];
         assert_eq!((view.epoch, view.members.len(), view.leader), (Epoch(6), 3, ServerId(0)));
@@ -164,35 +171,36 @@ mod tests {
     }
 
     #[test]
-    fn journals_count_again_once_all_servers_keep_one() {
-        let mut state = three();
+    fn the_cluster_relies_on_journals_again_once_all_servers_have_one() {
+        let mut state = three_members();
         let journaling = |name, incarnation| ServerRecord { journals: true, ..record(name, incarnation) };
         let a = ServerRecord { id: ServerId(0), ..journaling("a", 1) };
-        assert_eq!(said_again(&state, &a), None, "nobody has heard of journals");
+        assert_eq!(restore_dropped_fields(&state, &a), None, "no server has the journal flag");
         for name in ["b", "c"] {
             state = registered(&state, &journaling(name, 2), &BTreeSet::new()).0;
         }
         assert!(!state.relies_on_journals());
-        let next = said_again(&state, &a).expect("others keep journals");
+        let next = restore_dropped_fields(&state, &a).expect("others keep journals");
         assert!(next.relies_on_journals());
         assert_eq!(next.stars[0].epoch, state.stars[0].epoch.next());
-        assert_eq!(said_again(&next, &a), None);
+        assert_eq!(restore_dropped_fields(&next, &a), None);
     }
 
     #[test]
-    fn who_shares_a_machine_says_so_again() {
-        let mut state = three();
+    fn a_dropped_machine_field_is_restored() {
+        let mut state = three_members();
         let b = ServerRecord { id: ServerId(1), machine: "a".into(), ..record("b", 1) };
-        let next = said_again(&state, &b).expect("it was dropped");
+        let next = restore_dropped_fields(&state, &b).expect("the field was dropped");
         assert!(next.share_machine(ServerId(0), ServerId(1)) && !next.share_machine(ServerId(1), ServerId(2)));
-        assert_eq!(said_again(&next, &b), None);
+        assert_eq!(restore_dropped_fields(&next, &b), None);
         state.servers[1].machine = "a".into();
         assert_eq!(next, state, "nothing else changes");
     }
 
     #[test]
-    fn who_is_back_while_others_serve_joins_again_and_leads_nothing() {
-        let (next, _) = returned(&three(), &record("a", 2), &BTreeSet::from([ServerId(1)])).expect("it is known");
+    fn a_server_that_restarts_while_others_serve_rejoins_and_does_not_lead() {
+        let (next, _) = register_restarted(&three_members(), &record("a", 2), &BTreeSet::from([ServerId(1)]))
+            .expect("a known server");
         assert_eq!((&next.stars[0].joining, next.stars[0].leader), (&vec![ServerId(0)], ServerId(1)));
     }
 }

@@ -1,4 +1,4 @@
-//! The one guard against data loss in the planner.
+//! The planner's single guard against data loss.
 //!
 //! Resetting a star and resuming it from one server's copy both discard what other servers may have. Each takes a [`Permit`], and
 //! only this module can make one: from a proof, from the cluster's choice of a weaker guarantee, or from the operator's consent.
@@ -8,37 +8,39 @@ use star_core::{
     view::RecoveryGoal,
 };
 
-use super::resume::proven;
-use crate::view::{Claim, ClusterState, View};
+use crate::{
+    plan::resume::proven,
+    view::{Claim, ClusterState, View},
+};
 
 /// Permission to reset a star, or to resume it from a copy.
 #[derive(Debug)]
-pub(super) struct Permit {
+pub(in crate::plan) struct Permit {
     may_lose_writes: bool,
     /// Nothing after this seq was committed, if that is known.
     bound: Option<Seq>,
 }
 
 impl Permit {
-    /// Whether acknowledged writes may be missing afterwards.
-    pub(super) fn may_lose_writes(&self) -> bool {
+    /// Returns whether acknowledged writes may be missing afterwards.
+    pub(in crate::plan) fn may_lose_writes(&self) -> bool {
         self.may_lose_writes
     }
 
-    /// The seq at which a star resumes from this copy. Writes that are known not to be committed stay out: the copy may be the prefix
-    /// of a damaged log that has cut them later.
-    pub(super) fn last_seq(&self, claim: &Claim) -> Seq {
+    /// Returns the seq at which a star resumes from this copy. Writes that are known to be uncommitted are excluded: the copy may be the
+    /// prefix of a damaged log that truncated them later.
+    pub(in crate::plan) fn last_seq(&self, claim: &Claim) -> Seq {
         let bound = self.bound.zip(claim.log).map(|(bound, log)| bound.max(log.committed));
         bound.map_or(claim.committed, |bound| bound.min(claim.committed))
     }
 
-    /// The operator has given `--lose-objects`.
-    pub(super) fn by_operator() -> Self {
+    /// Permits data loss because the operator has passed `--lose-objects`.
+    pub(in crate::plan) fn by_operator() -> Self {
         Self { may_lose_writes: true, bound: None }
     }
 
-    /// Permits a star without members to start empty: it is new, it lived in memory, or it never had a write.
-    pub(super) fn to_reset(state: &ClusterState, view: &View) -> Option<Self> {
+    /// Permits a star without members to start empty: it is new, it was kept only in memory, or it never had a write.
+    pub(in crate::plan) fn to_reset(state: &ClusterState, view: &View) -> Option<Self> {
         let may_lose_writes = match state.recovery_goal(view) {
             _ if view.founded == Epoch(0) => false,
             RecoveryGoal::Unguarded => true,
@@ -49,7 +51,7 @@ impl Permit {
     }
 
     /// Permits a star without members to resume from a copy that reaches its [`RecoveryGoal`].
-    pub(super) fn to_resume(state: &ClusterState, view: &View, claim: &Claim) -> Option<Self> {
+    pub(in crate::plan) fn to_resume(state: &ClusterState, view: &View, claim: &Claim) -> Option<Self> {
         match state.recovery_goal(view) {
             RecoveryGoal::Unguarded | RecoveryGoal::BestCopy => Some(Self { may_lose_writes: true, bound: None }),
             RecoveryGoal::Reach { end, is_exact } if claim.covers(view, end) => {
@@ -59,8 +61,11 @@ impl Permit {
         }
     }
 
-    /// The mapped stores that provably hold every acknowledged write of a star, each with the permit to resume from it.
-    pub(super) fn of_stores(state: &ClusterState, view: &View) -> impl Iterator<Item = (ServerId, Claim, Self)> {
+    /// Returns the mapped stores that provably hold every acknowledged write of a star, each with the permit to resume from it.
+    pub(in crate::plan) fn for_complete_stores(
+        state: &ClusterState,
+        view: &View,
+    ) -> impl Iterator<Item = (ServerId, Claim, Self)> {
         proven(state, view).into_iter().map(|(id, claim)| (id, claim, Self { may_lose_writes: false, bound: None }))
     }
 }

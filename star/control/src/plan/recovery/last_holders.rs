@@ -9,24 +9,23 @@ use star_core::{
     view::LogEnd,
 };
 
-use super::{
-    chronicled,
-    compare::{ENDS_MAX, of_history},
-};
-use crate::{agent::JournalFacts, view::ClusterState};
+use super::compare_logs::{LOG_ENDS_MAX, in_current_history};
+use crate::{agent::JournalFacts, plan::chronicled, view::ClusterState};
 
-/// Completes the state `after` a server's registration. `journal`: what the server has found on its disk, if anything.
-pub fn with_held(
+/// Updates the [`Held`](star_core::view::Held) records of server `id` in `after`, the state after its registration.
+///
+/// `journal`: what the server found on its disk, if anything.
+pub fn record_log_ends(
     before: &ClusterState,
     mut after: ClusterState,
     id: ServerId,
     journal: Option<&JournalFacts>,
 ) -> ClusterState {
     let (Some(old), Some(new)) = (before.server(id), after.server(id)) else { return after };
-    // A released server did not record where its journal was. It was most likely where the present one is.
+    // A server of an older release did not record whether its journal was on a disk. Most likely it was where the present journal is.
     let was_durable = before.relies_on_journals() && (old.durable || (old.level == 0 && new.durable));
-    let is_full = before.servers.iter().map(|server| server.held.len()).sum::<usize>() >= ENDS_MAX / 2;
-    let mut all = BTreeMap::new();
+    let is_full = before.servers.iter().map(|server| server.held.len()).sum::<usize>() >= LOG_ENDS_MAX / 2;
+    let mut records = BTreeMap::new();
     for (view, old_view) in after.stars.iter().zip(&before.stars) {
         if !view.last_holders.contains(&id) || view.holders().any(|holder| holder == id) {
             continue;
@@ -36,7 +35,7 @@ pub fn with_held(
         };
         let known = new.held.get(&view.star).copied();
         let held = if old_view.holders().any(|holder| holder == id) {
-            // What the comparison in this very write has found stays.
+            // Keep the result of a log comparison that is part of this same state change.
             let mut held = known.filter(|known| old.held.get(&view.star) != Some(known)).unwrap_or_default();
             held.incarnation = old.incarnation;
             (was_durable && !(is_full && view.last_holders.iter().any(has_end))).then_some(held)
@@ -46,22 +45,22 @@ pub fn with_held(
         let Some(mut held) = held else { continue };
         if let Some(journal) = journal.filter(|journal| journal.lineage.contains(&held.incarnation)) {
             held.incarnation = new.incarnation;
-            let end = journal.logs.get(&view.star).and_then(|log| log.end()).map(|end| of_history(end, view));
+            let end = journal.logs.get(&view.star).and_then(|log| log.end()).map(|end| in_current_history(end, view));
             let found = (!journal.lacks_end, end.map(LogEnd::rank));
             if end.is_some() && found > (held.is_exact, held.end.map(LogEnd::rank)) {
                 (held.end, held.is_exact) = (end, !journal.lacks_end);
             }
         }
-        all.insert(view.star, held);
+        records.insert(view.star, held);
     }
-    after.servers[usize::from(id.0)].held = all;
+    after.servers[usize::from(id.0)].held = records;
     after
 }
 
-/// The state in which stars that have a running holder again have no last holders; `None` if that is so already.
+/// Clears the last holders of guarded stars that have a running holder again. Returns `None` if nothing changes.
 ///
-/// A leader installs no view while last holders are recorded. So their logs have every committed write for as long as they are named.
-pub fn confirmed(state: &ClusterState, alive: &BTreeSet<ServerId>) -> Option<ClusterState> {
+/// A leader installs no view while last holders are recorded. So their logs have every committed write for as long as they are recorded.
+pub fn clear_last_holders(state: &ClusterState, alive: &BTreeSet<ServerId>) -> Option<ClusterState> {
     let mut next = state.clone();
     let is_guarded = |star| state.servers.iter().any(|server| server.held.contains_key(&star));
     for view in next.stars.iter_mut().filter(|view| is_guarded(view.star) && view.founded > Epoch(0)) {
@@ -70,12 +69,12 @@ pub fn confirmed(state: &ClusterState, alive: &BTreeSet<ServerId>) -> Option<Clu
         }
     }
     next = chronicled(state, next);
-    forget_held(&mut next);
+    drop_stale_log_ends(&mut next);
     (next != *state).then_some(next)
 }
 
-/// Drops the records of stars that have no last holders any more.
-pub(super) fn forget_held(state: &mut ClusterState) {
+/// Drops each server's records of the stars of which it is no longer a last holder.
+pub(in crate::plan) fn drop_stale_log_ends(state: &mut ClusterState) {
     let ClusterState { servers, stars, .. } = state;
     for server in servers {
         let id = server.id;

@@ -8,13 +8,13 @@ use star_core::{
 };
 
 use super::{
-    Left, PlanConfig, advanced,
-    compare::{not_posted, of_history, posted},
-    left, plan,
-    returned::returned,
-    take_out,
+    compare_logs::{in_current_history, publish_logs, servers_yet_to_publish},
+    restart::register_restarted,
 };
-use crate::view::{Claim, ClusterState, ServerRecord, Standing, View};
+use crate::{
+    plan::{Left, PlanConfig, advanced, left, plan, take_out},
+    view::{Claim, ClusterState, ServerRecord, Standing, View},
+};
 
 const A: ServerId = ServerId(0);
 const B: ServerId = ServerId(1);
@@ -29,7 +29,7 @@ fn planned(state: &ClusterState) -> ClusterState {
     plan(state, &wanted, &BTreeSet::from([A, B])).unwrap_or_else(|| state.clone())
 }
 
-/// Servers a and b, and one star without members. Server a held it last, and its journal ends at `end`.
+/// Returns servers a and b, and one star without members. Server a held it last, and its journal ends at `end`.
 fn lost(end: Option<LogEnd>) -> ClusterState {
     let mut state = ClusterState::new("test-1", 1);
     for (id, name) in [(A, "a"), (B, "b")] {
@@ -56,7 +56,7 @@ fn report(state: &mut ClusterState, id: ServerId, log: LogEnd) {
 }
 
 #[test]
-fn a_star_resumes_without_the_writes_that_its_last_holder_has_cut() {
+fn a_star_resumes_without_the_writes_that_its_last_holder_has_truncated() {
     let mut state = lost(Some(log(4, 79, 77)));
     report(&mut state, B, log(1, 81, 79));
     let view = &planned(&state).stars[0];
@@ -108,10 +108,10 @@ fn a_lossy_resumption_that_the_journal_never_recorded_stays_lossy() {
 }
 
 #[test]
-fn a_log_that_was_copied_is_not_taken_for_empty() {
+fn a_copied_log_does_not_count_as_empty() {
     let view = View { founded: Epoch(3), ..View::default() };
-    assert_eq!(of_history(log(0, 91, 91), &view), log(0, 91, 91));
-    assert_eq!(of_history(log(2, 91, 91), &view), LogEnd::default());
+    assert_eq!(in_current_history(log(0, 91, 91), &view), log(0, 91, 91));
+    assert_eq!(in_current_history(log(2, 91, 91), &view), LogEnd::default());
 }
 
 #[test]
@@ -142,24 +142,29 @@ fn a_star_is_not_created_again_on_a_server_that_waits_for_its_disk() {
     let mut state = lost(Some(LogEnd::default()));
     state.servers[0].incarnation = Incarnation(3);
     assert_eq!(left(&state, 0, &BTreeSet::from([A, B])), Left::Nothing);
-    assert_eq!(left(&state, 0, &BTreeSet::from([A])), Left::Blocked, "the operator is told, and can consent");
+    assert_eq!(
+        left(&state, 0, &BTreeSet::from([A])),
+        Left::Blocked,
+        "the star is reported as blocked, and the operator can consent"
+    );
 }
 
-/// Both servers hold the star and have stopped. Each has published a log that ends at this seq, if any.
+/// Returns a state in which both servers hold the star and have stopped. Each has published a log that ends at this seq, if any.
 fn stopped(ends: [Option<u64>; 2]) -> ClusterState {
     let mut state = lost(None);
     state.stars[0] = View { epoch: Epoch(9), founded: Epoch(1), members: vec![A, B], ..View::default() };
     state.servers[0].held.clear();
     for (id, end) in [A, B].into_iter().zip(ends) {
         let Some(end) = end else { continue };
-        state = posted(&state, id, &BTreeMap::from([(STAR, Replayed::Intact(log(9, end, 19)))]), &BTreeSet::new());
+        state =
+            publish_logs(&state, id, &BTreeMap::from([(STAR, Replayed::Intact(log(9, end, 19)))]), &BTreeSet::new());
     }
     state
 }
 
 fn registered_again(state: &ClusterState, id: ServerId) -> ClusterState {
     let me = ServerRecord { incarnation: Incarnation(3), ..state.servers[usize::from(id.0)].clone() };
-    returned(state, &me, &BTreeSet::new()).expect("a known server").0
+    register_restarted(state, &me, &BTreeSet::new()).expect("a known server").0
 }
 
 #[test]
@@ -173,16 +178,16 @@ fn a_shorter_log_does_not_replace_a_longer_one_whose_disk_is_then_lost() {
 #[test]
 fn a_server_that_was_compared_earlier_compares_nothing() {
     let mut state = stopped([Some(20), None]);
-    state.servers[0].returning.as_mut().expect("a post").is_compared = true;
+    state.servers[0].returning.as_mut().expect("published logs").is_compared = true;
     assert!(registered_again(&state, A).servers[1].missed.is_empty());
 }
 
 #[test]
-fn a_post_without_a_star_that_stopped_later_is_waited_for() {
+fn a_server_is_awaited_if_its_published_logs_lack_a_star_that_stopped_later() {
     let mut state = stopped([Some(20), Some(20)]);
-    assert_eq!(not_posted(&state, A, &BTreeSet::new()), []);
+    assert_eq!(servers_yet_to_publish(&state, A, &BTreeSet::new()), []);
     state.stars.push(View { star: StarId(1), members: vec![B], ..state.stars[0].clone() });
-    assert_eq!(not_posted(&state, A, &BTreeSet::new()), [B]);
+    assert_eq!(servers_yet_to_publish(&state, A, &BTreeSet::new()), [B]);
 }
 
 #[test]

@@ -1,0 +1,108 @@
+//! Tracks the stars whose latest objects no running server has, and tells the operator what they wait for.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use star_core::{
+    ids::{ServerId, StarId},
+    time::Time,
+};
+
+use crate::{
+    lease::LeaseConfig,
+    plan::{Left, awaited, left},
+    view::ClusterState,
+};
+
+/// The number of lease periods that a star must be without a live holder before it is reported.
+const REPORT_AFTER_LEASES: u32 = 2;
+
+/// The number of lease periods that a star waits before it resumes without the missing data, if the operator has passed
+/// `--lose-objects`. Servers that are started at the same time need a moment to register.
+const GIVE_UP_AFTER_LEASES: u32 = 8;
+
+/// The blocked stars, and since when each has been blocked.
+#[derive(Debug, Default)]
+pub(super) struct BlockedStars {
+    since: BTreeMap<StarId, Time>,
+    /// The message for the operator; `None` if there is nothing to report.
+    pub(super) message: Option<String>,
+}
+
+/// The reason why a star is blocked.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    /// These servers are down, and no other server has its latest objects.
+    HoldersDown(BTreeSet<ServerId>),
+    /// Its last holders restarted without their stores, and these servers have older objects.
+    OnlyOlderCopies(BTreeSet<ServerId>),
+    /// Its journals are damaged or missing, for this reason.
+    DamagedJournals(String),
+}
+
+impl Cause {
+    fn of(state: &ClusterState, star: usize, alive: &BTreeSet<ServerId>) -> Option<Self> {
+        let servers = awaited(state, star, alive);
+        if !servers.is_empty() {
+            return Some(Self::HoldersDown(servers));
+        }
+        match left(state, star, alive) {
+            Left::Older(servers) if state.stars[star].is_lost() => Some(Self::OnlyOlderCopies(servers)),
+            Left::Blocked => {
+                let why = state.why_blocked(&state.stars[star]);
+                Some(Self::DamagedJournals(why.unwrap_or_else(|| "no copy is complete: see --lose-objects".to_owned())))
+            }
+            _ => None,
+        }
+    }
+
+    fn describe(&self, state: &ClusterState, stars: &str) -> String {
+        match self {
+            Self::HoldersDown(servers) => format!(
+                "the objects of stars {stars} are with servers that have not come back: {names}; start them, or give up what \
+                 only they have: star server remove NAME --lose-objects",
+                names = state.names(servers.iter().copied())
+            ),
+            Self::DamagedJournals(why) => format!("stars {stars} are not served: {why}"),
+            Self::OnlyOlderCopies(servers) => format!(
+                "the servers that had the latest objects of stars {stars} came back without their stores, and {names} have only \
+                 older ones; bring those stores back, or start a server with --lose-objects to go on with the older objects",
+                names = state.names(servers.iter().copied())
+            ),
+        }
+    }
+}
+
+impl BlockedStars {
+    /// Updates the set of blocked stars. Returns whether the message has changed.
+    pub(super) fn update(
+        &mut self,
+        now: Time,
+        ttl: Duration,
+        state: &ClusterState,
+        alive: &BTreeSet<ServerId>,
+    ) -> bool {
+        let blocked: Vec<(StarId, Cause)> = (0..state.stars.len())
+            .filter_map(|star| Some((state.stars[star].star, Cause::of(state, star, alive)?)))
+            .collect();
+        self.since = blocked.iter().map(|(star, _)| (*star, self.since.get(star).copied().unwrap_or(now))).collect();
+        let mut due: BTreeMap<Cause, Vec<String>> = BTreeMap::new();
+        for (star, cause) in
+            blocked.into_iter().filter(|(star, _)| now.since(self.since[star]) >= ttl * REPORT_AFTER_LEASES)
+        {
+            due.entry(cause).or_default().push(star.to_string());
+        }
+        let messages: Vec<String> = due.iter().map(|(cause, stars)| cause.describe(state, &stars.join(" "))).collect();
+        let text = (!messages.is_empty()).then(|| messages.join("; "));
+        let has_changed = self.message != text;
+        self.message = text;
+        has_changed
+    }
+
+    /// Returns whether some star has been blocked for [`GIVE_UP_AFTER_LEASES`] lease periods.
+    pub(super) fn has_timed_out(&self, now: Time, lease: &LeaseConfig) -> bool {
+        self.since.values().any(|since| now.since(*since) >= lease.ttl * GIVE_UP_AFTER_LEASES)
+    }
+}
