@@ -117,7 +117,7 @@ fn run_block(campaign: &Campaign, seeds: Range<u64>) -> Result<Summary, FailedSe
 fn words_of(panic: &(dyn Any + Send)) -> String {
     let words = panic.downcast_ref::<&str>().copied();
     let words = words.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    format!("a panic: {}", words.unwrap_or("without a word"))
+    format!("a panic: {}", words.unwrap_or("no message"))
 }
 
 #[cfg(test)]

@@ -13,31 +13,31 @@ use star_sim::{
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const USAGE: &str = "\
-sim: runs the Star protocol in a made-up world, with faults, and checks everything
+sim: runs the Star protocol in a deterministic simulation, injects faults, and checks invariants and linearizability
 
   --seeds A..B    run the seeds from A to B, without B; a number alone is 0..B (default 0..1000)
   --seed N        run one seed
-  --trace         show every event of it
+  --trace         print every event of that seed
   --jobs N        cores to use (default: all)
-  --resume FILE   keep in FILE how far the run has come, and go on from there; a file of another program, of other
-                  options or of another first seed is begun anew
+  --resume FILE   save the progress in FILE, and resume from it; the run starts over if FILE is from another build, or
+                  has other options or another first seed
   --servers N     servers (default: 2 to 5, from the seed)
-  --steps N       inputs until everything is healed (default: from the seed)
-  --mode NAME     what breaks beside the links: links (nothing else, the default), turnover (stars get other leaders),
-                  churn (also crashes, stops, pauses longer than a lease, the control plane away for long), loss (also
-                  the last copy of a star lost, the control plane back with an earlier state or with nothing), kills (as
+  --steps N       inputs until all faults end (default: from the seed)
+  --mode NAME     faults in addition to link faults: links (none, the default), turnover (leader changes),
+                  churn (also crashes, stops, pauses longer than a lease, long control-plane outages), loss (also
+                  the last copy of a star lost, the control plane rolled back or emptied), kills (as
                   churn, and all servers are killed at once, but their stores stay), slow (as churn, with more slow links,
-                  which values go around)
+                  which values are routed around)
   --journals      servers have journals on disk, and power fails (the default)
   --no-journals   servers keep their objects in memory only
   --no-damage     no disk is damaged or left unmounted while it may have the last copy
   --soon          servers acknowledge before they sync: a machine that fails loses the last writes
-  --backups       now and then a server finds an older journal than it left
-  --busy          servers keep new writes for their next message, as they do when CPU time is short
-  --late          some messages arrive behind later ones, as those of a broken connection may
-  --bug NAME      put a mistake in, to see that it is found
+  --backups       a server's journal is sometimes replaced by an older backup
+  --busy          servers hold back new writes for their next message, as they do when CPU time is short
+  --late          some messages arrive out of order, as after a broken connection
+  --bug NAME      plant a bug, to check that it is detected
 
-Exit code 0: no seed failed; 1: a seed failed (it is named, with the command that runs it again); 2: a wrong option.";
+Exit code 0: no seed failed; 1: a seed failed (the output has the command that replays it); 2: invalid usage.";
 
 struct Options {
     campaign: Campaign,
@@ -112,14 +112,14 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--jobs" => {
                 options.jobs = number(&value()?)?;
                 if options.jobs == 0 {
-                    return Err("--jobs is 1 or more".into());
+                    return Err("--jobs must be at least 1".into());
                 }
             }
             "--resume" => options.resume = Some(value()?.into()),
             "--servers" => {
                 let servers: u16 = number(&value()?)?;
                 if !(1..=26).contains(&servers) {
-                    return Err(format!("--servers is 1 to 26, not {servers}"));
+                    return Err(format!("--servers must be 1 to 26, not {servers}"));
                 }
                 options.campaign.servers = Some(servers);
             }
@@ -127,7 +127,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--mode" => {
                 let name = value()?;
                 let mode = Mode::ALL.into_iter().find(|mode| mode.name() == name);
-                options.campaign.mode = mode.ok_or("--mode is links, turnover, churn, loss, kills or slow")?;
+                options.campaign.mode = mode.ok_or("--mode must be links, turnover, churn, loss, kills or slow")?;
             }
             "--journals" => options.campaign.journals = true,
             "--no-journals" => options.campaign.journals = false,
@@ -140,7 +140,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
                 let name = value()?;
                 let bug = Bug::all().find(|bug| bug.name() == name);
                 let names = || Bug::all().map(Bug::name).collect::<Vec<_>>().join(", ");
-                options.campaign.bug = Some(bug.ok_or_else(|| format!("--bug is one of {}", names()))?);
+                options.campaign.bug = Some(bug.ok_or_else(|| format!("--bug must be one of {}", names()))?);
             }
             _ => return Err(format!("{word} is not an option")),
         }
@@ -154,9 +154,9 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
 fn range(text: &str) -> Result<Range<u64>, String> {
     let (start, end) = text.split_once("..").unwrap_or(("0", text));
     let (start, end) = (number(start)?, number(end)?);
-    if start < end { Ok(start..end) } else { Err(format!("--seeds {text} has no seed in it")) }
+    if start < end { Ok(start..end) } else { Err(format!("--seeds {text} is an empty range")) }
 }
 
 fn number<N: std::str::FromStr>(text: &str) -> Result<N, String> {
-    text.parse().map_err(|_| format!("{text:?} is not a number that fits here"))
+    text.parse().map_err(|_| format!("{text:?} is not a number, or is out of range"))
 }

@@ -66,10 +66,10 @@ impl Run {
             Some(Kept { what, spent, reached })
                 if what == run.what && reached.first == seeds.start && reached.next <= seeds.end =>
             {
-                eprintln!("going on with seed {} after {:.0} s", reached.next, spent.clock);
+                eprintln!("resuming at seed {} after {:.0} s", reached.next, spent.clock);
                 (run.began_with, run.spent, run.reached) = (reached.next, spent, reached);
             }
-            Some(_) => eprintln!("beginning anew: the kept run is of another program or has other options"),
+            Some(_) => eprintln!("starting over: the saved run is from another build or has other options"),
             None => {}
         }
         run
@@ -117,7 +117,7 @@ impl Run {
         // A new file in place of the old one, so that a stop in between leaves one of them whole.
         let new = file.with_extension("new");
         if let Err(error) = fs::write(&new, text).and_then(|()| fs::rename(&new, file)) {
-            eprintln!("\n{}: {error}; the run goes on, but could not be continued after a stop", file.display());
+            eprintln!("\n{}: {error}; the run continues, but its progress is not saved", file.display());
         }
     }
 
@@ -126,7 +126,7 @@ impl Run {
         let simulated = total.simulated as f64 / 1e9;
         let mut text = format!(
             "{} seeds without a failure: {} steps, {} operations ({} answered requests, {} of unknown outcome, {} refused as forgotten), {} faults, \
-             {} changes of views, {} stars founded again, {} resumed, {} worlds ended early by a store that may lack writes, {} of {} messages lost\n\
+             {} view changes, {} stars reset, {} resumed, {} runs ended early by a store that may lack writes, {} of {} messages lost\n\
              {} keys judged, {} by versions alone, {} undecided\nfaults:",
             self.reached.next - self.reached.first,
             total.steps,
@@ -151,13 +151,13 @@ impl Run {
         if total.went_around > 0 {
             let _ = write!(
                 text,
-                "\n{} writes around slow links, as far as the last lives of servers know",
+                "\n{} writes routed around slow links (counted by each server's last incarnation)",
                 total.went_around
             );
         }
         let _ = write!(
             text,
-            "\n{simulated:.0} simulated seconds in {:.1} s of CPU time ({} on the clock): {:.0} simulated seconds and {:.0} \
+            "\n{simulated:.0} simulated seconds in {:.1} s of CPU time ({} of wall time): {:.0} simulated seconds and {:.0} \
              faults per CPU second, a fault every {:.2} simulated seconds",
             spent.cpu,
             clock(spent.clock),

@@ -68,7 +68,7 @@ const WITH_JOURNALS: [(Bug, Mode, &str, u64); 22] = [
     (Bug::Journal(Journal::CopiesNotInJournal), Mode::Churn, "clean means latest", 20),
     (Bug::Journal(Journal::SnapshotLacksResults), Mode::Churn, "remembers other results", 20),
     (Bug::Control(Control::SameEpochAgain), Mode::Churn, "agreement", 10),
-    (Bug::Control(Control::OwnLeaseIgnored), Mode::Loss, "the file of a life before", 60),
+    (Bug::Control(Control::OwnLeaseIgnored), Mode::Loss, "the store of an earlier incarnation", 60),
     (Bug::Control(Control::StoppingAgain), Mode::Churn, "no progress", 10),
     (Bug::Control(Control::DocumentForgotten), Mode::Loss, "lease exclusion", 40),
     (Bug::Control(Control::AnyJournalTrusted), Mode::Churn, "committed on all members", 200),

@@ -44,11 +44,15 @@ impl LeaseConfig {
     /// Whether leases of this kind can be kept; the error is a sentence for people.
     pub fn check(&self) -> Result<(), String> {
         if self.ttl < Duration::from_millis(50) || self.ttl > Duration::from_mins(10) {
-            return Err(format!("a lease of {:?} cannot be kept: take 50ms to 10min (default 600ms)", self.ttl));
+            return Err(format!(
+                "the lease time {:?} is out of range: set control.lease_ttl_ms between 50ms and 10min (default 600ms)",
+                self.ttl
+            ));
         }
         if self.drift_margin < Duration::from_millis(2) || self.drift_margin > self.ttl / 2 {
             return Err(format!(
-                "a drift margin of {:?} is not between 2ms and half of the lease ({:?}): take a tenth of the lease",
+                "the drift margin {:?} is not between 2ms and half of the lease time ({:?}): set \
+                 control.lease_drift_margin_ms to a tenth of the lease time",
                 self.drift_margin,
                 self.ttl / 2
             ));

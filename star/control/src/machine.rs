@@ -164,7 +164,7 @@ impl Machine {
             return Ok(CasOutcome::Leased(name));
         }
         if found == Revision::ABSENT && self.documents.len() >= ENTRIES_MAX {
-            return Err(format!("there are {ENTRIES_MAX} documents already, and no room for {key:?}"));
+            return Err(format!("cannot create {key:?}: the limit of {ENTRIES_MAX} documents is reached"));
         }
         // Copied, because the bytes that came in may be a small part of a large buffer.
         let value = Bytes::copy_from_slice(value);
@@ -178,7 +178,7 @@ impl Machine {
                 return Ok(Acquired::Refused { holder: held.holder, remaining: held.until.since(self.now) });
             }
             None if self.leases.len() >= ENTRIES_MAX => {
-                return Err(format!("{ENTRIES_MAX} leases are held already, and there is no room for {name:?}"));
+                return Err(format!("cannot grant a lease to {name:?}: the limit of {ENTRIES_MAX} leases is reached"));
             }
             _ => {}
         }

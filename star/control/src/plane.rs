@@ -16,9 +16,9 @@ pub const NAME_BYTES_MAX: usize = 256;
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// What people can do about a control plane that lost what it knew.
-pub(crate) const WAY_OUT: &str = "nothing is read or written until its latest data are restored: then all goes on by itself; \
-     where they are lost, stop all servers, empty it, and start them again with --lose-objects, which begins without objects. \
-     To keep the objects, run `star store salvage` on the journals before that start, and `star restore` after it";
+pub(crate) const WAY_OUT: &str = "no reads or writes are served until its latest data are restored. If they are lost, stop all servers, empty it, and start \
+ them again with --lose-objects, which discards all objects (to keep them, run `star store salvage` on the journals before \
+ that start and `star restore` after it)";
 
 /// A document at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +78,7 @@ pub struct Lease {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlaneError {
     /// No answer, or not in time. What was asked may or may not have been done: read again, then try again.
-    #[error("the control plane at {plane} gave no answer: {why}; it is tried again until it is back")]
+    #[error("the control plane at {plane} is unavailable: {why}; retrying")]
     Unreachable {
         /// Where it should be.
         plane: String,
@@ -86,10 +86,13 @@ pub enum PlaneError {
         why: String,
     },
     /// The plane understood and will not do it: mend the request or the configuration.
-    #[error("the control plane refused: {0}")]
+    #[error("the control plane refused the request: {0}")]
     Refused(String),
     /// What is stored, or what came back, cannot be read: somebody else writes there, or a newer version.
-    #[error("the control plane at {plane} holds something that is not ours: {why}; look at it before going on")]
+    #[error(
+        "the control plane at {plane} returned invalid data: {why}; check whether another program or a newer release writes to \
+     it"
+    )]
     Corrupt {
         /// Where it is.
         plane: String,
@@ -98,8 +101,7 @@ pub enum PlaneError {
     },
     /// A document has an older revision than one that was seen before: the plane has lost memory.
     #[error(
-        "document {key:?} was at revision {known} and is at {found} now: the control plane lost what it knew; \
-         {way_out}",
+        "the control plane lost its state: document {key:?} went back from revision {known} to {found}; {way_out}",
         way_out = WAY_OUT
     )]
     WentBack {
@@ -221,7 +223,7 @@ impl ControlPlane for Plane {
 /// What both backends demand of a key of a document or a name of a lease; the error is a sentence for people.
 pub(crate) fn check_name(name: &str) -> Result<(), String> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
-        return Err(format!("a name has 1 to {NAME_BYTES_MAX} bytes, this one has {}: choose another", name.len()));
+        return Err(format!("a name must have 1 to {NAME_BYTES_MAX} bytes, not {}", name.len()));
     }
     Ok(())
 }
@@ -229,7 +231,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
 /// What both backends demand of a value.
 pub(crate) fn check_value(value: &[u8]) -> Result<(), String> {
     if value.len() > VALUE_BYTES_MAX {
-        return Err(format!("a value has at most {VALUE_BYTES_MAX} bytes, this one has {}", value.len()));
+        return Err(format!("a value may have at most {VALUE_BYTES_MAX} bytes, not {}", value.len()));
     }
     Ok(())
 }
@@ -238,7 +240,7 @@ pub(crate) fn check_value(value: &[u8]) -> Result<(), String> {
 pub(crate) fn check_ttl(ttl: Duration, ttl_max: Duration) -> Result<(), String> {
     if ttl < Duration::from_millis(1) || ttl > ttl_max {
         return Err(format!(
-            "a lease runs for 1ms to {ttl_max:?} here, not {ttl:?}: set the same lease time everywhere"
+            "the lease time must be 1ms to {ttl_max:?}, not {ttl:?}: set the same control.lease_ttl_ms on all servers"
         ));
     }
     Ok(())

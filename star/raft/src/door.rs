@@ -59,7 +59,7 @@ impl<S: Answers> Door<S> {
                     () = read(&self.service, input, answers) => {}
                 }
             }
-            Err(error) => debug!(%error, "a connection to the control plane cannot be used"),
+            Err(error) => debug!(%error, "cannot set up a control-plane connection"),
         }
     }
 }
@@ -92,7 +92,7 @@ async fn read<S: Answers>(service: &Arc<S>, mut input: OwnedReadHalf, answers: m
                     let _ = answers.send(framed(id, &answer)).await;
                 });
             }
-            Ok(Some(_)) => return debug!("closing a connection to the control plane on which something else came"),
+            Ok(Some(_)) => return debug!("closing a control-plane connection after a frame of another kind"),
             Ok(None) => match input.read_buf(&mut buffer).await {
                 Ok(bytes) if bytes > 0 => {}
                 _ => return,

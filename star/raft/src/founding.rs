@@ -55,20 +55,19 @@ pub async fn found<G: Group>(
                 }
             }
             Found::AllNew(sites) if mine == 0 => match seat.initialize(sites).await {
-                Ok(()) => info!("the {} is founded", G::NAME),
-                Err(why) => warn!(%why, "the {} cannot be founded yet", G::NAME),
+                Ok(()) => info!("the {} is initialized", G::NAME),
+                Err(why) => warn!(%why, "cannot initialize the {} yet", G::NAME),
             },
             Found::Plane { is_mine: false, by } if !seat.is_founded() => {
                 let why = format!(
-                    "{} is a member of a {what} whose members know it by another store: this store is new, so \
-                     what this member once promised is lost, and it takes no part ({by} says so). Put back the very \
-                     directory that it had, if it was only moved; an older copy is not safe. Else leave it so: the others \
-                     go on while they are a majority. Never remove the directories of all: what the {what} knows would be \
-                     lost",
+                    "{} cannot rejoin the {what}: its directory is new, but {by} reports that it was a member with another \
+                     one, so its Raft votes and log are missing. If the original directory was only moved, put it back; an \
+                     older copy is not safe. The other members continue while they are a majority. Never remove the \
+                     directories of all members: the {what} would lose its state",
                     members[mine].name,
                     what = G::NAME,
                 );
-                error!(%why, "no part of the {}", G::NAME);
+                error!(%why, "this server cannot join the {}", G::NAME);
                 state.send_replace(MemberState::Stranger { why });
                 return;
             }

@@ -97,7 +97,7 @@ impl RaftHost {
             }
         });
         let thread = thread.map_err(system)?;
-        is_started.recv().map_err(|_| StartError::System("it ended at once".into())).flatten()?;
+        is_started.recv().map_err(|_| StartError::System("it exited during startup".into())).flatten()?;
         let (thread, door) = (Mutex::new(Some(thread)), Door::new(Arc::clone(&current)));
         Ok(Self(Arc::new(Owner { current, door, runtime: handle, state, members, mine, stop, thread })))
     }
@@ -206,7 +206,11 @@ impl Carrier for LocalFirst {
         }
         let answer = self.host.handle(call);
         Box::pin(async move {
-            let late = |_| star_control::embedded::CarryError::NoAnswer("this server's member is too slow".into());
+            let late = |_| {
+                star_control::embedded::CarryError::NoAnswer(
+                    "this server's control-plane member did not respond in time".into(),
+                )
+            };
             tokio::time::timeout(limit, answer).await.map(Bytes::from).map_err(late)
         })
     }

@@ -63,7 +63,7 @@ impl Answers for Current {
 
 /// What a call is answered while the member takes no part.
 fn away(call: &[u8]) -> Vec<u8> {
-    answer(call, "this member cannot use its store now", |_| Reply::NotLeader { leader: None })
+    answer(call, "this member's storage is unavailable", |_| Reply::NotLeader { leader: None })
 }
 
 /// What is answered to a call when the member stops before it is done.
@@ -147,7 +147,8 @@ impl Life {
         let news = MemberState::Failed { why };
         if *self.report.borrow() != news {
             let MemberState::Failed { why } = &news else { return };
-            error!(%why, "no part of the control plane for now");
+            error!(%why, "this server's control-plane member stopped and will retry; objects are served while a majority of the members \
+             is running");
             self.report.send_replace(news);
         }
     }
@@ -177,7 +178,7 @@ impl Life {
         match started.take() {
             // Nobody waits for it only if whoever started the member has gone.
             Some(started) => drop(started.send(Ok(()))),
-            None => info!("the control plane's file can be used again"),
+            None => info!("this server's control-plane member has restarted: its file is usable again"),
         }
         let mut metrics = service.seat.raft.metrics();
         let ended = async {
@@ -191,7 +192,7 @@ impl Life {
             biased;
             _ = self.stops.wait_for(|stop| *stop) => None,
             why = durable.failure() => Some(why.to_string()),
-            why = ended => Some(why.unwrap_or_else(|| "it ended".into())),
+            why = ended => Some(why.unwrap_or_else(|| "Raft stopped".into())),
             () = async { founding.await; std::future::pending().await } => None,
         };
         let _ = tokio::time::timeout(STOP_LIMIT, service.seat.raft.shutdown()).await;

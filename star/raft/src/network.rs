@@ -94,7 +94,7 @@ impl Peer {
     fn refused<E: std::error::Error>(&self, told: Told) -> Failure<E> {
         let why = match told {
             Told::Refused(why) => why,
-            other => format!("{} answers something else: {other:?}", self.addr),
+            other => format!("unexpected response from {}: {other:?}", self.addr),
         };
         Unreachable::new(&io::Error::other(why)).into()
     }

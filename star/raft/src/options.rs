@@ -144,7 +144,7 @@ impl RaftOptions {
         }
         let known = || self.members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
         let mine = self.members.iter().position(|member| member.name == self.me);
-        mine.ok_or_else(|| wrong(format!("{:?} is no member; the members are {}", self.me, known())))
+        mine.ok_or_else(|| wrong(format!("{:?} is not a member; the members are {}", self.me, known())))
     }
 
     /// What all members must agree on, in one number.
@@ -167,12 +167,11 @@ impl StartError {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StartError {
     /// The options make no sense; the sentence says which.
-    #[error("the control plane cannot be set up so: {0}; mend the configuration")]
+    #[error("invalid control-plane configuration: {0}")]
     Options(String),
     /// The store cannot be used now; nothing says that it is damaged.
     #[error(
-        "the control plane's file {path} cannot be used: {why}. Make sure that there is room in its directory \
-         (control.directory), and that this server may write there"
+        "cannot use the control plane's file {path}: {why}. Check that control.directory has free space and is writable"
     )]
     Store {
         /// The file.
@@ -182,9 +181,9 @@ pub enum StartError {
     },
     /// The store is damaged, or holds less than it did. It is left as it is.
     #[error(
-        "the control plane's file {path} is damaged: {why}. It is left as it is, and must not be replaced by an older \
-         copy: this member would forget what it promised. The other members go on without this one while they are \
-         a majority. Never remove the files of all members (control.directory): the objects would go with them"
+        "the control plane's file {path} is damaged: {why}. It was left unchanged. Do not replace it with an older copy: \
+         this member would lose Raft votes and log entries. The other members continue while they are a majority. Never \
+         remove the files of all members (control.directory): that loses the objects too"
     )]
     Damaged {
         /// The file.
@@ -194,15 +193,15 @@ pub enum StartError {
     },
     /// The plane was founded with other options.
     #[error(
-        "the control plane in {path} was founded for another cluster name, other members (names and addresses) or \
-         another lease time than are configured now: configure those again. To begin anew without any objects, stop all \
-         servers and remove that file at every member"
+        "the control plane in {path} was created with a different cluster name, member list (names and addresses) or lease \
+         time. Restore those settings, or, to start over without any objects, stop all servers and remove that file on \
+         every member"
     )]
     OtherPlane {
         /// The file.
         path: PathBuf,
     },
     /// The system gives no thread or no runtime, or the library does not start.
-    #[error("the control plane's thread cannot be started: {0}")]
+    #[error("cannot start the control plane's thread: {0}")]
     System(String),
 }

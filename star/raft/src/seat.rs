@@ -61,13 +61,13 @@ impl<G: Group> Seat<G> {
     pub async fn answer(&self, call: &[u8]) -> Told {
         let MemberCall::<G> { plane, to, ask } = match from_postcard(call) {
             Ok(call) => call,
-            Err(why) => return Told::Refused(format!("this is no call of a member: {why}")),
+            Err(why) => return Told::Refused(format!("cannot decode the Raft request: {why}")),
         };
         if plane != self.plane {
-            return Told::Refused("this member belongs to another plane, or is configured otherwise".into());
+            return Told::Refused("this member belongs to another Raft group, or has a different configuration".into());
         }
         if to.is_some_and(|to| to != self.store) {
-            return Told::Refused("this member has lost the store that is meant".into());
+            return Told::Refused("the request is for a store that this member has lost".into());
         }
         if ask.sender().is_some_and(|sender| self.links.is_cut(place_of(sender))) {
             return Told::Refused("the link is cut".into());
@@ -105,13 +105,13 @@ impl<G: Group> Seat<G> {
         // Another leader may have put other entries there meanwhile, of which this one knows nothing.
         let follows = self.log.lock().unwrap_or_else(PoisonError::into_inner).vote.map(|vote| vote.leader_id);
         if follows != Some(leader) {
-            return Told::Refused("this member follows another leader by now".into());
+            return Told::Refused("this member now follows another leader".into());
         }
         match self.durable.upto() {
             upto if upto >= last => Told::Append(AppendEntriesResponse::Success),
             // That nothing at all is there is no part of anything, and the library takes it for a mistake.
             upto if upto.is_some() && upto >= prev => Told::Append(AppendEntriesResponse::PartialSuccess(upto)),
-            _ => Told::Refused("the disk is behind, so nothing can be promised".into()),
+            _ => Told::Refused("the entries are not on disk yet".into()),
         }
     }
 

@@ -53,7 +53,7 @@ impl Answers for Service {
             Ok(Envelope::Client(call)) => to_postcard(&self.client(call).await, &mut answer),
             Ok(Envelope::Member(call)) => to_postcard(&self.seat.answer(call).await, &mut answer),
             Err(why) => {
-                let why = format!("this is no call to a replicated control plane: {why}");
+                let why = format!("cannot decode the control-plane request: {why}");
                 to_postcard(&Reply::Answer(Answer::Refused(why)), &mut answer);
             }
         }
@@ -145,17 +145,17 @@ impl Service {
         let mut bytes = Vec::new();
         to_postcard(&proposal, &mut bytes);
         if bytes.len() > CALL_BYTES_MAX - PROPOSAL_MARGIN {
-            let why = format!("a command of {} bytes does not fit the log: ask for less at a time", bytes.len());
+            let why = format!("a command of {} bytes is too large for the Raft log", bytes.len());
             return Reply::Answer(Answer::Refused(why));
         }
         match self.seat.raft.client_write(proposal).await {
             Ok(written) => match written.data {
                 Some(answer) => self.once_on_disks(Some(written.log_id), answer).await,
-                None => Reply::Unsure("another member had led when it was asked for".into()),
+                None => Reply::Unsure("the command was proposed under another leader".into()),
             },
             // It may have been appended already, and then it may still be committed.
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                Reply::Unsure("another member took the lead meanwhile".into())
+                Reply::Unsure("the leader changed during the request".into())
             }
             Err(error) => Reply::Unsure(error.to_string()),
         }

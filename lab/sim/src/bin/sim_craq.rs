@@ -10,16 +10,16 @@ use star_sim::{
 };
 
 const USAGE: &str = "\
-sim_craq: runs CRAQ in a made-up world, with faults, and checks everything
+sim_craq: runs CRAQ in a deterministic simulation, injects faults, and checks invariants and linearizability
 
   --seeds A..B    run the seeds from A to B, without B (default 0..1000)
-  --seed N        run one seed and show every event of it
+  --seed N        run one seed and print its events
   --servers N     servers (default: 2 to 5, from the seed)
   --mode NAME     links (the default), turnover, churn or loss; see `sim`
   --reads NAME    apportioned or tail (default: from the seed)
-  --bug NAME      put a mistake in, to see that it is found
+  --bug NAME      plant a bug, to check that it is detected
 
-Exit code 0: no seed failed; 1: a seed failed (it is named, with the command that runs it again); 2: a wrong option.";
+Exit code 0: no seed failed; 1: a seed failed (the output has the command that replays it); 2: invalid usage.";
 
 fn main() -> ExitCode {
     let (campaign, seeds, is_shown) = match options(std::env::args().skip(1)) {
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
         }
     }
     println!(
-        "{count} seeds without a failure: {} steps, {} operations, {} faults, {} changes of views, {} of {} messages lost, \
+        "{count} seeds without a failure: {} steps, {} operations, {} faults, {} view changes, {} of {} messages lost, \
          {:.0} simulated seconds, {} keys judged by versions alone",
         total.steps,
         total.operations,
@@ -61,10 +61,10 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<(Campaign, Range<u
         let value = words.next().ok_or_else(|| format!("{word} is not an option, or needs a value"))?;
         match word.as_str() {
             "--seeds" => {
-                let (from, to) = value.split_once("..").ok_or("--seeds is A..B")?;
+                let (from, to) = value.split_once("..").ok_or("--seeds must be A..B")?;
                 seeds = number(from)?..number(to)?;
                 if seeds.is_empty() {
-                    return Err(format!("--seeds {value} has no seed in it"));
+                    return Err(format!("--seeds {value} is an empty range"));
                 }
             }
             "--seed" => {
@@ -74,16 +74,16 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<(Campaign, Range<u
             "--servers" => campaign.servers = Some(number(&value)?.clamp(1, 26) as u16),
             "--mode" => {
                 let mode = Mode::ALL.into_iter().find(|mode| mode.name() == value);
-                campaign.mode = mode.ok_or("--mode is links, turnover, churn or loss")?;
+                campaign.mode = mode.ok_or("--mode must be links, turnover, churn or loss")?;
             }
             "--reads" => {
                 let known = [("apportioned", Reads::Apportioned), ("tail", Reads::Tail)];
                 let reads = known.into_iter().find(|(name, _)| *name == value);
-                campaign.reads = Some(reads.ok_or("--reads is apportioned or tail")?.1);
+                campaign.reads = Some(reads.ok_or("--reads must be apportioned or tail")?.1);
             }
             "--bug" => {
                 let bug = Bug::ALL.into_iter().find(|bug| format!("{bug:?}") == value);
-                campaign.bug = Some(bug.ok_or_else(|| format!("--bug is one of {:?}", Bug::ALL))?);
+                campaign.bug = Some(bug.ok_or_else(|| format!("--bug must be one of {:?}", Bug::ALL))?);
             }
             _ => return Err(format!("{word} is not an option")),
         }
@@ -92,5 +92,5 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<(Campaign, Range<u
 }
 
 fn number(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| format!("{text:?} is not a number that fits here"))
+    text.parse().map_err(|_| format!("{text:?} is not a number, or is out of range"))
 }

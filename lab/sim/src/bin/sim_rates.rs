@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 const USAGE: &str = "\
-sim_rates: what Star, CRAQ and chain replication do where links or processors limit, in simulated time
+sim_rates: simulates Star, CRAQ and chain replication with limited bandwidth or CPU time
 
 It takes no options and prints tables; they are the same on every machine.";
 

@@ -52,7 +52,7 @@ pub(crate) fn check_ghosts<S: Subject>(scene: &Scene<'_, S>) -> Result<(), Strin
     for (id, server) in scene.servers.iter().enumerate() {
         if let Some((node, _)) = server.ghost.as_ref().filter(|(_, until)| server.clock(scene.now) < *until) {
             check_node(scene, ServerId(id as u16), node)
-                .map_err(|what| format!("the file of a life before: {what}"))?;
+                .map_err(|what| format!("the store of an earlier incarnation: {what}"))?;
         }
     }
     Ok(())
@@ -81,7 +81,7 @@ fn check_node<S: Subject>(scene: &Scene<'_, S>, server: ServerId, node: &S) -> R
         if stale && node.glance(key.star(scene.stars)).serving {
             let what = if was_delete { "the delete at version" } else { "version" };
             return Err(format!(
-                "clean means latest: server {server} has key {key} clean at {version:?}, but a client was told of \
+                "clean means latest: server {server} has key {key} clean at {version:?}, but a client has seen \
                  {what} {promised}"
             ));
         }

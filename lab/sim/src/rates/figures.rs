@@ -96,7 +96,7 @@ fn writes_by_servers(slow: Option<(ServerId, ServerId)>) -> Figure {
     let load = Load { clients: 64, writers: None, write_share: 100, value_bytes: 16 << 10, keys: 1_000 };
     let title = match slow {
         None => "Writes a second of 16 KiB, links of 1 Gbit/s each",
-        Some(_) => "The same, one link with a tenth of that",
+        Some(_) => "Writes a second of 16 KiB, links of 1 Gbit/s, one of 100 Mbit/s",
     };
     let columns = ["servers", "Star, fanout", "Star, chain", "Star, auto", "CRAQ, 8 chains", "CRAQ, 1 chain"];
     let mut figure = Figure::new(title, &columns);
@@ -171,7 +171,7 @@ fn latency_by_servers() -> Figure {
 fn work_by_servers() -> Figure {
     let load = Load { clients: 1, writers: None, write_share: 100, value_bytes: 100, keys: 1_000 };
     let columns = ["servers", "Star, messages", "Star, bytes", "CRAQ, messages", "CRAQ, bytes"];
-    let mut figure = Figure::new("Between servers for a write of 100 B, one under way at each server", &columns);
+    let mut figure = Figure::new("Between servers for a write of 100 B, one in flight at each server", &columns);
     for servers in [3, 5, 7] {
         let net = Net { servers, ..Net::default() };
         let (star, craq) = (star(Route::Fanout, net, load, 0.5), craq(Reads::Apportioned, net, load, 0.5));

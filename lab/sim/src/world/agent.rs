@@ -139,7 +139,7 @@ impl<S: Subject> World<S> {
                     self.give_journal_up(id, &why);
                     return Ok(());
                 }
-                Effect::End(Err(error)) => return Err(format!("the agent of server {id} gives up: {error}")),
+                Effect::End(Err(error)) => return Err(format!("the agent of server {id} failed: {error}")),
                 Effect::End(Ok(())) => {}
             }
         }
@@ -184,7 +184,7 @@ impl<S: Subject> World<S> {
             | ControlEvent::Unreachable(_)
             | ControlEvent::Answers
             | ControlEvent::Awaited(_) => {
-                self.trace.event(self.now, &[14, id.0.into()], &[], || format!("{id}  tells people: {event:?}"));
+                self.trace.event(self.now, &[14, id.0.into()], &[], || format!("{id}  reports: {event:?}"));
             }
         }
     }

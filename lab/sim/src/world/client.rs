@@ -238,7 +238,7 @@ impl<S: Subject> World<S> {
         }
         match me.told.get(&operation) {
             Some((first, before)) if first != body && *before == places => {
-                Err(format!("client {client} was told {first:?} of a write, and then {body:?} of the same"))
+                Err(format!("client {client} received {first:?} for a write, and then {body:?} for the same write"))
             }
             _ => Ok(()),
         }
@@ -320,7 +320,7 @@ fn is_forgotten(body: &ResponseBody) -> bool {
 fn may_come_right(body: &ResponseBody) -> Result<bool, String> {
     let part = |body: &ResponseBody| match body {
         ResponseBody::Error(failure) if failure.code.retry() => Ok(true),
-        ResponseBody::Error(failure) => Err(format!("a good request was refused for good: {failure}")),
+        ResponseBody::Error(failure) => Err(format!("a valid request was refused permanently: {failure}")),
         _ => Ok(false),
     };
     match body {

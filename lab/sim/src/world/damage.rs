@@ -53,7 +53,7 @@ impl<S: Subject> World<S> {
             }
             50..75 if can_truncate => {
                 server.faults.is_truncated = server.disk.truncate_tail(random);
-                server.faults.is_truncated.then_some("its log is cut short")
+                server.faults.is_truncated.then_some("its log is truncated")
             }
             75..85 => {
                 server.disk.reveal();

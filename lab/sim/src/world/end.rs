@@ -226,7 +226,7 @@ impl<S: Subject> World<S> {
             if !self.have_all_but(id, |_| true) {
                 return Err(format!("server {id} holds the only copy of a star after everything was healed"));
             }
-            self.trace.event(self.now, &[91, id.0.into()], &[], || format!("server {id} starts anew"));
+            self.trace.event(self.now, &[91, id.0.into()], &[], || format!("server {id} starts empty"));
             self.crash(id);
             self.restart(id);
             self.come_to_rest(0)?;
@@ -237,7 +237,7 @@ impl<S: Subject> World<S> {
     /// What is unfinished, if anything.
     fn busy(&self) -> Option<String> {
         if let Some(view) = self.plane.state().stars.iter().find(|view| !self.is_whole(view)) {
-            return Some(format!("the view is not whole: {}", view_line(view)));
+            return Some(format!("the view is incomplete: {}", view_line(view)));
         }
         if let Some(client) = self.clients.iter().find(|client| client.under_way.is_some()) {
             return Some(format!("client {} waits for an answer", client.number));

@@ -338,7 +338,7 @@ impl<S: Subject> World<S> {
     fn lease_is_held(&self, id: ServerId) -> Result<(), String> {
         let server = &self.servers[usize::from(id.0)];
         if server.holds_lease(self.now) && !self.plane.respects(id, server.incarnation, self.now) {
-            return Err(format!("lease exclusion: server {id} counts on a lease that the control plane has given up"));
+            return Err(format!("lease exclusion: server {id} relies on a lease that has ended at the control plane"));
         }
         Ok(())
     }
@@ -377,13 +377,13 @@ impl<S: Subject> World<S> {
                 Input::LinkDown(to)
             }
             Arrival::Control(control) => {
-                trace.event(*now, &[5, 0, number], &[], || format!("{id}  news of the views"));
+                trace.event(*now, &[5, 0, number], &[], || format!("{id}  view update"));
                 Input::Control(control)
             }
             Arrival::Lease(until) => {
                 server.lease_until = until;
                 server.lease_in_turn = until.max(server.lease_in_turn);
-                trace.event(*now, &[5, until.0, number], &[], || format!("{id}  news of its lease"));
+                trace.event(*now, &[5, until.0, number], &[], || format!("{id}  lease update"));
                 Input::Control(S::lease(until))
             }
             Arrival::Tick => {

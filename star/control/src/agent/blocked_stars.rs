@@ -52,7 +52,9 @@ impl Cause {
             Left::Older(servers) if state.stars[star].is_lost() => Some(Self::OnlyOlderCopies(servers)),
             Left::Blocked => {
                 let why = state.why_blocked(&state.stars[star]);
-                Some(Self::DamagedJournals(why.unwrap_or_else(|| "no copy is complete: see --lose-objects".to_owned())))
+                Some(Self::DamagedJournals(
+                    why.unwrap_or_else(|| "no copy is complete; --lose-objects resumes them with data loss".to_owned()),
+                ))
             }
             _ => None,
         }
@@ -61,14 +63,14 @@ impl Cause {
     fn describe(&self, state: &ClusterState, stars: &str) -> String {
         match self {
             Self::HoldersDown(servers) => format!(
-                "the objects of stars {stars} are with servers that have not come back: {names}; start them, or give up what \
-                 only they have: star server remove NAME --lose-objects",
+                "stars {stars} are waiting for servers that are down: {names}. Start them, or discard the objects that \
+                 only they have with `star server remove NAME --lose-objects`",
                 names = state.names(servers.iter().copied())
             ),
             Self::DamagedJournals(why) => format!("stars {stars} are not served: {why}"),
             Self::OnlyOlderCopies(servers) => format!(
-                "the servers that had the latest objects of stars {stars} came back without their stores, and {names} have only \
-                 older ones; bring those stores back, or start a server with --lose-objects to go on with the older objects",
+                "stars {stars} are not served: the servers with their latest objects restarted without their stores. \
+                 Restore those stores, or start a server with --lose-objects to resume from the older copies on {names}",
                 names = state.names(servers.iter().copied())
             ),
         }

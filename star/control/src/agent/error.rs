@@ -11,18 +11,18 @@ pub enum AgentError {
     #[error(transparent)]
     Plane(#[from] PlaneError),
     /// The control plane did not respond in time for the lease to be renewed.
-    #[error("the control plane gave no answer within {0:?}; it is tried again until it is back")]
+    #[error("the control plane did not respond within {0:?}; retrying")]
     Slow(Duration),
     /// The control plane's state cannot be a successor of the state that this server has seen.
-    #[error("the control plane lost what it knew: {0}; {way_out}", way_out = WAY_OUT)]
+    #[error("the control plane lost its state: {0}; {way_out}", way_out = WAY_OUT)]
     Forgot(String),
     /// The control plane lost its state, and the operator has passed `--lose-objects`: the server sets its journal aside.
-    #[error("the control plane lost what it knew: {0}; --lose-objects gives that up")]
+    #[error("the control plane lost its state: {0}; --lose-objects sets the journal aside")]
     GivenUp(String),
     /// The journal has committed writes that the other servers lacked when they resumed. The server stops and keeps the journal.
     #[error(
-        "this server's journal has committed writes of stars {stars} that the cluster lacks: the other servers resumed without it, \
-         from logs that had lost their ends. {}",
+        "this server's journal has committed writes of stars {stars} that the cluster lacks: the other servers resumed \
+         without it, from truncated logs. {}",
         if *.is_given_up { "--lose-objects sets the journal aside" } else { DIVERGED_HINT }
     )]
     Diverged {
@@ -32,13 +32,12 @@ pub enum AgentError {
         is_given_up: bool,
     },
     /// This server's configuration is invalid or does not match the cluster.
-    #[error("this server does not fit the cluster: {0}")]
+    #[error("this server's configuration does not match the cluster: {0}")]
     Mismatch(String),
     /// The store has objects of a cluster that is not in the control plane. The server stops and leaves the store unchanged.
     #[error(
-        "the store {store} has {objects} objects of another cluster than the one that the control plane knows{known}. \
-         The store stays as it is. Start the server with the control plane that the store was made with (see [control] in the \
-         configuration), choose another store.directory, or give the objects up with --lose-objects"
+        "the store {store} has {objects} objects of another cluster than the control plane's{known}, and was left \
+         unchanged. Correct [control] or store.directory in the configuration, or discard the objects with --lose-objects"
     )]
     UnknownStore {
         /// The path of the store.
@@ -50,9 +49,9 @@ pub enum AgentError {
     },
     /// The name belongs to a server at another location, which may have the last copy of some objects. This server stops.
     #[error(
-        "server {name:?} was at {addr} with the store {store}, and may have the last copy of objects; this one is at \
-         {ours} and has none of them. If this is another project, give it a [cluster] name of its own. If the server has moved, \
-         bring its store along, or give the objects up with --lose-objects"
+        "server {name:?} is registered at {addr} with the store {store}, which may have the last copy of some objects; \
+         this process at {ours} has none of them. Move that store here, or discard its objects with --lose-objects (a \
+         separate cluster needs its own [cluster] name)"
     )]
     Elsewhere {
         /// The server's name.
@@ -66,8 +65,8 @@ pub enum AgentError {
     },
     /// Another server with this name is running. This server stops.
     #[error(
-        "server {name:?} runs already, as process {pid} at {addr}. If it belongs to another project, give one of them another \
-         [cluster] name; else stop it first"
+        "server {name:?} is already running as process {pid} at {addr}: stop it first (a separate cluster needs its own \
+         [cluster] name)"
     )]
     NameTaken {
         /// The server's name.
@@ -78,7 +77,7 @@ pub enum AgentError {
         pid: u32,
     },
     /// Another process has registered under this server's name. This server stops.
-    #[error("server {name:?} was started again as process {pid} at {addr}: this one must stop")]
+    #[error("server {name:?} was restarted as process {pid} at {addr}, so this process stops")]
     Superseded {
         /// The server's name.
         name: String,
@@ -88,7 +87,7 @@ pub enum AgentError {
         pid: u32,
     },
     /// This server was permanently removed from the cluster. It stops.
-    #[error("server {name:?} was removed from the cluster: this process must stop; start it again to have it back")]
+    #[error("server {name:?} was removed from the cluster, so this process stops; start it again to rejoin")]
     Removed {
         /// The server's name.
         name: String,
@@ -105,8 +104,8 @@ impl AgentError {
 
     /// Returns the error for a response that does not match its request.
     pub(super) fn unexpected_answer() -> Self {
-        let why = "it gives another answer than it was asked for".to_owned();
-        PlaneError::Corrupt { plane: "the given address".into(), why }.into()
+        let why = "the response does not match the request".to_owned();
+        PlaneError::Corrupt { plane: "the configured address".into(), why }.into()
     }
 
     /// Returns whether the agent must stop. Every other error may clear without any action by this server.

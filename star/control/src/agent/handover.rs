@@ -81,7 +81,7 @@ impl Agent {
                 let limit = lease.ttl * HANDOVER_LEASES;
                 tracing::warn!(
                     ?limit,
-                    "not everything was handed over in time; the others go on when the lease is given back"
+                    "the handover timed out; the other servers take over when the lease is released"
                 );
             }
             // Without a successor, stopping does not need the control plane.
@@ -98,7 +98,7 @@ impl Agent {
                 let limit = lease.ttl * SETTLE_LEASES;
                 tracing::warn!(
                     ?limit,
-                    "not everything that was under way came to an end; a start may have to wait for all servers"
+                    "timed out waiting for writes in flight; the next start may have to wait for all servers"
                 );
             }
             if is_late || self.is_settled(report) {
@@ -158,7 +158,7 @@ impl Agent {
             Ok(Some(false)) => *answered = now,
             Ok(Some(true)) => *until = now,
             Err(error) => {
-                tracing::warn!(%error, "handing over");
+                tracing::warn!(%error, "a control-plane request failed during the handover");
                 if now.since(*answered) > lease.ttl * UNANSWERED_LEASES {
                     *until = now;
                 }

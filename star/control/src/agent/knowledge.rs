@@ -56,7 +56,7 @@ impl Agent {
             return Ok(());
         }
         match state.server_named(&self.me.name) {
-            None => return Err(AgentError::Forgot(format!("it does not know server {:?}", self.me.name))),
+            None => return Err(AgentError::Forgot(format!("it has no record of server {:?}", self.me.name))),
             Some(record) if record.incarnation != self.me.incarnation && !follows_all => {
                 let (name, addr, pid) = (record.name.clone(), record.addr.clone(), record.pid);
                 return Err(AgentError::Superseded { name, addr, pid });
@@ -131,7 +131,7 @@ impl Knowledge {
     pub(super) fn trouble(&mut self, part: Part, error: &AgentError) {
         let trouble = if error.is_transient() { Trouble::Unanswered } else { Trouble::Unusable };
         if self.troubled.insert(part, trouble) != Some(trouble) {
-            tracing::warn!(?part, %error, "the control plane cannot be used");
+            tracing::warn!(?part, %error, "a control-plane request failed");
         }
         let gravest = self.troubled.values().max().copied();
         if self.told != gravest {
@@ -142,8 +142,8 @@ impl Knowledge {
 
     pub(super) fn waiting(&mut self, holder: &ServerRecord, ttl: Duration) {
         self.report_wait(format!(
-            "server {:?} was process {} at {} before, and its lease may still run; if that process is gone this takes \
-             about {ttl:?}, else stop it",
+            "waiting about {ttl:?} for the previous lease of server {:?} to expire (process {} at {}); if that process is \
+             still running, stop it",
             holder.name, holder.pid, holder.addr
         ));
     }

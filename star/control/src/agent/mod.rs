@@ -357,7 +357,7 @@ impl Agent {
             }
             Some(Purpose::Release) => {
                 if let Err(error) = answer {
-                    tracing::warn!(%error, "the lease was not given back; it runs out by itself");
+                    tracing::warn!(%error, "cannot release the lease; it will expire");
                 }
                 self.end(Ok(()));
                 Ok(())

@@ -149,7 +149,7 @@ impl Agent {
             Some(Err(_)) => Ok(()), // The caller reports this error.
         }
         .map_err(|why| {
-            let why = format!("{why}, as this server's journal has it");
+            let why = format!("{why}, according to this server's journal");
             if self.store.lose_objects { AgentError::GivenUp(why) } else { AgentError::Forgot(why) }
         })
     }
@@ -252,7 +252,7 @@ impl Agent {
         let since = *self.registration.published_at.get_or_insert_with(|| {
             let names = published.names(missing.into_iter());
             let why = format!(
-                "all servers had stopped: this one waits up to {timeout:?} to compare its journal with {names}"
+                "recovering from a full stop: this server waits up to {timeout:?} to compare its journal with {names}"
             );
             self.knowledge.report_wait(why);
             now
@@ -353,17 +353,18 @@ impl Agent {
         if name != self.config.cluster {
             let ours = &self.config.cluster;
             return Err(AgentError::Mismatch(format!(
-                "it is called {name:?} there and {ours:?} here: choose one name"
+                "the cluster is named {name:?}, but cluster.name is {ours:?}: set it to {name:?}"
             )));
         }
         let (theirs, ours) = (state.stars.len(), self.config.plan.stars);
         if theirs != usize::from(ours) {
             return Err(AgentError::Mismatch(format!(
-                "it was made with {theirs} stars, and {ours} are configured here: the number cannot be changed later"
+                "the cluster was created with {theirs} stars, which cannot be changed, but cluster.stars is {ours}: set it \
+                 to {theirs}"
             )));
         }
         if state.servers.len() > usize::from(u16::MAX) - 1 {
-            return Err(AgentError::Mismatch("it has had as many servers as it may: make a new cluster".into()));
+            return Err(AgentError::Mismatch("the cluster has used up all server ids: create a new cluster".into()));
         }
         Ok(())
     }
@@ -381,7 +382,7 @@ impl Agent {
         if objects == 0 || lose_objects || is_of_cluster {
             return Ok(());
         }
-        let known = cluster.map_or_else(|| " (it knows none yet)".to_owned(), |state| format!(" ({})", state.cluster));
+        let known = cluster.map_or_else(|| " (it has none yet)".to_owned(), |state| format!(" ({})", state.cluster));
         Err(AgentError::UnknownStore { store: self.me.store.clone().unwrap_or_default(), objects, known })
     }
 
@@ -427,11 +428,11 @@ impl Agent {
 ///
 /// A rollback cannot be detected if the states differ only in what servers report about themselves.
 pub fn check_not_rolled_back(state: Option<&ClusterState>, recorded: &ClusterState) -> Result<(), String> {
-    let state = state.ok_or_else(|| format!("it knows no cluster, and this server is in {:?}", recorded.cluster))?;
+    let state = state.ok_or_else(|| format!("it has no cluster, and this server is in {:?}", recorded.cluster))?;
     state.check_follows(recorded)?;
     let mut servers = state.servers.iter().zip(&recorded.servers);
     match servers.find(|(new, old)| new.incarnation < old.incarnation) {
-        Some((server, _)) => Err(format!("it knows server {:?} as it was before its last start", server.name)),
+        Some((server, _)) => Err(format!("its record of server {:?} predates that server's last start", server.name)),
         None => Ok(()),
     }
 }

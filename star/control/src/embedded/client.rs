@@ -30,13 +30,13 @@ impl EmbeddedClient {
     async fn call(&self, call: &Call) -> Result<Answer, PlaneError> {
         match self.0.call(call).await? {
             Answer::Refused(why) => Err(PlaneError::Refused(why)),
-            Answer::Busy => Err(PlaneError::Unreachable { plane: self.0.name(), why: "it is too busy".into() }),
+            Answer::Busy => Err(PlaneError::Unreachable { plane: self.0.name(), why: "it is overloaded".into() }),
             answer => Ok(answer),
         }
     }
 
     fn wrong(&self, answer: &Answer) -> PlaneError {
-        PlaneError::Corrupt { plane: self.0.name(), why: format!("an answer to something else: {answer:?}") }
+        PlaneError::Corrupt { plane: self.0.name(), why: format!("unexpected response: {answer:?}") }
     }
 }
 

@@ -110,7 +110,7 @@ impl Carrier for TcpCarrier {
                 Ok((FrameKind::ControlAnswer, header, _)) => Ok(header),
                 // A server that does not know such frames has done nothing.
                 Ok((kind, ..)) => Err(CarryError::NotSent(format!(
-                    "the server at {addr} is no member of the control plane (it sent a {kind:?} frame)"
+                    "the server at {addr} is not a member of the control plane (it sent a {kind:?} frame)"
                 ))),
                 Err(error @ NetworkError::Unreachable { retry_in_ms, .. }) => {
                     // A member that is back must be heard of well within a lease, however long it was away.
@@ -213,12 +213,12 @@ impl Cluster {
         let bytes = Bytes::from(bytes);
         let (repeatable, wait) = (may_repeat(call), wait_of(call));
         let ends = Clock.now() + self.times.answer + wait;
-        let (mut why, mut hops) = ("no member was asked".to_owned(), 0);
+        let (mut why, mut hops) = ("no request was sent".to_owned(), 0);
         let mut asked = Asked::new();
         loop {
             let left = ends.since(Clock.now());
             if left.is_zero() || self.members.is_empty() {
-                return Err(self.unreachable(format!("none of its members led in time; at last: {why}")));
+                return Err(self.unreachable(format!("no leader responded in time (last error: {why})")));
             }
             let within = |limit: Duration| if repeatable { left.min(limit + wait) } else { left };
             let member = self.preferred.load(Ordering::Relaxed) % self.members.len();
@@ -229,10 +229,10 @@ impl Cluster {
             let answer = tokio::time::timeout(within(self.times.attempt), first(&mut asked)).await;
             let Ok((member, answer)) = answer else {
                 if !repeatable {
-                    return Err(self.unreachable(format!("{} does not answer", self.members[member])));
+                    return Err(self.unreachable(format!("{} does not respond", self.members[member])));
                 }
                 self.give_up_on(member);
-                (why, hops) = (format!("{} does not answer", self.members[member]), 0);
+                (why, hops) = (format!("{} does not respond", self.members[member]), 0);
                 continue;
             };
             match self.attempt(member, answer)? {
@@ -245,7 +245,7 @@ impl Cluster {
                 }
                 Attempt::Ask(next) => {
                     self.preferred.store(next, Ordering::Relaxed);
-                    "the members do not agree yet who leads".clone_into(&mut why);
+                    "the members do not agree on a leader yet".clone_into(&mut why);
                 }
                 Attempt::Next(reason) => {
                     self.give_up_on(member);
@@ -277,7 +277,7 @@ impl Cluster {
             Ok(Reply::NotLeader { leader }) => {
                 match leader.and_then(|leader| self.members.iter().position(|member| *member == leader)) {
                     Some(leader) if leader != member => Attempt::Ask(leader),
-                    _ => Attempt::Next(format!("{addr} knows no leader")),
+                    _ => Attempt::Next(format!("{addr} has no leader")),
                 }
             }
             Err(why) => return Err(PlaneError::Corrupt { plane: addr.clone(), why }),

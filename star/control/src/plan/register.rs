@@ -228,7 +228,7 @@ pub(super) fn forget_retired(state: &mut ClusterState, alive: &BTreeSet<ServerId
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CannotRemove {
     /// It is in views.
-    #[error("it is in the views of {0} stars: drain it first, or stop it, so that others go on without it")]
+    #[error("it is in the views of {0} stars: drain it first, or stop it so that the other servers take over")]
     InViews(usize),
 }
 

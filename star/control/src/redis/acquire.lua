@@ -1,10 +1,10 @@
 -- Takes a lease that is free, or already this holder's.
 -- KEYS: the lease, the set of the names of leases. ARGV: holder, milliseconds, name.
 -- Answers {holder, milliseconds it still runs}.
--- A Redis that drops keys when its memory is full may drop a lease that runs.
+-- A Redis that evicts keys when its memory is full may drop a lease that runs.
 local memory = redis.call('INFO', 'memory')
 if not string.find(memory, 'maxmemory:0\r', 1, true) and not string.find(memory, 'maxmemory_policy:noeviction', 1, true) then
-  return redis.error_reply('EVICTS this Redis drops keys when its memory is full: set maxmemory-policy to noeviction')
+  return redis.error_reply('EVICTS this Redis evicts keys when its memory is full: set maxmemory-policy to noeviction')
 end
 local holder = redis.call('GET', KEYS[1])
 if holder and holder ~= ARGV[1] then

@@ -54,7 +54,7 @@ impl Connections {
     pub(super) fn new(url: &str, answer: Duration) -> Result<Self, PlaneError> {
         let refused = |why: &dyn Display| {
             let forms = "redis://host:port or redis+sentinel://host:port,host:port/primary";
-            PlaneError::Refused(format!("the URL of Redis is wrong: {why}; write {forms}"))
+            PlaneError::Refused(format!("invalid Redis URL: {why}; use {forms}"))
         };
         let url = RedisUrl::parse(url).map_err(|why| refused(&why))?;
         let plane = url.to_string();
@@ -135,7 +135,7 @@ impl Connections {
             asked.spawn(async move {
                 let found = tokio::time::timeout(limit, named_by(&addr, &primary, settings)).await;
                 found
-                    .unwrap_or_else(|_| Err(format!("no answer within {limit:?}")))
+                    .unwrap_or_else(|_| Err(format!("no response within {limit:?}")))
                     .map_err(|why| format!("{addr}: {why}"))
             });
         }
@@ -148,7 +148,7 @@ impl Connections {
             }
         }
         reasons.sort();
-        let why = format!("no sentinel names a primary that can be used: {}", reasons.join("; "));
+        let why = format!("no sentinel names a usable primary: {}", reasons.join("; "));
         Err(PlaneError::Unreachable { plane: self.plane.clone(), why })
     }
 }
@@ -160,7 +160,7 @@ async fn named_by(sentinel: &ConnectionAddr, primary: &str, settings: RedisConne
     let mut ask = redis::cmd("SENTINEL");
     ask.arg("get-master-addr-by-name").arg(primary);
     let named: Option<(String, u16)> = ask.query_async(&mut sentinel).await.map_err(said)?;
-    let (host, port) = named.ok_or_else(|| format!("it watches no primary called {primary:?}"))?;
+    let (host, port) = named.ok_or_else(|| format!("it monitors no primary called {primary:?}"))?;
     let at = ConnectionAddr::Tcp(host, port);
     let info = at.clone().into_connection_info().map_err(said)?.set_redis_settings(settings);
     let it = |why: &dyn Display| format!("names {at}{why}");
@@ -176,8 +176,8 @@ async fn named_by(sentinel: &ConnectionAddr, primary: &str, settings: RedisConne
     // Redis has this line exactly where both settings are on.
     if !replicas.is_empty() && !state.contains("min_slaves_good_slaves:") {
         return Err(it(
-            &", which takes writes without a replica: a failover would lose them, and servers would answer old values. Set \
-              min-replicas-to-write 1 and min-replicas-max-lag 1 at it and at its replicas",
+            &", which accepts writes without a replica: a failover would lose them, and servers would return stale values. \
+             Set min-replicas-to-write 1 and min-replicas-max-lag 1 on it and on its replicas",
         ));
     }
     Ok(client)

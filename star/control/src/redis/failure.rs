@@ -5,7 +5,7 @@ use redis::{ErrorKind, RedisError, ServerErrorKind};
 use crate::plane::PlaneError;
 
 const OF_CLUSTER: &str =
-    "it is a node of a Redis Cluster, which is not supported: use a single Redis, or one that sentinels watch";
+    "it is a node of a Redis Cluster, which is not supported: use a single Redis, or Redis Sentinel";
 
 pub(super) fn failure(plane: &str, error: &RedisError) -> PlaneError {
     let (plane, why) = (plane.to_owned(), error.to_string());

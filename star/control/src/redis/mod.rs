@@ -138,9 +138,7 @@ impl RedisPlane {
         let (limit, plane) = (self.0.options.answer * 2, &self.0.connections.plane);
         let outcome = match tokio::time::timeout(limit, call).await {
             Ok(answer) => answer.map_err(|error| failure(plane, &error)),
-            Err(_) => {
-                Err(PlaneError::Unreachable { plane: plane.clone(), why: format!("it took longer than {limit:?}") })
-            }
+            Err(_) => Err(PlaneError::Unreachable { plane: plane.clone(), why: format!("timed out after {limit:?}") }),
         };
         if outcome.is_err() {
             self.0.connections.broken(live).await;
@@ -206,7 +204,7 @@ impl ControlPlane for RedisPlane {
             "conflict" => Ok(CasOutcome::Conflict),
             _ => match unleased.get((number as usize).wrapping_sub(1)) {
                 Some(name) => Ok(CasOutcome::Leased(name.clone())),
-                None => Err(self.corrupt(format!("an answer to something else: {outcome} {number}"))),
+                None => Err(self.corrupt(format!("unexpected response: {outcome} {number}"))),
             },
         }
     }

@@ -50,7 +50,7 @@ fn address(host: &str) -> Result<ConnectionAddr, String> {
             let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
             Ok(ConnectionAddr::Tcp(name.clone(), if has_port { *port } else { SENTINEL_PORT }))
         }
-        _ => Err(format!("{host:?} is no address of a sentinel")),
+        _ => Err(format!("{host:?} is not a valid sentinel address")),
     }
 }
 
@@ -60,11 +60,11 @@ impl fmt::Display for RedisUrl {
         match self {
             Self::Server(info) => info.addr().fmt(f),
             Self::Sentinels { addrs, primary, .. } => {
-                write!(f, "{primary}, of which the sentinels ")?;
+                write!(f, "{primary} (via sentinels ")?;
                 for (place, addr) in addrs.iter().enumerate() {
                     write!(f, "{}{addr}", if place > 0 { ", " } else { "" })?;
                 }
-                f.write_str(" know")
+                f.write_str(")")
             }
         }
     }
@@ -78,12 +78,12 @@ mod tests {
     fn sentinels_and_what_they_are_asked_for_are_read_from_the_url() {
         let url = "redis+sentinel://:pass%20word@127.0.0.1:5000,other,127.0.0.1:5002/main/3";
         let url = RedisUrl::parse(url).expect("a URL");
-        let people = "main, of which the sentinels 127.0.0.1:5000, other:26379, 127.0.0.1:5002 know";
+        let people = "main (via sentinels 127.0.0.1:5000, other:26379, 127.0.0.1:5002)";
         assert_eq!(url.to_string(), people, "without the password");
         let RedisUrl::Sentinels { primary, settings, .. } = url else { panic!("sentinels") };
         assert_eq!((primary.as_str(), settings.password(), settings.db()), ("main", Some("pass word"), 3));
         let plain = RedisUrl::parse("redis+sentinel://127.0.0.1:5000/main").expect("a URL");
-        assert_eq!(plain.to_string(), "main, of which the sentinels 127.0.0.1:5000 know");
+        assert_eq!(plain.to_string(), "main (via sentinels 127.0.0.1:5000)");
     }
 
     #[test]

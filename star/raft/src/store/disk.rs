@@ -109,7 +109,7 @@ impl<G: Group> Disk<G> {
     /// Makes a change, and waits until it is on disk.
     pub async fn make(&self, change: Change) -> io::Result<()> {
         let (done, is_done) = oneshot::channel();
-        let gone = || io::Error::other("the thread that writes has ended");
+        let gone = || io::Error::other("the disk thread has stopped");
         self.changes.send((change, Waiter::Call(done))).map_err(|_| gone())?;
         is_done.await.unwrap_or_else(|_| Err(gone()))
     }
@@ -118,7 +118,7 @@ impl<G: Group> Disk<G> {
     pub fn append(&self, entries: Change, flushed: Option<LogFlushed<G>>) {
         let waiter = flushed.map_or(Waiter::None, Waiter::Log);
         if let Err(unsent) = self.changes.send((entries, waiter)) {
-            unsent.0.1.tell(Err("the thread that writes has ended"));
+            unsent.0.1.tell(Err("the disk thread has stopped"));
         }
     }
 
@@ -247,7 +247,7 @@ impl Writer {
         loop {
             match identity(&self.place) {
                 Ok(file) if file == self.file => return Ok(()),
-                Ok(_) => return Err("another file has taken its place".into()),
+                Ok(_) => return Err("it was replaced by another file".into()),
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(text(error)),
                 Err(_) => {}
             }
@@ -255,13 +255,13 @@ impl Writer {
             let path = self.place.path.display();
             match made {
                 Ok(()) => {
-                    warn!(%path, "somebody removed this file, so it was made anew: leave control.directory alone");
+                    warn!(%path, "this file was deleted while in use and has been recreated; do not delete files in control.directory");
                     return Ok(());
                 }
                 Err(why) if !is_known => {
-                    error!(%path, %why, "somebody removed this file, and it cannot be made anew: mend control.directory");
+                    error!(%path, %why, "this file was deleted while in use and cannot be recreated; check that control.directory is writable");
                 }
-                Err(_) if self.members.strong_count() == 0 => return Err("the member has ended".into()),
+                Err(_) if self.members.strong_count() == 0 => return Err("the member has stopped".into()),
                 Err(_) => {}
             }
             is_known = true;

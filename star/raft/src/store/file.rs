@@ -75,7 +75,7 @@ impl Place {
         match whose {
             (Ok(Some(_)), Ok(Some(_))) => Ok(()),
             (Err(why), _) | (_, Err(why)) => Err(self.damaged(why)),
-            _ => Err(self.damaged("it does not say whose it is")),
+            _ => Err(self.damaged("it has no store id or group id")),
         }
     }
 
@@ -85,13 +85,15 @@ impl Place {
         let open = || Builder::new().set_check_integrity_on_open(is_checked).create_with_backend(backend);
         match catch_unwind(AssertUnwindSafe(open)) {
             Ok(Ok(database)) => Ok(database),
-            Ok(Err(DatabaseError::DatabaseAlreadyOpen)) => Err(self.unusable("another process uses it: stop that one")),
+            Ok(Err(DatabaseError::DatabaseAlreadyOpen)) => {
+                Err(self.unusable("another process has locked it: stop that process"))
+            }
             // What the system says; the library's own words have no number.
             Ok(Err(DatabaseError::Storage(StorageError::Io(error)))) if error.raw_os_error().is_some() => {
                 Err(self.unusable(error))
             }
             Ok(Err(error)) => Err(self.damaged(error)),
-            Err(_) => Err(self.damaged("the library that reads it panicked")),
+            Err(_) => Err(self.damaged("redb panicked while reading it")),
         }
     }
 

@@ -70,19 +70,21 @@ pub fn open<G: Group>(directory: &Path, plane: u64, mine: usize, disk: SlowDisk)
 pub fn open_again<G: Group>(directory: &Path, plane: u64, held: Held, disk: SlowDisk) -> Result<Opened<G>, StartError> {
     let files = Place { path: directory.join(G::FILE), disk };
     files.read_anew()?;
-    let database = files.open()?.ok_or_else(|| files.unusable("it is gone"))?;
+    let database = files.open()?.ok_or_else(|| files.unusable("it no longer exists"))?;
     let opened = read::<G>(files.clone(), database, plane)?;
     let found = opened.disk.durable().held();
     let voted = |held: Held| held.vote.map(|vote| vote.leader_id);
     if found.store != held.store || voted(found) < voted(held) || found.last < held.last {
-        return Err(files.damaged("it lacks what this member had written: an older file, or another one"));
+        return Err(
+            files.damaged("it lacks data that this member had written, so it is an older copy or a different file")
+        );
     }
     Ok(opened)
 }
 
 fn read<G: Group>(files: Place, database: Database, plane: u64) -> Result<Opened<G>, StartError> {
     let wrong = |why: String| files.damaged(why);
-    let known = |found: Option<u64>| found.ok_or_else(|| wrong("it does not say whose it is".into()));
+    let known = |found: Option<u64>| found.ok_or_else(|| wrong("it has no store id or group id".into()));
     let store: StoreId = known(fact(&database, "store").map_err(wrong)?)?;
     if known(fact(&database, "plane").map_err(wrong)?)? != plane {
         return Err(StartError::OtherPlane { path: files.path });
@@ -103,7 +105,7 @@ fn read_journal(files: &Place, database: &Database) -> Result<Option<Journal>, S
     let Some((generation, _)) = named.filter(|(_, end)| log_ends_so(database, *end)) else { return Ok(None) };
     let path = files.journal();
     let (mut journal, entries) = Journal::open(&path, files.disk.clone(), generation).map_err(|error| {
-        let why = format!("{}, which belongs to it: {error}", path.display());
+        let why = format!("its journal {}: {error}", path.display());
         if error.raw_os_error().is_some() && error.kind() != ErrorKind::NotFound {
             files.unusable(why)
         } else {
