@@ -16,9 +16,9 @@ pub const NAME_BYTES_MAX: usize = 256;
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// What people can do about a control plane that lost what it knew.
-pub(crate) const WAY_OUT: &str = "no reads or writes are served until its latest data are restored. If they are lost, stop all servers, empty it, and start \
- them again with --lose-objects, which discards all objects (to keep them, run `star store salvage` on the journals before \
- that start and `star restore` after it)";
+pub(crate) const WAY_OUT: &str = "no reads or writes are served until its latest data are restored. If they are lost, \
+     stop all servers, empty it, and start them again with --lose-objects, which discards all objects \
+     (to keep them, run `star store salvage` on the journals before that start and `star restore` after it)";
 
 /// A document at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

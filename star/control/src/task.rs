@@ -121,7 +121,7 @@ impl<P: ControlPlane> AgentTask<P> {
                     // A server that has closed the channel is stopping, and will stop its agent shortly.
                     Effect::Tell(event) => drop(self.events.send(event)),
                     Effect::Ask { number, call, limit } => {
-                        drop(calls.spawn(self.call_with_timeout(number, call, limit)))
+                        drop(calls.spawn(self.call_with_timeout(number, call, limit)));
                     }
                     Effect::End(outcome) => return outcome,
                 }

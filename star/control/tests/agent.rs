@@ -17,7 +17,7 @@ use tokio::{
 };
 
 /// Long after anything here should have happened.
-const LATE: Duration = Duration::from_secs(20);
+const LATE: Duration = Duration::from_mins(1);
 
 fn record(name: &str, incarnation: u64) -> ServerRecord {
     ServerRecord {

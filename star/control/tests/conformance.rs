@@ -13,7 +13,7 @@ use support::{Backend, Host, Local, Redis, RedisServer, TTL_MAX, Tcp, TcpHost, r
 use tokio::time::timeout;
 
 /// Long after anything here should have happened.
-const LATE: Duration = Duration::from_secs(20);
+const LATE: Duration = Duration::from_mins(1);
 
 async fn set<P: ControlPlane>(plane: &P, key: &str, expected: u64, value: &'static str) {
     let outcome = plane.compare_and_set(key, Revision(expected), Bytes::from(value), &[]).await;

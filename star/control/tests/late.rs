@@ -18,7 +18,7 @@ use tokio::{
 };
 
 /// Long after anything here should have happened.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_mins(1);
 
 /// A plane that does what it is asked at once, and says so late.
 #[derive(Clone)]

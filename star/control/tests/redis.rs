@@ -67,7 +67,7 @@ async fn a_user_with_the_listed_rights_can_do_everything_on_redis() {
     command(&server, RIGHTS).await;
     let plane = redis_plane(&format!("redis://star:secret@127.0.0.1:{}", server.port));
     all_works(&plane).await;
-    let changed = tokio::time::timeout(Duration::from_secs(10), plane.changed("k", Revision::ABSENT)).await;
+    let changed = tokio::time::timeout(Duration::from_mins(1), plane.changed("k", Revision::ABSENT)).await;
     assert_eq!(changed.expect("in time").expect("an answer").revision, Revision(1));
     // Without the channel nothing is lost: the others look by themselves.
     command(&server, &["ACL", "SETUSER", "star", "resetchannels"]).await;

@@ -260,7 +260,7 @@ async fn each_write_that_was_done_has_a_revision_of_its_own_while_members_come_a
     let mut runner = TestRunner::deterministic();
     let began = Clock.now();
     let mut faults = 0;
-    while Clock.now().since(began) < Duration::from_secs(SECONDS) {
+    while Clock.now().since(began) < Duration::from_secs(SECONDS) || faults <= 5 {
         let (index, cuts, wait) =
             (0..3_usize, any::<bool>(), 100..700_u64).new_tree(&mut runner).expect("a fault").current();
         if cuts {

@@ -5,7 +5,7 @@ mod support;
 use std::{
     net::SocketAddr,
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Child, Stdio},
     time::Duration,
 };
 
@@ -21,7 +21,8 @@ use star_core::{
     network::{ClientOptions, TcpClient},
 };
 use star_raft::{Member, RaftHost, RaftOptions, remote_client};
-use support::{LATE, TTL_MAX, TcpMember, answered, free_port, revision, set_for_sure};
+use star_test_support::{block_on, child_process, free_port};
+use support::{LATE, TTL_MAX, TcpMember, answered, revision, set_for_sure};
 use tempfile::TempDir;
 
 /// What a process that is a member gets to know: its index, all addresses, its directory.
@@ -31,10 +32,11 @@ fn members(addrs: &str) -> Vec<Member> {
     addrs.split(',').enumerate().map(|(index, addr)| Member::new(format!("m{index}"), addr)).collect()
 }
 
-/// Not a test by itself: what the other test starts, in processes of its own.
+/// Runs one member in a child process. If it does not run, the parent fails because no member responds.
 #[test]
+#[ignore = "child process"]
 fn a_member_process() {
-    let Ok(task) = std::env::var(TASK) else { return };
+    let task = std::env::var(TASK).expect("the parent test sets this variable");
     let mut words = task.splitn(3, ' ');
     let mut word = || words.next().expect("index, addresses, directory");
     let (index, members, directory) = (word().parse::<usize>().expect("an index"), members(word()), word());
@@ -45,8 +47,7 @@ fn a_member_process() {
     });
     let me = members[index].clone();
     let host = RaftHost::start(RaftOptions::new("test", me.name, members, directory, TTL_MAX)).expect("a member");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    runtime.block_on(async {
+    block_on(async {
         let _server = TcpMember::start(host, &me.addr).await;
         std::future::pending::<()>().await;
     });
@@ -70,8 +71,7 @@ impl Processes {
     fn restart(&mut self, index: usize) {
         let own: &Path = self.directory.path();
         let task = format!("{index} {} {}", self.addrs, own.join(index.to_string()).display());
-        let child = Command::new(std::env::current_exe().expect("this program"))
-            .args(["--exact", "a_member_process", "--nocapture"])
+        let child = child_process("a_member_process")
             .env(TASK, task)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

@@ -146,7 +146,7 @@ async fn a_leader_whose_own_disk_is_stuck_goes_on_with_those_of_the_others() {
     let cluster = Cluster::start(3, Transport::Wires, times()).await;
     let plane = cluster.client_with(patient_client());
     let leader = cluster.leader().await;
-    let stuck = Duration::from_secs(4);
+    let stuck = Duration::from_mins(1);
     cluster.slow_disks[leader].set(stuck);
     let began = Clock.now();
     for expected in 0..10 {

@@ -24,9 +24,9 @@ impl DiskLatency {
 
     pub(crate) fn end(&mut self, now: Time, lease: Duration) {
         // A real server probes a slow disk every second, so it notices the recovery also without writes.
-        let overdue_since = self.overdue_since(now, lease).filter(|_| self.slowed_by > 0);
+        let overdue = self.overdue_since(now, lease).filter(|_| self.slowed_by > 0);
         self.sync_started = None;
-        self.slow_since = overdue_since.map(|sync_started| self.slow_since.unwrap_or(sync_started));
+        self.slow_since = overdue.map(|sync_started| self.slow_since.unwrap_or(sync_started));
     }
 
     fn overdue_since(&self, now: Time, lease: Duration) -> Option<Time> {

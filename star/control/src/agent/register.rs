@@ -82,7 +82,7 @@ impl Agent {
             self.config.lease.check().map_err(AgentError::Mismatch)?;
             self.registration.at = NEVER;
             let reports_copies = report.offers.is_some() && !self.planted.has_bug(Bug::LivingNotAsked);
-            self.me.lacks = reports_copies.old(BTreeSet::new);
+            self.me.lacks = reports_copies.then(BTreeSet::new);
             self.ask(Purpose::Register(Pending::Document), Call::Get, None);
         }
         Ok(())
@@ -189,7 +189,7 @@ impl Agent {
             }
         }
         let restarted = journal_is_current
-            .old(|| register_restarted_with_logs(&state, &self.me, &logs, &running, &alive))
+            .then(|| register_restarted_with_logs(&state, &self.me, &logs, &running, &alive))
             .flatten();
         let (after, id) = match restarted {
             Some((after, id)) => {

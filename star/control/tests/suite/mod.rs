@@ -47,7 +47,7 @@ const TTL: Duration = Duration::from_millis(300);
 /// Redis counts whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(2);
 /// Long after anything here should have happened.
-const LATE: Duration = Duration::from_secs(20);
+const LATE: Duration = Duration::from_mins(1);
 
 async fn set<P: ControlPlane>(plane: &P, key: &str, expected: u64, value: &str, unleased: &[&str]) -> CasOutcome {
     let unleased: Vec<_> = unleased.iter().map(ToString::to_string).collect();

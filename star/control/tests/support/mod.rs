@@ -91,7 +91,7 @@ impl Backend for Redis {
 
 /// A client of the Redis at this URL that hears of changes by notification: its poll comes too late for any test.
 pub(crate) fn redis_plane(url: &str) -> RedisPlane {
-    let (answer, poll) = (Duration::from_secs(5), Duration::from_mins(1));
+    let (answer, poll) = (Duration::from_secs(5), Duration::from_mins(10));
     let options = RedisOptions { ttl_max: TTL_MAX, answer, poll, ..RedisOptions::new(url, "test") };
     RedisPlane::new(options).expect("a good URL")
 }

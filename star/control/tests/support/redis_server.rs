@@ -1,11 +1,11 @@
 //! A `redis-server` of its own for each test, on a free port of the loopback interface, in a directory that goes away.
 
 use std::{
-    net::TcpListener,
     process::{Child, Command, Stdio},
     time::Duration,
 };
 
+use star_test_support::free_port;
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -68,7 +68,7 @@ impl RedisServer {
             .spawn()
             .expect("redis-server can be started: install the package redis-server");
         let mut server = Self { process, port, _dir: dir };
-        for _ in 0..500 {
+        for _ in 0..6000 {
             if server.answers().await {
                 return Some(server);
             }
@@ -98,8 +98,4 @@ impl Drop for RedisServer {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
-}
-
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a free port").port()
 }

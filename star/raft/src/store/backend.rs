@@ -159,7 +159,7 @@ pub struct SlowDisk {
 }
 
 impl SlowDisk {
-    /// From now on every write to disk takes so much longer.
+    /// From now on every write to disk takes so much longer. It also applies to a write that is being delayed.
     pub fn set(&self, longer: Duration) {
         self.longer.store(longer.as_millis() as u64, Ordering::Relaxed);
     }
@@ -178,9 +178,12 @@ impl SlowDisk {
 
     #[allow(clippy::disallowed_methods, reason = "the thread that writes serves nobody else")]
     pub(super) fn wait(&self) {
-        let longer = self.longer.load(Ordering::Relaxed);
-        if longer > 0 {
-            std::thread::sleep(Duration::from_millis(longer));
+        // Sleeps in steps, so that a test can end a long delay.
+        let mut slept = 0;
+        while let left @ 1.. = self.longer.load(Ordering::Relaxed).saturating_sub(slept) {
+            let step = left.min(100);
+            std::thread::sleep(Duration::from_millis(step));
+            slept += step;
         }
     }
 }

@@ -259,7 +259,7 @@ impl Writer {
                     return Ok(());
                 }
                 Err(why) if !is_known => {
-                    error!(%path, %why, "this file was deleted while in use and cannot be recreated; check that control.directory is writable");
+                    error!(%path, %why, "cannot recreate this deleted file; check that control.directory is writable");
                 }
                 Err(_) if self.members.strong_count() == 0 => return Err("the member has stopped".into()),
                 Err(_) => {}

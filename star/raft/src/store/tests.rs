@@ -6,6 +6,7 @@ use openraft::{
     storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt, RaftSnapshotBuilder as _, RaftStateMachine},
     testing::{StoreBuilder, Suite},
 };
+use star_test_support::block_on;
 use tempfile::TempDir;
 
 use super::*;
@@ -39,10 +40,6 @@ impl StoreBuilder<Types, LogStore, StateStore, TempDir> for Stores {
 #[test]
 fn the_librarys_own_suite_passes() {
     Suite::test_all(Stores).expect("all cases");
-}
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
 }
 
 fn blank(index: u64) -> crate::types::Entry {
@@ -155,13 +152,14 @@ fn nobody_waits_for_a_snapshot_on_its_way_to_a_stuck_disk() {
     block_on(async {
         builder(&mut machine, 0..6).await.build_snapshot().await.expect("a snapshot");
         let mut next = builder(&mut machine, 6..8).await;
-        slow.set(Duration::from_secs(3));
+        slow.set(Duration::from_mins(1));
         let mut written = std::pin::pin!(next.build_snapshot());
         tokio::select! {
             biased;
             _ = &mut written => panic!("somebody waited for the disk"),
             found = machine.get_current_snapshot() => assert_eq!(upto(found.expect("read")), Some(5), "the one on disk"),
         }
+        slow.set(Duration::ZERO);
         written.await.expect("a snapshot");
         assert_eq!(upto(machine.get_current_snapshot().await.expect("read")), Some(7));
     });

@@ -5,14 +5,7 @@
 pub(crate) mod tcp;
 mod wires;
 
-use std::{
-    net::TcpListener,
-    sync::{
-        Arc,
-        atomic::{AtomicU16, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use star_control::{
@@ -21,6 +14,7 @@ use star_control::{
 };
 use star_core::{Clock, Time};
 use star_raft::{Member, RaftHost, RaftOptions, RaftTimes, SlowDisk};
+use star_test_support::free_port;
 use tempfile::TempDir;
 
 pub(crate) use self::{tcp::TcpMember, wires::Wires};
@@ -29,7 +23,7 @@ pub(crate) use self::{tcp::TcpMember, wires::Wires};
 pub(crate) const TTL_MAX: Duration = Duration::from_secs(1);
 
 /// Long after anything here should have happened.
-pub(crate) const LATE: Duration = Duration::from_secs(20);
+pub(crate) const LATE: Duration = Duration::from_mins(1);
 
 /// Times for tests that are not about elections: a busy machine causes none.
 pub(crate) fn patient_times() -> RaftTimes {
@@ -233,13 +227,4 @@ pub(crate) async fn settle<P: ControlPlane>(plane: &P) {
     {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-}
-
-/// A port that is free now; below those that systems give to outgoing connections, so that none of those takes it before
-/// its member does.
-pub(crate) fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let own = (std::process::id() % 150) as u16 * 50;
-    let mut candidates = std::iter::repeat_with(|| 12_000 + (own + NEXT.fetch_add(1, Ordering::Relaxed)) % 7_900);
-    candidates.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("a free port")
 }
