@@ -42,8 +42,8 @@ pub struct Batches<'b> {
 /// An unreadable batch that later ones follow. It was durable, so acknowledged records are missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the journal is damaged at byte {at}: batch {number} cannot be read, and later ones are there. The disk may be failing. This \
-     server must copy its objects from others"
+    "the journal is damaged at byte {at}: batch {number} is unreadable, but later batches exist. The disk may be failing. \
+     This server must copy its objects from other replicas"
 )]
 pub struct Damaged {
     /// Where the batch should be.

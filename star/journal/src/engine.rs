@@ -132,10 +132,10 @@ impl Engine {
         let directory = self.shared.directory.path.display();
         if let Some(is_slow) = health.news(now) {
             if is_slow {
-                warn!(%directory, "the disk of the journal is slow: it takes seconds to write. The other servers go on without this \
-                     one where they can. See what the system's log says of the disk");
+                warn!(%directory, "the journal's disk is slow: a write took a second or more. The other servers continue without this \
+                     one where they can. Check the kernel's log for disk errors");
             } else {
-                info!(%directory, "the disk of the journal is fast again");
+                info!(%directory, "the journal's disk is fast again");
             }
         }
         health.since(now)

@@ -27,7 +27,7 @@ pub enum JournalError {
         what: String,
     },
     /// It is sound, but its server cannot go on from it as it is.
-    #[error("the server cannot go on from its journal {}: {what}", path.display())]
+    #[error("the server cannot recover from its journal {}: {what}", path.display())]
     Unusable {
         /// The directory.
         path: PathBuf,
@@ -36,8 +36,7 @@ pub enum JournalError {
     },
     /// A newer program wrote it.
     #[error(
-        "{} was written by a newer version of Star, whose format this one does not know. It was left as it was: start the newer \
-         version",
+        "{} has the format of a newer release of Star. The file is unchanged: start the newer release",
         path.display()
     )]
     NewerFormat {
@@ -52,7 +51,7 @@ pub enum JournalError {
     },
     /// The store is smaller than what the journal holds.
     #[error(
-        "the journal {} holds more than the store has room for, {capacity_bytes} bytes. Raise [store] capacity_bytes",
+        "the journal {} does not fit into a store of {capacity_bytes} bytes. Raise [store] capacity_bytes",
         path.display()
     )]
     NoRoom {

@@ -171,7 +171,7 @@ impl IoPool {
             let work = move || while next(&receiver).is_some_and(|job| run(&work, job)) {};
             match std::thread::Builder::new().name("values".into()).spawn(work) {
                 Ok(thread) => self.running.lock().push(thread),
-                Err(error) => self.work.journal.fail("gets no thread for values on disk", &error),
+                Err(error) => self.work.journal.fail("cannot start an I/O thread for its value files", &error),
             }
         }
         sender
@@ -266,7 +266,7 @@ impl Drop for IoPool {
         (self.writer, self.remover, self.reader, self.checker, self.searcher) = Default::default();
         for thread in self.running.get_mut().drain(..) {
             if thread.join().is_err() {
-                warn!("a thread for values on disk panicked");
+                warn!("an I/O thread for value files panicked");
             }
         }
     }

@@ -188,8 +188,8 @@ impl Shared {
     pub(crate) fn fail(&self, what: &str, error: &dyn std::fmt::Display) {
         if !self.gauges.has_failed.swap(true, Ordering::AcqRel) {
             (self.tell)(Event::Failed(format!(
-                "the journal {} {what}: {error}. This server acknowledges nothing any more, because it cannot tell which writes \
-                 are on disk. Check the disk and the kernel's log, then start the server again",
+                "the journal {} {what}: {error}. This server no longer acknowledges writes, because it cannot tell which are on \
+                 disk. Check the disk and the kernel's log, then restart the server",
                 self.directory.path.display()
             )));
         }
@@ -231,16 +231,16 @@ impl Shared {
                         // The next written batch measures the free space, and ends this state.
                         self.health.set_tight(Some(Clock.now()));
                         if is_full(&error) {
-                            warn!(%directory, %error, "writes wait until there is room for the journal: delete other files there");
+                            warn!(%directory, %error, "the journal's disk is full, so writes are blocked: free space on it");
                         } else {
-                            warn!(%directory, %error, "writes wait for a free file descriptor: raise the limit of open files");
+                            warn!(%directory, %error, "the journal is out of file descriptors, so writes are blocked: raise `ulimit -n`");
                         }
                     }
                     std::thread::park_timeout(RETRY_PAUSE);
                 }
                 done => {
                     if has_waited && done.is_ok() {
-                        info!(%directory, "there is room for the journal again");
+                        info!(%directory, "journal writes have resumed");
                     }
                     return done;
                 }
@@ -309,7 +309,7 @@ impl Shared {
         if is_complete && !self.has_failed() && self.gauges.is_incomplete.load(Ordering::Acquire) {
             directory.mark_complete()?;
             self.gauges.is_incomplete.store(false, Ordering::Release);
-            info!(directory = %directory.path.display(), "everything that the store held is in the journal now");
+            info!(directory = %directory.path.display(), "the journal is complete: it now has a snapshot of every star");
         }
         Ok(())
     }

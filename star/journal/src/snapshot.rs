@@ -82,7 +82,7 @@ impl SnapshotFile {
             Some(_) => {
                 Some(Damage::new(DamageKind::Corrected, path, end, "it has bad bytes, but every object is readable"))
             }
-            None => Some(Damage::new(DamageKind::Snapshot(star), path, end, "the snapshot is beyond correction")),
+            None => Some(Damage::new(DamageKind::Snapshot(star), path, end, "the snapshot has more damage than its parity can correct")),
         };
         Ok(Self { star, needed_from, count, value_ends, damage, contents, state, objects })
     }

@@ -103,7 +103,7 @@ impl SnapshotWriter {
         if let Err(error) = installed.and_then(|_| self.shared.reclaim()) {
             gauges.retry_at.store((Clock.now() + FAILURE_PAUSE).0, Ordering::Relaxed);
             let directory = directory.path.display();
-            warn!(%directory, %error, "a snapshot cannot be written: the log stays longer, until the next one");
+            warn!(%directory, %error, "cannot write a snapshot; the write-ahead log grows until a later one succeeds");
         }
         gauges.snapshots_in_flight.fetch_sub(1, Ordering::AcqRel);
         if was_urgent {
@@ -116,11 +116,11 @@ impl SnapshotWriter {
         let (InFlight { ticket, turn, file }, shared) = (in_flight, &*self.shared);
         let (file, deadline) = (file?, Clock.now() + TIMEOUT);
         if !shared.wait_for(turn, TIMEOUT) {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the log has not reached its turn"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the log records that it depends on were not synced in time"));
         }
         while last.is_some_and(|last| !shared.values.wait_for(last, RETRY_PAUSE)) {
             if shared.is_over() || Clock.now() > deadline {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "the values that it names are not written"));
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "the values that it references were not written in time"));
             }
         }
         shared.values.sync().inspect_err(|error| shared.fail("cannot be synced", error))?;

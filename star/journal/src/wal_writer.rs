@@ -327,10 +327,10 @@ impl WalWriter {
         }
         let directory = directory.path.display();
         if is_tight && !was_tight {
-            warn!(%directory, free = free_bytes, needed, "the disk is nearly full: delete other files there. The other \
-                   servers go on without this one where they can; else writes that need room are refused, and deletes are not");
+            warn!(%directory, free = free_bytes, needed, "the journal's disk is nearly full: free space on it. The other servers \
+                   continue without this one where they can; otherwise writes that need space are refused, but deletes still work");
         } else if was_tight && !is_tight {
-            info!(%directory, free = free_bytes, "the disk has room again");
+            info!(%directory, free = free_bytes, "the journal's disk has enough free space again");
         }
     }
 }

@@ -3,8 +3,7 @@
 use std::{io, path::PathBuf};
 
 /// What each refusal of a store ends with.
-const WAY_OUT: &str = "The file was left as it was. To give up the objects in it and begin with an empty store, start its server once \
-                       with --lose-objects";
+const WAY_OUT: &str = "The file is unchanged. To discard its objects and start empty, start the server once with --lose-objects";
 
 /// What an [`OpenError`] says of the place where the store should be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +20,7 @@ pub enum AtPath {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The options are not possible.
-    #[error("the object store cannot be made as asked: {0}")]
+    #[error("invalid object store options: {0}")]
     Options(String),
     /// The operating system said no.
     #[error("cannot {action} {}: {source}{}", path.display(), advice(source))]
@@ -35,8 +34,7 @@ pub enum OpenError {
     },
     /// The file is something else; it is never replaced.
     #[error(
-        "{} is not an object store file. It was left as it was, and no flag replaces it: move it away, or set store.directory \
-         to another place",
+        "{} is not an object store file. Star never replaces such a file: move it away, or change store.directory",
         path.display()
     )]
     Foreign {
@@ -45,7 +43,7 @@ pub enum OpenError {
     },
     /// The file ends too early.
     #[error(
-        "the object store {} is cut short: it has {found_bytes} bytes of {wanted_bytes}. {WAY_OUT}",
+        "the object store {} is truncated: it has {found_bytes} of {wanted_bytes} bytes. {WAY_OUT}",
         path.display()
     )]
     Truncated {
@@ -58,8 +56,8 @@ pub enum OpenError {
     },
     /// The file was written by a newer program.
     #[error(
-        "the object store {} has format {found}, which is newer than this program: it knows format {known}. Start the newer \
-         program to go on with the objects. {WAY_OUT}",
+        "the object store {} has format {found}, which is newer than this release's format {known}. Start the newer release \
+         to keep the objects. {WAY_OUT}",
         path.display()
     )]
     NewerFormat {
@@ -72,8 +70,8 @@ pub enum OpenError {
     },
     /// The file was written by an older program, whose format is not read any more.
     #[error(
-        "the object store {} has format {found}, which is older than this program: it knows format {known}. Start the older \
-         program to go on with the objects. {WAY_OUT}",
+        "the object store {} has format {found}, which is older than this release's format {known}. Start the older release \
+         to keep the objects. {WAY_OUT}",
         path.display()
     )]
     OlderFormat {
@@ -85,7 +83,7 @@ pub enum OpenError {
         known: u32,
     },
     /// The header contradicts itself.
-    #[error("the header of the object store {} is damaged: its {what} makes no sense. {WAY_OUT}", path.display())]
+    #[error("the header of the object store {} is damaged: its {what} is invalid. {WAY_OUT}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -94,8 +92,8 @@ pub enum OpenError {
     },
     /// The file is sound but belongs to another cluster, or to one with another number of stars.
     #[error(
-        "the object store {} was made with {what} = {found}, and the configuration says {wanted}. Set {what} to {found} to go on \
-         with the objects. {WAY_OUT}",
+        "the object store {} was created with {what} = {found}, but the configuration has {wanted}. Set {what} to {found} to keep the \
+         objects. {WAY_OUT}",
         path.display()
     )]
     Mismatch {
@@ -117,7 +115,7 @@ pub enum OpenError {
         pid: u64,
     },
     /// The file was last written before the machine started, so its lease means nothing (readers only).
-    #[error("{} was last served before this machine started; start its server, then open it again", path.display())]
+    #[error("{} was last served before this machine booted; start its server, then open it again", path.display())]
     OldBoot {
         /// The file.
         path: PathBuf,
@@ -125,8 +123,8 @@ pub enum OpenError {
     /// A time namespace may have shifted the server's clock or this process's, and the system does not say by how much
     /// (readers only).
     #[error(
-        "the system does not tell how the clock of this process and that of the server of {} differ, so this process cannot tell \
-         whether the server's lease still runs; read over TCP, or start both in the same time namespace",
+        "cannot check the lease in {}: the clock offset between this process and the server is unknown. Read over TCP, or run both in \
+         the same time namespace",
         path.display()
     )]
     OtherClock {
@@ -134,7 +132,7 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// Another user could have put the file there.
-    #[error("{} is not read from, because another user could have put it there: {why}", path.display())]
+    #[error("refusing to use {}, because another user could have put it there: {why}", path.display())]
     Untrusted {
         /// The file.
         path: PathBuf,
@@ -143,8 +141,8 @@ pub enum OpenError {
     },
     /// The directory of the store belongs to another user, who could exchange the files in it (servers only).
     #[error(
-        "the store directory {} belongs to user {owner}, who could exchange the objects in it; remove it, or set \
-         store.directory to a directory of your own",
+        "the store directory {} belongs to user {owner}, who could replace the objects in it. Set store.directory to a directory \
+         of your own",
         directory.display()
     )]
     ForeignDirectory {

@@ -101,7 +101,7 @@ pub(crate) fn inspect_and_mend(file: &File, options: &Options, wanted: &Geometry
         let is_long_enough = file.metadata().is_ok_and(|found| found.len() == wanted.file_bytes as u64);
         let header = is_long_enough.then(|| Memory::writable(file, HEADER_BYTES)).and_then(Result::ok);
         if header.is_some_and(|header| Header(&header).mend(wanted, &options.cluster)) {
-            warn!(path = %path.display(), "the header of the object store was damaged; it is as the configuration says again");
+            warn!(path = %path.display(), "repaired the damaged header of the object store from the configuration");
             return Ok(*wanted);
         }
         Err(error)

@@ -226,8 +226,8 @@ impl StoreFile {
                     Content::Damaged(what) => Some(what),
                     Content::Object(found, block) if still => {
                         match (keys.insert(found.key), takes(&mut rooms, block)) {
-                            (false, _) => Some("a key that another slot has too"),
-                            (_, false) => Some("room that another object has too"),
+                            (false, _) => Some("a duplicate key"),
+                            (_, false) => Some("an object that overlaps another"),
                             _ => None,
                         }
                     }
@@ -274,7 +274,7 @@ impl StoreFile {
             let extent = state.still.as_ref().map_or_else(|| Extent::load(&self.memory), |still| still.extent);
             let whole = self.each(home, state, |slot| contents.push(self.content(home, extent, slot)));
             if !whole {
-                contents.push(Content::Damaged("a chain that leads into itself"));
+                contents.push(Content::Damaged("a cycle in a bucket chain"));
             }
             contents
         })
@@ -327,22 +327,22 @@ impl StoreFile {
 
     fn content(&self, home: u64, extent: Extent, slot: Slot) -> Content {
         let Some(block) = Block::read(&self.memory, &self.geometry, slot.block_at()) else {
-            return Content::Damaged("a slot that leads to no block");
+            return Content::Damaged("a slot that points to no valid block");
         };
         let mut name = Vec::new();
         let key = block.copy_key(&self.memory, &mut name).then(|| String::from_utf8(name).ok()).flatten();
-        let Some(key) = key.map(Key::new) else { return Content::Damaged("a key that is no text") };
+        let Some(key) = key.map(Key::new) else { return Content::Damaged("a key that is not valid UTF-8") };
         if self.table.home_among(extent, key.hash()) != home || slot.tag() != tag(key.hash()) {
-            return Content::Damaged("a key in a bucket that is not its own");
+            return Content::Damaged("a key in the wrong bucket");
         }
         if !slot.has_object() {
             return if slot.is_dirty() {
                 Content::Mark
             } else {
-                Content::Damaged("a slot with neither object nor mark")
+                Content::Damaged("a slot with neither an object nor a dirty mark")
             };
         }
-        let Some(encoding) = block.encoding() else { return Content::Damaged("a value of unknown kind") };
+        let Some(encoding) = block.encoding() else { return Content::Damaged("a value with an unknown encoding") };
         let mut value = Vec::new();
         let copied = self.memory.copy(block.value_at() / WORD, block.shape.value_bytes(), &mut value);
         let (version, dirty) = (block.version(&self.memory), slot.is_dirty());
@@ -354,7 +354,7 @@ impl StoreFile {
             return Content::Damaged("an object that does not match its checksum");
         }
         if block.at < self.geometry.area_at {
-            return Content::Damaged("an object among the marks");
+            return Content::Damaged("an object in the area for dirty marks");
         }
         Content::Object(Found { key, version, encoding, value, dirty }, block)
     }

@@ -93,13 +93,13 @@ impl Geometry {
     pub(crate) fn of_options(options: &Options) -> Result<Self, OpenError> {
         if options.capacity_bytes < CAPACITY_BYTES_MIN {
             return Err(OpenError::Options(format!(
-                "a capacity of {} bytes is too small; give at least {CAPACITY_BYTES_MIN}",
+                "a capacity of {} bytes is too small; the minimum is {CAPACITY_BYTES_MIN}",
                 options.capacity_bytes
             )));
         }
         if options.cluster.len() > CLUSTER_BYTES_MAX {
             return Err(OpenError::Options(format!(
-                "the cluster id has {} bytes; give at most {CLUSTER_BYTES_MAX}",
+                "the cluster id has {} bytes; the maximum is {CLUSTER_BYTES_MAX}",
                 options.cluster.len()
             )));
         }
@@ -110,7 +110,8 @@ impl Geometry {
         let area = options.capacity_bytes.min(CAPACITY_BYTES_MAX + 1).next_multiple_of(PAGE_BYTES as u64);
         Self::new(options.stars, entries, area).ok_or_else(|| {
             OpenError::Options(format!(
-                "{} stars (1 to {STARS_MAX}), {entries} entries (1 to {ENTRIES_MAX}), {} bytes (to {CAPACITY_BYTES_MAX})",
+                "a size is out of range: {} stars (1 to {STARS_MAX}), {entries} entries (1 to {ENTRIES_MAX}), {} bytes (at most \
+                 {CAPACITY_BYTES_MAX})",
                 options.stars, options.capacity_bytes
             ))
         })

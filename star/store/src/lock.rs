@@ -43,7 +43,7 @@ pub(crate) fn locked_ranges(file: &File, within: Range<usize>, max: usize) -> io
             open.extend([range.start..locked.start, locked.end..range.end].into_iter().filter(|part| !part.is_empty()));
             found.push(locked);
             if found.len() > max {
-                return Err(io::Error::other(format!("other processes have locked more than {max} parts of it")));
+                return Err(io::Error::other(format!("other processes hold more than {max} byte-range locks on it")));
             }
         }
     }

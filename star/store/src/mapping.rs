@@ -68,7 +68,7 @@ impl Mapping {
         // SAFETY: over addresses that are this mapping's; whoever has references to its words finds words there as before.
         let new = unsafe { mmap_anonymous(self.address.as_ptr().cast(), self.bytes, rights, flags) };
         // To go on would change what belongs to the parent.
-        assert!(new.is_ok(), "there is memory for the pins of a forked process");
+        assert!(new.is_ok(), "cannot map memory for the pins of a forked process");
     }
 
     /// No part of any file: what is left in the place of a mapping that was moved elsewhere.
@@ -124,7 +124,7 @@ impl Drop for Mapping {
 }
 
 fn found(address: *mut u8) -> io::Result<NonNull<u8>> {
-    NonNull::new(address).ok_or_else(|| io::Error::other("the system mapped a file at address 0"))
+    NonNull::new(address).ok_or_else(|| io::Error::other("the kernel mapped a file at address 0"))
 }
 
 /// What the system's list of mappings says of the one that begins at `address`.

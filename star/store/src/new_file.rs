@@ -41,7 +41,7 @@ impl Place {
     /// Makes a file with all of its room reserved, so that no later store can fail for want of it.
     pub(crate) fn prepare(path: &Path, bytes: usize, group: GroupAccess) -> Result<(Locked, Self), OpenError> {
         let directory = directory_of(path);
-        fs::create_dir_all(directory).map_err(failed("make the directory of", path))?;
+        fs::create_dir_all(directory).map_err(failed("create the directory of", path))?;
         sweep(path);
         let mut place = Self { temporary: temporary(path, std::process::id()), is_named: false };
         let file = match open_new(directory, libc::O_TMPFILE) {
@@ -50,7 +50,7 @@ impl Place {
         };
         let file = Locked::take(file, path)?;
         permit(&file, path, group)?;
-        reserve(&file, bytes).map_err(failed("reserve room for", path))?;
+        reserve(&file, bytes).map_err(failed("reserve space for", path))?;
         Ok((file, place))
     }
 
@@ -67,7 +67,7 @@ impl Place {
             let target = if replaces { &self.temporary } else { path };
             let source = format!("/proc/self/fd/{}", file.as_raw_fd());
             linkat(CWD, source, CWD, target, AtFlags::SYMLINK_FOLLOW)
-                .map_err(|error| failed("put in place", path)(error.into()))?;
+                .map_err(|error| failed("install the new store file", path)(error.into()))?;
             self.is_named = replaces;
         }
         if self.is_named {
@@ -77,7 +77,7 @@ impl Place {
                 Err(Errno::INVAL | Errno::NOSYS) => fs::rename(&self.temporary, path),
                 result => result.map_err(io::Error::from),
             }
-            .map_err(failed("put in place", path))?;
+            .map_err(failed("install the new store file", path))?;
             self.is_named = false;
         }
         Ok(())

@@ -27,18 +27,16 @@ pub(crate) fn reserve(file: &File, bytes: usize) -> io::Result<()> {
     {
         // The system would kill this process, without a word.
         return Err(full(&format!(
-            "the memory limit of this container leaves {}, and the store takes {}. Raise the limit, set [store] capacity_bytes \
-             lower, or set [store] directory to a disk",
-            mib(left),
-            mib(bytes as u64)
+            "the store needs {}, but the container's memory limit leaves only {}. Raise the limit, or lower [store] capacity_bytes",
+            mib(bytes as u64), mib(left)
         )));
     }
     match allocate(file, bytes) {
         Err(error) if error.kind() == ErrorKind::StorageFull => {
             let free = fstatvfs(file).map_or(0, |found| found.f_bavail * found.f_frsize);
             Err(full(&format!(
-                "no space left: {} are free there, and the store takes {}. Set [store] capacity_bytes lower, or [store] directory to \
-                 a larger file system. In a container, --shm-size gives /dev/shm more",
+                "no space left: {} are free, and the store needs {}. Lower [store] capacity_bytes, or use a larger file system for \
+                 [store] directory (in a container, raise --shm-size)",
                 mib(free),
                 mib(bytes as u64)
             )))

@@ -89,11 +89,11 @@ impl Process {
         if !self.trusts(file.owner) && !is_shared {
             let (owner, user) = (file.owner, self.user);
             return Some(format!(
-                "it belongs to user {owner}, and this process runs as user {user}. Run both as one user, or set store.group at \
-                 the server and add user {user} to the group of the file"
+                "it belongs to user {owner}, but this process runs as user {user}. Run both as one user, or set store.group on \
+                 the server and add user {user} to the file's group"
             ));
         }
-        file.others_write().then(|| "every user may write it. Run chmod o-w on it".to_owned())
+        file.others_write().then(|| "it is world-writable. Run chmod o-w on it".to_owned())
     }
 
     /// The directory or link because of which a server must not keep its store at the end of these steps.
@@ -113,7 +113,7 @@ impl Process {
         let is_planted = !self.trusts(owner) && !beyond_all(steps).is_empty();
         is_planted.then(|| {
             format!(
-                "it belongs to user {owner}. To go on with the objects in it, give it to user {user} with chown; else remove it"
+                "it belongs to user {owner}. If you trust its objects, chown it to user {user}; otherwise remove it"
             )
         })
     }
@@ -147,7 +147,7 @@ pub(crate) fn check_place(path: &Path) -> Result<(), OpenError> {
 /// Refuses a store that a server found, if another user may have put it there.
 pub(crate) fn check_found(file: &File, path: &Path) -> Result<(), OpenError> {
     let mut steps = Vec::new();
-    follow(path, &mut steps).map_err(failed("examine the way to", path))?;
+    follow(path, &mut steps).map_err(failed("resolve the path", path))?;
     refuse(path, Process::current().doubts_found(rights_of(file, path)?, &steps))
 }
 

@@ -126,14 +126,14 @@ fn a_refused_store_is_told_from_none_and_goes_only_when_asked() {
     for (file, said) in [
         (changed(8, 2), "format 2, which is older"),
         (changed(8, 4), "format 4, which is newer"),
-        (bytes[..bytes.len() - 1].to_vec(), "cut short"),
+        (bytes[..bytes.len() - 1].to_vec(), "truncated"),
         (senseless, "header"),
     ] {
         fs::write(&path, &file).unwrap();
         let error = MappedStore::open(&small(&path)).unwrap_err();
         assert_eq!(error.at_path(), AtPath::Refused, "{error}");
         let error = error.to_string();
-        assert!([said, "left as it was", "--lose-objects"].iter().all(|part| error.contains(part)), "{error}");
+        assert!([said, "is unchanged", "--lose-objects"].iter().all(|part| error.contains(part)), "{error}");
         assert!(fs::read(&path).unwrap() == file, "{error}");
         assert_eq!(MappedStore::replace(&small(&path)).unwrap().usage().objects, 0);
         assert_eq!(MappedStore::open(&small(&path)).unwrap().1.objects, 0);

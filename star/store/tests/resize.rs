@@ -139,7 +139,7 @@ fn small_file_system() {
     let wanted = filled(&first);
     let (store, recovered) = MappedStore::open(&Options { capacity_bytes: 31 * MIB, ..first.clone() }).unwrap();
     let why = recovered.kept_size.expect("it says why");
-    assert!(why.contains("no room for both") && why.contains("store.capacity_bytes back to 30 MiB"), "{why}");
+    assert!(why.contains("no space for both") && why.contains("store.capacity_bytes back to 30 MiB"), "{why}");
     assert!(contents(&store) == wanted);
     drop(store);
     // A store of another cluster, of which somebody says that it may go.

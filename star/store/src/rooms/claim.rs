@@ -51,7 +51,7 @@ impl Claim {
                 return Ok(Self { file, path: path.to_path_buf(), geometry, header, incarnation, lock });
             }
         }
-        let all_taken = io::Error::new(io::ErrorKind::WouldBlock, "producers hold all of them; try again later");
+        let all_taken = io::Error::new(io::ErrorKind::WouldBlock, "all room locks are in use; try again later");
         Err(failed("lock a room of", path)(all_taken))
     }
 
@@ -68,7 +68,7 @@ impl Claim {
     /// Maps the room that the server has given under this claim's lock, for a value of `value_bytes` bytes.
     pub fn enter(self, place: &RoomPlace, value_bytes: u64) -> Result<Room, OpenError> {
         let strange = || OpenError::Io {
-            action: "find the room that the server named in",
+            action: "use the room that the server assigned in",
             path: self.path.clone(),
             source: io::ErrorKind::InvalidData.into(),
         };

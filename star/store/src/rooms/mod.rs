@@ -50,40 +50,39 @@ pub enum RoomError {
     #[error(transparent)]
     NoSpace(#[from] NoSpace),
     /// The value is too small for it to be worth while.
-    #[error("a room has at least {ROOM_BYTES_MIN} bytes, and {value_bytes} were asked for: send such a value with SET")]
+    #[error("a room must have at least {ROOM_BYTES_MIN} bytes, but {value_bytes} were requested: send smaller values with SET")]
     Small {
         /// The length that was asked for.
         value_bytes: u64,
     },
     /// The asker does not hold the lock that it names, in this store's file.
     #[error(
-        "no process holds room lock {lock} of this store's file, of which there are {ROOM_LOCKS}: lock it first, with \
-         F_OFD_SETLK, in the file that this server keeps now"
+        "no process holds room lock {lock} (of {ROOM_LOCKS}): lock it first with F_OFD_SETLK, in this server's current store file"
     )]
     NotLocked {
         /// The lock that was named.
         lock: u16,
     },
     /// The lock stands for another room.
-    #[error("room lock {lock} stands for another room still: take another")]
+    #[error("room lock {lock} is still in use for another room: take another lock")]
     LockInUse {
         /// The lock that was named.
         lock: u16,
     },
     /// There is no such room.
-    #[error("there is no room {room}: it was given back, or never given in this life of the server; create another")]
+    #[error("there is no room {room}: it was released, or not created since the server started; create a new room")]
     Unknown {
         /// The room that was named.
         room: u64,
     },
     /// The room was sealed.
-    #[error("room {room} was sealed before: what is in it belongs to the store; create another")]
+    #[error("room {room} was sealed before, so it can no longer be changed; create a new room")]
     Sealed {
         /// The room that was named.
         room: u64,
     },
     /// The room was given back.
-    #[error("room {room} was given back with ABORT: create another")]
+    #[error("room {room} was released with ABORT: create a new room")]
     Aborted {
         /// The room that was named.
         room: u64,

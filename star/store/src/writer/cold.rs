@@ -390,8 +390,8 @@ impl MappedStore {
     pub(super) fn has_all_in_memory(&mut self) -> bool {
         if self.cold.has_any_away() {
             warn!(
-                "a server without a journal is in the cluster. This server has more objects than its store has room for, so it goes on \
-                   with its journal. Give the other server one: [journal] sync = \"always\""
+                "the cluster has a server without a journal, but this server has evicted values, so it still relies on its own journal. \
+                 Set [journal] sync = \"always\" on the other server"
             );
             return false;
         }

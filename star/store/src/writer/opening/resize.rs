@@ -32,7 +32,7 @@ impl MappedStore {
         }
         let (path, used_bytes) = (self.path.display(), self.allocator.used_bytes());
         info!(%path, from = self.geometry.area_bytes, to = wanted.area_bytes, objects = self.objects, used_bytes,
-            "{} is not what the store was made with: its objects move into a file of the new size", asked.setting);
+            "{} has changed: resizing the object store by copying its objects into a new file", asked.setting);
         let (mut new, place) = Self::prepare(options, wanted).map_err(|error| asked.has_no_file(self, &error))?;
         if self.copy_to(&mut new).is_none() {
             return Err(asked.is_too_small(self));
@@ -78,7 +78,7 @@ impl MappedStore {
             if now.since(told) >= TELL_EVERY {
                 told = now;
                 let (copied, of) = (new.allocator.used_bytes(), self.allocator.used_bytes());
-                info!(path = %self.path.display(), copied, of, "the objects of the store move into a file of the new size");
+                info!(path = %self.path.display(), copied, of, "still resizing the object store");
             }
         }
         Some(())
@@ -123,8 +123,8 @@ impl Asked {
         let Self { setting, value, kept } = self;
         let (objects, used) = (store.objects, size(store.allocator.used_bytes() as usize));
         format!(
-            "the object store keeps the size that it was made with, because {setting} = {value} has no room for its {objects} \
-             objects of {used}: set {setting} higher, or back to {kept}, or delete objects and start the server again"
+            "the object store was not resized: {setting} = {value} is too small for its {objects} objects of {used}. Raise {setting}, \
+             or set it back to {kept}"
         )
     }
 
@@ -133,13 +133,11 @@ impl Asked {
         let directory = store.path.parent().unwrap_or(&store.path).display();
         match error {
             OpenError::Io { source, .. } if is_for_want_of_room(source) => format!(
-                "the object store keeps the size that it was made with, because {setting} = {value} takes a new file beside the \
-                 old one until the objects have moved, and {directory} has no room for both: make room there, or set {setting} \
-                 back to {kept}"
+                "the object store was not resized to {setting} = {value}: {directory} has no space for both the old and the new file. \
+                 Free space there, or set {setting} back to {kept}"
             ),
             error => format!(
-                "the object store keeps the size that it was made with, because the new file that {setting} = {value} takes \
-                 cannot be made: {error}"
+                "the object store was not resized to {setting} = {value}: {error}"
             ),
         }
     }
