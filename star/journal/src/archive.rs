@@ -1,4 +1,4 @@
-//! Operations on a journal's directory as a whole: tell what it holds, give it up, move it aside, or keep a copy.
+//! Operations on a journal's directory as a whole: check what it holds, mark it as given up, move it aside, or keep a copy.
 
 use std::{
     io,
@@ -31,12 +31,12 @@ pub fn is_given_up(directory: &Path) -> bool {
 }
 
 /// Returns whether a start would recover from this directory.
-pub fn counts(directory: &Path) -> bool {
-    let counts = |names: &[Name]| !names.contains(&Name::Incomplete) && names.iter().any(|name| name.holds_data());
-    list(directory).is_ok_and(|listing| counts(&listing.names))
+pub fn has_recoverable_data(directory: &Path) -> bool {
+    let has_data = |names: &[Name]| !names.contains(&Name::Incomplete) && names.iter().any(|name| name.holds_data());
+    list(directory).is_ok_and(|listing| has_data(&listing.names))
 }
 
-/// Returns whether a directory has any file of a journal besides the lock. In doubt, as without a permission, it has.
+/// Returns whether a directory has any file of a journal besides the lock. Returns true if it cannot be listed.
 pub fn has_files(directory: &Path) -> bool {
     let is_empty =
         |listing: Listing| listing.leftovers.is_empty() && listing.names.iter().all(|name| *name == Name::Lock);

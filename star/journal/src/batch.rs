@@ -275,14 +275,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_and_goes_on() {
+    fn written_batches_are_read_back_and_can_be_appended_to() {
         let (mut bytes, mut batches, _) = journal(9);
-        let found = read(&bytes, BLOCK, Chain::default()).expect("it is whole");
+        let found = read(&bytes, BLOCK, Chain::default()).expect("it is intact");
         assert_eq!((found.records.len(), found.end), (9, bytes.len()));
         let mut chain = found.chain;
         chain.append(b"more", BLOCK, &mut bytes);
         batches.push(b"more".to_vec());
-        assert_eq!(read(&bytes, BLOCK, Chain::default()).expect("it is whole").records, batches);
+        assert_eq!(read(&bytes, BLOCK, Chain::default()).expect("it is intact").records, batches);
     }
 
     #[test]
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_named_wherever_it_is_but_in_the_last_batch() {
+    fn damage_is_reported_everywhere_except_in_the_last_batch() {
         let (sound, batches, begins) = journal(6);
         let last = begins[5];
         for at in 0..sound.len() {
@@ -316,13 +316,13 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_journal_left_in_the_blocks_does_not_count() {
+    fn stale_batches_of_an_earlier_journal_are_ignored() {
         let (old, ..) = journal(8);
         let (mut bytes, batches, _) = journal(3);
         let end = bytes.len();
         // Its first batches, so their numbers are not higher.
         bytes.extend_from_slice(&old[..end]);
-        let found = read(&bytes, BLOCK, Chain::default()).expect("it is whole");
+        let found = read(&bytes, BLOCK, Chain::default()).expect("it is intact");
         assert_eq!((found.records, found.end), (batches.iter().map(Vec::as_slice).collect(), end));
     }
 }

@@ -1,4 +1,4 @@
-//! Whether a disk is too slow, or too full, for others to wait for it.
+//! Detects a degraded disk: one that is too slow or too full for the other replicas to wait for it.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -7,49 +7,49 @@ use std::{
 
 use star_core::Time;
 
-/// A disk that takes longer than this with one batch is in trouble. One under heavy load, which all servers of a machine may
-/// share, is not.
+/// A disk is degraded if one batch takes this long. Ordinary heavy load, which all servers of a machine may share, stays below it.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// How often a disk in trouble is tried, so that it is known when that is over.
-pub(crate) const TRIED_EVERY: Duration = Duration::from_secs(1);
+/// The interval between probe writes to a degraded disk, which detect its recovery.
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A disk that is slow again so soon is not believed at once when it is fast again: it must stay so, first for the shortest of these
-/// times, then for twice as long each time. Else its server would leave its stars and come back all the time.
+/// Flap damping. A disk that is slow again within this time must stay fast for `FAST_FOR_MIN` before it counts as recovered, and twice
+/// as long after each relapse, up to `FAST_FOR_MAX`. Otherwise its server would keep leaving and rejoining its stars.
 const AGAIN_WITHIN: Duration = Duration::from_mins(10);
 const FAST_FOR_MIN: Duration = Duration::from_secs(10);
 const FAST_FOR_MAX: Duration = Duration::from_mins(5);
 
-/// See the module. Times are nanoseconds, 0 for none.
+/// The latency and free-space state of a journal's disk. Times are nanoseconds, 0 for none.
 #[derive(Debug, Default)]
 pub(crate) struct DiskHealth {
-    /// When the batch under way was begun.
+    /// The start of the batch in flight.
     begun: AtomicU64,
     /// Since when the disk has been slow, or has not been fast for long enough.
     slow_since: AtomicU64,
     /// Since when it has been fast again.
     fast_since: AtomicU64,
-    /// For how long it must be.
+    /// How long it must stay fast to count as recovered.
     fast_for: AtomicU64,
     /// When it was last known to be slow.
     last_slow: AtomicU64,
-    /// Since when there is little room.
-    tight_since: AtomicU64,
-    is_told: AtomicBool,
+    /// Since when the disk has been nearly full.
+    nearly_full_since: AtomicU64,
+    /// Whether the last log line reported the disk as slow.
+    is_reported: AtomicBool,
 }
 
 impl DiskHealth {
-    /// A batch is being written.
+    /// Records the start of a batch.
     pub(crate) fn begin(&self, now: Time) {
         self.begun.store(now.0, Relaxed);
     }
 
-    /// It is on disk. Returns how long that took.
+    /// Records the end of the batch, and returns its duration.
     pub(crate) fn end(&self, now: Time) -> Duration {
         let begun = Time(self.begun.swap(0, Relaxed));
         let took = now.since(begun);
         if took >= SLOW {
-            self.note_slow(begun, now);
+            self.record_slow(begun, now);
         } else if self.slow_since.load(Relaxed) != 0 {
             let _ = self.fast_since.compare_exchange(0, begun.0, Relaxed, Relaxed);
             if now.since(Time(self.fast_since.load(Relaxed))).as_nanos() as u64 >= self.fast_for.load(Relaxed) {
@@ -59,7 +59,7 @@ impl DiskHealth {
         took
     }
 
-    fn note_slow(&self, begun: Time, now: Time) {
+    fn record_slow(&self, begun: Time, now: Time) {
         let last = Time(self.last_slow.swap(now.0, Relaxed));
         let was_fast = self.fast_since.swap(0, Relaxed) != 0;
         if self.slow_since.load(Relaxed) == 0 {
@@ -73,26 +73,26 @@ impl DiskHealth {
         self.fast_for.store(wanted.as_nanos() as u64, Relaxed);
     }
 
-    pub(crate) fn is_tight(&self) -> bool {
-        self.tight_since.load(Relaxed) != 0
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.nearly_full_since.load(Relaxed) != 0
     }
 
-    pub(crate) fn set_tight(&self, now: Option<Time>) {
-        self.tight_since.store(now.map_or(0, |now| now.0), Relaxed);
+    pub(crate) fn set_nearly_full(&self, now: Option<Time>) {
+        self.nearly_full_since.store(now.map_or(0, |now| now.0), Relaxed);
     }
 
-    /// Since when there has been trouble.
+    /// Returns since when the disk has been degraded.
     pub(crate) fn since(&self, now: Time) -> Option<Time> {
         let get = |time: &AtomicU64| Some(Time(time.load(Relaxed))).filter(|time| time.0 > 0);
         let is_late = |begun: &Time| now.since(*begun) >= SLOW;
-        let all = [get(&self.slow_since), get(&self.tight_since), get(&self.begun).filter(is_late)];
+        let all = [get(&self.slow_since), get(&self.nearly_full_since), get(&self.begun).filter(is_late)];
         all.into_iter().flatten().min()
     }
 
-    /// Whether people are to hear now that the disk is slow (`true`), or that it is not any more.
-    pub(crate) fn news(&self, now: Time) -> Option<bool> {
-        let is_slow = self.since(now).is_some() && !self.is_tight();
-        (self.is_told.swap(is_slow, Relaxed) != is_slow).then_some(is_slow)
+    /// Returns a change to log, once: `true` if the disk has become slow, and `false` if it no longer is.
+    pub(crate) fn take_change(&self, now: Time) -> Option<bool> {
+        let is_slow = self.since(now).is_some() && !self.is_nearly_full();
+        (self.is_reported.swap(is_slow, Relaxed) != is_slow).then_some(is_slow)
     }
 }
 
@@ -101,55 +101,55 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_in_trouble_from_the_first_slow_batch_to_the_next_fast_one() {
-        let (trouble, at) = (DiskHealth::default(), |ms: u64| Time(ms * 1_000_000));
-        trouble.begin(at(100));
-        assert_eq!((trouble.since(at(1_099)), trouble.since(at(1_100))), (None, Some(at(100))));
-        assert_eq!(trouble.end(at(2_000)), Duration::from_millis(1_900));
-        trouble.begin(at(2_500));
-        assert_eq!(trouble.since(at(2_600)), Some(at(100)));
-        trouble.end(at(4_000));
-        assert_eq!((trouble.since(at(4_000)), trouble.news(at(4_000))), (Some(at(100)), Some(true)));
-        trouble.begin(at(5_000));
-        trouble.end(at(5_001));
+    fn a_disk_is_degraded_from_the_first_slow_batch_to_the_next_fast_one() {
+        let (health, at) = (DiskHealth::default(), |ms: u64| Time(ms * 1_000_000));
+        health.begin(at(100));
+        assert_eq!((health.since(at(1_099)), health.since(at(1_100))), (None, Some(at(100))));
+        assert_eq!(health.end(at(2_000)), Duration::from_millis(1_900));
+        health.begin(at(2_500));
+        assert_eq!(health.since(at(2_600)), Some(at(100)));
+        health.end(at(4_000));
+        assert_eq!((health.since(at(4_000)), health.take_change(at(4_000))), (Some(at(100)), Some(true)));
+        health.begin(at(5_000));
+        health.end(at(5_001));
         assert_eq!(
-            (trouble.since(at(9_000)), trouble.news(at(9_000)), trouble.news(at(9_001))),
+            (health.since(at(9_000)), health.take_change(at(9_000)), health.take_change(at(9_001))),
             (None, Some(false), None)
         );
     }
 
     #[test]
-    fn one_that_is_slow_again_and_again_must_be_fast_for_longer_each_time() {
-        let (trouble, mut now) = (DiskHealth::default(), Time(1));
+    fn a_flapping_disk_must_be_fast_for_longer_each_time() {
+        let (health, mut now) = (DiskHealth::default(), Time(1));
         let mut batch = |took: Duration| {
-            trouble.begin(now);
+            health.begin(now);
             now = now + took;
-            trouble.end(now);
-            (now, trouble.since(now).is_some())
+            health.end(now);
+            (now, health.since(now).is_some())
         };
         let mut waits = Vec::new();
         for _ in 0..8 {
             let (slow, _) = batch(Duration::from_secs(3));
-            let fast = (0..1000).map(|_| batch(Duration::from_millis(500))).find(|(_, is_in_trouble)| !is_in_trouble);
+            let fast = (0..1000).map(|_| batch(Duration::from_millis(500))).find(|(_, is_degraded)| !is_degraded);
             waits.push(fast.expect("a time").0.since(slow).as_secs());
         }
         assert_eq!(waits, [0, 10, 20, 40, 80, 160, 300, 300]);
         batch(AGAIN_WITHIN);
         batch(Duration::from_millis(500));
         now = now + AGAIN_WITHIN;
-        trouble.begin(now);
-        trouble.end(now + Duration::from_secs(2));
-        trouble.begin(now);
-        trouble.end(now + Duration::from_millis(1));
-        assert!(trouble.since(now).is_none(), "that was long ago");
+        health.begin(now);
+        health.end(now + Duration::from_secs(2));
+        health.begin(now);
+        health.end(now + Duration::from_millis(1));
+        assert!(health.since(now).is_none(), "that was long ago");
     }
 
     #[test]
-    fn so_is_one_that_is_nearly_full() {
-        let (trouble, at) = (DiskHealth::default(), |ms: u64| Time(ms * 1_000_000));
-        trouble.set_tight(Some(at(5)));
-        assert_eq!((trouble.since(at(6)), trouble.news(at(6))), (Some(at(5)), None));
-        trouble.set_tight(None);
-        assert_eq!(trouble.since(at(7)), None);
+    fn a_nearly_full_disk_is_degraded() {
+        let (health, at) = (DiskHealth::default(), |ms: u64| Time(ms * 1_000_000));
+        health.set_nearly_full(Some(at(5)));
+        assert_eq!((health.since(at(6)), health.take_change(at(6))), (Some(at(5)), None));
+        health.set_nearly_full(None);
+        assert_eq!(health.since(at(7)), None);
     }
 }

@@ -23,7 +23,7 @@ use crate::{
 /// The most checkpoints that wait for their turns to become durable.
 const CHECKPOINTS_MAX: usize = 4;
 
-/// What a journal tells its server.
+/// A notification from the journal's threads to the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The server has work: more turns may be acknowledged, a value was read, or a snapshot is due.
@@ -79,7 +79,7 @@ impl Engine {
     /// Writes a turn on the calling thread, if no other is before it and the journal is in memory.
     fn write_at_once(&self, turn: u64, records: &[u8]) -> bool {
         let (shared, gauges) = (&*self.shared, &self.shared.gauges);
-        let is_next = gauges.kept.load(Ordering::Acquire) + 1 == turn && shared.options.sync_within.is_none();
+        let is_next = gauges.ackable.load(Ordering::Acquire) + 1 == turn && shared.options.sync_within.is_none();
         let is_usual = || {
             shared.backlog() <= shared.backlog_max()
                 && !gauges.needs_new_file.load(Ordering::Acquire)
@@ -88,7 +88,7 @@ impl Engine {
         let log = if is_next && is_usual() { shared.log.try_lock() } else { None };
         let is_written = log.is_some_and(|mut log| log.write_at_once(turn, records));
         if is_written {
-            gauges.kept.fetch_max(turn, Ordering::Release);
+            gauges.ackable.fetch_max(turn, Ordering::Release);
             shared.set_synced(turn);
         }
         is_written
@@ -106,14 +106,14 @@ impl Engine {
         self.shared.has_work.notify_one();
     }
 
-    /// Declares that the turns written so far say what becomes of a journal that lacked its end.
+    /// Ends the state of [`Journal::lacks_end`](crate::Journal::lacks_end) once the turns written so far are durable.
     pub fn settle(&self) {
         self.shared.write_empty_batch(|waiting| waiting.is_settled = true);
     }
 
     /// Returns the last turn that may be acknowledged.
-    pub fn kept(&self) -> u64 {
-        self.shared.gauges.kept.load(Ordering::Acquire)
+    pub fn ackable_turn(&self) -> u64 {
+        self.shared.gauges.ackable.load(Ordering::Acquire)
     }
 
     /// Waits until a turn is durable. Returns false after the timeout, or if the journal has failed.
@@ -122,15 +122,15 @@ impl Engine {
     }
 
     /// Returns whether the disk has space for more than deletes and snapshots.
-    pub fn has_room(&self) -> bool {
-        !self.shared.health.is_tight()
+    pub fn has_space(&self) -> bool {
+        !self.shared.health.is_nearly_full()
     }
 
     /// Returns since when the disk has been too slow or too full for other servers to wait for it.
-    pub fn trouble(&self) -> Option<Time> {
+    pub fn degraded_since(&self) -> Option<Time> {
         let (now, health) = (Clock.now(), &self.shared.health);
         let directory = self.shared.directory.path.display();
-        if let Some(is_slow) = health.news(now) {
+        if let Some(is_slow) = health.take_change(now) {
             if is_slow {
                 warn!(%directory, "the journal's disk is slow: a write took a second or more. The other servers continue without this \
                      one where they can. Check the kernel's log for disk errors");
@@ -154,8 +154,8 @@ impl Engine {
             snapshot_bytes: retention.snapshot_bytes().sum(),
             value_bytes,
             sync_us: gauges.sync_us.load(Ordering::Relaxed),
-            is_tight: health.is_tight(),
-            is_slow: !health.is_tight() && health.since(now).is_some(),
+            is_tight: health.is_nearly_full(),
+            is_slow: !health.is_nearly_full() && health.since(now).is_some(),
             damaged_files: retention.damaged_files(),
             repairs: retention.repairs,
             scrub_passes,
@@ -169,7 +169,7 @@ impl Engine {
         &self.shared.options
     }
 
-    /// Keeps so many more bytes free, for values that snapshots must write before the log can get shorter.
+    /// Keeps `bytes` more free, for values that snapshots must write before the log can get shorter.
     pub fn reserve_for_values(&self, bytes: u64) {
         self.shared.gauges.unstored_bytes.store(bytes, Ordering::Relaxed);
     }
@@ -181,7 +181,7 @@ impl Engine {
 
     /// Returns whether the disk is nearly full or within `margin` of that, given [this journal's share](IoPool::available_bytes).
     pub fn is_low(&self, available_bytes: u64, margin: u64) -> bool {
-        !self.has_room() || available_bytes < (self.shared.reserved_bytes() + margin) / self.shared.journals_on_disk()
+        !self.has_space() || available_bytes < (self.shared.reserved_bytes() + margin) / self.shared.journals_on_disk()
     }
 
     /// Returns the star whose snapshot would shorten the log, however short that is. `None` while a snapshot is in flight.
@@ -194,8 +194,8 @@ impl Engine {
         IoPool::new(Arc::clone(&self.shared))
     }
 
-    /// Returns those of these value files that no durable snapshot names, and that no damaged star holds.
-    pub fn unnamed(&self, numbers: impl Iterator<Item = u32>) -> Vec<u32> {
+    /// Returns those of these value files that no durable snapshot references, and that no damaged star holds.
+    pub fn unreferenced(&self, numbers: impl Iterator<Item = u32>) -> Vec<u32> {
         let retention = self.shared.retention.lock();
         numbers.filter(|number| !retention.needs_value_file(*number)).collect()
     }
@@ -208,8 +208,8 @@ impl Engine {
     /// Returns the star that should get a snapshot now.
     ///
     /// Requests and repairs come first. Then come a log that is too long for `live_bytes` of objects, and the value
-    /// files in `leaving`, which compaction wants to remove.
-    pub fn wants_snapshot(&self, live_bytes: u64, leaving: &BTreeSet<u32>) -> Option<StarId> {
+    /// files in `emptied_files`, which compaction wants to remove.
+    pub fn wants_snapshot(&self, live_bytes: u64, emptied_files: &BTreeSet<u32>) -> Option<StarId> {
         let Shared { options, gauges, retention, .. } = &*self.shared;
         let allowed = options.slack_bytes + live_bytes / 3;
         gauges.log_bytes_max.store(allowed, Ordering::Relaxed);
@@ -221,8 +221,8 @@ impl Engine {
             retention.lock().without_snapshot()
         } else if self.shared.backlog() > allowed {
             retention.lock().oldest()
-        } else if !leaving.is_empty() {
-            retention.lock().naming(leaving)
+        } else if !emptied_files.is_empty() {
+            retention.lock().referencing(emptied_files)
         } else {
             None
         }
@@ -254,7 +254,7 @@ impl Engine {
     }
 
     /// Marks the journal incomplete until every star has a new snapshot. A snapshot in flight is abandoned.
-    pub fn forget(&self) {
+    pub fn mark_incomplete(&self) {
         let shared = &*self.shared;
         let _reclaiming = shared.reclaiming.lock();
         if let Err(error) = shared.directory.mark_incomplete() {
@@ -263,7 +263,7 @@ impl Engine {
         }
         shared.gauges.is_incomplete.store(true, Ordering::Release);
         shared.update(crate::retention::Retention::forget_snapshots);
-        self.take(Piece::GivenUp);
+        self.add_to_snapshot(Piece::Abandoned);
     }
 
     /// Begins a snapshot of a star as it is at the end of `turn`. The records of that turn must be written next.
@@ -273,8 +273,8 @@ impl Engine {
         self.send(Command::Begin { ticket, state, turn });
     }
 
-    /// Takes the next part of the snapshot in flight.
-    pub fn take(&self, piece: Piece) {
+    /// Queues the next part of the snapshot in flight.
+    pub fn add_to_snapshot(&self, piece: Piece) {
         let bytes = if let Piece::Objects(bytes) = &piece { bytes.len() as u64 } else { 0 };
         self.shared.gauges.snapshot_waits.fetch_add(bytes, Ordering::Relaxed);
         self.send(Command::Piece(piece));
@@ -288,8 +288,8 @@ impl Engine {
     }
 
     /// Returns whether writes wait for the snapshot in flight.
-    pub fn holds_writes_up(&self) -> bool {
-        self.shared.gauges.holds_writes_up.load(Ordering::Relaxed)
+    pub fn is_throttling_writes(&self) -> bool {
+        self.shared.gauges.is_throttling_writes.load(Ordering::Relaxed)
     }
 
     /// Returns whether the disk is behind with the snapshot in flight.

@@ -1,4 +1,4 @@
-//! Why a journal cannot be used, and what to do about it.
+//! The errors that keep a journal from being used, and the reports of damage in its files.
 
 use std::{
     fmt, io,
@@ -8,14 +8,14 @@ use std::{
 /// A journal was refused. Nothing was changed in it.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
-    /// The operating system said no.
+    /// A system call failed.
     #[error("cannot {action} {}, a part of the server's journal: {source}", path.display())]
     Io {
         /// What was tried, as a verb.
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The kernel's error.
         source: io::Error,
     },
     /// The operator gave the journal up, or a tool found damage in it.
@@ -26,7 +26,7 @@ pub enum JournalError {
         /// What is wrong.
         what: String,
     },
-    /// It is sound, but its server cannot go on from it as it is.
+    /// The journal is intact, but the server cannot recover from it.
     #[error("the server cannot recover from its journal {}: {what}", path.display())]
     Unusable {
         /// The directory.
@@ -63,7 +63,7 @@ pub enum JournalError {
 }
 
 impl JournalError {
-    /// Turns what the system said into an error that names the file.
+    /// Returns a function that adds the action and the path to an I/O error.
     pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { action, path: path.to_owned(), source }
     }
@@ -77,7 +77,7 @@ pub enum DamageKind {
     Log,
     /// A star's snapshot is unusable.
     Snapshot(star_core::StarId),
-    /// A value file that a snapshot names is missing or short.
+    /// A value file that a snapshot references is missing or short.
     Values,
     /// A file has bad bytes, but nothing is lost.
     Corrected,

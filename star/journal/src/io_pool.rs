@@ -23,7 +23,7 @@ use crate::{
     value_log::{Spot, Stored, ValueLog},
 };
 
-/// So many values are read at a time.
+/// The number of threads that read values.
 const READERS: usize = 4;
 
 /// The pause after a search that could not open a file.
@@ -127,7 +127,7 @@ impl IoPool {
 
     /// Returns this journal's equal share of the disk's free space, less what queued jobs will write. This makes a system call.
     pub fn available_bytes(&self) -> u64 {
-        let share = self.files().free_bytes() / self.work.journal.journals_on_disk();
+        let share = self.files().free_share(self.work.journal.journals_on_disk());
         share.saturating_sub(self.work.waiting_bytes.load(Relaxed))
     }
 
@@ -256,7 +256,7 @@ impl Work {
 
     fn finish(&self, results: &Mutex<Vec<ValueRead>>, read: ValueRead) {
         results.lock().push(read);
-        (self.journal.tell)(Event::Kept);
+        (self.journal.notify)(Event::Kept);
     }
 }
 

@@ -1,4 +1,4 @@
-//! A journal as a server left it.
+//! Opens a journal at startup: locks its directory, loads the log and the snapshots, and collects the damage found.
 
 use std::{collections::BTreeMap, fs::TryLockError, path::PathBuf, sync::Arc};
 
@@ -15,7 +15,7 @@ use crate::{
     wal::recovery::{Evidence, Recovered},
 };
 
-/// A journal as a server left it, with everything that is readable.
+/// A journal that is open for recovery, with everything in it that is readable.
 #[derive(Debug)]
 pub struct Journal {
     pub(crate) options: JournalOptions,
@@ -112,8 +112,8 @@ impl Journal {
         for (file, end) in snapshots.iter().flat_map(|snapshot| &snapshot.value_ends).filter(|(file, _)| **file > 0) {
             ends.entry(*file).and_modify(|known| *known = (*known).max(*end)).or_insert(*end);
         }
-        let named = ends.keys().next_back().copied().unwrap_or_default();
-        let values = ValueLog::open(directory.clone(), &value_files, named).map_err(failed())?;
+        let referenced = ends.keys().next_back().copied().unwrap_or_default();
+        let values = ValueLog::open(directory.clone(), &value_files, referenced).map_err(failed())?;
         let mut damage = std::mem::take(&mut log.damage);
         damage.extend(snapshots.iter().filter_map(|snapshot| snapshot.damage.clone()));
         let lengths = values.lengths();
@@ -145,7 +145,7 @@ impl Journal {
     }
 
     /// Declares that the server continues with its mapped store, of which this empty journal has nothing.
-    /// The journal counts once it has a snapshot of each star, and its log always begins with a gap.
+    /// A start ignores the journal until it has a snapshot of each star, and its log always begins with a gap.
     pub fn import(&mut self) -> Result<(), JournalError> {
         self.directory.mark_incomplete().map_err(JournalError::io("write to", &self.directory.path))?;
         self.is_incomplete = true;

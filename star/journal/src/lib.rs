@@ -48,7 +48,9 @@ mod wal_writer;
 
 use std::{path::PathBuf, time::Duration};
 
-pub use archive::{counts, give_up, has_files, is_given_up, put_aside};
+#[doc(hidden)]
+pub use archive::has_recoverable_data as counts;
+pub use archive::{give_up, has_files, has_recoverable_data, is_given_up, put_aside};
 pub use batch::{Batches, Chain, Damaged, Found, Scan, read, scan};
 pub use engine::{Engine, Event};
 pub use error::{Damage, DamageKind, JournalError};
@@ -58,16 +60,16 @@ pub use snapshot::{Body, Entry};
 pub use snapshot_writer::Piece;
 pub use value_log::{Cursor, Spot, Stored, VALUE_BYTES_MIN, ValueLog};
 
-/// How a journal is kept.
+/// The settings of a journal.
 #[derive(Clone, Debug)]
 pub struct JournalOptions {
-    /// The server's own directory for it.
+    /// The journal's directory, which only one server uses.
     pub directory: PathBuf,
-    /// About how long a file of the log is.
+    /// The approximate size of a log file.
     pub segment_bytes: u64,
-    /// How long the log may get beside a third of the objects' bytes, before snapshots make it shorter.
+    /// Snapshots shorten the log once it exceeds this size plus a third of the objects' bytes.
     pub slack_bytes: u64,
-    /// How long what is acknowledged may wait for its sync. `None`: it is synced first.
+    /// How long an acknowledged write may stay unsynced. With `None`, writes are synced before they are acknowledged.
     pub sync_within: Option<Duration>,
     /// How fast the scrubber reads. 0 turns it off.
     pub scrub_bytes_per_second: u64,
@@ -76,7 +78,7 @@ pub struct JournalOptions {
 }
 
 impl JournalOptions {
-    /// The defaults for this directory.
+    /// Returns the default settings for a journal in `directory`.
     pub fn new(directory: PathBuf) -> Self {
         Self {
             directory,

@@ -22,7 +22,7 @@ struct Star {
     snapshot: Option<Stat>,
     /// The first log file that it needs; 0 for all.
     needed_from: u64,
-    /// The value files that its snapshot names.
+    /// The value files that its snapshot references.
     values: BTreeSet<u32>,
     is_suspended: bool,
     /// The lowest serial of a snapshot that meets the latest request.
@@ -170,7 +170,7 @@ impl Retention {
         self.saved_checkpoints.extract_if(..=oldest, |_| true).collect()
     }
 
-    /// Returns whether a value file must stay for a star that is not repaired yet. Its lost snapshot may name any old file.
+    /// Returns whether a value file must stay for a star that is not repaired yet. Its lost snapshot may reference any old file.
     pub(crate) fn holds_value_file(&self, number: u32) -> bool {
         let holds =
             |star: &Star| star.is_suspended || star.requested.is_some() || (star.is_damaged && star.snapshot.is_none());
@@ -228,7 +228,7 @@ impl Retention {
     }
 
     /// Returns a star whose snapshot keeps one of these value files from being removed.
-    pub(crate) fn naming(&self, files: &BTreeSet<u32>) -> Option<StarId> {
+    pub(crate) fn referencing(&self, files: &BTreeSet<u32>) -> Option<StarId> {
         let holds_old = self.holds_value_file(0);
         let is_removable = |file: &u32| !holds_old || *file > self.last_old_values;
         self.find(|star| star.values.intersection(files).any(is_removable))

@@ -35,7 +35,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time before the first pass.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 
-/// The pause after a pass is so many times as long as the pass.
+/// The pause after a pass is this many times as long as the pass.
 const PAUSE_FACTOR: u32 = 20;
 
 pub(crate) struct Scrubber {
@@ -177,7 +177,7 @@ pub(crate) fn check_files(shared: &Shared) {
     // This frees damaged files that no star needs, and repeats what failed after a snapshot. The next check tries again.
     let _ = shared.reclaim();
     if shared.gauges.has_urgent.load(Ordering::Relaxed) {
-        (shared.tell)(Event::Kept);
+        (shared.notify)(Event::Kept);
     }
 }
 
@@ -202,5 +202,5 @@ fn report(shared: &Shared, name: Name, cause: &str) {
     let file = shared.directory.path_of(name);
     warn!(file = %file.display(), cause, "a file of the journal is damaged, and new snapshots will replace it; check the kernel's \
            log for disk errors");
-    (shared.tell)(Event::Kept);
+    (shared.notify)(Event::Kept);
 }

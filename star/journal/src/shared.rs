@@ -30,7 +30,7 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The most bytes of a snapshot that wait for the disk, and as many of values.
 pub(crate) const WAITING_BYTES_MAX: u64 = 8 << 20;
 
-/// The buffers of so many turns are reused.
+/// The most turn buffers that are kept for reuse.
 const REUSED_MAX: usize = 4;
 
 /// The work that waits for the log's thread.
@@ -46,7 +46,7 @@ pub(crate) struct Waiting {
     pub(crate) count: usize,
     /// Checkpoint records, each with the turn that must be durable first.
     pub(crate) checkpoints: VecDeque<(u64, Vec<u8>)>,
-    /// See [`crate::Engine::settle`].
+    /// The server has called [`crate::Engine::settle`].
     pub(crate) is_settled: bool,
     /// The scrubber found the log file or the checkpoint file missing.
     pub(crate) has_lost_file: bool,
@@ -67,7 +67,7 @@ impl Waiting {
 #[derive(Debug, Default)]
 pub(crate) struct Gauges {
     /// The last turn that may be acknowledged.
-    pub(crate) kept: AtomicU64,
+    pub(crate) ackable: AtomicU64,
     /// The last turn that is durable.
     pub(crate) synced: AtomicU64,
     /// Bytes of the current log file, of the earlier ones, and of those among them that are no backlog.
@@ -75,7 +75,7 @@ pub(crate) struct Gauges {
     pub(crate) sealed_bytes: AtomicU64,
     pub(crate) held_bytes: AtomicU64,
     pub(crate) largest_snapshot: AtomicU64,
-    /// See [`crate::Engine::reserve_for_values`].
+    /// Disk space that is reserved for values that snapshots must still write.
     pub(crate) unstored_bytes: AtomicU64,
     /// How many other journals share the disk.
     pub(crate) neighbours: AtomicU64,
@@ -83,7 +83,7 @@ pub(crate) struct Gauges {
     /// How long the log may get before snapshots shorten it.
     pub(crate) log_bytes_max: AtomicU64,
     /// The log is much longer than that, so writes wait for the snapshot in flight.
-    pub(crate) holds_writes_up: AtomicBool,
+    pub(crate) is_throttling_writes: AtomicBool,
     pub(crate) needs_new_file: AtomicBool,
     /// A snapshot is requested, or would replace a damaged file.
     pub(crate) has_urgent: AtomicBool,
@@ -97,7 +97,7 @@ pub(crate) struct Gauges {
     pub(crate) snapshots_in_flight: AtomicU64,
     /// Some stars have no snapshot yet, and their objects are only in the store.
     pub(crate) is_incomplete: AtomicBool,
-    /// See [`crate::Journal::lacks_end`].
+    /// Acknowledged writes may be missing at the end of the recovered log.
     pub(crate) lacks_end: AtomicBool,
     pub(crate) has_failed: AtomicBool,
     /// The log's thread has ended.
@@ -120,7 +120,7 @@ pub(crate) struct Shared {
     pub(crate) values: Arc<ValueLog>,
     pub(crate) health: DiskHealth,
     pub(crate) gauges: Gauges,
-    pub(crate) tell: Box<dyn Fn(Event) + Send + Sync>,
+    pub(crate) notify: Box<dyn Fn(Event) + Send + Sync>,
     /// Keeps other processes out until the engine is dropped.
     pub(crate) lock: Mutex<Option<Arc<dyn File>>>,
 }
@@ -135,7 +135,7 @@ impl Shared {
         retention: Retention,
         values: Arc<ValueLog>,
         (is_incomplete, lacks_end): (bool, bool),
-        tell: Box<dyn Fn(Event) + Send + Sync>,
+        notify: Box<dyn Fn(Event) + Send + Sync>,
     ) -> Self {
         let gauges = Gauges {
             current_bytes: log.bytes().into(),
@@ -156,7 +156,7 @@ impl Shared {
             values,
             health: DiskHealth::default(),
             gauges,
-            tell,
+            notify,
             lock: Mutex::new(lock),
         };
         shared.update(|_| ());
@@ -184,10 +184,10 @@ impl Shared {
         self.gauges.has_failed.load(Ordering::Acquire)
     }
 
-    /// Stops all writing for good, and tells the server why.
+    /// Stops all writing permanently, and reports the cause to the server.
     pub(crate) fn fail(&self, what: &str, error: &dyn std::fmt::Display) {
         if !self.gauges.has_failed.swap(true, Ordering::AcqRel) {
-            (self.tell)(Event::Failed(format!(
+            (self.notify)(Event::Failed(format!(
                 "the journal {} {what}: {error}. This server no longer acknowledges writes, because it cannot tell which are on \
                  disk. Check the disk and the kernel's log, then restart the server",
                 self.directory.path.display()
@@ -197,7 +197,7 @@ impl Shared {
         self.has_work.notify_all();
     }
 
-    /// Has the log's thread write a batch, even if no turn waits.
+    /// Makes the log's thread write a batch, even if no turn waits.
     pub(crate) fn write_empty_batch(&self, prepare: impl FnOnce(&mut Waiting)) {
         let mut waiting = self.waiting.lock();
         prepare(&mut waiting);
@@ -229,7 +229,7 @@ impl Shared {
                 Err(error) if (is_full(&error) || is_out_of_descriptors(&error)) && !is_over() => {
                     if !std::mem::replace(&mut has_waited, true) {
                         // The next written batch measures the free space, and ends this state.
-                        self.health.set_tight(Some(Clock.now()));
+                        self.health.set_nearly_full(Some(Clock.now()));
                         if is_full(&error) {
                             warn!(%directory, %error, "the journal's disk is full, so writes are blocked: free space on it");
                         } else {
@@ -286,7 +286,7 @@ impl Shared {
     /// Frees the log files that no star needs, and ends the incomplete state once every star has a snapshot.
     pub(crate) fn reclaim(&self) -> io::Result<()> {
         let (_reclaiming, directory) = (self.reclaiming.lock(), &self.directory);
-        // Checked first: the files that these snapshots supersede must be gone before the journal counts.
+        // Checked first: the files that these snapshots supersede must be gone before the journal is marked complete.
         let is_complete = self.retention.lock().has_all_snapshots();
         while !self.has_failed()
             && let Some((extent, is_reusable)) = self.update(Retention::pop_unneeded)

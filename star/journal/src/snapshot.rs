@@ -1,7 +1,7 @@
-//! The file of a snapshot.
+//! Reads and writes the file format of a snapshot.
 //!
 //! It is a chained sequence of batches: the state, the objects, an end mark, the parity, and the first log file that it needs.
-//! Older files have no end mark and no parity. Older programs find the framing valid, and so go on to refuse the log as newer.
+//! Older files have no end mark and no parity. Older programs find the framing valid, and then refuse the log as newer.
 
 mod entry;
 mod parity;
@@ -32,7 +32,7 @@ pub(crate) struct SnapshotFile {
     /// The first log file that it needs. `None` if the snapshot is beyond correction.
     pub(crate) needed_from: Option<u64>,
     pub(crate) count: u64,
-    /// The value files that it names, and how long each must be.
+    /// The value files that it references, and how long each must be.
     pub(crate) value_ends: BTreeMap<u32, u64>,
     pub(crate) damage: Option<Damage>,
     contents: Contents,
@@ -82,7 +82,12 @@ impl SnapshotFile {
             Some(_) => {
                 Some(Damage::new(DamageKind::Corrected, path, end, "it has bad bytes, but every object is readable"))
             }
-            None => Some(Damage::new(DamageKind::Snapshot(star), path, end, "the snapshot has more damage than its parity can correct")),
+            None => Some(Damage::new(
+                DamageKind::Snapshot(star),
+                path,
+                end,
+                "the snapshot has more damage than its parity can correct",
+            )),
         };
         Ok(Self { star, needed_from, count, value_ends, damage, contents, state, objects })
     }

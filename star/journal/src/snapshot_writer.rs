@@ -31,10 +31,10 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(500);
 pub enum Piece {
     /// More objects, each encoded by [`Entry::write`](crate::Entry::write).
     Objects(Vec<u8>),
-    /// The end: the value files that the snapshot names, and the last location in them.
+    /// The end: the value files that the snapshot references, and the last location in them.
     End(BTreeSet<u32>, Option<Spot>),
     /// The snapshot is abandoned.
-    GivenUp,
+    Abandoned,
 }
 
 pub(crate) enum Command {
@@ -77,15 +77,15 @@ impl SnapshotWriter {
                     }
                     self.wake_if_urgent();
                 }
-                Command::Piece(Piece::End(named, last)) => self.end(Some((named, last))),
-                Command::Piece(Piece::GivenUp) => self.end(None),
+                Command::Piece(Piece::End(referenced, last)) => self.end(Some((referenced, last))),
+                Command::Piece(Piece::Abandoned) => self.end(None),
             }
         }
     }
 
     fn wake_if_urgent(&self) {
         if self.shared.gauges.has_urgent.load(Ordering::Relaxed) {
-            (self.shared.tell)(Event::Kept);
+            (self.shared.notify)(Event::Kept);
         }
     }
 
@@ -94,7 +94,7 @@ impl SnapshotWriter {
         let Some(in_flight) = self.in_flight.take() else { return };
         let Shared { directory, gauges, .. } = &*self.shared;
         let (name, was_urgent) = (Name::Snapshot(in_flight.ticket.star), gauges.has_urgent.load(Ordering::Relaxed));
-        let installed = values.map_or(Ok(false), |(named, last)| self.install(in_flight, named, last));
+        let installed = values.map_or(Ok(false), |(referenced, last)| self.install(in_flight, referenced, last));
         self.shared.retention.lock().replacing = None;
         if !matches!(installed, Ok(true)) {
             // The next start removes it otherwise.
@@ -103,24 +103,30 @@ impl SnapshotWriter {
         if let Err(error) = installed.and_then(|_| self.shared.reclaim()) {
             gauges.retry_at.store((Clock.now() + FAILURE_PAUSE).0, Ordering::Relaxed);
             let directory = directory.path.display();
-            warn!(%directory, %error, "cannot write a snapshot; the write-ahead log grows until a later one succeeds");
+            warn!(%directory, %error, "cannot write a snapshot or free old log files; the log grows until a later attempt succeeds");
         }
         gauges.snapshots_in_flight.fetch_sub(1, Ordering::AcqRel);
         if was_urgent {
-            (self.shared.tell)(Event::Kept);
+            (self.shared.notify)(Event::Kept);
         }
     }
 
     /// Makes a snapshot durable, after everything that it depends on. Returns false if it is not wanted any more.
-    fn install(&self, in_flight: InFlight, named: BTreeSet<u32>, last: Option<Spot>) -> io::Result<bool> {
+    fn install(&self, in_flight: InFlight, referenced: BTreeSet<u32>, last: Option<Spot>) -> io::Result<bool> {
         let (InFlight { ticket, turn, file }, shared) = (in_flight, &*self.shared);
         let (file, deadline) = (file?, Clock.now() + TIMEOUT);
         if !shared.wait_for(turn, TIMEOUT) {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the log records that it depends on were not synced in time"));
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the log records that it depends on were not synced in time",
+            ));
         }
         while last.is_some_and(|last| !shared.values.wait_for(last, RETRY_PAUSE)) {
             if shared.is_over() || Clock.now() > deadline {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "the values that it references were not written in time"));
+                return Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "the values that it references were not written in time",
+                ));
             }
         }
         shared.values.sync().inspect_err(|error| shared.fail("cannot be synced", error))?;
@@ -133,7 +139,7 @@ impl SnapshotWriter {
         drop(retention);
         shared.directory.publish(Name::Snapshot(ticket.star))?;
         shared.directory.sync().inspect_err(|error| shared.fail("cannot be synced", error))?;
-        shared.update(|retention| retention.end_snapshot(ticket, stat, named));
+        shared.update(|retention| retention.end_snapshot(ticket, stat, referenced));
         Ok(true)
     }
 }

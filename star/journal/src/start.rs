@@ -15,29 +15,30 @@ use crate::{
 };
 
 impl Journal {
-    /// Starts to write the journal. `named` has the value files that each star's snapshot names. The journal's threads call `tell`.
+    /// Starts to write the journal. `referenced` has the value files that each star's snapshot references.
+    /// The journal's threads call `notify`.
     ///
     /// After damage the log continues in a new file. Damaged files stay unchanged until snapshots make them unnecessary.
     pub fn start(
         mut self,
         stars: u16,
-        named: Vec<BTreeSet<u32>>,
-        tell: impl Fn(Event) + Send + Sync + 'static,
+        referenced: Vec<BTreeSet<u32>>,
+        notify: impl Fn(Event) + Send + Sync + 'static,
     ) -> Result<Engine, JournalError> {
         self.remove_obsolete()?;
         let path = self.directory.path.clone();
         let (shared, checkpoint) =
-            self.prepare(stars, named, Box::new(tell)).map_err(JournalError::io("write to", &path))?;
+            self.prepare(stars, referenced, Box::new(notify)).map_err(JournalError::io("write to", &path))?;
         Engine::spawn(shared, checkpoint).map_err(JournalError::io("start a thread for", &path))
     }
 
     fn prepare(
         self,
         stars: u16,
-        named: Vec<BTreeSet<u32>>,
-        tell: Box<dyn Fn(Event) + Send + Sync>,
+        referenced: Vec<BTreeSet<u32>>,
+        notify: Box<dyn Fn(Event) + Send + Sync>,
     ) -> io::Result<(Shared, CheckpointFile)> {
-        let mut retention = self.retention(stars, named);
+        let mut retention = self.retention(stars, referenced);
         let Self {
             options, directory, lock, listing, is_incomplete, lacks_end, values, log, checkpoint, damage, ..
         } = self;
@@ -62,10 +63,10 @@ impl Journal {
         // This also covers renames that a killed process left unsynced.
         directory.sync()?;
         file.write_watermark(log.durable);
-        Ok((Shared::new(options, directory, lock, log, retention, values, (is_incomplete, lacks_end), tell), file))
+        Ok((Shared::new(options, directory, lock, log, retention, values, (is_incomplete, lacks_end), notify), file))
     }
 
-    fn retention(&self, stars: u16, mut named: Vec<BTreeSet<u32>>) -> Retention {
+    fn retention(&self, stars: u16, mut referenced: Vec<BTreeSet<u32>>) -> Retention {
         let last_old_values = self.values.last();
         let mut retention = Retention::new(&self.options, stars, self.log.damaged.clone(), last_old_values);
         let saved = self.listing.names.iter().filter_map(|name| match name {
@@ -79,8 +80,8 @@ impl Journal {
             let snapshot = snapshot.map(|index| &self.snapshots[index]);
             if let Some((snapshot, needed_from)) = snapshot.and_then(|snapshot| Some((snapshot, snapshot.needed_from?)))
             {
-                let named = named.get_mut(usize::from(star.0)).map(std::mem::take).unwrap_or_default();
-                retention.found_snapshot(star, needed_from, snapshot.stat(), named);
+                let referenced = referenced.get_mut(usize::from(star.0)).map(std::mem::take).unwrap_or_default();
+                retention.found_snapshot(star, needed_from, snapshot.stat(), referenced);
             }
             if snapshot.map_or(!is_log_complete && !self.is_incomplete, |snapshot| snapshot.damage.is_some()) {
                 retention.snapshot_is_damaged(star);

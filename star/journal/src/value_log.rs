@@ -1,6 +1,6 @@
 //! The value log: append-only files that hold each large value once.
 //!
-//! Snapshots name the location of a value instead of repeating it. That also lets the store evict a value and read it back.
+//! Snapshots store the location of a value instead of repeating it. That also lets the store evict a value and read it back.
 
 mod location;
 mod search;
@@ -49,7 +49,7 @@ pub struct ValueLog {
 struct State {
     /// Every record that begins before this is written.
     written: Spot,
-    /// The highest number that a file has had, or that a snapshot names.
+    /// The highest number that a file has had, or that a snapshot references.
     last: u32,
     /// The existing files. `bytes` is the length that each must have.
     files: BTreeMap<u32, Stat>,
@@ -60,7 +60,7 @@ struct State {
     readers: VecDeque<(u32, Arc<dyn File>)>,
     /// Files whose damage was logged.
     reported: BTreeSet<u32>,
-    /// See [`ValueLog::take_lost`].
+    /// Files that were removed, replaced or truncated from outside, until [`ValueLog::take_lost`] returns them.
     lost: Vec<u32>,
 }
 
@@ -84,11 +84,11 @@ impl State {
 }
 
 impl ValueLog {
-    /// Takes over the files with these `numbers`. New files get higher numbers than these, and than `named`.
-    pub(crate) fn open(directory: Directory, numbers: &[u32], named: u32) -> io::Result<Self> {
+    /// Takes over the files with these `numbers`. New files get higher numbers than these, and than `referenced`.
+    pub(crate) fn open(directory: Directory, numbers: &[u32], referenced: u32) -> io::Result<Self> {
         let stat = |number: &u32| Ok((*number, directory.fs.stat(&directory.path_of(Name::Values(*number)))?));
         let files = numbers.iter().map(stat).collect::<io::Result<_>>()?;
-        let last = numbers.iter().copied().fold(named, u32::max);
+        let last = numbers.iter().copied().fold(referenced, u32::max);
         let state = Mutex::new(State { written: Spot { file: last + 1, at: 0 }, last, files, ..State::default() });
         Ok(Self {
             directory,
@@ -109,14 +109,19 @@ impl ValueLog {
         self.state.lock().files.values().map(|stat| stat.bytes).sum()
     }
 
-    /// Returns the free bytes of the file system; `u64::MAX` if it has no limit or does not say. This makes a system call.
+    /// Returns the free bytes of the file system; `u64::MAX` if it has no limit or reports none. This makes a system call.
     pub fn free_bytes(&self) -> u64 {
         self.directory.fs.volume(&self.directory.path).map_or(u64::MAX, |volume| volume.free_bytes)
     }
 
     /// Returns this journal's equal share of [`ValueLog::free_bytes`], before its threads run. This lists the parent directory.
     pub fn available_bytes(&self) -> u64 {
-        self.free_bytes() / (1 + neighbours(&*self.directory.fs, &self.directory.path).unwrap_or_default())
+        self.free_share(1 + neighbours(&*self.directory.fs, &self.directory.path).unwrap_or_default())
+    }
+
+    /// Returns one journal's equal share of [`ValueLog::free_bytes`], if `journals` share the disk.
+    pub(crate) fn free_share(&self, journals: u64) -> u64 {
+        self.free_bytes() / journals
     }
 
     /// Returns the existing files with their lengths.

@@ -26,13 +26,13 @@ use crate::{
 /// Longer batches go through the page cache, from where the disk takes them in its own order.
 const DIRECT_BYTES_MAX: usize = 256 << 10;
 
-/// A file grows by so much at a time. Syncing blocks that were written before takes half the time of new ones.
+/// The step by which a file is preallocated. Syncing blocks that were written before takes half the time of new ones.
 const GROWTH_BYTES: u64 = 2 << 20;
 
-/// Longer batches take long because of their own bytes.
+/// Longer batches trigger no preallocation: their own bytes dominate the time of a sync.
 const GROWS_FOR_BYTES_MAX: usize = 64 << 10;
 
-/// The log remembers the turns of so many recent batches, for checkpoints.
+/// The log remembers the turns of this many recent batches, for checkpoints.
 const RECENT_MAX: usize = 1024;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
@@ -199,12 +199,12 @@ impl Log {
         self.recent.get(index).map(|(last, batch)| (*batch, *last == turn))
     }
 
-    /// Whether a batch of this length belongs in the next file.
+    /// Returns whether a batch of this length belongs in the next file.
     pub(crate) fn is_full(&self, batch: usize) -> bool {
         self.end > FIRST_BATCH as u64 && self.end + batch as u64 > self.options.segment_bytes
     }
 
-    /// Bytes of the file.
+    /// Returns the length of the file.
     pub(crate) fn bytes(&self) -> u64 {
         self.written
     }
@@ -233,7 +233,7 @@ impl Log {
         if grows {
             self.written = end;
             if self.block == BLOCK && bytes <= GROWS_FOR_BYTES_MAX {
-                // Without that, batches to come only take longer.
+                // A failed preallocation only makes later batches slower.
                 let _ = self.grow();
             }
         }
@@ -267,7 +267,7 @@ impl Log {
         }
     }
 
-    /// Writes zeros for batches to come.
+    /// Preallocates space for later batches by writing zeros.
     fn grow(&mut self) -> io::Result<()> {
         let end = self.written.next_multiple_of(GROWTH_BYTES).min(self.options.segment_bytes);
         while self.written < end {
@@ -278,8 +278,8 @@ impl Log {
         Ok(())
     }
 
-    /// Writes the records of a turn on the server's own thread, where that takes no longer than to have another one do it: in memory.
-    /// False if it is for the journal's thread, which also looks after the file's length and the room.
+    /// Writes a turn on the server's thread if the log is on a memory file system, where that is no slower than a handoff.
+    /// Returns false if the journal's thread must write it, which also rotates files and checks the free space.
     pub(crate) fn write_at_once(&mut self, turn: u64, records: &[u8]) -> bool {
         const STEP: u64 = 1 << 20;
         let end = self.end + (batch::HEAD_BYTES + records.len()).next_multiple_of(MEMORY_BLOCK) as u64;
@@ -289,15 +289,15 @@ impl Log {
         }
         let mut chain = self.chain;
         let head = chain.next([records].into_iter());
-        // What is written only in part is written again, as a whole.
+        // After a short write, the journal's thread writes the entire batch again.
         let written = self.file.write_pair_at(&head, records, self.end);
-        let is_whole = written.is_ok_and(|written| written == head.len() + records.len());
-        if is_whole {
+        let is_complete = written.is_ok_and(|written| written == head.len() + records.len());
+        if is_complete {
             (self.chain, self.end, self.written) = (chain, end, self.written.max(end));
             self.durable = chain.number();
             self.record_turn(turn);
         }
-        is_whole
+        is_complete
     }
 
     /// Makes all batches durable. An error is final: the kernel may have dropped the pages, and a second sync would succeed.

@@ -12,24 +12,24 @@ use tracing::{info, warn};
 use crate::{
     Event,
     checkpoint::{CheckpointFile, Records},
-    disk_health::TRIED_EVERY,
+    disk_health::PROBE_INTERVAL,
     files::Name,
     fs::if_found,
     shared::Shared,
     wal::Log,
 };
 
-/// After a batch of at least so many records more come soon, with which the next one can share its sync.
-const SHARED_RECORDS: usize = 12;
+/// After a batch with at least this many records, the next one waits briefly for more records to share its sync.
+const GROUP_COMMIT_RECORDS: usize = 12;
 
-/// The longest time that a batch waits for them.
-const SHARED_PAUSE_MAX: Duration = Duration::from_millis(1);
+/// The longest group-commit delay.
+const GROUP_COMMIT_DELAY_MAX: Duration = Duration::from_millis(1);
 
-/// So many bytes a second are written at least while snapshots are behind.
-const SLOWED_BYTES: u64 = 8 << 20;
+/// The write rate, in bytes a second, to which backpressure slows the log while snapshots are behind.
+const THROTTLED_BYTES_PER_SECOND: u64 = 8 << 20;
 
-/// The longest time that a batch waits for them.
-const SLOWED_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The longest backpressure pause after one batch.
+const THROTTLE_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// How often a waiting checkpoint is checked. A turn that the server's thread writes itself does not wake this thread.
 const CHECKPOINT_POLL: Duration = Duration::from_millis(50);
@@ -47,10 +47,10 @@ pub(crate) struct WalWriter {
     /// The last turn that is written.
     written: u64,
     /// The last batch had many records.
-    is_shared: bool,
+    expects_more: bool,
     /// Since when a written batch has waited for its sync.
     unsynced: Option<Time>,
-    /// The server has decided what becomes of a journal that lacked its end. That holds after the next sync.
+    /// The server has resolved a log that may have lost its end. This takes effect with the next sync.
     is_settled: bool,
     /// The scrubber found a file missing that this thread has open.
     has_lost_file: bool,
@@ -77,7 +77,7 @@ impl WalWriter {
             shared,
             checkpoint,
             written,
-            is_shared: false,
+            expects_more: false,
             unsynced: None,
             is_settled,
             has_lost_file: false,
@@ -135,7 +135,7 @@ impl WalWriter {
             } else if !waiting.turns.is_empty() {
                 break;
             }
-            let probe = shared.health.since(Clock.now()).map(|_| TRIED_EVERY);
+            let probe = shared.health.since(Clock.now()).map(|_| PROBE_INTERVAL);
             match due.or(probe).or((!waiting.checkpoints.is_empty()).then_some(CHECKPOINT_POLL)) {
                 None => shared.has_work.wait(&mut waiting),
                 Some(pause) => {
@@ -146,13 +146,13 @@ impl WalWriter {
                 }
             }
         }
-        if self.is_shared && shared.options.sync_within.is_none() {
+        if self.expects_more && shared.options.sync_within.is_none() {
             drop(waiting);
-            self.let_more_come(Clock.now().since(begun));
+            self.wait_for_group_commit(Clock.now().since(begun));
             waiting = shared.waiting.lock();
         }
         std::mem::swap(turns, &mut waiting.turns);
-        self.is_shared = std::mem::take(&mut waiting.count) >= SHARED_RECORDS;
+        self.expects_more = std::mem::take(&mut waiting.count) >= GROUP_COMMIT_RECORDS;
         self.is_settled |= waiting.is_settled;
         self.has_lost_file = std::mem::take(&mut waiting.has_lost_file);
         Next::Write(waiting.turn)
@@ -160,30 +160,32 @@ impl WalWriter {
 
     /// Waits as long as a sync takes, so that more writes share the next one. After an idle time that long, none are expected.
     #[allow(clippy::disallowed_methods, reason = "this thread does nothing else")]
-    fn let_more_come(&self, idle: Duration) {
-        let sync = Duration::from_micros(self.shared.gauges.sync_us.load(Ordering::Relaxed)).min(SHARED_PAUSE_MAX);
+    fn wait_for_group_commit(&self, idle: Duration) {
+        let sync =
+            Duration::from_micros(self.shared.gauges.sync_us.load(Ordering::Relaxed)).min(GROUP_COMMIT_DELAY_MAX);
         if idle < sync {
             std::thread::sleep(sync);
         }
     }
 
-    /// Applies backpressure after a batch of so many bytes. Otherwise a disk too slow for log and snapshots lets the log grow without bound.
+    /// Applies backpressure after a batch of `bytes`. Otherwise a disk too slow for log and snapshots lets the log grow without bound.
     #[allow(clippy::disallowed_methods, reason = "this thread does nothing else")]
     fn let_snapshots_catch_up(&self, bytes: u64) {
         let shared = &*self.shared;
-        let mut end = Clock.now() + Duration::from_millis(1000 * bytes / SLOWED_BYTES).min(SLOWED_PAUSE_MAX);
+        let mut end =
+            Clock.now() + Duration::from_millis(1000 * bytes / THROTTLED_BYTES_PER_SECOND).min(THROTTLE_PAUSE_MAX);
         if let (Some(since), Some(within)) = (self.unsynced, shared.options.sync_within) {
             end = end.min(since + within);
         }
         let allowed = shared.backlog_max();
         while shared.sealed_backlog() > allowed && shared.is_taking_snapshot() && Clock.now() < end && !shared.is_over()
         {
-            shared.gauges.holds_writes_up.store(true, Ordering::Relaxed);
+            shared.gauges.is_throttling_writes.store(true, Ordering::Relaxed);
             // The server continues the snapshot in each turn, and has nothing else to do.
-            (shared.tell)(Event::Kept);
+            (shared.notify)(Event::Kept);
             std::thread::sleep(Duration::from_millis(1));
         }
-        shared.gauges.holds_writes_up.store(false, Ordering::Relaxed);
+        shared.gauges.is_throttling_writes.store(false, Ordering::Relaxed);
     }
 
     /// Writes a batch, syncs it unless that may come later, and lets the server acknowledge it.
@@ -213,12 +215,12 @@ impl WalWriter {
             self.unsynced.get_or_insert(now);
         }
         shared.gauges.current_bytes.store(log.bytes(), Ordering::Relaxed);
-        shared.gauges.kept.fetch_max(last, Ordering::Release);
-        (shared.tell)(Event::Kept);
+        shared.gauges.ackable.fetch_max(last, Ordering::Release);
+        (shared.notify)(Event::Kept);
         Ok(())
     }
 
-    /// Saves a log file that lost its name, and has snapshots replace it.
+    /// Saves a log file that lost its name, and marks it for replacement by snapshots.
     fn restore(&self, log: &mut Log) -> io::Result<()> {
         let shared = &*self.shared;
         if shared.directory.is_gone() {
@@ -307,29 +309,29 @@ impl WalWriter {
     fn check_free_space(&mut self) {
         let Shared { directory, gauges, health, .. } = &*self.shared;
         let log_bytes = gauges.sealed_bytes.load(Ordering::Relaxed) + gauges.current_bytes.load(Ordering::Relaxed);
-        let was_tight = health.is_tight();
-        if std::mem::replace(&mut self.measured_at_bytes, log_bytes) == log_bytes && !was_tight {
+        let was_nearly_full = health.is_nearly_full();
+        if std::mem::replace(&mut self.measured_at_bytes, log_bytes) == log_bytes && !was_nearly_full {
             return;
         }
-        let needed = if was_tight { self.shared.recovered_bytes() } else { self.shared.reserved_bytes() };
+        let needed = if was_nearly_full { self.shared.recovered_bytes() } else { self.shared.reserved_bytes() };
         let free = || directory.fs.volume(&directory.path).map(|volume| volume.free_bytes);
         let Ok(mut free_bytes) = free() else { return };
         if free_bytes < needed && self.shared.remove_spare().is_ok_and(|removed| removed) {
             free_bytes = free().unwrap_or(free_bytes);
         }
-        let is_tight = free_bytes < needed;
+        let is_nearly_full = free_bytes < needed;
         // Deletes fill the log too, and snapshots can free only sealed files.
         let early_bytes = self.shared.options.segment_bytes / EARLY_SEAL_DIVISOR;
         self.seals_early =
-            is_tight && free_bytes > early_bytes && gauges.current_bytes.load(Ordering::Relaxed) > early_bytes;
-        if is_tight != was_tight {
-            health.set_tight(is_tight.then(|| Clock.now()));
+            is_nearly_full && free_bytes > early_bytes && gauges.current_bytes.load(Ordering::Relaxed) > early_bytes;
+        if is_nearly_full != was_nearly_full {
+            health.set_nearly_full(is_nearly_full.then(|| Clock.now()));
         }
         let directory = directory.path.display();
-        if is_tight && !was_tight {
+        if is_nearly_full && !was_nearly_full {
             warn!(%directory, free = free_bytes, needed, "the journal's disk is nearly full: free space on it. The other servers \
                    continue without this one where they can; otherwise writes that need space are refused, but deletes still work");
-        } else if was_tight && !is_tight {
+        } else if was_nearly_full && !is_nearly_full {
             info!(%directory, free = free_bytes, "the journal's disk has enough free space again");
         }
     }

@@ -22,9 +22,9 @@ pub(crate) const SHORT_BLOCK_BYTES: usize = 168;
 pub(crate) const BLOCK_ALIGN: usize = 16;
 
 /// Marks of blocks whose objects readers do not see, beside the encoding: the value is only on disk, and the block says where.
-pub(crate) const AWAY: u8 = 2;
-/// The value is here, and will leave if nobody reads it.
-pub(crate) const RESTING: u8 = 4;
+pub(crate) const EVICTED: u8 = 2;
+/// The value is in memory, and is evicted unless a client reads it first.
+pub(crate) const EVICTION_CANDIDATE: u8 = 4;
 /// A write to the key is under way. The slot cannot say so: it sends readers to the server anyway.
 pub(crate) const CHANGING: u8 = 8;
 
@@ -113,11 +113,11 @@ impl Block {
 
     /// Whether readers are to ask the server, though there is an object.
     pub(crate) fn is_hidden(self) -> bool {
-        self.encoding & (AWAY | RESTING) != 0
+        self.encoding & (EVICTED | EVICTION_CANDIDATE) != 0
     }
 
-    pub(crate) fn is_away(self) -> bool {
-        self.encoding & AWAY != 0
+    pub(crate) fn is_evicted(self) -> bool {
+        self.encoding & EVICTED != 0
     }
 
     pub(crate) fn is_changing(self) -> bool {
@@ -126,7 +126,7 @@ impl Block {
 
     /// The same with another mark for a write under way.
     pub(crate) fn mark_changing(self, memory: &Memory, is_changing: bool) {
-        let others = self.encoding & (AWAY | RESTING);
+        let others = self.encoding & (EVICTED | EVICTION_CANDIDATE);
         self.mark(memory, others | if is_changing { CHANGING } else { 0 });
     }
 

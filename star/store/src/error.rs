@@ -3,7 +3,8 @@
 use std::{io, path::PathBuf};
 
 /// What each refusal of a store ends with.
-const WAY_OUT: &str = "The file is unchanged. To discard its objects and start empty, start the server once with --lose-objects";
+const WAY_OUT: &str =
+    "The file is unchanged. To discard its objects and start empty, start the server once with --lose-objects";
 
 /// What an [`OpenError`] says of the place where the store should be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

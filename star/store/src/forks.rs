@@ -1,8 +1,8 @@
-//! Processes that are forked while objects are held in place.
+//! Fork handling: detects that this process is a forked child, and keeps pinned objects valid in both processes.
 //!
-//! A fork copies memory, and shares mappings and open files. So a child would end its parent's pins, and its parent the child's.
-//! Before a fork the parent therefore pins everything once more, for the child alone: see [`Legacies`].
-#![allow(unsafe_code, reason = "only the system tells of a fork")]
+//! A fork copies memory, and shares mappings and open files. So a child would release its parent's pins, and its parent the child's.
+//! Before a fork the parent therefore pins everything once more, for the child alone: see [`InheritedPins`].
+#![allow(unsafe_code, reason = "pthread_atfork has no safe wrapper")]
 
 use std::{
     cell::RefCell,
@@ -12,52 +12,66 @@ use std::{
     },
 };
 
-use crate::{pins::Legacies, reader::Left};
+use crate::{pins::InheritedPins, reader::Left};
 
-/// How many forks lie between this process and the first that asked.
+/// The number of forks between this process and the ancestor that registered the fork handlers.
 static FORKS: AtomicU32 = AtomicU32::new(0);
 
-/// The process in which something was made: threads, locks of files and connections belong to that process alone.
+/// The process that created a resource. Threads, file locks and connections belong to it alone, not to its forked children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Birthplace(u32);
+pub struct OwnerProcess(u32);
 
-impl Birthplace {
-    /// This process.
-    pub fn here() -> Self {
+#[doc(hidden)]
+pub type Birthplace = OwnerProcess;
+
+impl OwnerProcess {
+    /// Returns the calling process. The first call registers the fork handlers.
+    pub fn current() -> Self {
         static REGISTERED: Once = Once::new();
         REGISTERED.call_once(|| {
             // SAFETY: the three functions live as long as the program, take nothing, and do not unwind.
             let failed = unsafe { libc::pthread_atfork(Some(before), Some(in_parent), Some(in_child)) };
-            assert!(failed == 0, "there is memory for three addresses");
+            assert!(failed == 0, "cannot register the fork handlers: out of memory");
         });
         Self(FORKS.load(Relaxed))
     }
 
-    /// Whether this is still the same process, and not one that was forked from it.
+    /// Returns true in the owner itself, and false in a process that was forked from it.
+    #[inline]
+    pub fn is_current(self) -> bool {
+        self.0 == FORKS.load(Relaxed)
+    }
+
+    #[doc(hidden)]
+    pub fn here() -> Self {
+        Self::current()
+    }
+
+    #[doc(hidden)]
     #[inline]
     pub fn is_here(self) -> bool {
-        self.0 == FORKS.load(Relaxed)
+        self.is_current()
     }
 }
 
 thread_local! {
-    /// From before a fork until after it: all three functions run in the thread that forks. The list is only locked, so that no
-    /// other thread has it then: the child would wait for that thread for good.
-    static LEGACIES: RefCell<Option<(Left, Legacies)>> = const { RefCell::new(None) };
+    /// The state that lasts across a fork: all three handlers run in the forking thread. The list of dropped readers is locked only
+    /// so that no other thread holds its lock during the fork, which would block the child forever.
+    static FORK_STATE: RefCell<Option<(Left, InheritedPins)>> = const { RefCell::new(None) };
 }
 
 extern "C" fn before() {
-    let _ = LEGACIES.try_with(|legacies| legacies.replace(Some((Left::lock(), Legacies::prepare()))));
+    let _ = FORK_STATE.try_with(|inherited| inherited.replace(Some((Left::lock(), InheritedPins::prepare()))));
 }
 
 extern "C" fn in_parent() {
     // The child has the files open as well, so their locks and pins stay.
-    let _ = LEGACIES.try_with(RefCell::take);
+    let _ = FORK_STATE.try_with(RefCell::take);
 }
 
 extern "C" fn in_child() {
     FORKS.fetch_add(1, Relaxed);
-    if let Ok(Some((_, legacies))) = LEGACIES.try_with(RefCell::take) {
-        legacies.accept();
+    if let Ok(Some((_, inherited))) = FORK_STATE.try_with(RefCell::take) {
+        inherited.accept();
     }
 }

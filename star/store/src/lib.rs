@@ -33,34 +33,37 @@ mod notes;
 #[cfg(feature = "writer")]
 mod notices;
 mod pins;
-mod reader;
 #[cfg(feature = "writer")]
-mod reads;
+mod read_stats;
+mod reader;
 #[cfg(feature = "writer")]
 mod recover;
 #[cfg(feature = "writer")]
 mod room;
 mod rooms;
 #[cfg(test)]
-mod schedules;
-#[cfg(test)]
-mod stops;
+mod tests;
 mod trust;
 mod words;
 #[cfg(feature = "writer")]
 mod writer;
 
 pub use error::{AtPath, OpenError};
+#[doc(hidden)]
 pub use forks::Birthplace;
+pub use forks::OwnerProcess;
 #[cfg(feature = "writer")]
 pub use inspect::{Damage, Found, Stat, StoreFile, Verified};
 pub use layout::{CLUSTER_BYTES_MAX, Options, STARS_MAX};
 pub use memory::SHORT_BYTES;
 #[cfg(feature = "writer")]
 pub use notices::Changes;
-pub use reader::{AHEAD, Answer, Batch, Candidate, Draft, Listing, Place, Reader, Reason, Ref, let_go};
 #[cfg(feature = "writer")]
-pub use reads::Reads;
+pub use read_stats::ReadStats;
+#[cfg(feature = "writer")]
+#[doc(hidden)]
+pub use read_stats::Reads;
+pub use reader::{AHEAD, Answer, Batch, Candidate, Draft, Listing, Place, Reader, Reason, Ref, let_go};
 #[cfg(feature = "writer")]
 pub use recover::Recovered;
 pub use rooms::{Claim, ROOM_BYTES_MIN, ROOM_LOCKS, Room, RoomError};

@@ -348,7 +348,7 @@ unsafe fn copy_words(cells: &[AtomicU64], bytes: usize, target: *mut u8) {
 #[inline]
 fn put(cell: &AtomicU64, value: u64, order: Ordering) {
     #[cfg(test)]
-    crate::stops::before_a_store();
+    crate::tests::crash_points::before_a_store();
     cell.store(value, order);
 }
 

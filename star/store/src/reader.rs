@@ -23,14 +23,14 @@ use crate::{
 
 mod batch;
 mod candidate;
-mod draft;
+mod copy_on_write;
 mod list;
 mod look;
 mod reference;
 
 pub use batch::Batch;
 pub use candidate::Candidate;
-pub use draft::Draft;
+pub use copy_on_write::Draft;
 pub use list::Listing;
 use look::{Live, Surroundings, again};
 pub(crate) use reference::Left;

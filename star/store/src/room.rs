@@ -27,8 +27,10 @@ pub(crate) fn reserve(file: &File, bytes: usize) -> io::Result<()> {
     {
         // The system would kill this process, without a word.
         return Err(full(&format!(
-            "the store needs {}, but the container's memory limit leaves only {}. Raise the limit, or lower [store] capacity_bytes",
-            mib(bytes as u64), mib(left)
+            "the store needs {}, but the container's memory limit leaves only {}. Raise the limit, lower [store] capacity_bytes, \
+             or put [store] directory on a disk",
+            mib(bytes as u64),
+            mib(left)
         )));
     }
     match allocate(file, bytes) {

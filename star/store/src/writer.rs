@@ -30,7 +30,7 @@ use crate::{
     notes::{Applying, Notes},
     notices::Journal,
     pins::{self, Limbo},
-    reads::Reads,
+    read_stats::ReadStats,
     rooms::Rooms,
 };
 
@@ -59,11 +59,11 @@ pub struct MappedStore {
     journal: Journal,
     arriving: Arriving,
     /// Values that are only on disk. Ends before the journal does, which waits for what is written there.
-    cold: Cold,
+    tiering: Tiering,
     /// The journal of the server, if it keeps one.
-    keeping: Option<Keeping>,
-    /// Until there is one: the files with the values that the snapshots of each star name.
-    named: Vec<BTreeSet<u32>>,
+    journaling: Option<Journaling>,
+    /// Until there is one: the value files that the snapshot of each star references.
+    referenced_files: Vec<BTreeSet<u32>>,
     /// Stars that get no snapshot until one is requested.
     suspended: BTreeSet<StarId>,
     /// Stars whose requested snapshot may not be on disk yet.
@@ -71,7 +71,7 @@ pub struct MappedStore {
     /// Set while a journal is replayed into this store.
     rebuild: Option<Arc<Rebuild>>,
     /// What was read from this store by threads of the server's process.
-    reads: Arc<Reads>,
+    reads: Arc<ReadStats>,
     /// Bytes that were moved to make room in one piece.
     moved_bytes: u64,
     /// Objects that are published; equal to the number of `keys`.
@@ -90,7 +90,7 @@ impl MappedStore {
     }
 
     /// For the threads of this process that answer reads from the file.
-    pub fn reads(&self) -> Arc<Reads> {
+    pub fn reads(&self) -> Arc<ReadStats> {
         Arc::clone(&self.reads)
     }
 
@@ -269,7 +269,7 @@ impl Store for MappedStore {
     }
 
     fn missing_bytes(&self, key: &Key, by_client: bool) -> usize {
-        self.missing(key, by_client)
+        self.fetch_if_evicted(key, by_client)
     }
 
     fn take_fetched(&mut self) -> Vec<Key> {
@@ -292,7 +292,7 @@ impl Store for MappedStore {
     }
 
     fn free_bytes(&self) -> u64 {
-        self.allocator.free_bytes() + self.could_leave_bytes()
+        self.allocator.free_bytes() + self.evictable_bytes()
     }
 
     /// With many keys each bucket and each block lies in a page of its own, and to come to them takes longer than all else
@@ -353,7 +353,7 @@ impl Store for MappedStore {
     }
 
     fn note(&mut self, star: StarId, note: &Note) {
-        self.write_note(star, note);
+        self.write_progress_record(star, note);
     }
 
     fn note_progress(&mut self, star: StarId, ready: Seq, committed: Seq) {
@@ -369,15 +369,15 @@ impl Store for MappedStore {
     }
 
     fn noted(&self, star: StarId) -> Option<Note> {
-        self.read_note(star)
+        self.read_progress_record(star)
     }
 
     fn write_journal(&mut self, number: u64, records: &mut Vec<u8>, count: usize) {
-        self.write_down(number, records, count);
+        self.append_records(number, records, count);
     }
 
     fn synced_journal(&self) -> u64 {
-        self.kept_turn()
+        self.ackable_turn()
     }
 
     fn settle_journal(&mut self) {
@@ -393,23 +393,23 @@ impl Store for MappedStore {
     }
 
     fn has_disk_room(&self) -> bool {
-        self.keeping.as_ref().is_none_or(Keeping::has_room)
+        self.journaling.as_ref().is_none_or(Journaling::has_space)
     }
 
     fn disk_trouble(&self) -> Option<Time> {
-        self.keeping.as_ref().and_then(Keeping::trouble)
+        self.journaling.as_ref().and_then(Journaling::degraded_since)
     }
 
     fn rely_on_journal(&mut self, relies: bool) {
-        self.now_relies_on_journal(relies);
+        self.set_relies_on_journal(relies);
     }
 
     fn wants_snapshot(&mut self) -> Option<StarId> {
-        self.tend_snapshots()
+        self.maintain_snapshots()
     }
 
     fn begin_snapshot(&mut self, star: StarId, state: &[u8]) {
-        self.take_snapshot(star, state);
+        self.start_snapshot(star, state);
     }
 
     fn checkpoint_journal(&mut self, number: u64, records: &[u8]) {
@@ -429,7 +429,7 @@ impl Store for MappedStore {
     }
 
     fn value_fault(&self, key: &Key) -> Option<ValueFault> {
-        self.cold.faults.of(key)
+        self.tiering.faults.of(key)
     }
 
     fn is_searching_for(&self, key: &Key) -> bool {
@@ -437,7 +437,7 @@ impl Store for MappedStore {
     }
 
     fn damaged_keys(&self, after: Option<&Key>, count: usize) -> Vec<Key> {
-        self.cold.faults.damaged_keys(after, count)
+        self.tiering.faults.damaged_keys(after, count)
     }
 
     fn repair_value(&mut self, key: &Key, version: Version, value: &[u8]) -> bool {
@@ -467,18 +467,18 @@ impl fmt::Debug for MappedStore {
     }
 }
 
-mod changing;
-mod cold;
 mod giving;
-mod keeping;
+mod journaling;
 mod moving;
+mod mutate;
 mod opening;
 mod rebuild;
 mod rooms;
 mod snapshots;
+mod tiering;
 mod watching;
 
-use cold::Cold;
-use keeping::Keeping;
+use journaling::Journaling;
 use rebuild::Rebuild;
 pub use rooms::Sealed;
+use tiering::Tiering;

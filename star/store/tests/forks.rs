@@ -1,5 +1,5 @@
-//! Processes that are forked while their parent holds objects in place.
-#![allow(unsafe_code, reason = "a fork has no safe name")]
+//! Tests that pinned objects stay valid in parent and child after a fork, and that each process releases its own pins.
+#![allow(unsafe_code, reason = "fork has no safe wrapper")]
 
 mod common;
 
@@ -44,7 +44,7 @@ impl Child {
         }
     }
 
-    /// Whether the next step found all as it should be.
+    /// Runs the child's next step, and returns whether its checks passed.
     fn step(&mut self) -> bool {
         let mut answer = [0];
         self.steps.write_all(&[0]).unwrap();
@@ -60,24 +60,24 @@ impl Drop for Child {
     }
 }
 
-/// One test at a time: a child also holds what other tests do.
-static ALONE: Mutex<()> = Mutex::new(());
+/// One test at a time: a child also inherits the pins of other tests.
+static SERIAL: Mutex<()> = Mutex::new(());
 
-struct Scene {
+struct Fixture {
     store: MappedStore,
     reader: Reader,
     key: Key,
     written: u64,
-    _alone: MutexGuard<'static, ()>,
+    _serial: MutexGuard<'static, ()>,
 }
 
-impl Scene {
+impl Fixture {
     fn new(path: &Path) -> Self {
-        let alone = ALONE.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let serial = SERIAL.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         let mut store = MappedStore::create(&options(path, 4 << 20)).unwrap();
         allow(&mut store);
         let (reader, key) = (Reader::open(path).unwrap(), Key::new("key"));
-        let mut this = Self { store, reader, key, written: 0, _alone: alone };
+        let mut this = Self { store, reader, key, written: 0, _serial: serial };
         this.write();
         this
     }
@@ -87,8 +87,8 @@ impl Scene {
         assert!(set(&mut self.store, &self.key, self.written, &bytes(self.written)));
     }
 
-    /// More than the whole store has room for.
-    fn write_over(&mut self) {
+    /// Overwrites the key with more bytes in total than the store's capacity, so that unpinned blocks are reused.
+    fn churn(&mut self) {
         (0..200).for_each(|_| self.write());
     }
 
@@ -106,17 +106,17 @@ fn bytes(version: u64) -> Vec<u8> {
     value("key", version).into_iter().cycle().take(BYTES).collect()
 }
 
-fn is_whole(object: &Ref) -> bool {
+fn is_intact(object: &Ref) -> bool {
     **object == *bytes(object.version().0)
 }
 
 #[test]
-fn parent_and_child_hold_by_themselves() {
+fn parent_and_child_pin_independently() {
     let directory = tempfile::tempdir().unwrap();
-    let mut scene = Scene::new(&directory.path().join("store"));
-    let (kept, dropped) = (scene.hold(), scene.hold());
-    scene.write();
-    let second = scene.hold();
+    let mut fixture = Fixture::new(&directory.path().join("store"));
+    let (kept, dropped) = (fixture.hold(), fixture.hold());
+    fixture.write();
+    let second = fixture.hold();
     let mut child = {
         let (kept, dropped, second) = (&raw const kept, &raw const dropped, &raw const second);
         // SAFETY: in the child these are copies that nobody else uses or drops.
@@ -128,54 +128,54 @@ fn parent_and_child_hold_by_themselves() {
             }),
             Box::new(move || {
                 let (dropped, second) = (take(dropped), take(second));
-                let are_whole = is_whole(&dropped) && is_whole(&second);
+                let are_intact = is_intact(&dropped) && is_intact(&second);
                 drop((dropped, second));
                 let_go();
-                are_whole
+                are_intact
             }),
         ])
     };
     assert!(child.step());
-    scene.write_over();
-    assert!(is_whole(&kept) && is_whole(&second), "what the child has let go of is still the parent's");
+    fixture.churn();
+    assert!(is_intact(&kept) && is_intact(&second), "the parent still pins what the child dropped");
     drop((kept, dropped, second));
-    scene.write_over();
-    assert_eq!(scene.pinned(), 2, "the child holds both objects");
-    assert!(child.step(), "what the parent has let go of is still the child's");
-    assert_eq!(scene.pinned(), 0, "the child lives, and holds nothing");
+    fixture.churn();
+    assert_eq!(fixture.pinned(), 2, "the child holds both objects");
+    assert!(child.step(), "the child still pins what the parent dropped");
+    assert_eq!(fixture.pinned(), 0, "the child is running, and pins nothing");
 }
 
 #[test]
-fn a_child_that_is_killed_holds_nothing() {
+fn killing_a_child_releases_its_pins() {
     let directory = tempfile::tempdir().unwrap();
-    let mut scene = Scene::new(&directory.path().join("store"));
-    let held = scene.hold();
+    let mut fixture = Fixture::new(&directory.path().join("store"));
+    let held = fixture.hold();
     let (first, second) = (Child::fork(Vec::new()), Child::fork(Vec::new()));
     drop(held);
-    scene.write();
-    assert_eq!(scene.pinned(), 1);
+    fixture.write();
+    assert_eq!(fixture.pinned(), 1);
     drop(first);
-    assert_eq!(scene.pinned(), 1, "the other lives");
+    assert_eq!(fixture.pinned(), 1, "the other child is still running");
     drop(second);
-    assert_eq!(scene.pinned(), 0);
+    assert_eq!(fixture.pinned(), 0);
 }
 
 #[test]
-fn a_grandchild_holds_what_its_parent_had_from_its_own() {
+fn a_grandchild_inherits_inherited_pins() {
     let directory = tempfile::tempdir().unwrap();
-    let mut scene = Scene::new(&directory.path().join("store"));
-    let held = scene.hold();
+    let mut fixture = Fixture::new(&directory.path().join("store"));
+    let held = fixture.hold();
     let object = &raw const held;
     let mut child = Child::fork(vec![Box::new(move || {
         // SAFETY: in each process this is a copy that nobody else uses or drops.
         let take = || unsafe { object.read() };
-        let mut grandchild = Child::fork(vec![Box::new(move || is_whole(&take()))]);
+        let mut grandchild = Child::fork(vec![Box::new(move || is_intact(&take()))]);
         drop(take());
         let_go();
         grandchild.step()
     })]);
     drop(held);
-    scene.write_over();
+    fixture.churn();
     assert!(child.step());
 }
 
@@ -183,39 +183,39 @@ fn a_grandchild_holds_what_its_parent_had_from_its_own() {
 fn a_reader_of_the_parent_pins_nothing_in_the_child() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("store");
-    let mut scene = Scene::new(&path);
-    drop(scene.hold());
-    let (reader, key) = (&raw const scene.reader, scene.key.clone());
+    let mut fixture = Fixture::new(&path);
+    drop(fixture.hold());
+    let (reader, key) = (&raw const fixture.reader, fixture.key.clone());
     let mut child = Child::fork(vec![Box::new(move || {
         // SAFETY: the parent's reader stays where it is.
         let refused = unsafe { &*reader }.get_ref(&key).is_err();
         let own = Reader::open(&path).unwrap().get_ref(&key).unwrap().unwrap();
-        let is_own = is_whole(&own);
+        let is_own = is_intact(&own);
         std::mem::forget(own);
         refused && is_own
     })]);
     assert!(child.step());
-    scene.write();
-    assert_eq!(scene.pinned(), 1);
+    fixture.write();
+    assert_eq!(fixture.pinned(), 1);
     drop(child);
-    assert_eq!(scene.pinned(), 0);
+    assert_eq!(fixture.pinned(), 0);
 }
 
 #[test]
-fn a_draft_changes_nothing_but_itself() {
+fn writes_to_a_draft_do_not_change_the_store() {
     let directory = tempfile::tempdir().unwrap();
-    let mut scene = Scene::new(&directory.path().join("store"));
-    let (object, mut draft) = (scene.hold(), Draft::new(scene.hold()).unwrap());
+    let mut fixture = Fixture::new(&directory.path().join("store"));
+    let (object, mut draft) = (fixture.hold(), Draft::new(fixture.hold()).unwrap());
     let place = object.place().unwrap();
     let mut read = vec![0; BYTES];
     std::os::unix::fs::FileExt::read_exact_at(&place.file, &mut read, place.offset).unwrap();
     assert_eq!((read, &*draft), (bytes(1), &*bytes(1)));
     draft[BYTES - 1] ^= 1;
-    assert!(is_whole(&object) && draft[..BYTES - 1] == bytes(1)[..BYTES - 1]);
+    assert!(is_intact(&object) && draft[..BYTES - 1] == bytes(1)[..BYTES - 1]);
     drop(object);
-    scene.write_over();
+    fixture.churn();
     assert_eq!(draft[..BYTES - 1], bytes(1)[..BYTES - 1], "its other pages are still the store's");
-    assert_eq!(scene.pinned(), 1);
+    assert_eq!(fixture.pinned(), 1);
     drop(draft);
-    assert_eq!(scene.pinned(), 0);
+    assert_eq!(fixture.pinned(), 0);
 }

@@ -1,4 +1,4 @@
-//! The journal together with the mapped store, on real files.
+//! Tests of the journal together with the mapped store, on real files: restarts, snapshots, damage and deferred syncs.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,7 @@ use star_objstore::{
 };
 
 const STARS: u16 = 4;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Server {
     directory: tempfile::TempDir,
@@ -42,28 +42,28 @@ fn empty_store(directory: &Path) -> MappedStore {
         group: GroupAccess::None,
         huge_pages: false,
     };
-    MappedStore::create(&options).expect("there is room")
+    MappedStore::create(&options).expect("there is space")
 }
 
 impl Server {
-    /// Starts with what is in its journal, and says which batches that has.
+    /// Starts from the journal in `directory`, and also returns its batches.
     fn start(directory: tempfile::TempDir) -> Result<(Self, Vec<Vec<u8>>), JournalError> {
         let journal = Journal::open(options(directory.path()))?;
         let batches = journal.batches().map(<[u8]>::to_vec).collect();
         let mut store = empty_store(directory.path());
         store.restore(&journal)?;
-        store.keep_journal(journal, |_| {})?;
+        store.start_journal(journal, |_| {})?;
         Ok((Self { directory, store, turn: 0 }, batches))
     }
 
     fn set(&mut self, key: &str, version: u64, value: &[u8]) {
         let key = Key::new(key);
-        let place = self.store.place(&key, Encoding::Raw, value.len()).expect("there is room");
+        let place = self.store.place(&key, Encoding::Raw, value.len()).expect("there is space");
         self.store.fill(place, 0, value);
         self.store.publish(&key, place, Version(version), false);
     }
 
-    /// Ends a turn as a server does, with these records. Says of which star a snapshot was taken.
+    /// Ends a turn as a server does, with these records. Returns the star whose snapshot began, if any.
     fn end_turn(&mut self, records: &[u8]) -> Option<StarId> {
         self.turn += 1;
         let wanted = self.store.wants_snapshot();
@@ -75,7 +75,7 @@ impl Server {
     }
 
     fn stop(self) -> tempfile::TempDir {
-        assert!(self.store.wait_for_journal(PATIENCE));
+        assert!(self.store.wait_for_journal(TIMEOUT));
         self.directory
     }
 }
@@ -96,7 +96,7 @@ fn in_memory() -> tempfile::TempDir {
 
 /// Also after a journal has moved from a disk to memory, or back.
 #[test]
-fn what_was_written_is_there_after_every_start() {
+fn written_records_survive_every_restart() {
     let mut directory = tempfile::tempdir().unwrap();
     let mut written: Vec<u8> = Vec::new();
     for run in 0..6_u8 {
@@ -121,21 +121,21 @@ fn what_was_written_is_there_after_every_start() {
     }
 }
 
-/// There the server's thread writes nearly all turns itself. The rest, and what comes meanwhile, goes to the journal's thread.
+/// On a memory file system the server's thread writes nearly all turns itself. The rest, and turns behind them, go to the journal's thread.
 #[test]
-fn in_memory_a_turn_is_kept_at_once() {
+fn on_a_memory_file_system_most_turns_are_written_inline() {
     let (mut server, _) = Server::start(in_memory()).unwrap();
-    let (mut kept, mut written) = (0, Vec::new());
+    let (mut inline, mut written) = (0, Vec::new());
     for turn in 1..=1_500_u64 {
         let records = turn.to_le_bytes().repeat(1 + turn as usize % 10);
         server.end_turn(&records);
-        kept += u64::from(server.store.synced_journal() == turn);
+        inline += u64::from(server.store.synced_journal() == turn);
         written.extend(records);
         if turn % 100 == 0 {
-            assert!(server.store.wait_for_journal(PATIENCE));
+            assert!(server.store.wait_for_journal(TIMEOUT));
         }
     }
-    assert!(kept > 750, "{kept} of 1,500");
+    assert!(inline > 750, "{inline} of 1,500");
     let directory = server.stop();
     assert!(Journal::open(options(directory.path())).unwrap().batches().collect::<Vec<_>>().concat() == written);
 }
@@ -143,7 +143,7 @@ fn in_memory_a_turn_is_kept_at_once() {
 /// Objects change all the time while snapshots are taken. A start finds each star exactly as it was at the end of its snapshot's turn,
 /// and the log from there on.
 #[test]
-fn a_snapshot_is_of_one_moment_and_makes_the_log_shorter() {
+fn a_snapshot_is_consistent_and_shortens_the_log() {
     let (mut server, _) = Server::start(tempfile::tempdir().unwrap()).unwrap();
     let mut taken: BTreeMap<String, BTreeMap<String, (Version, Vec<u8>)>> = BTreeMap::new();
     let mut random = 1_u64;
@@ -161,7 +161,7 @@ fn a_snapshot_is_of_one_moment_and_makes_the_log_shorter() {
             taken.insert(format!("{star} at {turn}"), objects_of(&server.store, star));
         }
         if turn % 8 == 0 {
-            assert!(server.store.wait_for_journal(PATIENCE));
+            assert!(server.store.wait_for_journal(TIMEOUT));
         }
     }
     assert!(taken.len() > 8, "{} snapshots were taken", taken.len());
@@ -180,18 +180,18 @@ fn a_snapshot_is_of_one_moment_and_makes_the_log_shorter() {
 }
 
 #[test]
-fn a_journal_that_lacks_something_reports_it() {
+fn a_journal_reports_damaged_and_missing_log_files() {
     let write = || {
         let (mut server, _) = Server::start(tempfile::tempdir().unwrap()).unwrap();
         for _ in 0..24 {
             server.end_turn(&[7; 5_000]);
-            assert!(server.store.wait_for_journal(PATIENCE), "each turn is a batch");
+            assert!(server.store.wait_for_journal(TIMEOUT), "each turn is a batch");
         }
         server.stop()
     };
-    let has_gap = |spoil: &dyn Fn(&Path)| {
+    let has_gap = |corrupt: &dyn Fn(&Path)| {
         let directory = write();
-        spoil(&directory.path().join("journal"));
+        corrupt(&directory.path().join("journal"));
         let journal = Journal::open(options(directory.path())).unwrap();
         assert_eq!(journal.damage().len(), 1);
         journal.log().any(|records| records.is_none())
@@ -207,13 +207,13 @@ fn a_journal_that_lacks_something_reports_it() {
 }
 
 #[test]
-fn who_only_reads_a_journal_hears_what_it_lacks_and_changes_nothing() {
+fn a_read_only_open_reports_damage_and_changes_nothing() {
     let (mut server, _) = Server::start(tempfile::tempdir().unwrap()).unwrap();
     let path = server.directory.path().join("journal");
     for turn in 1.. {
         server.set(&format!("key-{}", turn % 50), turn, &[1; 100]);
         server.end_turn(&[0; 3_000]);
-        assert!(server.store.wait_for_journal(PATIENCE));
+        assert!(server.store.wait_for_journal(TIMEOUT));
         if turn > 50 && (0..STARS).all(|star| path.join(format!("star-{star}")).exists()) {
             break;
         }
@@ -243,18 +243,18 @@ fn who_only_reads_a_journal_hears_what_it_lacks_and_changes_nothing() {
     assert!(matches!(read().0.check_snapshots(STARS), Err(JournalError::Damaged { .. })));
 }
 
-/// A server that syncs later writes seven batches. What its disk has when its process is killed, or its machine fails.
+/// A server with deferred syncs writes seven batches. Checks its journal after a kill of the process, and after a machine failure.
 #[test]
-fn what_is_synced_soon_outlives_the_process_and_not_always_the_machine() {
-    let late = |directory: &Path| JournalOptions { sync_within: Some(PATIENCE), ..options(directory) };
+fn deferred_syncs_survive_a_kill_but_not_always_a_machine_failure() {
+    let late = |directory: &Path| JournalOptions { sync_within: Some(TIMEOUT), ..options(directory) };
     let directory = tempfile::tempdir().unwrap();
     let mut store = empty_store(directory.path());
-    store.keep_journal(Journal::open(late(directory.path())).unwrap(), |_| {}).unwrap();
+    store.start_journal(Journal::open(late(directory.path())).unwrap(), |_| {}).unwrap();
     for turn in 1..=7 {
         store.write_journal(turn, &mut vec![turn as u8; 5_000], 1);
         let begun = Clock.now();
         while store.synced_journal() < turn {
-            assert!(Clock.now().since(begun) < PATIENCE, "it waits for no sync");
+            assert!(Clock.now().since(begun) < TIMEOUT, "the acknowledgement does not wait for a sync");
             std::thread::yield_now();
         }
     }
@@ -280,23 +280,23 @@ fn what_is_synced_soon_outlives_the_process_and_not_always_the_machine() {
     let journal = open(&killed);
     assert_eq!((journal.lacks_end(), journal.batches().count()), (true, 3));
     let mut again = empty_store(killed.path());
-    again.keep_journal(journal, |_| {}).unwrap();
+    again.start_journal(journal, |_| {}).unwrap();
     again.write_journal(1, &mut vec![77; 100], 1);
     drop(again);
     let journal = open(&killed);
-    assert_eq!((journal.lacks_end(), journal.batches().count()), (true, 4), "nobody has decided what comes of it");
+    assert_eq!((journal.lacks_end(), journal.batches().count()), (true, 4), "the journal is not settled yet");
     let mut again = empty_store(killed.path());
-    again.keep_journal(journal, |_| {}).unwrap();
+    again.start_journal(journal, |_| {}).unwrap();
     again.settle_journal();
     drop(again);
     assert!(!open(&killed).lacks_end());
 
     drop(store);
-    assert!(!from.join("unsynced").exists(), "it ended in order");
+    assert!(!from.join("unsynced").exists(), "a clean stop removes the marker");
 }
 
 #[test]
-fn one_process_at_a_time_has_a_journal() {
+fn an_open_journal_is_locked() {
     let (server, _) = Server::start(tempfile::tempdir().unwrap()).unwrap();
     let second = Journal::open(options(server.directory.path()));
     assert!(matches!(second, Err(JournalError::InUse { .. })), "{second:?}");

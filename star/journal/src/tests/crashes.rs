@@ -91,7 +91,7 @@ fn damaged_start(fs: &SimFs) {
     drop(engine);
     let engine = Journal::open_on(Arc::new(fs.clone()), late).unwrap().start(1, Vec::new(), |_| {}).unwrap();
     engine.write(1, &mut b"b".to_vec(), 1);
-    wait_until(|| engine.kept() == 1);
+    wait_until(|| engine.ackable_turn() == 1);
     fs.kill(engine);
     fs.flip(&path("log-1"), 8192 + 40);
     let engine = open(fs).unwrap().start(1, Vec::new(), |_| {}).unwrap();

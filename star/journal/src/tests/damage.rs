@@ -28,12 +28,12 @@ pub(super) fn start(fs: &SimFs) -> Engine {
 /// Writes each letter as a batch of 100 bytes. A capital is the checkpoint of the batch before it.
 pub(super) fn write(engine: &Engine, letters: &str) {
     for letter in letters.bytes() {
-        let turn = engine.kept();
+        let turn = engine.ackable_turn();
         if letter.is_ascii_uppercase() {
             engine.checkpoint(turn, &[letter]);
         } else {
             engine.write(turn + 1, &mut vec![letter; 100], 1);
-            wait_until(|| engine.kept() > turn);
+            wait_until(|| engine.ackable_turn() > turn);
         }
     }
 }
@@ -227,9 +227,9 @@ fn with_snapshot() -> SimFs {
             Entry { key, encoding: Encoding::Raw, version: Version(number), body: Body::Here(&value) }
                 .write(&mut objects);
         }
-        engine.take(Piece::Objects(objects));
+        engine.add_to_snapshot(Piece::Objects(objects));
     }
-    engine.take(Piece::End(BTreeSet::new(), None));
+    engine.add_to_snapshot(Piece::End(BTreeSet::new(), None));
     drop(engine);
     fs
 }

@@ -103,7 +103,7 @@ fn stale_values_in_a_reused_file_cannot_imitate_a_batch() {
     write(&engine, "bc");
     engine.begin_snapshot(StarId(0), Vec::new(), 4);
     write(&engine, "d");
-    engine.take(Piece::End(BTreeSet::new(), None));
+    engine.add_to_snapshot(Piece::End(BTreeSet::new(), None));
     wait_until(|| !engine.shared.is_taking_snapshot());
     write(&engine, "efghi");
     drop(engine);
@@ -128,7 +128,7 @@ fn released_programs_find_new_snapshots_valid_and_so_reach_the_format_number() {
     let engine = start(&fs);
     engine.begin_snapshot(StarId(0), b"state".to_vec(), 1);
     write(&engine, "a");
-    engine.take(Piece::End(BTreeSet::new(), None));
+    engine.add_to_snapshot(Piece::End(BTreeSet::new(), None));
     drop(engine);
     let bytes = fs.read(&path("star-0")).unwrap();
     let found = read(&bytes, 8, Chain::default()).unwrap();

@@ -104,7 +104,7 @@ fn a_suspended_star_keeps_its_files_and_holds_up_nothing_else() {
 
     // Neither a snapshot that began before the request counts, nor one that fails.
     server.engine.begin_snapshot(StarId(0), Vec::new(), 1);
-    server.engine.take(Piece::GivenUp);
+    server.engine.add_to_snapshot(Piece::Abandoned);
     server.engine.request_snapshot(StarId(0));
     fs.state().refused = Some(("star-0.new", Errno::ACCESS));
     server.snapshot(StarId(0)).unwrap();
@@ -122,7 +122,7 @@ fn a_snapshot_that_began_before_a_request_does_not_meet_it() {
     engine.begin_snapshot(StarId(0), Vec::new(), 1);
     write(&engine, "a");
     engine.request_snapshot(StarId(0));
-    engine.take(Piece::End(BTreeSet::new(), None));
+    engine.add_to_snapshot(Piece::End(BTreeSet::new(), None));
     wait_until(|| !engine.shared.is_taking_snapshot());
     assert!(engine.usage().snapshot_bytes > 0 && !engine.has_requested_snapshot(StarId(0)));
 }
@@ -137,7 +137,7 @@ fn a_damaged_log_file_is_removed_after_snapshots_and_never_reused() {
     engine.begin_snapshot(StarId(0), Vec::new(), 1);
     engine.checkpoint(1, b"C");
     write(&engine, "c");
-    engine.take(Piece::End(BTreeSet::new(), None));
+    engine.add_to_snapshot(Piece::End(BTreeSet::new(), None));
     drop(engine);
     assert_eq!(fs.files(DIRECTORY).keys().collect::<Vec<_>>(), ["checkpoint", "lock", "log-2", "star-0"]);
     assert_eq!((summary(&open(&fs).unwrap()).as_str(), open(&fs).unwrap().damage()), ("_c", &[][..]));

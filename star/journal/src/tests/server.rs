@@ -182,8 +182,8 @@ impl Server<'_> {
             if write.is_multiple_of(5) {
                 self.engine.checkpoint(self.turn, &[]);
             }
-            wait_until(|| self.engine.kept() == self.turn || self.engine.shared.has_failed());
-            if self.engine.kept() < self.turn {
+            wait_until(|| self.engine.ackable_turn() == self.turn || self.engine.shared.has_failed());
+            if self.engine.ackable_turn() < self.turn {
                 return Err(Stopped);
             }
             let is_durable = self.engine.wait_for(self.turn, Duration::ZERO);
@@ -225,9 +225,9 @@ impl Server<'_> {
             }
             let mut objects = Vec::new();
             Entry { key, encoding, version, body }.write(&mut objects);
-            self.engine.take(Piece::Objects(objects));
+            self.engine.add_to_snapshot(Piece::Objects(objects));
         }
-        self.engine.take(Piece::End(files, last_spot));
+        self.engine.add_to_snapshot(Piece::End(files, last_spot));
         wait_until(|| !self.engine.shared.is_taking_snapshot());
         wait_until(|| {
             last_spot.is_none_or(|spot| self.pool.files().is_written(spot)) || self.engine.shared.has_failed()
@@ -235,7 +235,7 @@ impl Server<'_> {
         if self.engine.shared.has_failed() {
             return Err(Stopped);
         }
-        for file in self.engine.unnamed(self.pool.files().lengths().into_keys()) {
+        for file in self.engine.unreferenced(self.pool.files().lengths().into_keys()) {
             self.pool.submit(Job::Remove(file));
             wait_until(|| !self.pool.files().lengths().contains_key(&file));
         }
@@ -258,7 +258,7 @@ impl Server<'_> {
     /// Stops relying on the journal, and makes so many writes that only the store has.
     pub(super) fn write_without_journal(&mut self, count: u64) -> Result<(), Stopped> {
         self.machine.promise(|promise| promise.may_be_incomplete = true);
-        self.engine.forget();
+        self.engine.mark_incomplete();
         if self.engine.shared.has_failed() {
             return Err(Stopped);
         }

@@ -3,10 +3,10 @@
 /// The shortest value that goes into a value file. Shorter ones stay in memory, and in snapshots.
 pub const VALUE_BYTES_MIN: usize = 1024;
 
-/// About how long a file is.
+/// The approximate size of a value file.
 const FILE_BYTES: u32 = 64 << 20;
 
-/// Where a record begins: the key, and the value. A later one is greater.
+/// The file and offset of a record, which is a key followed by its value. Later records compare greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Spot {
     /// The number of its file.
@@ -21,7 +21,7 @@ pub struct Stored {
     pub spot: Spot,
     /// The length of the value.
     pub value_bytes: u32,
-    /// See [`star_core::store::Object::digest`].
+    /// The object's checksum, from [`star_core::store::Object::digest`].
     pub digest: u64,
 }
 
@@ -52,18 +52,18 @@ impl Stored {
         Some(Self { spot: Spot { file: word(0), at: word(1) }, value_bytes: word(2), digest })
     }
 
-    /// Where it ends in its file.
+    /// Returns the offset at which the record ends.
     pub fn end(self, key_bytes: usize) -> u64 {
         u64::from(self.spot.at) + self.record_bytes(key_bytes) as u64
     }
 
-    /// Bytes that it takes in its file.
+    /// Returns the length of the record.
     pub fn record_bytes(self, key_bytes: usize) -> usize {
         key_bytes + self.value_bytes as usize
     }
 }
 
-/// Says where the next record goes.
+/// The append position of the value log.
 #[derive(Debug)]
 pub struct Cursor {
     next: Spot,
@@ -88,7 +88,7 @@ impl Cursor {
         Self { file_bytes: bytes.min(FILE_BYTES.into()) as u32, ..self }
     }
 
-    /// The file that grows.
+    /// Returns the number of the file that is being appended to.
     pub fn file(&self) -> u32 {
         self.next.file
     }
@@ -98,7 +98,7 @@ impl Cursor {
         self.next = self.next.max(Spot { file: file + 1, at: 0 });
     }
 
-    /// A place for a record that is still to be written.
+    /// Reserves the location for the next record.
     pub fn take(&mut self, bytes: usize) -> Spot {
         if self.next.at > 0 && self.next.at as usize + bytes > self.file_bytes as usize {
             self.skip_past(self.next.file);

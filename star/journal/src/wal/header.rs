@@ -22,7 +22,7 @@ const FORMAT: u8 = b'4';
 /// The unsalted format of memory file systems.
 const OLD_MEMORY_FORMAT: u8 = b'3';
 
-/// What a log file says of itself.
+/// The fields of a log file's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) number: u64,

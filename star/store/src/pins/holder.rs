@@ -15,8 +15,8 @@ use std::{
     },
 };
 
-use super::{PinTable, QUICK, SLOTS, legacies, records::Records};
-use crate::{forks::Birthplace, layout::Geometry, memory::Memory};
+use super::{PinTable, QUICK, SLOTS, inherited, records::Records};
+use crate::{forks::OwnerProcess, layout::Geometry, memory::Memory};
 
 /// What one reader holds in place.
 #[derive(Debug)]
@@ -26,22 +26,22 @@ pub(crate) struct Holder {
     quick: AtomicPtr<[AtomicU64; QUICK]>,
     claiming: Mutex<()>,
     /// The process whose pins these are.
-    home: Birthplace,
+    owner: OwnerProcess,
 }
 
 impl Holder {
     /// None where the file may only be read: then nothing can be pinned, and objects are copied. `mapped` is the whole file.
     pub(crate) fn open(path: &Path, same: &File, geometry: &Geometry, mapped: &Memory) -> Option<Self> {
         let records = Arc::new(Records::open(path, same, geometry, mapped.addresses())?);
-        legacies::note(&records);
-        Some(Self { records, quick: AtomicPtr::default(), claiming: Mutex::new(()), home: Birthplace::here() })
+        inherited::register(&records);
+        Some(Self { records, quick: AtomicPtr::default(), claiming: Mutex::new(()), owner: OwnerProcess::current() })
     }
 
     /// Pins a block; None if there is no room for another pin. See [`PinTable::pin`] for what it takes to hold. Returns the
     /// pin's word: the pin ends when a zero is stored there, with Release.
     pub(crate) fn pin(&self, block_at: usize) -> Option<NonNull<AtomicU64>> {
         let records = &*self.records;
-        if !self.home.is_here() {
+        if !self.owner.is_current() {
             return None;
         }
         let from = own_number();
@@ -65,7 +65,7 @@ impl Holder {
     pub(crate) fn pin_at_once(&self, block_at: usize) -> Option<NonNull<AtomicU64>> {
         // SAFETY: part of the mapping of `records`, which was found to have these words; all access to them is atomic.
         let quick = unsafe { self.quick.load(Acquire).as_ref() }?;
-        if !self.home.is_here() {
+        if !self.owner.is_current() {
             return None;
         }
         let own = own_number() % QUICK;

@@ -5,7 +5,7 @@
 //! either side between the two steps makes at least one of them see the other: see `DESIGN/objstore.md`.
 
 mod holder;
-mod legacies;
+mod inherited;
 mod limbo;
 mod records;
 
@@ -15,7 +15,7 @@ use std::{
 };
 
 pub(crate) use holder::Holder;
-pub(crate) use legacies::{Legacies, holder_of, let_go};
+pub(crate) use inherited::{InheritedPins, holder_of, release_inherited};
 pub(crate) use limbo::Limbo;
 
 use crate::{

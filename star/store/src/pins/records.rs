@@ -16,65 +16,74 @@ use std::{
 
 use super::{PinTable, SLOTS};
 use crate::{
-    forks::Birthplace,
+    forks::OwnerProcess,
     layout::{Geometry, PIN_RECORD_WORDS, PIN_RECORDS, PINS_BYTES, WORD},
     lock,
     memory::Memory,
 };
 
-/// Records that one reader may claim: room for 896 pins.
+/// Records that one reader may claim: enough for 896 pins.
 const RECORDS_MAX: usize = 16;
 
-/// Claimed when they are needed, given back when this is dropped or its process ends.
+/// One reader's pin records. They are claimed on demand with file locks, and released on drop or when the process exits.
 #[derive(Debug)]
 pub(crate) struct Records {
     file: File,
     /// The pin table, the only part of the file that a reader may write.
     pub(super) memory: Memory,
     pub(super) table: PinTable,
-    /// Where its reader has mapped the file.
+    /// The addresses at which the reader has mapped the file.
     mapped: Range<usize>,
     pins_at: usize,
     numbers: [AtomicU16; RECORDS_MAX],
     claimed: AtomicUsize,
-    home: Birthplace,
+    owner: OwnerProcess,
 }
 
 impl Records {
-    /// None where the file may only be read.
+    /// Maps the pin table for writing. Returns `None` if that fails, for example without write access, or if `path` is not `same`.
     pub(super) fn open(path: &Path, same: &File, geometry: &Geometry, mapped: Range<usize>) -> Option<Self> {
         use std::os::unix::fs::MetadataExt;
         let file = OpenOptions::new().read(true).write(true).open(path).ok()?;
         let (ours, theirs) = (file.metadata().ok()?, same.metadata().ok()?);
-        // Another file may have taken the place since.
+        // Another file may have replaced it since the reader opened it.
         if (ours.dev(), ours.ino()) != (theirs.dev(), theirs.ino()) {
             return None;
         }
         let memory = Memory::writable_part(&file, geometry.pins_at, PINS_BYTES).ok()?;
-        let (numbers, claimed, home) = (Default::default(), AtomicUsize::new(0), Birthplace::here());
-        Some(Self { file, memory, table: PinTable::alone(), mapped, pins_at: geometry.pins_at, numbers, claimed, home })
+        let (numbers, claimed, owner) = (Default::default(), AtomicUsize::new(0), OwnerProcess::current());
+        Some(Self {
+            file,
+            memory,
+            table: PinTable::alone(),
+            mapped,
+            pins_at: geometry.pins_at,
+            numbers,
+            claimed,
+            owner,
+        })
     }
 
     pub(crate) fn file(&self) -> &File {
         &self.file
     }
 
-    /// Where its reader has mapped the file.
+    /// Returns the addresses at which the reader has mapped the file.
     pub(crate) fn mapped(&self) -> Range<usize> {
         self.mapped.clone()
     }
 
-    /// How many there are.
+    /// Returns the number of claimed records.
     pub(super) fn count(&self) -> usize {
         self.claimed.load(Acquire)
     }
 
-    /// Some of them.
+    /// Returns the table indexes of a range of the claimed records.
     pub(super) fn numbers(&self, which: Range<usize>) -> impl Iterator<Item = usize> {
         self.numbers[which].iter().map(|number| usize::from(number.load(Relaxed)))
     }
 
-    /// Claims one more, and says which; None if there is none. One thread at a time may.
+    /// Claims one more record and returns its index, or `None` if none is available. Only one thread may call this at a time.
     pub(super) fn claim(&self) -> Option<usize> {
         let known = self.count();
         if known == RECORDS_MAX {
@@ -96,30 +105,31 @@ impl Records {
         is_free
     }
 
-    /// Whether a pin stands. Nobody may be about to pin more.
+    /// Returns whether any pin is active. No other thread may be adding a pin meanwhile.
     pub(super) fn has_pins(&self) -> bool {
         self.numbers(0..self.count()).any(|record| self.table.has_pins(&self.memory, record))
     }
 
-    /// Pins a block that is pinned here. What a forked process had from its parent is held until no pin of either kind stands.
-    pub(crate) fn hold_again(&self, block_at: usize) -> Option<NonNull<AtomicU64>> {
+    /// Adds a pin to a block that these records pin already. In a forked child, inherited objects stay pinned until neither an
+    /// inherited nor an added pin is active.
+    pub(crate) fn add_pin(&self, block_at: usize) -> Option<NonNull<AtomicU64>> {
         let word =
             self.numbers(0..self.count()).find_map(|record| self.table.pin(&self.memory, record, 0, block_at))?;
         Some(NonNull::from(&self.memory.pins()[word]))
     }
 
-    /// The words of all pins that stand, each with what it pins.
-    pub(super) fn standing(&self) -> Vec<(usize, u64)> {
+    /// Returns the word index and the block offset of each active pin.
+    pub(super) fn active_pins(&self) -> Vec<(usize, u64)> {
         let words = self.numbers(0..self.count()).flat_map(|record| self.table.slots(record));
         words.map(|word| (word, self.memory.load(word, Acquire))).filter(|(_, pinned)| *pinned != 0).collect()
     }
 
-    /// Pins all of it once more, in records that belong to another opening of the file, which is returned.
+    /// Duplicates `pins` into records that a new open file description locks, and returns that file.
     ///
-    /// The writer looks at the records in order, and may do so now. It finds the old pin or the new one, because the new one is in
+    /// The writer scans the records in order, possibly right now. It finds the old pin or the new one, because the new one is in
     /// a later record. If none of those is free, an earlier one is better than nothing.
-    pub(super) fn pin_again(&self, pins: &[(usize, u64)]) -> io::Result<File> {
-        // Whatever has the path by now, this is the same file.
+    pub(super) fn duplicate_pins(&self, pins: &[(usize, u64)]) -> io::Result<File> {
+        // This reopens the same file, even if another one has its path by now.
         let same = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         let file = OpenOptions::new().read(true).write(true).open(same)?;
         let blocks: BTreeSet<u64> = pins.iter().map(|(_, block_at)| *block_at).collect();
@@ -142,7 +152,7 @@ impl Records {
         self.pins_at + record * PIN_RECORD_WORDS * WORD
     }
 
-    /// What the system does when the process ends.
+    /// Releases the locks, as the kernel does when the process exits.
     #[cfg(test)]
     pub(super) fn die(&self) {
         self.numbers(0..self.count()).for_each(|record| lock::unlock(&self.file, self.byte_of(record)).unwrap());
@@ -151,9 +161,9 @@ impl Records {
 
 impl Drop for Records {
     fn drop(&mut self) {
-        // The locks are those of the process that made them.
-        if self.home.is_here() {
-            // By name: a process that was forked meanwhile has the same open file, and would keep the locks.
+        // The locks belong to the process that took them, not to a forked child.
+        if self.owner.is_current() {
+            // Unlock explicitly: a forked child shares the open file, so closing it would not release the locks.
             self.numbers(0..self.count()).for_each(|record| _ = lock::unlock(&self.file, self.byte_of(record)));
         }
     }

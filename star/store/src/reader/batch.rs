@@ -1,4 +1,4 @@
-//! Reads that share one look at the clock.
+//! Batches of reads from the mapped store that check the lease against the clock only once.
 
 use star_core::{KeyRef, Time, Version, store::Encoding};
 
@@ -15,7 +15,7 @@ pub struct Batch<'a> {
 }
 
 impl Reader {
-    /// Runs several reads and then looks at the clock once, which saves about 10 ns for each read.
+    /// Runs several reads and then reads the clock once, which saves about 10 ns for each read.
     ///
     /// Returns `None` if a lease has ended meanwhile. The caller must then discard everything that the batch has read.
     /// Otherwise each read is as linearizable as [`Self::get`].

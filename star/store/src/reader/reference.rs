@@ -72,7 +72,7 @@ impl Ref {
     /// Holds the same object once more. `None` if this process holds as many as it can.
     pub fn again(&self) -> Option<Self> {
         let holder = pins::holder_of(self.pin.addr().get())?;
-        let pin = holder.hold_again(self.block.addr().get() - holder.mapped().start)?;
+        let pin = holder.add_pin(self.block.addr().get() - holder.mapped().start)?;
         Some(Self { pin, ..*self })
     }
 
@@ -158,7 +158,7 @@ fn all_left() -> MutexGuard<'static, Vec<(Memory, Holder)>> {
 /// Gives back what nobody looks at any more: mappings of readers that were dropped, and pins that a forked process had from its
 /// parent. The latter end together, for all that one reader of the parent held. Called whenever a reader is opened or dropped.
 pub fn let_go() {
-    pins::let_go();
+    pins::release_inherited();
     all_left().retain(|(_, holder)| holder.has_pins());
 }
 

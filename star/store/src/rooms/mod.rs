@@ -50,7 +50,9 @@ pub enum RoomError {
     #[error(transparent)]
     NoSpace(#[from] NoSpace),
     /// The value is too small for it to be worth while.
-    #[error("a room must have at least {ROOM_BYTES_MIN} bytes, but {value_bytes} were requested: send smaller values with SET")]
+    #[error(
+        "a room must have at least {ROOM_BYTES_MIN} bytes, but {value_bytes} were requested: send smaller values with SET"
+    )]
     Small {
         /// The length that was asked for.
         value_bytes: u64,
@@ -70,19 +72,19 @@ pub enum RoomError {
         lock: u16,
     },
     /// There is no such room.
-    #[error("there is no room {room}: it was released, or not created since the server started; create a new room")]
+    #[error("there is no room {room}: it was released, or not created since the server started; create another room")]
     Unknown {
         /// The room that was named.
         room: u64,
     },
     /// The room was sealed.
-    #[error("room {room} was sealed before, so it can no longer be changed; create a new room")]
+    #[error("room {room} was sealed before, so it can no longer be changed; create another room")]
     Sealed {
         /// The room that was named.
         room: u64,
     },
     /// The room was given back.
-    #[error("room {room} was released with ABORT: create a new room")]
+    #[error("room {room} was released with ABORT: create another room")]
     Aborted {
         /// The room that was named.
         room: u64,

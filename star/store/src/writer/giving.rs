@@ -31,7 +31,7 @@ impl MappedStore {
         if value_bytes >= LARGE_BYTES {
             self.arriving.start(block.at as u64);
         }
-        self.cold.placed(value_bytes);
+        self.tiering.record_placed(value_bytes);
         self.set_placed(self.placed + 1);
         Ok(block)
     }
@@ -64,7 +64,7 @@ impl MappedStore {
         allocate: impl Fn(&mut Allocator) -> Option<usize>,
     ) -> Option<usize> {
         let enough = 4 * bytes as u64 + self.allocator.limit_bytes() / 16;
-        if let Some(offset) = self.make_values_leave((bytes, enough), &allocate) {
+        if let Some(offset) = self.evict_and_allocate((bytes, enough), &allocate) {
             return Some(offset);
         }
         if self.make_room(bytes)
@@ -72,7 +72,7 @@ impl MappedStore {
         {
             return Some(offset);
         }
-        self.make_values_leave((bytes, u64::MAX), allocate)
+        self.evict_and_allocate((bytes, u64::MAX), allocate)
     }
 
     /// Gives the room of a block back that no bucket names any more, or keeps it while a reader has it pinned. The bytes

@@ -140,7 +140,7 @@ impl MappedStore {
         self.memory.copy_within(block.at, at, bytes);
         let moved = Slot::new(*hash, at, slot.has_object(), slot.is_dirty());
         Index::replace(&*self.memory, *position, moved);
-        self.cold.moved(block.at, at);
+        self.tiering.record_move(block.at, at);
         self.moved_bytes += bytes as u64;
         true
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc};
 
 use star_core::{Key, StarId, store::Store};
 
-use super::{MappedStore, cold::Cold};
+use super::{MappedStore, tiering::Tiering};
 use crate::{
     alloc::Allocator,
     checksum::Arriving,
@@ -80,9 +80,9 @@ impl MappedStore {
             rooms: Rooms::new(options.incarnation),
             journal: Journal::new(options.incarnation),
             arriving: Arriving::default(),
-            cold: Cold::default(),
-            keeping: None,
-            named: Vec::new(),
+            tiering: Tiering::default(),
+            journaling: None,
+            referenced_files: Vec::new(),
             suspended: BTreeSet::new(),
             requested: BTreeSet::new(),
             rebuild: None,
@@ -164,9 +164,9 @@ impl MappedStore {
             rooms,
             journal: Journal::new(options.incarnation),
             arriving: Arriving::default(),
-            cold: Cold::default(),
-            keeping: None,
-            named: Vec::new(),
+            tiering: Tiering::default(),
+            journaling: None,
+            referenced_files: Vec::new(),
             suspended: BTreeSet::new(),
             requested: BTreeSet::new(),
             rebuild: None,

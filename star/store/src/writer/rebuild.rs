@@ -3,7 +3,7 @@
 //! A replay can need more space and more index entries than the server ever used:
 //!
 //! - The log records commits late, so the replay holds old and new values together for longer.
-//! - Each star's snapshot is of another moment, so their sum may exceed what the store held at any one time.
+//! - Each star's snapshot is from a different moment, so their sum may exceed what the store held at any one time.
 //! - The allocator fragments differently.
 //! - With more write threads, each store is smaller, and the first journals still hold all stars.
 //!
@@ -67,7 +67,7 @@ impl MappedStore {
     /// Replaces the store at `options.path` by one with the journal's snapshots, and passes it to `replay`, which applies the log.
     ///
     /// If the store refuses anything for lack of space, the result of `replay` is dropped, and it is called again with a larger
-    /// store. [`Self::keep_journal`] then limits new writes to the sizes in `options`.
+    /// store. [`Self::start_journal`] then limits new writes to the sizes in `options`.
     pub fn rebuild<T, E: From<OpenError> + From<JournalError>>(
         options: &Options,
         journal: &Journal,
@@ -97,7 +97,7 @@ impl MappedStore {
         let Geometry { area_bytes, entries_max, .. } = rebuild.configured;
         self.allocator.limit_to(area_bytes as u64);
         self.index.limit_to(entries_max);
-        let resident_bytes = self.allocator.used_bytes().saturating_sub(self.could_leave_bytes());
+        let resident_bytes = self.allocator.used_bytes().saturating_sub(self.evictable_bytes());
         if resident_bytes > area_bytes as u64 || self.objects > entries_max {
             warn!(
                 resident_bytes,

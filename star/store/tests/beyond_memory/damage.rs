@@ -60,7 +60,7 @@ fn repair(server: &mut Server, key: &Key) -> bool {
     server.store.repair_value(key, Version(1), &value(key.as_str(), 1, VALUE_BYTES))
 }
 
-/// Waits until a key's star has a new snapshot, which nobody has requested.
+/// Waits until a key's star has a new snapshot, without requesting one.
 fn await_snapshot(server: &mut Server, key: &Key, before: &[u8]) {
     server.idle_until("a new snapshot", |server| snapshot_of(server, key) != before);
 }
@@ -217,7 +217,7 @@ fn an_object_without_bytes_is_kept_until_its_repair() {
 fn a_value_that_arrives_as_damaged_is_found_in_the_files_of_a_lost_snapshot() {
     let (mut server, key) = (filled(), Key::new("key-3"));
     let summary = server.store.summary(&key).unwrap();
-    // A replay without the snapshot leaves the store like this: the bytes are in a file, and no object names them.
+    // A replay without the snapshot leaves the store like this: the bytes are in a file, and no object references them.
     server.store.suspend_snapshots(key.star(STARS));
     server.store.remove(&key, false);
     server.store.publish_damaged(&key, Encoding::Raw, summary).unwrap();

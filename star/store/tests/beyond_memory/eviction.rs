@@ -20,7 +20,7 @@ use crate::{
 };
 
 #[test]
-fn five_times_as_much_as_there_is_memory_is_written_read_and_there_after_a_start() {
+fn five_times_the_memory_is_written_read_and_survives_a_restart() {
     let mut server = Server::new();
     for round in 1..=2_u64 {
         for number in 0..2_000 {
@@ -44,7 +44,7 @@ fn five_times_as_much_as_there_is_memory_is_written_read_and_there_after_a_start
 }
 
 #[test]
-fn readers_ask_the_server_for_what_is_away_and_see_it_again_when_it_is_back() {
+fn readers_ask_the_server_for_an_evicted_value_until_it_is_loaded_again() {
     let mut server = Server::new();
     let reader = Reader::open(server.store.path()).unwrap();
     let (mut buffer, hot) = (Vec::new(), "hot");
@@ -53,7 +53,7 @@ fn readers_ask_the_server_for_what_is_away_and_see_it_again_when_it_is_back() {
     for number in 0..3_000 {
         server.set(&format!("key-{number}"), 1);
         server.end_turn();
-        // Somebody reads one key all the time, in place.
+        // A reader of the mapped file keeps reading one key.
         match reader.get(&Key::new(hot), &mut buffer) {
             Answer::Found { .. } => assert_eq!(buffer, value(hot, 1, VALUE_BYTES)),
             Answer::Ask(Reason::Dirty) => {
@@ -77,7 +77,7 @@ fn readers_ask_the_server_for_what_is_away_and_see_it_again_when_it_is_back() {
 }
 
 #[test]
-fn the_disk_has_little_that_is_not_needed_also_while_all_is_overwritten() {
+fn garbage_on_disk_stays_bounded_while_all_keys_are_overwritten() {
     let mut server = Server::new();
     let live = 4_000 * VALUE_BYTES as u64;
     for round in 1..=8_u64 {

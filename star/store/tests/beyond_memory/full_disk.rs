@@ -1,4 +1,4 @@
-//! A full disk has a way out. Each test runs itself again, with a small file system of its own.
+//! Tests that a server recovers from a full disk. Each test runs itself again in a child process, on a small file system of its own.
 
 use std::{
     env,
@@ -36,9 +36,9 @@ fn server_on_a_small_disk() -> Option<Server> {
         .env("TMPDIR", directory.path())
         .env("ON_SMALL_DISK", "1")
         .output()
-        .expect("unshare runs");
+        .expect("this test needs unshare");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(text.contains("1 passed"), "{text}");
+    assert!(text.contains(" 1 passed"), "the child failed, or user namespaces are unavailable: {text}");
     None
 }
 

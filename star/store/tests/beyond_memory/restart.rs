@@ -1,4 +1,4 @@
-//! A server that ran starts again, however full its store was.
+//! Tests that a server can always restart from its journal, however full its store was.
 
 use star_core::{Key, store::Store};
 

@@ -92,7 +92,7 @@ impl Stopped {
         let journal = Journal::open(journal).expect("its own journal");
         let mut store = MappedStore::rebuild(&options, &journal, |store| replay(store, &journal, commit_lag))
             .expect("a server that ran starts again");
-        store.keep_journal(journal, |event| assert_eq!(event, Event::Kept)).expect("a disk");
+        store.start_journal(journal, |event| assert_eq!(event, Event::Kept)).expect("a disk");
         common::allow(&mut store);
         Server { store, state: self, turn: 0, records: Vec::new() }
     }

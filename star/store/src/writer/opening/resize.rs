@@ -136,9 +136,7 @@ impl Asked {
                 "the object store was not resized to {setting} = {value}: {directory} has no space for both the old and the new file. \
                  Free space there, or set {setting} back to {kept}"
             ),
-            error => format!(
-                "the object store was not resized to {setting} = {value}: {error}"
-            ),
+            error => format!("the object store was not resized to {setting} = {value}: {error}"),
         }
     }
 }

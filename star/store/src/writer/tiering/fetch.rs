@@ -1,11 +1,11 @@
-//! Reads of the value log, and how evicted values return to memory.
+//! Fetches evicted values from the value log, and loads them back into the store.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use star_core::{Key, Version, collections::Map, store::ValueFault};
 use tracing::warn;
 
-use super::{Cold, Disk};
+use super::{Disk, Tiering};
 use crate::{
     block::{Block, Shape},
     checksum,
@@ -14,11 +14,11 @@ use crate::{
     writer::MappedStore,
 };
 
-/// The most bytes of values that have come from the disk and are not back in memory.
-const AT_HAND_BYTES: usize = 64 << 20;
+/// The most bytes of values that were fetched from disk but not loaded into the store.
+const FETCH_CACHE_BYTES: usize = 64 << 20;
 
-/// So many values are read at a time after a start.
-const WARMED_AT_ONCE: usize = 64;
+/// The number of keys that one step of the warm-up after a start visits.
+const WARM_UP_KEYS: usize = 64;
 
 /// Compaction starts a read only while fewer reads and bytes are in flight. Clients' reads queue behind them.
 const BACKGROUND_READS_MAX: usize = 128;
@@ -51,15 +51,15 @@ struct Pending {
     began_in_background: bool,
 }
 
-/// Values that were fetched; the oldest go when there are too many.
+/// A FIFO cache of fetched values, bounded by bytes.
 #[derive(Default)]
-pub(super) struct AtHand {
+pub(super) struct FetchCache {
     values: Map<Key, (Version, Vec<u8>)>,
     order: VecDeque<Key>,
     bytes: usize,
 }
 
-impl AtHand {
+impl FetchCache {
     pub(super) fn get(&self, key: &Key, version: Version) -> Option<&[u8]> {
         let (of, value) = self.values.get(key)?;
         (*of == version).then_some(value)
@@ -79,15 +79,15 @@ impl AtHand {
             Some((_, before)) => self.bytes -= before.len(),
             None => self.order.push_back(key.clone()),
         }
-        while self.bytes > AT_HAND_BYTES && self.order.len() > 1 {
+        while self.bytes > FETCH_CACHE_BYTES && self.order.len() > 1 {
             let oldest = self.order.pop_front().and_then(|oldest| self.values.remove(&oldest));
             self.bytes -= oldest.map_or(0, |(_, value)| value.len());
         }
     }
 }
 
-impl Cold {
-    pub(super) fn takes_background_reads(&self) -> bool {
+impl Tiering {
+    pub(super) fn accepts_background_reads(&self) -> bool {
         let in_flight = self.in_flight.borrow();
         in_flight.background_reads < BACKGROUND_READS_MAX && in_flight.background_bytes < BACKGROUND_BYTES_MAX
     }
@@ -100,8 +100,8 @@ impl Cold {
 impl MappedStore {
     /// Starts to read the disk copy of a block's value, unless the key is being read already.
     pub(super) fn read_value(&self, key: &Key, block: Block, stored: Stored, purpose: Purpose) {
-        let Disk::IoPool(io_pool) = &self.cold.disk else { return };
-        let mut in_flight = self.cold.in_flight.borrow_mut();
+        let Disk::IoPool(io_pool) = &self.tiering.disk else { return };
+        let mut in_flight = self.tiering.in_flight.borrow_mut();
         if let Some(pending) = in_flight.reads.get_mut(key) {
             pending.purpose = pending.purpose.max(purpose);
             return;
@@ -118,10 +118,10 @@ impl MappedStore {
 
     /// Processes the reads that have ended. Returns the keys that the server waits for, and those that were repaired.
     pub(in crate::writer) fn finish_reads(&mut self) -> Vec<Key> {
-        let mut keys = std::mem::take(&mut self.cold.repaired);
-        let Disk::IoPool(io_pool) = &self.cold.disk else { return keys };
+        let mut keys = std::mem::take(&mut self.tiering.repaired);
+        let Disk::IoPool(io_pool) = &self.tiering.disk else { return keys };
         for read in io_pool.take_fetched() {
-            let in_flight = self.cold.in_flight.get_mut();
+            let in_flight = self.tiering.in_flight.get_mut();
             let Some(pending) = in_flight.reads.remove(&read.key) else { continue };
             if pending.began_in_background {
                 in_flight.background_reads -= 1;
@@ -135,7 +135,7 @@ impl MappedStore {
         keys
     }
 
-    /// The block that a read was for, unless its object has changed or moved to another place meanwhile.
+    /// Returns the block that a read was for, unless its version or disk location has changed meanwhile.
     pub(super) fn block_of_read(&self, key: &Key, version: Version, stored: Stored) -> Option<Block> {
         let (block, now) = self.disk_copy(key)?;
         (now == stored && block.version(&self.memory) == version).then_some(block)
@@ -147,29 +147,29 @@ impl MappedStore {
         let value = match value {
             Ok(value) => value,
             Err(ValueFault::Inaccessible(cause)) => {
-                if self.cold.faults.is_news(stored.spot.file) {
+                if self.tiering.faults.should_warn(stored.spot.file) {
                     warn!(
                         cause,
                         "a value file cannot be opened, so reads of its values fail. Check permissions and `ulimit -n`"
                     );
                 }
-                if purpose > Purpose::Background && block.is_away() {
-                    self.cold.faults.mark_inaccessible(&key, &cause);
+                if purpose > Purpose::Background && block.is_evicted() {
+                    self.tiering.faults.mark_inaccessible(&key, &cause);
                 }
                 return;
             }
             Err(_) => return self.found_damaged(&key, block),
         };
-        if !block.is_away() {
+        if !block.is_evicted() {
             return;
         }
         self.found_intact(&key);
-        if self.cold.compaction.empties(stored.spot.file) {
+        if self.tiering.compaction.empties(stored.spot.file) {
             self.rewrite_evicted(&key, block, &value);
         }
         let is_loaded = purpose == Purpose::Client && self.load(&key, &value).is_some();
         if purpose > Purpose::Background && !is_loaded {
-            self.cold.at_hand.put(&key, version, value);
+            self.tiering.fetch_cache.put(&key, version, value);
         }
     }
 
@@ -182,10 +182,10 @@ impl MappedStore {
         self.memory.write(block.value_at(), value);
         block.seal(&self.memory, stub.version(&self.memory), key.hash(), checksum::of_value(value));
         Index::replace(&*self.memory, position, Slot::new(key.hash(), block.at, true, stub.is_changing()));
-        self.cold.add_copy(block, self.whereabouts(stub));
-        self.cold.published(block);
-        self.cold.away -= 1;
-        self.cold.hidden.update(|hidden| hidden - 1);
+        self.tiering.add_copy(block, self.location_of(stub));
+        self.tiering.record_published(block);
+        self.tiering.evicted -= 1;
+        self.tiering.hidden.update(|hidden| hidden - 1);
         self.free_block(stub);
         Some(block)
     }
@@ -193,15 +193,15 @@ impl MappedStore {
     /// Loads evicted values after a start, while a quarter of the store is free.
     pub(super) fn warm_up(&mut self) {
         let has_space = self.allocator.free_bytes() > self.allocator.limit_bytes() / 4;
-        if !has_space || self.cold.in_flight.get_mut().reads.len() >= WARMED_AT_ONCE / 2 {
+        if !has_space || self.tiering.in_flight.get_mut().reads.len() >= WARM_UP_KEYS / 2 {
             return;
         }
-        for _ in 0..WARMED_AT_ONCE {
-            let Some(key) = self.cold.warming.as_mut().and_then(|walk| walk.next(&self.keys)) else {
-                self.cold.warming = None;
+        for _ in 0..WARM_UP_KEYS {
+            let Some(key) = self.tiering.warming.as_mut().and_then(|walk| walk.next(&self.keys)) else {
+                self.tiering.warming = None;
                 return;
             };
-            self.missing(&key, true);
+            self.fetch_if_evicted(&key, true);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Compaction of the value log: live values move out of the emptiest files, which are then removed.
 //!
 //! A round selects files and walks over all keys. It reads each evicted value of those files, which verifies its digest, and only then
-//! gives the value a new place. So a value that cannot be read keeps its place, and its file stays. An emptied file is removed once new
-//! snapshots have replaced all that name it.
+//! gives the value a new location. So an unreadable value keeps its location, and its file stays. An emptied file is removed once new
+//! snapshots have replaced all that reference it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,7 @@ use std::{
 
 use star_core::Time;
 
-use super::{Disk, files::LOG_RESERVE_BYTES, returning::Purpose, walk::Walk};
+use super::{Disk, append::LOG_RESERVE_BYTES, fetch::Purpose, walk::Walk};
 use crate::{journal::Job, writer::MappedStore};
 
 /// On a nearly full disk, a file is compacted once this fraction of it is garbage.
@@ -36,7 +36,7 @@ pub(super) struct Compaction {
 }
 
 impl Compaction {
-    /// Whether the current round moves values out of this file.
+    /// Returns whether the current round moves values out of this file.
     pub(super) fn empties(&self, file: u32) -> bool {
         self.sources.contains(&file)
     }
@@ -49,58 +49,58 @@ impl Compaction {
 }
 
 impl MappedStore {
-    /// Files that only snapshots keep from being removed.
+    /// Returns the files that only snapshots keep from being removed.
     pub(in crate::writer) fn emptied_files(&self) -> &BTreeSet<u32> {
-        &self.cold.compaction.emptied
+        &self.tiering.compaction.emptied
     }
 
     /// Moves some more values of the current round.
     pub(super) fn compact(&mut self) {
-        let Some(mut walk) = self.cold.compaction.walk.take() else { return };
-        if !self.cold.compaction.sources.iter().any(|file| self.cold.needed.contains_key(file)) {
+        let Some(mut walk) = self.tiering.compaction.walk.take() else { return };
+        if !self.tiering.compaction.sources.iter().any(|file| self.tiering.live_bytes.contains_key(file)) {
             return;
         }
         let mut visited = 0;
-        while self.cold.takes_background_reads() && !self.cold.is_behind() {
+        while self.tiering.accepts_background_reads() && !self.tiering.is_behind() {
             if visited == KEYS_PER_TURN {
                 self.request_turn();
                 break;
             }
             visited += 1;
             let Some(key) = walk.next(&self.keys) else { return };
-            let copy = self.disk_copy(&key).filter(|(_, stored)| self.cold.compaction.empties(stored.spot.file));
+            let copy = self.disk_copy(&key).filter(|(_, stored)| self.tiering.compaction.empties(stored.spot.file));
             match copy {
-                Some((block, _)) if !block.is_away() => drop(self.store_value(block)),
-                Some((block, stored)) if !self.cold.faults.is_damaged(&key) => {
+                Some((block, _)) if !block.is_evicted() => drop(self.store_value(block)),
+                Some((block, stored)) if !self.tiering.faults.is_damaged(&key) => {
                     self.read_value(&key, block, stored, Purpose::Background);
                 }
                 _ => {}
             }
         }
-        self.cold.compaction.walk = Some(walk);
+        self.tiering.compaction.walk = Some(walk);
     }
 
     /// Removes files that nothing needs, ends a round that is complete, and begins the next one if there is too much garbage.
     pub(super) fn review_files(&mut self, now: Time) {
-        let Disk::IoPool(io_pool) = &self.cold.disk else { return };
+        let Disk::IoPool(io_pool) = &self.tiering.disk else { return };
         let mut files = io_pool.files().lengths();
-        let current = self.cold.cursor.file();
+        let current = self.tiering.cursor.file();
         let current_bytes = files.remove(&current).unwrap_or_default();
-        let unneeded = files.keys().copied().filter(|file| !self.cold.needed.contains_key(file));
-        for file in self.unnamed_values(unneeded) {
+        let unneeded = files.keys().copied().filter(|file| !self.tiering.live_bytes.contains_key(file));
+        for file in self.unreferenced_value_files(unneeded) {
             io_pool.submit(Job::Remove(file));
             files.remove(&file);
         }
 
         self.shrink_round(&files);
-        let is_moving = self.cold.is_reading_from(&self.cold.compaction.sources);
-        let Compaction { sources, walk, emptied, postponed } = &mut self.cold.compaction;
+        let is_moving = self.tiering.is_reading_from(&self.tiering.compaction.sources);
+        let Compaction { sources, walk, emptied, postponed } = &mut self.tiering.compaction;
         emptied.retain(|file| files.contains_key(file));
         if walk.is_some() || is_moving {
             return;
         }
         for file in std::mem::take(sources) {
-            if self.cold.needed.contains_key(&file) {
+            if self.tiering.live_bytes.contains_key(&file) {
                 postponed.insert(file, now + RETRY_AFTER);
             } else {
                 emptied.insert(file);
@@ -111,35 +111,35 @@ impl MappedStore {
         files.retain(|file, _| !self.holds_value_file(*file));
 
         let is_low = self.is_disk_low();
-        let current_garbage = current_bytes.saturating_sub(self.cold.needed_of(current));
+        let current_garbage = current_bytes.saturating_sub(self.tiering.live_bytes_of(current));
         if is_low && current_garbage > current_bytes / 2 {
             // A later round can then select this file.
-            self.cold.cursor.skip_past(current);
+            self.tiering.cursor.skip_past(current);
         }
         if is_low && self.emptied_files().iter().any(|file| !self.holds_value_file(*file)) {
             // The last round's space comes back first.
             return;
         }
         let sources = self.select_sources(&files, is_low);
-        self.cold.compaction.walk = (!sources.is_empty()).then(Walk::default);
-        self.cold.compaction.sources = sources;
+        self.tiering.compaction.walk = (!sources.is_empty()).then(Walk::default);
+        self.tiering.compaction.sources = sources;
     }
 
-    /// Whether a file must stay, so that compacting it would free nothing.
+    /// Returns whether a file must stay, so that compacting it would free nothing.
     fn holds_value_file(&self, file: u32) -> bool {
-        self.keeping.as_ref().is_none_or(|keeping| keeping.threads.holds_value_file(file))
+        self.journaling.as_ref().is_none_or(|journaling| journaling.engine.holds_value_file(file))
     }
 
-    /// The most bytes that a round may move. The snapshots that end it also write the values that have no disk copy yet.
+    /// Returns the most bytes that a round may move. The snapshots that end it also write the values that have no disk copy yet.
     fn space_for_round(&self) -> u64 {
-        let reserved = LOG_RESERVE_BYTES + self.snapshot_bytes_estimate() + self.cold.unstored_bytes();
-        self.cold.disk_free_bytes.saturating_sub(reserved)
+        let reserved = LOG_RESERVE_BYTES + self.snapshot_bytes_estimate() + self.tiering.unstored_bytes();
+        self.tiering.disk_free_bytes.saturating_sub(reserved)
     }
 
     /// Drops the fullest files from the current round while its remainder does not fit. A round that runs out of space frees nothing.
     fn shrink_round(&mut self, files: &BTreeMap<u32, u64>) {
         let mut sources: Vec<_> =
-            self.cold.compaction.sources.iter().map(|file| (self.cold.needed_of(*file), *file)).collect();
+            self.tiering.compaction.sources.iter().map(|file| (self.tiering.live_bytes_of(*file), *file)).collect();
         // A missing file stays, because the round marks its values as damaged.
         sources.retain(|(needed, file)| *needed > 0 && files.contains_key(file));
         sources.sort_unstable();
@@ -148,33 +148,33 @@ impl MappedStore {
             if remainder <= self.space_for_round() {
                 break;
             }
-            self.cold.compaction.sources.remove(&file);
+            self.tiering.compaction.sources.remove(&file);
             remainder -= needed;
         }
     }
 
     /// Selects the emptiest of `files`, which maps numbers to lengths, as far as their live values fit on the disk.
     fn select_sources(&self, files: &BTreeMap<u32, u64>, is_low: bool) -> BTreeSet<u32> {
-        let garbage_of = |file: &u32| files[file].saturating_sub(self.cold.needed_of(*file));
+        let garbage_of = |file: &u32| files[file].saturating_sub(self.tiering.live_bytes_of(*file));
         let mut candidates: Vec<u32> = files.keys().copied().collect();
         candidates.retain(|file| garbage_of(file) > files[file] / GARBAGE_DIVISOR);
         // More garbage means less copying. With the log, these shares keep the journal below 1.5 times its objects.
-        let live_bytes: u64 = self.cold.needed.values().sum();
+        let live_bytes: u64 = self.tiering.live_bytes.values().sum();
         let evicted_bytes = live_bytes.saturating_sub(self.allocator.used_bytes());
-        let allowed = if is_low { 0 } else { self.cold.slack_bytes + live_bytes / 8 + evicted_bytes / 6 };
+        let allowed = if is_low { 0 } else { self.tiering.slack_bytes + live_bytes / 8 + evicted_bytes / 6 };
         let mut garbage: u64 = candidates.iter().map(garbage_of).sum();
         let mut sources = BTreeSet::new();
         if garbage <= allowed {
             return sources;
         }
-        candidates.sort_by_key(|file| self.cold.needed_of(*file) * 1024 / files[file]);
+        candidates.sort_by_key(|file| self.tiering.live_bytes_of(*file) * 1024 / files[file]);
         let (space, mut moved) = (self.space_for_round(), 0);
         for file in candidates {
             // Only a single file may take all of it, because writes continue meanwhile.
-            if moved + self.cold.needed_of(file) > if sources.is_empty() { space } else { space / 2 } {
+            if moved + self.tiering.live_bytes_of(file) > if sources.is_empty() { space } else { space / 2 } {
                 continue;
             }
-            moved += self.cold.needed_of(file);
+            moved += self.tiering.live_bytes_of(file);
             sources.insert(file);
             garbage -= garbage_of(&file);
             // Each round costs a snapshot of every star, so it goes well below the limit.

@@ -1,4 +1,4 @@
-//! The value scrubber: it reads every value on disk at a bounded rate, so that damage is found while sound copies exist.
+//! The value scrubber: it reads every value on disk at a bounded rate, so that damage is found while intact copies exist.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::{
     writer::MappedStore,
 };
 
-/// What visiting a key costs, and the least that a read costs, in bytes of the rate.
+/// The cost of visiting a key, and the minimum cost of a read, in bytes of the rate limit.
 const KEY_COST: u64 = 64;
 const READ_COST_MIN: u64 = 8 << 10;
 
@@ -69,14 +69,14 @@ impl Scrubber {
 impl MappedStore {
     /// Handles the checks that have ended, and starts as many as the rate allows by now.
     pub(super) fn scrub(&mut self, now: Time) {
-        if self.cold.scrubber.in_flight > 0 {
+        if self.tiering.scrubber.in_flight > 0 {
             self.finish_checks();
         }
-        let Some(busy_until) = self.cold.scrubber.busy_until.filter(|until| *until <= now) else { return };
-        let rate = self.cold.scrubber.bytes_per_second as f64;
+        let Some(busy_until) = self.tiering.scrubber.busy_until.filter(|until| *until <= now) else { return };
+        let rate = self.tiering.scrubber.bytes_per_second as f64;
         let credit = now.since(busy_until).min(BURST);
         let cost = Duration::from_secs_f64(self.start_checks((credit.as_secs_f64() * rate) as u64) as f64 / rate);
-        let scrubber = &mut self.cold.scrubber;
+        let scrubber = &mut self.tiering.scrubber;
         scrubber.pass.cost += cost;
         scrubber.busy_until = Some(now + cost.saturating_sub(credit));
         if scrubber.pass.is_finishing && scrubber.in_flight == 0 {
@@ -84,21 +84,28 @@ impl MappedStore {
         }
     }
 
-    /// Returns the cost of what it started, which exceeds `budget` by one value at most.
+    /// Starts checks. Returns their cost, which exceeds `budget` by one value at most.
     fn start_checks(&mut self, budget: u64) -> u64 {
-        let Disk::IoPool(io_pool) = &self.cold.disk else { return 0 };
+        let Disk::IoPool(io_pool) = &self.tiering.disk else { return 0 };
         let mut spent = 0;
-        while spent <= budget && !self.cold.scrubber.pass.is_finishing && self.cold.scrubber.in_flight < IN_FLIGHT_MAX {
-            let next = if self.cold.needed.is_empty() { None } else { self.cold.scrubber.pass.walk.next(&self.keys) };
+        while spent <= budget
+            && !self.tiering.scrubber.pass.is_finishing
+            && self.tiering.scrubber.in_flight < IN_FLIGHT_MAX
+        {
+            let next = if self.tiering.live_bytes.is_empty() {
+                None
+            } else {
+                self.tiering.scrubber.pass.walk.next(&self.keys)
+            };
             let Some(key) = next else {
-                self.cold.scrubber.pass.is_finishing = true;
+                self.tiering.scrubber.pass.is_finishing = true;
                 break;
             };
             spent += KEY_COST;
             // Damaged values are checked too: their file may be back.
             if let Some((block, stored)) = self.disk_copy(&key) {
                 io_pool.verify(ValueRead::new(key, block.version(&self.memory), block.told_encoding(), stored));
-                self.cold.scrubber.in_flight += 1;
+                self.tiering.scrubber.in_flight += 1;
                 spent += READ_COST_MIN.max(stored.value_bytes.into());
             }
         }
@@ -106,14 +113,14 @@ impl MappedStore {
     }
 
     fn finish_checks(&mut self) {
-        let Disk::IoPool(io_pool) = &self.cold.disk else { return };
+        let Disk::IoPool(io_pool) = &self.tiering.disk else { return };
         for ValueRead { key, version, stored, value, .. } in io_pool.take_verified() {
-            self.cold.scrubber.in_flight -= 1;
+            self.tiering.scrubber.in_flight -= 1;
             let Some(block) = self.block_of_read(&key, version, stored) else { continue };
             match value {
                 Ok(_) => self.found_intact(&key),
                 Err(ValueFault::Damaged) => self.found_damaged(&key, block),
-                Err(_) => self.cold.scrubber.pass.has_skipped = true,
+                Err(_) => self.tiering.scrubber.pass.has_skipped = true,
             }
         }
     }

@@ -1,4 +1,4 @@
-//! An object that this process may change for itself.
+//! A private copy-on-write mapping of an object, which a process can modify without changing the store.
 #![allow(unsafe_code, reason = "a pin is what makes bytes in place sound")]
 
 use std::{
@@ -9,18 +9,19 @@ use std::{
 use super::{Place, Ref};
 use crate::{layout::SYSTEM_PAGE_BYTES, memory::Memory};
 
-/// An object's bytes, to be read and written. What is written stays in this process, and takes memory page by page. The object in
-/// the store stays as it is.
+/// A writable copy-on-write view of an object's bytes.
+///
+/// Changes are private to this process, and each modified page takes memory. The object in the store is unchanged.
 pub struct Draft {
     memory: Memory,
-    /// Where the value begins in what is mapped.
+    /// The offset of the value in the mapping.
     value_at: usize,
-    /// Pages that were not written are still the store's.
+    /// Keeps the object pinned, because unmodified pages are still shared with the store.
     object: Ref,
 }
 
 impl Draft {
-    /// Maps an object anew.
+    /// Creates a copy-on-write mapping of a pinned object.
     pub fn new(object: Ref) -> io::Result<Self> {
         let Place { file, offset } = object.place()?;
         let offset = usize::try_from(offset).map_err(io::Error::other)?;

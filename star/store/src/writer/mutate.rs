@@ -1,4 +1,4 @@
-//! What a write does to its key: it marks the key while it is under way, and then gives it another object, or none.
+//! Applies writes to the index: marks a key dirty while a write is in flight, then replaces or removes its object.
 
 use std::collections::BTreeSet;
 
@@ -17,10 +17,11 @@ use crate::{
 };
 
 impl MappedStore {
+    /// Marks a key dirty, and adds a slot for it if it has none.
     pub(super) fn mark(&mut self, key: &Key, hint: Hint) -> Result<Hint, NoSpace> {
         let Some((position, slot, block)) = self.find_at(key, hint) else {
-            let has_room = self.index.has_room_for_mark(self.placed);
-            return if has_room { self.insert_mark(key).map(|()| Hint::default()) } else { Err(self.no_space(0)) };
+            let has_space = self.index.has_room_for_mark(self.placed);
+            return if has_space { self.insert_mark(key).map(|()| Hint::default()) } else { Err(self.no_space(0)) };
         };
         if block.is_hidden() {
             block.mark_changing(&self.memory, true);
@@ -30,6 +31,7 @@ impl MappedStore {
         Ok(self.index.hint(position))
     }
 
+    /// Clears a key's dirty mark, and removes its slot if it has no object.
     pub(super) fn unmark(&mut self, key: &Key) {
         match self.find(key) {
             Some((.., block)) if block.is_hidden() => block.mark_changing(&self.memory, false),
@@ -44,8 +46,9 @@ impl MappedStore {
         }
     }
 
+    /// Publishes a placed value as the key's object, and records the change for watchers. `dirty`: another write is in flight.
     pub(super) fn replace_object(&mut self, key: &Key, hint: Hint, place: Place, version: Version, dirty: bool) {
-        self.take_before_change(key);
+        self.copy_before_change(key);
         let block = self.block_of(place);
         let value_bytes = block.shape.value_bytes();
         let hash = match value_bytes {
@@ -67,33 +70,34 @@ impl MappedStore {
             }
             None => self.insert(key, new),
         }
-        self.cold.published(block);
+        self.tiering.record_published(block);
         self.set_placed(self.placed - 1);
         self.journal.note(key.as_str(), version, Some(value_bytes as u64));
         if !had_object {
             self.objects += 1;
-            self.names(key).insert(CompactString::new(key.as_str()));
+            self.star_keys(key).insert(CompactString::new(key.as_str()));
         }
     }
 
+    /// Removes a key's object, and records the change for watchers. `dirty`: another write is in flight.
     pub(super) fn remove_object(&mut self, key: &Key, dirty: bool) {
-        self.take_before_change(key);
+        self.copy_before_change(key);
         let Some((position, slot, block)) = self.find(key) else {
             if dirty {
                 // By the order of calls the later write has marked the key already, so this is a key with a slot.
                 self.mark(key, Hint::default())
-                    .expect("a key with a write under way was marked dirty, which made room for this");
+                    .expect("a key with a write in flight was marked dirty, which reserved its slot");
             }
             return;
         };
         if slot.has_object() || block.is_hidden() {
             self.forget_value(key, block);
             self.objects -= 1;
-            self.names(key).remove(key.as_str());
+            self.star_keys(key).remove(key.as_str());
             self.journal.note(key.as_str(), block.version(&self.memory), None);
         }
         if dirty {
-            // The block stays for its key; this cannot fail for want of room, as a block of its own for the mark could.
+            // The old block keeps holding the key: allocating a new one for the dirty mark could fail for lack of space.
             Index::replace(&*self.memory, position, slot.without_object().with_dirty(true));
             // A block that is not hidden may be pinned, so its head is not written.
             if block.is_hidden() {
@@ -116,7 +120,7 @@ impl MappedStore {
         Ok(())
     }
 
-    /// Adds a slot for a key that has none, for which there is room.
+    /// Adds a slot for a key that has none. The caller has checked that the index has space.
     pub(super) fn insert(&mut self, key: &Key, slot: Slot) {
         let (memory, geometry, mut name) = (&*self.memory, &self.geometry, Vec::new());
         self.index.insert(memory, key.hash(), slot);
@@ -127,7 +131,8 @@ impl MappedStore {
         });
     }
 
-    pub(super) fn names(&mut self, key: &Key) -> &mut BTreeSet<CompactString> {
+    /// Returns the sorted keys of the star that `key` belongs to.
+    pub(super) fn star_keys(&mut self, key: &Key) -> &mut BTreeSet<CompactString> {
         &mut self.keys[usize::from(key.star(self.geometry.stars).0)]
     }
 }

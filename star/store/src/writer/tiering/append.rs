@@ -14,11 +14,11 @@ pub(in crate::writer) const LOG_RESERVE_BYTES: u64 = 8 << 20;
 impl MappedStore {
     /// Ensures that a value in memory has a copy on disk, in a file that stays. `None` if it cannot be written.
     pub(in crate::writer) fn store_value(&mut self, block: Block) -> Option<Stored> {
-        let known = self.cold.stored.get(&block.at).copied();
-        if known.is_some_and(|stored| !self.cold.compaction.empties(stored.spot.file)) {
+        let known = self.tiering.stored.get(&block.at).copied();
+        if known.is_some_and(|stored| !self.tiering.compaction.empties(stored.spot.file)) {
             return known;
         }
-        if !self.cold.has_disk_space(block.shape.total()) {
+        if !self.tiering.has_disk_space(block.shape.total()) {
             return known;
         }
         let (key, value) = (self.key_of(block), self.value_of(block));
@@ -26,44 +26,44 @@ impl MappedStore {
         let (record, digest, key_bytes) = ([key, value].concat(), object.digest(), key.len());
         let Some(stored) = self.append_value(record, key_bytes, digest) else { return known };
         self.forget_copy(block);
-        self.cold.add_copy(block, stored);
+        self.tiering.add_copy(block, stored);
         Some(stored)
     }
 
     /// Stops relying on the disk copy of a value in memory.
     pub(super) fn forget_copy(&mut self, block: Block) {
-        if let Some(stored) = self.cold.take_copy(block) {
-            self.cold.spend(stored, block.key_range().1);
+        if let Some(stored) = self.tiering.take_copy(block) {
+            self.tiering.remove_live(stored, block.key_range().1);
         }
     }
 
-    /// Writes an evicted value to a new place. Returns false, and changes nothing, if it cannot be written.
+    /// Writes an evicted value to a new location. Returns false, and changes nothing, if it cannot be written.
     pub(super) fn rewrite_evicted(&mut self, key: &Key, block: Block, value: &[u8]) -> bool {
-        if !self.cold.has_disk_space(key.len() + value.len()) {
+        if !self.tiering.has_disk_space(key.len() + value.len()) {
             return false;
         }
-        let (before, record) = (self.whereabouts(block), [key.as_str().as_bytes(), value].concat());
+        let (before, record) = (self.location_of(block), [key.as_str().as_bytes(), value].concat());
         let Some(stored) = self.append_value(record, key.len(), before.digest) else { return false };
         self.memory.write(block.value_at(), &stored.to_bytes());
-        self.cold.spend(before, key.len());
+        self.tiering.remove_live(before, key.len());
         true
     }
 
-    /// Appends a key with its value, and counts them as needed.
+    /// Appends a key with its value, and counts the record as live.
     fn append_value(&mut self, record: Vec<u8>, key_bytes: usize, digest: u64) -> Option<Stored> {
         let bytes = record.len();
-        let stored = Stored { spot: self.cold.cursor.take(bytes), value_bytes: (bytes - key_bytes) as u32, digest };
-        self.cold.disk_free_bytes = self.cold.disk_free_bytes.saturating_sub(bytes as u64);
-        self.cold.submit(Job::Write(stored.spot, record)).then(|| {
-            self.cold.need(stored, key_bytes);
+        let stored = Stored { spot: self.tiering.cursor.take(bytes), value_bytes: (bytes - key_bytes) as u32, digest };
+        self.tiering.disk_free_bytes = self.tiering.disk_free_bytes.saturating_sub(bytes as u64);
+        self.tiering.submit(Job::Write(stored.spot, record)).then(|| {
+            self.tiering.add_live(stored, key_bytes);
             stored
         })
     }
 
-    /// The disk copy of a key's value, whether or not the value is in memory.
+    /// Returns the disk copy of a key's value, whether or not the value is in memory.
     pub(super) fn disk_copy(&self, key: &Key) -> Option<(Block, Stored)> {
         let (.., block) = self.find(key)?;
-        let stored = if block.is_away() { self.whereabouts(block) } else { *self.cold.stored.get(&block.at)? };
+        let stored = if block.is_evicted() { self.location_of(block) } else { *self.tiering.stored.get(&block.at)? };
         Some((block, stored))
     }
 }

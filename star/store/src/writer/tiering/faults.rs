@@ -1,4 +1,4 @@
-//! Values that cannot be read from the disk: their marks, and their repair.
+//! Marks values that cannot be read from the value log, and repairs them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,7 +34,7 @@ pub(in crate::writer) struct Faults {
     inaccessible: BTreeMap<CompactString, (String, Time)>,
     /// Files that were named in a warning, and when the next one may follow.
     warned: BTreeMap<u32, Time>,
-    /// Stars whose snapshots may still name the damaged copy of a repaired value.
+    /// Stars whose snapshots may still reference the damaged copy of a repaired value.
     pub(in crate::writer) outdated_snapshots: BTreeSet<StarId>,
     pub(in crate::writer) repairs: u64,
 }
@@ -78,88 +78,88 @@ impl Faults {
         self.warned.retain(|_, until| *until > now);
     }
 
-    /// Whether a fault of this file is to be logged now. One bad file may have thousands of values.
-    pub(super) fn is_news(&mut self, file: u32) -> bool {
-        let is_news = !self.warned.contains_key(&file);
-        if is_news {
+    /// Returns whether to log a fault of this file now. One bad file may have thousands of values.
+    pub(super) fn should_warn(&mut self, file: u32) -> bool {
+        let should_warn = !self.warned.contains_key(&file);
+        if should_warn {
             self.warned.insert(file, Clock.now() + WARN_EVERY);
         }
-        is_news
+        should_warn
     }
 }
 
 impl MappedStore {
     /// Handles a damaged disk copy: it is rewritten if the value is in memory, and marked otherwise.
     pub(super) fn found_damaged(&mut self, key: &Key, block: Block) {
-        if self.cold.faults.is_damaged(key) {
+        if self.tiering.faults.is_damaged(key) {
             return;
         }
-        if !block.is_away() {
+        if !block.is_evicted() {
             // Without a disk copy the value is not evicted, so nothing is lost if the new one cannot be written yet.
             self.forget_copy(block);
             self.store_value(block);
             return self.count_repair(key);
         }
-        self.cold.faults.mark_damaged(key);
+        self.tiering.faults.mark_damaged(key);
         let version = block.version(&self.memory);
-        if let Some(value) = self.cold.at_hand.get(key, version).map(<[u8]>::to_vec) {
+        if let Some(value) = self.tiering.fetch_cache.get(key, version).map(<[u8]>::to_vec) {
             self.repair(key, version, &value);
         }
     }
 
-    /// Ends the marks of a value that could be read, for example because its file is back.
+    /// Clears the marks of a value that could be read, for example because its file is back.
     pub(super) fn found_intact(&mut self, key: &Key) {
-        if self.cold.faults.is_damaged(key) {
-            self.cold.repaired.push(key.clone());
+        if self.tiering.faults.is_damaged(key) {
+            self.tiering.repaired.push(key.clone());
         }
-        self.cold.faults.clear(key);
+        self.tiering.faults.clear(key);
     }
 
     /// Handles a value file that another program has removed, replaced or truncated.
     pub(super) fn found_lost(&mut self, file: u32) {
-        self.cold.cursor.skip_past(file);
-        let resident = self.cold.stored.iter().filter(|(_, stored)| stored.spot.file == file);
+        self.tiering.cursor.skip_past(file);
+        let resident = self.tiering.stored.iter().filter(|(_, stored)| stored.spot.file == file);
         let blocks: Vec<Block> =
             resident.filter_map(|(at, _)| Block::read(&self.memory, &self.geometry, *at)).collect();
         // The next snapshots write these values again.
-        self.cold.faults.repairs += blocks.len() as u64;
+        self.tiering.faults.repairs += blocks.len() as u64;
         blocks.into_iter().for_each(|block| self.forget_copy(block));
-        self.cold.faults.outdated_snapshots.extend((0..self.geometry.stars).map(StarId));
+        self.tiering.faults.outdated_snapshots.extend((0..self.geometry.stars).map(StarId));
         // Compaction reads the evicted ones, and so marks those that are gone.
-        self.cold.compaction.add_source(file);
+        self.tiering.compaction.add_source(file);
     }
 
-    /// See [`star_core::store::Store::repair_value`].
+    /// Replaces a damaged value, if version, length and digest match. This implements [`star_core::store::Store::repair_value`].
     pub(in crate::writer) fn repair(&mut self, key: &Key, version: Version, value: &[u8]) -> bool {
-        let Some((block, stored)) = self.disk_copy(key).filter(|_| self.cold.faults.is_damaged(key)) else {
+        let Some((block, stored)) = self.disk_copy(key).filter(|_| self.tiering.faults.is_damaged(key)) else {
             return false;
         };
         let digest = Object { value, encoding: block.told_encoding(), version }.digest();
         if (block.version(&self.memory), stored.value_bytes as usize, stored.digest) != (version, value.len(), digest) {
             return false;
         }
-        if value.len() >= VALUE_BYTES_MIN && self.may_leave() && self.rewrite_evicted(key, block, value) {
-            self.cold.at_hand.put(key, version, value.to_vec());
+        if value.len() >= VALUE_BYTES_MIN && self.can_evict() && self.rewrite_evicted(key, block, value) {
+            self.tiering.fetch_cache.put(key, version, value.to_vec());
         } else {
             let Some(loaded) = self.load(key, value) else { return false };
             self.forget_copy(loaded);
         }
-        self.cold.faults.clear(key);
-        self.cold.repaired.push(key.clone());
+        self.tiering.faults.clear(key);
+        self.tiering.repaired.push(key.clone());
         self.count_repair(key);
         self.request_turn();
-        if self.cold.faults.damaged.is_empty() {
-            info!(repairs = self.cold.faults.repairs, "all damaged values are repaired");
+        if self.tiering.faults.damaged.is_empty() {
+            info!(repairs = self.tiering.faults.repairs, "all damaged values are repaired");
         }
         true
     }
 
     pub(super) fn count_repair(&mut self, key: &Key) {
-        self.cold.faults.repairs += 1;
-        self.cold.faults.outdated_snapshots.insert(key.star(self.geometry.stars));
+        self.tiering.faults.repairs += 1;
+        self.tiering.faults.outdated_snapshots.insert(key.star(self.geometry.stars));
     }
 
-    /// See [`star_core::store::Store::publish_damaged`].
+    /// Publishes an object without its value, marked as damaged. This implements [`star_core::store::Store::publish_damaged`].
     pub(in crate::writer) fn insert_damaged(
         &mut self,
         key: &Key,
@@ -167,16 +167,16 @@ impl MappedStore {
         summary: Summary,
     ) -> Result<(), NoSpace> {
         if self.find(key).is_some_and(|(_, slot, block)| self.summary_of(key, slot, block) == Some(summary)) {
-            // This store has the same object, and its copy may be the last sound one.
+            // This store has the same object, and its copy may be the last intact one.
             return Ok(());
         }
         let value_bytes = u32::try_from(summary.value_bytes).map_err(|_| self.no_space(summary.value_bytes))?;
         let stored = Stored::without_bytes(value_bytes, summary.digest);
         let block = self.new_stub(key, encoding)?;
-        self.take_before_change(key);
+        self.copy_before_change(key);
         let old = self.find(key);
         let is_changing = old.is_some_and(|(_, slot, block)| is_dirty(slot, block));
-        self.fill_away(block, key, summary.version, stored, if is_changing { CHANGING } else { 0 });
+        self.fill_stub(block, key, summary.version, stored, if is_changing { CHANGING } else { 0 });
         self.count_evicted(key, stored);
         let slot = Slot::new(key.hash(), block.at, false, true);
         if let Some((position, old_slot, old_block)) = old {
@@ -188,8 +188,8 @@ impl MappedStore {
         } else {
             self.insert(key, slot);
         }
-        self.cold.faults.mark_damaged(key);
-        self.objects += u64::from(self.names(key).insert(key.as_str().into()));
+        self.tiering.faults.mark_damaged(key);
+        self.objects += u64::from(self.star_keys(key).insert(key.as_str().into()));
         self.journal.note(key.as_str(), summary.version, Some(value_bytes.into()));
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Searches the value files for objects that another server could only send as damaged.
 //!
-//! This server may still have their bytes, if it has lost the snapshot that named them. No value file is removed until that is known.
+//! This server may still have their bytes, if it has lost the snapshot that referenced them. No value file is removed until that is known.
 
 use star_core::Key;
 
@@ -28,17 +28,17 @@ impl Search {
 }
 
 impl MappedStore {
-    /// See [`star_core::store::Store::is_searching_for`].
+    /// Returns whether a pending search may still find a key's value. This implements [`star_core::store::Store::is_searching_for`].
     pub(in crate::writer) fn awaits_search(&self, key: &Key) -> bool {
-        self.cold.search.is_pending() && self.disk_copy(key).is_some_and(|(_, stored)| stored.spot.file == 0)
+        self.tiering.search.is_pending() && self.disk_copy(key).is_some_and(|(_, stored)| stored.spot.file == 0)
     }
 
     /// Handles the result of a search, or starts the next one.
     pub(super) fn search_values(&mut self) {
-        let Disk::IoPool(io_pool) = &self.cold.disk else { return };
-        if self.cold.search.is_in_flight {
+        let Disk::IoPool(io_pool) = &self.tiering.disk else { return };
+        if self.tiering.search.is_in_flight {
             let Some(results) = io_pool.take_searched() else { return };
-            self.cold.search.is_in_flight = false;
+            self.tiering.search.is_in_flight = false;
             results.iter().filter(|read| read.stored.spot.file > 0).for_each(|read| self.set_found_location(read));
             return;
         }
@@ -46,8 +46,8 @@ impl MappedStore {
             let (block, stored) = self.disk_copy(key).filter(|(_, stored)| stored.spot.file == 0)?;
             Some(ValueRead::new(key.clone(), block.version(&self.memory), block.told_encoding(), stored))
         };
-        let wanted: Vec<ValueRead> = self.cold.search.queued.iter().filter_map(request).collect();
-        self.cold.search = Search { queued: Vec::new(), is_in_flight: !wanted.is_empty() };
+        let wanted: Vec<ValueRead> = self.tiering.search.queued.iter().filter_map(request).collect();
+        self.tiering.search = Search { queued: Vec::new(), is_in_flight: !wanted.is_empty() };
         if !wanted.is_empty() {
             io_pool.search(wanted);
         }
@@ -56,10 +56,10 @@ impl MappedStore {
     /// Gives an object the location at which its value was found, unless it has changed meanwhile.
     fn set_found_location(&mut self, ValueRead { key, version, stored, .. }: &ValueRead) {
         let before = Stored::without_bytes(stored.value_bytes, stored.digest);
-        let Some(block) = self.block_of_read(key, *version, before).filter(|block| block.is_away()) else { return };
+        let Some(block) = self.block_of_read(key, *version, before).filter(|block| block.is_evicted()) else { return };
         self.memory.write(block.value_at(), &stored.to_bytes());
-        self.cold.spend(before, key.len());
-        self.cold.need(*stored, key.len());
+        self.tiering.remove_live(before, key.len());
+        self.tiering.add_live(*stored, key.len());
         self.found_intact(key);
         self.count_repair(key);
     }

@@ -1,4 +1,4 @@
-//! Which values leave memory, and when.
+//! Evicts large values from memory with a two-handed CLOCK over the pages of the object area.
 
 use std::time::Duration;
 
@@ -7,55 +7,55 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     alloc::Allocator,
-    block::{Block, CHANGING, RESTING, Shape},
+    block::{Block, CHANGING, EVICTION_CANDIDATE, Shape},
     index::{Index, Position, Slot},
     journal::{Spot, Stored, VALUE_BYTES_MIN},
     layout::PAGE_BYTES,
     writer::MappedStore,
 };
 
-/// So much of the area is to be free: values leave before there is no room at all.
-const FREE_PART: u64 = 16;
+/// Background eviction runs while less than this fraction of the area is free.
+const FREE_DIVISOR: u64 = 16;
 
-/// How far the second hand is behind the first, as a part of the area.
-const REST_PART: u64 = 8;
+/// The back hand trails the front hand by this fraction of the area.
+const HAND_GAP_DIVISOR: u64 = 8;
 
-/// What the hands do for each byte that is placed, in bytes of values.
+/// The bytes of values that the hands sweep for each placed byte.
 const SWEPT_PER_PLACED: usize = 4;
 
-/// What looking at a page costs, in the same measure.
+/// The cost of visiting a page, in swept bytes.
 const PAGE_COST: usize = 1024;
 
-/// How long a write may wait until others have left memory. The whole server waits with it.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// The longest time that an allocation waits for evicted values to reach the disk. The server's thread is blocked meanwhile.
+const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl MappedStore {
     /// Evicts in proportion to what was placed in this turn, if little memory is free.
     pub(super) fn evict_if_low(&mut self) {
-        let placed_bytes = std::mem::take(&mut self.cold.placed_bytes);
-        let is_low = self.allocator.free_bytes() < self.allocator.limit_bytes() / FREE_PART;
-        if is_low && self.could_leave_bytes() > 0 {
-            // What is not on disk yet leaves in a later turn.
+        let placed_bytes = std::mem::take(&mut self.tiering.placed_bytes);
+        let is_low = self.allocator.free_bytes() < self.allocator.limit_bytes() / FREE_DIVISOR;
+        if is_low && self.evictable_bytes() > 0 {
+            // A value that is not on disk yet is evicted in a later turn.
             let _ = self.sweep(SWEPT_PER_PLACED * placed_bytes + PAGE_BYTES);
         }
     }
 
-    /// Has values leave until there is room, as `allocate` finds it, or until so many bytes are free. What is free may be in pieces:
-    /// then moving some objects helps more.
-    pub(in crate::writer) fn make_values_leave(
+    /// Evicts values until `allocate` succeeds, or until `free_bytes` are free. If it still fails then, the free space is fragmented,
+    /// and moving objects helps more than evicting.
+    pub(in crate::writer) fn evict_and_allocate(
         &mut self,
         (bytes, free_bytes): (usize, u64),
         allocate: impl Fn(&mut Allocator) -> Option<usize>,
     ) -> Option<usize> {
         let (bytes, area) = (bytes as u64, self.geometry.area_bytes as u64);
-        if !self.may_leave() || self.cold.large_bytes + self.allocator.free_bytes() < bytes {
+        if !self.can_evict() || self.tiering.large_bytes + self.allocator.free_bytes() < bytes {
             return None;
         }
-        let end = self.cold.leaves + 2 * area / PAGE_BYTES as u64;
-        let mut patience = if self.disk_trouble().is_some() { Duration::ZERO } else { PATIENCE };
+        let end = self.tiering.back_hand + 2 * area / PAGE_BYTES as u64;
+        let mut time_left = if self.disk_trouble().is_some() { Duration::ZERO } else { EVICTION_TIMEOUT };
         let mut tried_with = 0;
-        while self.cold.leaves < end && self.allocator.free_bytes() < free_bytes {
-            // Not after every small block.
+        while self.tiering.back_hand < end && self.allocator.free_bytes() < free_bytes {
+            // Retry only after enough was freed, not after every small block.
             if self.allocator.free_bytes() >= bytes.max(tried_with + bytes / 4) {
                 tried_with = self.allocator.free_bytes();
                 if let Some(offset) = allocate(&mut self.allocator) {
@@ -63,35 +63,35 @@ impl MappedStore {
                 }
             }
             if let Err(spot) = self.sweep(1) {
-                if patience.is_zero() {
+                if time_left.is_zero() {
                     break;
                 }
-                let pause = Duration::from_millis(10).min(patience);
-                let _ = self.cold.files().is_none_or(|files| files.wait_for(spot, pause));
-                patience -= pause;
+                let pause = Duration::from_millis(10).min(time_left);
+                let _ = self.tiering.files().is_none_or(|files| files.wait_for(spot, pause));
+                time_left -= pause;
             }
         }
         allocate(&mut self.allocator)
     }
 
-    /// Moves the hands on. `Err` if a value that is to leave is not on disk yet.
+    /// Advances the clock hands until `budget` is spent. Fails with the location of a candidate that is not on disk yet.
     fn sweep(&mut self, budget: usize) -> Result<(), Spot> {
         let pages = (self.geometry.area_bytes / PAGE_BYTES) as u64;
         let mut spent = 0;
         while spent < budget {
-            if self.cold.rests < self.cold.leaves + (pages / REST_PART).max(1) {
-                spent += self.put_to_rest((self.cold.rests % pages) as usize);
-                self.cold.rests += 1;
+            if self.tiering.front_hand < self.tiering.back_hand + (pages / HAND_GAP_DIVISOR).max(1) {
+                spent += self.hide_page((self.tiering.front_hand % pages) as usize);
+                self.tiering.front_hand += 1;
             } else {
-                spent += self.let_leave((self.cold.leaves % pages) as usize)?;
-                self.cold.leaves += 1;
+                spent += self.evict_page((self.tiering.back_hand % pages) as usize)?;
+                self.tiering.back_hand += 1;
             }
             spent += PAGE_COST;
         }
         Ok(())
     }
 
-    /// The slot of a block, if it has one.
+    /// Returns the index slot that points to a block, if there is one.
     fn slot_of(&self, block: Block) -> Option<(Position, Slot)> {
         self.index.table.find(&*self.memory, xxh3_64(self.key_of(block)), |slot| slot.block_at() == block.at)
     }
@@ -100,13 +100,14 @@ impl MappedStore {
         let offsets = self.allocator.blocks_from(page, VALUE_BYTES_MIN);
         let blocks = offsets.into_iter().filter_map(|offset| {
             let at = self.geometry.area_at + offset;
-            // What stands in a page that a producer can write is not believed.
+            // A producer can write to the pages of its room, so their contents are not trusted.
             Block::read(&self.memory, &self.geometry, at).filter(|_| !self.rooms.holds(at))
         });
         blocks.filter(|block| block.shape.value_bytes() >= VALUE_BYTES_MIN).collect()
     }
 
-    fn put_to_rest(&mut self, page: usize) -> usize {
+    /// Runs the front hand over a page: writes its clean, unpinned large values to disk and hides them. Returns their bytes.
+    fn hide_page(&mut self, page: usize) -> usize {
         let blocks = self.large_blocks(page);
         let pinned = self.limbo.pinned_by_live_readers(&self.memory, &self.file, &blocks);
         let mut bytes = 0;
@@ -124,38 +125,40 @@ impl MappedStore {
             Index::replace(&*self.memory, position, slot.without_object().with_dirty(true));
             if self.limbo.is_pinned(&self.memory, block) {
                 Index::replace(&*self.memory, position, slot);
-                self.cold.hidden.update(|hidden| hidden - 1);
+                self.tiering.hidden.update(|hidden| hidden - 1);
                 continue;
             }
-            block.mark(&self.memory, RESTING);
+            block.mark(&self.memory, EVICTION_CANDIDATE);
             bytes += block.shape.value_bytes();
         }
         bytes
     }
 
-    fn let_leave(&mut self, page: usize) -> Result<usize, Spot> {
+    /// Runs the back hand over a page: replaces each value that is still hidden with a stub. Returns their bytes.
+    fn evict_page(&mut self, page: usize) -> Result<usize, Spot> {
         let mut bytes = 0;
         for block in self.large_blocks(page).into_iter().filter(|block| block.is_hidden()) {
             let Some((position, _)) = self.slot_of(block) else { continue };
             // The copy that the front hand wrote may have been found damaged since.
             let Some(stored) = self.store_value(block) else { continue };
-            if self.cold.files().is_some_and(|files| !files.is_written(stored.spot)) {
+            if self.tiering.files().is_some_and(|files| !files.is_written(stored.spot)) {
                 return Err(stored.spot);
             }
             let Ok(name) = str::from_utf8(self.key_of(block)) else { continue };
             let (key, version) = (Key::new(name), block.version(&self.memory));
-            let shape = Shape::new(key.len(), Stored::BYTES).expect("a shorter value than before");
+            let shape =
+                Shape::new(key.len(), Stored::BYTES).expect("a stub is shorter than the value that it replaces");
             let in_area =
                 self.allocator.allocate_beyond_limit(shape.total()).map(|offset| self.geometry.area_at + offset);
-            // There may be no room at all any more: that is why it is to leave.
+            // The area may be completely full, so the stub can fall back to the space for dirty marks.
             let at = in_area.or_else(|| Some(self.geometry.marks_at + self.marks.allocate(shape.total())?));
             let Some(at) = at else { continue };
-            let away = Block::create(&self.memory, at, &key, block.told_encoding(), shape);
-            self.fill_away(away, &key, version, stored, if block.is_changing() { CHANGING } else { 0 });
-            Index::replace(&*self.memory, position, Slot::new(key.hash(), away.at, false, true));
-            self.cold.take_copy(block);
-            self.cold.large_bytes = self.cold.large_bytes.saturating_sub(block.shape.total() as u64);
-            self.cold.away += 1;
+            let stub = Block::create(&self.memory, at, &key, block.told_encoding(), shape);
+            self.fill_stub(stub, &key, version, stored, if block.is_changing() { CHANGING } else { 0 });
+            Index::replace(&*self.memory, position, Slot::new(key.hash(), stub.at, false, true));
+            self.tiering.take_copy(block);
+            self.tiering.large_bytes = self.tiering.large_bytes.saturating_sub(block.shape.total() as u64);
+            self.tiering.evicted += 1;
             self.free_block(block);
             bytes += stored.value_bytes as usize;
         }

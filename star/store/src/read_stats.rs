@@ -1,0 +1,45 @@
+//! Statistics of a server's reader threads, which answer reads from its mapped store.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use parking_lot::Mutex;
+use star_core::store::ReadersUsage;
+
+/// Counters that the reader threads update, and that the store reports in the server's status.
+#[derive(Debug, Default)]
+pub struct ReadStats {
+    usage: Mutex<Option<ReadersUsage>>,
+    answered: AtomicU64,
+}
+
+#[doc(hidden)]
+pub type Reads = ReadStats;
+
+impl ReadStats {
+    /// Records that reader threads are running, and their configuration.
+    pub fn set_usage(&self, usage: ReadersUsage) {
+        *self.usage.lock() = Some(usage);
+    }
+
+    /// Adds to the number of answered reads.
+    #[inline]
+    pub fn add_answered(&self, answered: u64) {
+        self.answered.fetch_add(answered, Relaxed);
+    }
+
+    #[doc(hidden)]
+    pub fn begin(&self, usage: ReadersUsage) {
+        self.set_usage(usage);
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    pub fn note(&self, answered: u64) {
+        self.add_answered(answered);
+    }
+
+    pub(crate) fn usage(&self) -> Option<ReadersUsage> {
+        let usage = *self.usage.lock();
+        usage.map(|usage| ReadersUsage { reads: self.answered.load(Relaxed), ..usage })
+    }
+}

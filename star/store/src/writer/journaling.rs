@@ -1,0 +1,263 @@
+//! Connects the store to its journal (write-ahead log and snapshots): restores the snapshots, and forwards the server's records.
+
+use std::{collections::BTreeSet, sync::Arc, thread, time::Duration};
+
+use compact_str::CompactString;
+use star_core::{
+    Clock, Key, Time, Version,
+    store::{Encoding, JournalUsage, NoSpace, Store},
+};
+use tracing::warn;
+
+use super::{
+    MappedStore,
+    snapshots::{ActiveSnapshot, COPIED_PER_WRITTEN},
+};
+use crate::journal::{Body, Engine, Entry, Event, Journal, JournalError};
+use crate::{checksum, index::Slot};
+
+/// The number of objects whose buckets are prefetched together during a restore.
+const PREFETCH_OBJECTS: usize = 16;
+
+/// Space is reclaimed early when no more than this is free beside the journal's reserve.
+const LOW_MARGIN_BYTES: u64 = 64 << 20;
+
+/// The running journal of a store, and the state of its current snapshot.
+pub(super) struct Journaling {
+    /// Makes the server end another turn soon, also if it is idle.
+    pub(super) request_turn: Box<dyn Fn() + Send + Sync>,
+    pub(super) engine: Engine,
+    pub(super) last_turn: u64,
+    /// Another server has no journal, so this one is not written either, and a restart recovers from the store file.
+    pub(super) is_idle: bool,
+    /// The bytes that the current snapshot must still copy to keep pace with the log.
+    pub(super) owed_bytes: u64,
+    pub(super) snapshot: Option<ActiveSnapshot>,
+    /// The value files that the last snapshot references. That snapshot may not be on disk yet.
+    pub(super) referenced_files: BTreeSet<u32>,
+}
+
+impl Journaling {
+    pub(super) fn degraded_since(&self) -> Option<Time> {
+        if self.is_idle { None } else { self.engine.degraded_since() }
+    }
+
+    pub(super) fn has_space(&self) -> bool {
+        self.is_idle || self.engine.has_space()
+    }
+}
+
+impl MappedStore {
+    /// Puts the objects of a journal's snapshots into this store, which is empty.
+    pub fn restore(&mut self, journal: &Journal) -> Result<(), JournalError> {
+        self.attach_value_log(journal.values(), journal.options());
+        self.index.make_ready_for(&*self.memory, journal.count());
+        let mut files = vec![BTreeSet::new(); self.keys.len()];
+        let mut keys = vec![BTreeSet::new(); self.keys.len()];
+        thread::scope(|scope| {
+            let mut sorting = Vec::new();
+            for (star, entries) in journal.objects() {
+                // More stars than the cluster has are refused with the log.
+                let Some(files) = files.get_mut(usize::from(star.0)) else { break };
+                let names = self.restore_star(journal, entries, files)?;
+                self.objects += names.len() as u64;
+                // Building the set in bulk from nearly sorted keys is much faster than inserting them one by one.
+                sorting.push((star, scope.spawn(|| BTreeSet::from_iter(names))));
+            }
+            for (star, names) in sorting {
+                keys[usize::from(star.0)] = names.join().expect("sorting does not fail");
+            }
+            Ok(())
+        })?;
+        (self.referenced_files, self.keys) = (files, keys);
+        let values = self.tiering.faults.damaged_count();
+        if values > 0 {
+            warn!(values, "value files are missing or too short. Their values are fetched from other servers");
+        }
+        Ok(())
+    }
+
+    /// Inserts the objects of one star. Returns their keys, and adds the value files that they reference to `files`.
+    fn restore_star<'j>(
+        &mut self,
+        journal: &Journal,
+        mut entries: impl Iterator<Item = Result<Entry<'j>, JournalError>>,
+        files: &mut BTreeSet<u32>,
+    ) -> Result<Vec<CompactString>, JournalError> {
+        let (mut names, lengths) = (Vec::new(), journal.values().lengths());
+        loop {
+            let chunk = entries.by_ref().take(PREFETCH_OBJECTS).collect::<Result<Vec<_>, _>>()?;
+            if chunk.is_empty() {
+                return Ok(names);
+            }
+            // For a small object, the cache miss on its bucket costs more than all other work.
+            chunk.iter().for_each(|entry| self.index.table.prefetch(&self.memory, entry.key.hash()));
+            for Entry { key, encoding, version, body } in chunk {
+                names.push(CompactString::new(key.as_str()));
+                let restored = match body {
+                    Body::Here(value) => self.insert_resident(&key, (encoding, version), value),
+                    Body::Stored(stored) => {
+                        files.insert(stored.spot.file);
+                        let is_missing = lengths.get(&stored.spot.file).is_none_or(|end| stored.end(key.len()) > *end);
+                        self.insert_evicted(&key, (encoding, version), stored, is_missing)
+                    }
+                };
+                restored.map_err(|_| journal.no_room(self.usage().capacity_bytes))?;
+            }
+        }
+    }
+
+    /// Inserts an object with its value under a new key. The caller adds the key to the sorted set.
+    fn insert_resident(
+        &mut self,
+        key: &Key,
+        (encoding, version): (Encoding, Version),
+        value: &[u8],
+    ) -> Result<(), NoSpace> {
+        if !self.has_entry_for(key) {
+            return Err(self.no_space(value.len()));
+        }
+        let block = self.new_block(key, encoding, value.len())?;
+        self.memory.write(block.value_at(), value);
+        block.seal(&self.memory, version, key.hash(), checksum::of_value(value));
+        self.insert(key, Slot::new(key.hash(), block.at, true, false));
+        self.tiering.record_published(block);
+        Ok(())
+    }
+
+    /// Starts the journal's threads, and sends all further records there. These threads call `notify` with each event.
+    pub fn start_journal(
+        &mut self,
+        journal: Journal,
+        notify: impl Fn(Event) + Send + Sync + 'static,
+    ) -> Result<(), JournalError> {
+        self.end_rebuild();
+        let (options, notify) = (journal.options().clone(), Arc::new(notify));
+        let engine_notify = Arc::clone(&notify);
+        let engine = journal.start(self.geometry.stars, std::mem::take(&mut self.referenced_files), move |event| {
+            engine_notify(event);
+        })?;
+        self.suspended.iter().for_each(|star| engine.suspend_snapshots(*star));
+        self.requested.iter().for_each(|star| engine.request_snapshot(*star));
+        self.start_background_io(engine.io_pool(), &options);
+        let request_turn = Box::new(move || notify(Event::Kept));
+        let is_idle = engine.is_incomplete();
+        if is_idle {
+            self.count_large();
+        }
+        self.journaling = Some(Journaling {
+            request_turn,
+            engine,
+            last_turn: 0,
+            is_idle,
+            owed_bytes: 0,
+            snapshot: None,
+            referenced_files: BTreeSet::new(),
+        });
+        Ok(())
+    }
+
+    #[doc(hidden)]
+    pub fn keep_journal(
+        &mut self,
+        journal: Journal,
+        notify: impl Fn(Event) + Send + Sync + 'static,
+    ) -> Result<(), JournalError> {
+        self.start_journal(journal, notify)
+    }
+
+    /// Waits until all records so far are on disk. Returns false after the timeout, or if the journal has failed.
+    pub fn wait_for_journal(&self, timeout: Duration) -> bool {
+        self.journaling.as_ref().is_none_or(|journaling| journaling.engine.wait_for(journaling.last_turn, timeout))
+    }
+
+    /// Returns whether the journal has everything in this store, so that the store can be rebuilt from it.
+    pub fn is_in_journal(&self) -> bool {
+        self.journaling.as_ref().is_some_and(|journaling| !journaling.engine.is_incomplete())
+    }
+
+    /// Returns whether a restart would recover from the journal.
+    pub(super) fn recovers_from_journal(&self) -> bool {
+        self.journaling.as_ref().is_some_and(|journaling| !journaling.is_idle && !journaling.engine.is_incomplete())
+    }
+
+    /// Returns those of the value files that no snapshot references, including snapshots in flight.
+    pub(super) fn unreferenced_value_files(&self, files: impl Iterator<Item = u32>) -> Vec<u32> {
+        let Some(Journaling { engine, snapshot, referenced_files, .. }) = &self.journaling else { return Vec::new() };
+        let is_referenced = |file: &u32| {
+            referenced_files.contains(file) || snapshot.iter().any(|snapshot| snapshot.values.contains(file))
+        };
+        engine.unreferenced(files.filter(|file| !is_referenced(file)))
+    }
+
+    pub(super) fn append_records(&mut self, turn: u64, records: &mut Vec<u8>, count: usize) {
+        if let Some(journaling) = self.journaling.as_mut().filter(|journaling| !journaling.is_idle) {
+            journaling.owed_bytes = journaling.owed_bytes.saturating_add(records.len() as u64 * COPIED_PER_WRITTEN);
+            journaling.last_turn = turn;
+            journaling.engine.write(turn, records, count);
+        }
+        records.clear();
+    }
+
+    pub(super) fn write_checkpoint(&self, turn: u64, records: &[u8]) {
+        if let Some(journaling) = self.journaling.as_ref().filter(|journaling| !journaling.is_idle) {
+            journaling.engine.checkpoint(turn, records);
+        }
+    }
+
+    /// Makes the server end another turn soon, so that background work continues on an idle server.
+    pub(super) fn request_turn(&self) {
+        if let Some(journaling) = &self.journaling {
+            (journaling.request_turn)();
+        }
+    }
+
+    /// Returns whether the disk is nearly full, or close to that. Space is then reclaimed as early as possible.
+    pub(super) fn is_disk_low(&self) -> bool {
+        self.journaling
+            .as_ref()
+            .is_some_and(|journaling| journaling.engine.is_low(self.tiering.disk_free_bytes, LOW_MARGIN_BYTES))
+    }
+
+    /// Returns the journal's usage, with the state of the values.
+    pub(super) fn usage_of_journal(&self) -> Option<JournalUsage> {
+        let mut usage = self.journaling.as_ref()?.engine.usage();
+        let (faults, scrubber) = (&self.tiering.faults, &self.tiering.scrubber);
+        usage.damaged_values = faults.damaged_count();
+        usage.repairs += faults.repairs;
+        usage.scrub_passes = usage.scrub_passes.min(scrubber.passes);
+        let age = scrubber.last_pass.filter(|_| usage.scrub_passes > 0).map(|end| Clock.now().since(end).as_secs());
+        usage.scrub_age_s = age.map_or(0, |age| age.max(usage.scrub_age_s));
+        Some(usage)
+    }
+
+    /// Returns the last turn that may be acknowledged.
+    pub(super) fn ackable_turn(&self) -> u64 {
+        self.journaling
+            .as_ref()
+            .map_or(0, |journaling| if journaling.is_idle { u64::MAX } else { journaling.engine.ackable_turn() })
+    }
+
+    pub(super) fn settle(&self) {
+        if let Some(journaling) = &self.journaling {
+            journaling.engine.settle();
+        }
+    }
+
+    /// Selects what a restart recovers from: the journal if `relies`, and otherwise the store file.
+    pub(super) fn set_relies_on_journal(&mut self, relies: bool) {
+        if self.journaling.as_ref().is_none_or(|journaling| journaling.is_idle != relies) {
+            return;
+        }
+        if !relies && !self.try_unhide_all() {
+            // Only the journal has the evicted values, so a restart must still recover from it.
+            return;
+        }
+        let Some(journaling) = &mut self.journaling else { return };
+        if !relies {
+            journaling.snapshot = None;
+            journaling.engine.mark_incomplete();
+        }
+        journaling.is_idle = !relies;
+    }
+}

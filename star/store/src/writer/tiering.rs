@@ -1,0 +1,442 @@
+//! Tiering of large values between memory and the value log on disk: tracks which values are evicted, and where their copies are.
+//!
+//! Eviction uses a two-handed CLOCK. The front hand hides a value from readers of the mapped file, so the next read reaches the server
+//! and marks the value as used. The back hand evicts values that are still hidden. A *stub* replaces each, and holds its disk location.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use compact_str::CompactString;
+use star_core::{
+    Clock, Key, StarId, Time, Version,
+    collections::Map,
+    note::Note,
+    store::{Encoding, NoSpace, Object, Summary},
+};
+use tracing::warn;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::MappedStore;
+use crate::{
+    block::{Block, EVICTED},
+    index::{Index, Position, Slot},
+    journal::{Cursor, IoPool, Job, JournalOptions, Stored, VALUE_BYTES_MIN, ValueLog},
+    notes::Notes,
+};
+
+mod append;
+mod compaction;
+mod eviction;
+mod faults;
+mod fetch;
+mod scrub;
+mod search;
+mod walk;
+
+pub(super) use append::LOG_RESERVE_BYTES;
+use compaction::Compaction;
+use faults::Faults;
+use fetch::{FetchCache, InFlight, Purpose};
+use scrub::Scrubber;
+use search::Search;
+use walk::Walk;
+
+/// The time between two reviews of the disk's free space and of the value files.
+const REVIEW_EVERY: Duration = Duration::from_millis(100);
+
+/// The store's access to the value log.
+#[derive(Default)]
+enum Disk {
+    /// There is no value log: all values are in memory.
+    #[default]
+    None,
+    /// Synchronous writes, during a replay.
+    Files(Arc<ValueLog>),
+    /// Background reads and writes, while the server runs.
+    IoPool(IoPool),
+}
+
+/// The state of eviction and of the value log.
+#[derive(Default)]
+pub(super) struct Tiering {
+    disk: Disk,
+    cursor: Cursor,
+    /// The disk copies of values that are also in memory, by block offset.
+    stored: Map<usize, Stored>,
+    /// The bytes of live records in each value file that has any.
+    live_bytes: BTreeMap<u32, u64>,
+    /// The garbage that the value log may hold, beside a share of its live values.
+    slack_bytes: u64,
+    /// This journal's share of the disk's free space at the last review, less what was submitted since.
+    pub(super) disk_free_bytes: u64,
+    compaction: Compaction,
+    pub(super) scrubber: Scrubber,
+    pub(super) faults: Faults,
+    search: Search,
+    /// Keys that became readable since the server last asked for fetched keys.
+    repaired: Vec<Key>,
+    /// The number of objects that are hidden from readers of the mapped file: eviction candidates, and evicted objects.
+    hidden: Cell<u64>,
+    evicted: u64,
+    /// Bytes of blocks whose values are large enough to be evicted.
+    large_bytes: u64,
+    /// Bytes of the blocks in `stored`.
+    stored_bytes: u64,
+    /// Bytes placed since the clock hands last moved.
+    placed_bytes: usize,
+    /// The number of pages that each clock hand has passed.
+    front_hand: u64,
+    back_hand: u64,
+    /// Values that were fetched from disk, but not loaded into the store.
+    fetch_cache: FetchCache,
+    in_flight: RefCell<InFlight>,
+    next_review: Time,
+    /// The progress of reloading evicted values after a start.
+    warming: Option<Walk>,
+    /// The stars that the server has recorded as complete.
+    complete_stars: BTreeSet<StarId>,
+}
+
+impl Tiering {
+    /// Counts a record of the value log as live.
+    fn add_live(&mut self, stored: Stored, key_bytes: usize) {
+        *self.live_bytes.entry(stored.spot.file).or_default() += stored.record_bytes(key_bytes) as u64;
+    }
+
+    /// Counts a record of the value log as garbage.
+    fn remove_live(&mut self, stored: Stored, key_bytes: usize) {
+        let live = self.live_bytes.entry(stored.spot.file).or_default();
+        *live = live.saturating_sub(stored.record_bytes(key_bytes) as u64);
+        if *live == 0 {
+            self.live_bytes.remove(&stored.spot.file);
+        }
+    }
+
+    fn live_bytes_of(&self, file: u32) -> u64 {
+        self.live_bytes.get(&file).copied().unwrap_or_default()
+    }
+
+    /// Records the disk copy of a value in memory.
+    fn add_copy(&mut self, block: Block, stored: Stored) {
+        self.stored.insert(block.at, stored);
+        self.stored_bytes += block.shape.total() as u64;
+    }
+
+    fn take_copy(&mut self, block: Block) -> Option<Stored> {
+        let stored = self.stored.remove(&block.at)?;
+        self.stored_bytes -= block.shape.total() as u64;
+        Some(stored)
+    }
+
+    /// Returns the bytes of large values that only the write-ahead log has on disk.
+    /// Snapshots must write them before the log can get shorter.
+    pub(super) fn unstored_bytes(&self) -> u64 {
+        self.large_bytes.saturating_sub(self.stored_bytes)
+    }
+
+    /// Returns the bytes of blocks whose values a snapshot references instead of containing them.
+    pub(super) fn large_bytes(&self) -> u64 {
+        self.large_bytes
+    }
+
+    fn has_disk_space(&self, bytes: usize) -> bool {
+        self.disk_free_bytes >= LOG_RESERVE_BYTES + bytes as u64
+    }
+
+    fn measure_disk(&mut self) {
+        self.disk_free_bytes = match &self.disk {
+            Disk::None => 0,
+            Disk::Files(files) => files.available_bytes(),
+            Disk::IoPool(io_pool) => io_pool.available_bytes(),
+        };
+    }
+
+    fn files(&self) -> Option<&ValueLog> {
+        match &self.disk {
+            Disk::None => None,
+            Disk::Files(files) => Some(files),
+            Disk::IoPool(io_pool) => Some(io_pool.files()),
+        }
+    }
+
+    /// Returns whether too many value writes are queued for the disk.
+    pub(super) fn is_behind(&self) -> bool {
+        matches!(&self.disk, Disk::IoPool(io_pool) if io_pool.is_behind())
+    }
+
+    fn submit(&self, job: Job) -> bool {
+        match (&self.disk, job) {
+            (Disk::IoPool(io_pool), job) => io_pool.submit(job),
+            (Disk::Files(files), Job::Write(spot, record)) => return files.write(spot, &record).is_ok(),
+            _ => return false,
+        }
+        true
+    }
+
+    /// Records that a block has moved to another offset.
+    pub(super) fn record_move(&mut self, from: usize, to: usize) {
+        if let Some(stored) = self.stored.remove(&from) {
+            self.stored.insert(to, stored);
+        }
+    }
+
+    /// Counts newly placed bytes, which set the pace of eviction.
+    pub(super) fn record_placed(&mut self, bytes: usize) {
+        self.placed_bytes += bytes;
+    }
+
+    /// Counts a newly published block as evictable, if its value is large enough.
+    pub(super) fn record_published(&mut self, block: Block) {
+        if block.shape.value_bytes() >= VALUE_BYTES_MIN {
+            self.large_bytes += block.shape.total() as u64;
+        }
+    }
+
+    pub(super) fn has_hidden(&self) -> bool {
+        self.hidden.get() > 0
+    }
+
+    pub(super) fn has_evicted(&self) -> bool {
+        self.evicted > 0
+    }
+}
+
+impl MappedStore {
+    /// Uses the value log during a replay, on this thread.
+    pub(super) fn attach_value_log(&mut self, files: &Arc<ValueLog>, options: &JournalOptions) {
+        self.tiering.cursor = Cursor::after(files.last()).with_file_bytes(options.segment_bytes);
+        self.tiering.disk = Disk::Files(Arc::clone(files));
+        self.tiering.measure_disk();
+    }
+
+    /// Hands reads and writes of the value log to the I/O threads, and starts the background work.
+    pub(super) fn start_background_io(&mut self, io_pool: IoPool, options: &JournalOptions) {
+        let tiering = &mut self.tiering;
+        tiering.cursor = Cursor::after(io_pool.files().last()).with_file_bytes(options.segment_bytes);
+        tiering.slack_bytes = options.slack_bytes;
+        tiering.disk = Disk::IoPool(io_pool);
+        tiering.measure_disk();
+        tiering.warming = tiering.has_evicted().then(Walk::default);
+        tiering.scrubber = Scrubber::new(Clock.now(), options);
+    }
+
+    /// Does the background work of one turn. Returns whether it was time for a review.
+    pub(super) fn maintain_values(&mut self, now: Time) -> bool {
+        self.evict_if_low();
+        self.warm_up();
+        self.compact();
+        self.scrub(now);
+        let is_due = now >= self.tiering.next_review;
+        if is_due {
+            self.tiering.next_review = now + REVIEW_EVERY;
+            self.tiering.faults.expire(now);
+            self.tiering.measure_disk();
+            for file in self.tiering.files().map(ValueLog::take_lost).unwrap_or_default() {
+                self.found_lost(file);
+            }
+            self.search_values();
+            if !self.tiering.search.is_pending() {
+                self.review_files(now);
+            }
+        }
+        is_due
+    }
+
+    /// Recounts the evictable bytes of a store that was reopened instead of rebuilt.
+    pub(super) fn count_large(&mut self) {
+        let sizes = self.keys.iter().flatten().filter_map(|key| {
+            let (_, slot, block) = self.find(&Key::new(key.as_str()))?;
+            let is_large = slot.has_object() && block.shape.value_bytes() >= VALUE_BYTES_MIN;
+            is_large.then_some(block.shape.total() as u64)
+        });
+        self.tiering.large_bytes = sizes.sum();
+    }
+
+    /// Returns whether values may be evicted. They may not while a restart would recover from the store file instead of the journal.
+    fn can_evict(&self) -> bool {
+        match self.tiering.disk {
+            Disk::None => false,
+            Disk::Files(_) => true,
+            Disk::IoPool(_) => self.recovers_from_journal(),
+        }
+    }
+
+    /// Returns the bytes that eviction could free.
+    pub(super) fn evictable_bytes(&self) -> u64 {
+        if self.can_evict() { self.tiering.large_bytes } else { 0 }
+    }
+
+    /// Adds an evicted object of a snapshot; the caller records its key. `is_missing`: its file is absent or too short.
+    pub(super) fn insert_evicted(
+        &mut self,
+        key: &Key,
+        (encoding, version): (Encoding, Version),
+        stored: Stored,
+        is_missing: bool,
+    ) -> Result<(), NoSpace> {
+        let block = self.new_stub(key, encoding)?;
+        self.fill_stub(block, key, version, stored, 0);
+        self.count_evicted(key, stored);
+        self.insert(key, Slot::new(key.hash(), block.at, false, true));
+        if is_missing {
+            self.tiering.faults.mark_damaged(key);
+        }
+        Ok(())
+    }
+
+    fn new_stub(&mut self, key: &Key, encoding: Encoding) -> Result<Block, NoSpace> {
+        if !self.has_entry_for(key) {
+            return Err(self.no_space(Stored::BYTES));
+        }
+        self.new_block(key, encoding, Stored::BYTES)
+    }
+
+    /// Counts an object that enters the store as a stub.
+    fn count_evicted(&mut self, key: &Key, stored: Stored) {
+        self.count_hidden();
+        self.tiering.add_live(stored, key.len());
+        self.tiering.search.add(key, stored);
+        self.tiering.evicted += 1;
+    }
+
+    /// Counts one more object that readers of the mapped file do not see.
+    fn count_hidden(&mut self) {
+        if !self.tiering.has_hidden() {
+            self.set_complete_flags(false);
+        }
+        self.tiering.hidden.update(|hidden| hidden + 1);
+    }
+
+    fn fill_stub(&self, block: Block, key: &Key, version: Version, stored: Stored, flags: u8) {
+        self.memory.write(block.value_at(), &stored.to_bytes());
+        block.seal(&self.memory, version, key.hash(), 0);
+        block.mark(&self.memory, EVICTED | flags);
+    }
+
+    /// Returns the disk location that a stub holds.
+    pub(super) fn location_of(&self, block: Block) -> Stored {
+        Stored::from_bytes(self.value_of(block)).expect("a stub holds a disk location")
+    }
+
+    /// Starts to fetch a key's value if it is evicted. Returns the bytes that are missing, or 0 if the value is available.
+    ///
+    /// A client's read also unhides an eviction candidate. This implements [`star_core::store::Store::missing_bytes`].
+    pub(super) fn fetch_if_evicted(&self, key: &Key, by_client: bool) -> usize {
+        if !self.tiering.has_hidden() {
+            return 0;
+        }
+        let Some((position, _, block)) = self.find(key).filter(|(.., block)| block.is_hidden()) else { return 0 };
+        if !block.is_evicted() {
+            if by_client {
+                self.unhide(position, block);
+            }
+            return 0;
+        }
+        let (stored, version) = (self.location_of(block), block.version(&self.memory));
+        if self.tiering.faults.of(key).is_none() {
+            if self.tiering.fetch_cache.get(key, version).is_some() {
+                return 0;
+            }
+            self.read_value(key, block, stored, if by_client { Purpose::Client } else { Purpose::Server });
+        }
+        (stored.value_bytes as usize).max(1)
+    }
+
+    /// Makes an eviction candidate visible again, so that the back hand skips it.
+    fn unhide(&self, position: Position, block: Block) {
+        let hash = xxh3_64(self.key_of(block));
+        block.mark(&self.memory, 0);
+        Index::replace(&*self.memory, position, Slot::new(hash, block.at, true, block.is_changing()));
+        self.tiering.hidden.update(|hidden| hidden - 1);
+    }
+
+    /// Returns an object that is hidden from readers of the mapped file. An evicted value must have been fetched.
+    pub(super) fn hidden_object(&self, key: &Key, block: Block) -> Object<'_> {
+        let version = block.version(&self.memory);
+        let value = if block.is_evicted() {
+            self.tiering
+                .fetch_cache
+                .get(key, version)
+                .expect("a value is used only after it was fetched: see `missing_bytes`")
+        } else {
+            self.value_of(block)
+        };
+        Object { value, encoding: block.told_encoding(), version }
+    }
+
+    pub(super) fn summary_of(&self, key: &Key, slot: Slot, block: Block) -> Option<Summary> {
+        if block.is_evicted() {
+            let Stored { value_bytes, digest, .. } = self.location_of(block);
+            return Some(Summary { version: block.version(&self.memory), value_bytes: value_bytes as usize, digest });
+        }
+        let object = self.object_at(key, slot, block)?;
+        Some(Summary { version: object.version, value_bytes: object.value.len(), digest: object.digest() })
+    }
+
+    /// Updates the accounting for an object that is being replaced or removed.
+    pub(super) fn forget_value(&mut self, key: &Key, block: Block) {
+        if block.is_evicted() {
+            self.tiering.evicted -= 1;
+            self.tiering.remove_live(self.location_of(block), key.len());
+            self.tiering.faults.clear(key);
+            self.tiering.fetch_cache.remove(key);
+        } else if block.shape.value_bytes() >= VALUE_BYTES_MIN {
+            self.tiering.large_bytes = self.tiering.large_bytes.saturating_sub(block.shape.total() as u64);
+            self.forget_copy(block);
+        }
+        if block.is_hidden() {
+            self.tiering.hidden.update(|hidden| hidden - 1);
+        }
+    }
+
+    /// Unhides all objects, so that a restart can recover from the store file. Returns false if any value is evicted.
+    pub(super) fn try_unhide_all(&mut self) -> bool {
+        if self.tiering.has_evicted() {
+            warn!(
+                "the cluster has a server without a journal, but this server has evicted values, so it still relies on its own journal. \
+                 Set [journal] sync = \"always\" on the other server"
+            );
+            return false;
+        }
+        if self.tiering.has_hidden() {
+            let keys: Vec<CompactString> = self.keys.iter().flatten().cloned().collect();
+            for key in &keys {
+                self.fetch_if_evicted(&Key::new(key.as_str()), true);
+            }
+        }
+        self.set_complete_flags(true);
+        true
+    }
+
+    /// Writes a star's progress record. While objects are hidden, the file's `whole` flag stays off: a program without journal
+    /// support must not treat the file as complete.
+    pub(super) fn write_progress_record(&mut self, star: StarId, note: &Note) {
+        if note.whole {
+            self.tiering.complete_stars.insert(star);
+        } else {
+            self.tiering.complete_stars.remove(&star);
+        }
+        let whole = note.whole && !self.tiering.has_hidden();
+        Notes::new(&self.memory, &self.geometry).write(star, &Note { whole, ..*note });
+    }
+
+    /// Returns what the server recorded of a star. The file's own flag is off while values are hidden.
+    pub(super) fn read_progress_record(&self, star: StarId) -> Option<Note> {
+        let note = Notes::new(&self.memory, &self.geometry).read(star)?;
+        Some(Note { whole: note.whole || self.tiering.complete_stars.contains(&star), ..note })
+    }
+
+    /// Sets the flag in the file for all stars that the server recorded as complete, also in an earlier incarnation.
+    fn set_complete_flags(&mut self, is_complete: bool) {
+        for star in (0..self.geometry.stars).map(StarId) {
+            if let Some(note) = self.read_progress_record(star).filter(|note| note.whole) {
+                self.tiering.complete_stars.insert(star);
+                Notes::new(&self.memory, &self.geometry).write(star, &Note { whole: is_complete, ..note });
+            }
+        }
+    }
+}
