@@ -2,17 +2,12 @@
 
 mod common;
 
-use std::{
-    fs,
-    os::unix::fs::PermissionsExt,
-    path::Path,
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 
-use common::{STARS, allow, mix, options, set, value};
+use common::{STARS, allow, kill_after, mix, options, set, value};
 use star_core::{Key, StarId, config::GroupAccess, store::Store};
 use star_objstore::{Answer, AtPath, MappedStore, OpenError, Options, Reader};
+use star_test_support::child_process;
 
 const CAPACITY: u64 = 1 << 20;
 
@@ -175,10 +170,12 @@ fn what_killed_servers_left_of_new_stores_is_removed_and_nothing_else() {
     assert_eq!(left(), kept[..3]);
 }
 
-/// Not a test by itself: the server that is killed while it makes its store.
+/// Child process: the server that is killed while it makes its store.
 #[test]
+#[ignore = "child process"]
 fn making_process() {
-    let Some(path) = std::env::var_os("STAR_TEST_MAKE") else { return };
+    let path = std::env::var_os("STAR_TEST_MAKE").expect("the parent test sets this variable");
+    eprintln!("started");
     loop {
         drop(MappedStore::create(&options(path.as_ref(), 64 << 20)).unwrap());
     }
@@ -189,16 +186,8 @@ fn a_server_killed_while_it_makes_its_store_leaves_nothing() {
     let directory = tempfile::tempdir_in("/dev/shm").unwrap();
     let path = directory.path().join("store");
     for round in 0..30 {
-        let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["making_process", "--exact"])
-            .env("STAR_TEST_MAKE", &path)
-            .stdout(Stdio::null())
-            .spawn()
-            .unwrap();
-        #[allow(clippy::disallowed_methods, reason = "the kill is to fall anywhere")]
-        std::thread::sleep(Duration::from_micros(2000 + mix(round) % 50_000));
-        child.kill().unwrap();
-        child.wait().unwrap();
+        let delay = Duration::from_micros(mix(round) % 50_000);
+        kill_after(child_process("making_process").env("STAR_TEST_MAKE", &path), delay);
         let files = fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
         // For an instant a new file that takes another one's place has a name of its own, which the next start clears.
         let _ = MappedStore::open(&options(&path, 64 << 20));

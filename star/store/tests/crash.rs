@@ -6,7 +6,7 @@ use std::{
     collections::BTreeMap,
     io::{BufRead, BufReader},
     path::Path,
-    process::{Command, Stdio},
+    process::Stdio,
 };
 
 use common::{STARS, allow, delete, mix, options, set, value};
@@ -15,6 +15,7 @@ use star_core::{
     store::{Encoding, Store},
 };
 use star_objstore::{Answer, MappedStore, Options, Reader};
+use star_test_support::child_process;
 
 const KEYS: u64 = 300;
 const ROUNDS: u64 = 100;
@@ -62,10 +63,11 @@ fn store_options(path: &Path) -> Options {
     Options { entries_max: Some(400), ..options(path, 32 << 20) }
 }
 
-/// Not a test by itself: the server that is killed.
+/// Child process: the server that is killed.
 #[test]
+#[ignore = "child process"]
 fn writer_process() {
-    let Some(path) = std::env::var_os("STAR_TEST_WRITE") else { return };
+    let path = std::env::var_os("STAR_TEST_WRITE").expect("the parent test sets this variable");
     let mut number: u64 = std::env::var("STAR_TEST_FROM").unwrap().parse().unwrap();
     let (mut store, _) = MappedStore::open(&store_options(path.as_ref())).unwrap();
     allow(&mut store);
@@ -81,8 +83,7 @@ fn writer_process() {
 /// Runs the child from `first` on, kills it at a moment that `seed` decides, and returns the last operation that it
 /// said was done.
 fn run_and_kill(path: &Path, first: u64, seed: u64) -> u64 {
-    let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["writer_process", "--exact", "--nocapture"])
+    let mut child = child_process("writer_process")
         .env("STAR_TEST_WRITE", path)
         .env("STAR_TEST_FROM", first.to_string())
         .stdout(Stdio::null())

@@ -12,6 +12,7 @@ use std::{
 use common::{allow, options, set};
 use star_core::{Key, config::GroupAccess};
 use star_objstore::{Answer, Claim, MappedStore, OpenError, Options, Reader};
+use star_test_support::child_args;
 use tempfile::TempDir;
 
 const ALICE: u32 = 1001;
@@ -36,10 +37,11 @@ fn leave_store(options: &Options, value: &str) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Not a test by itself: what another user does.
+/// Child process: what another user does.
 #[test]
+#[ignore = "child process"]
 fn another_user() {
-    let Some(path) = std::env::var_os("STAR_TEST_STORE").map(PathBuf::from) else { return };
+    let path = std::env::var_os("STAR_TEST_STORE").map(PathBuf::from).expect("the parent test sets this variable");
     let options = options(&path, MIB);
     let result = match std::env::var("STAR_TEST_PART").unwrap().as_str() {
         "read" => read(&path),
@@ -60,19 +62,19 @@ struct Machine {
 }
 
 impl Machine {
-    /// None where this process may not become other users.
-    fn new() -> Option<Self> {
+    /// Fails unless this process can switch to other users.
+    fn new() -> Self {
         let status = Command::new("setpriv").args(["--reuid", "1001", "--clear-groups", "true"]).status();
-        if !status.is_ok_and(|status| status.success()) {
-            println!("SKIPPED: only root can run parts of this test as other users, with setpriv");
-            return None;
-        }
+        assert!(
+            status.is_ok_and(|status| status.success()),
+            "this test needs root and setpriv; use --skip as_other_users without them"
+        );
         let directory = tempfile::tempdir().unwrap();
         fs::set_permissions(directory.path(), Permissions::from_mode(0o1777)).unwrap();
         let program = directory.path().join("program");
         // Not by this process: what other tests start would have the program open for writing, and nobody could run it.
         assert!(Command::new("cp").arg(std::env::current_exe().unwrap()).arg(&program).status().unwrap().success());
-        Some(Self { directory, program })
+        Self { directory, program }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -94,7 +96,7 @@ impl Machine {
         let output = Command::new("setpriv")
             .args(["--reuid", &user, "--regid", &group, "--clear-groups"])
             .arg(&self.program)
-            .args(["another_user", "--exact", "--nocapture"])
+            .args(child_args("another_user"))
             .envs([("STAR_TEST_PART", part.as_ref()), ("STAR_TEST_STORE", store.as_os_str())])
             .output()
             .unwrap();
@@ -109,8 +111,8 @@ fn permit(path: &Path, mode: u32) {
 }
 
 #[test]
-fn a_forged_store_is_not_read_from() {
-    let Some(machine) = Machine::new() else { return };
+fn a_forged_store_is_not_read_from_as_other_users() {
+    let machine = Machine::new();
     let store = machine.path("star/test/a");
     assert_eq!(machine.run(ALICE, ALICE, "serve", &store), "serves");
     for (mode, part) in [(0o644, "read"), (0o666, "read"), (0o666, "claim")] {
@@ -126,8 +128,8 @@ fn a_forged_store_is_not_read_from() {
 }
 
 #[test]
-fn a_pipe_in_the_place_of_a_store_keeps_nobody_waiting() {
-    let Some(machine) = Machine::new() else { return };
+fn a_pipe_in_the_place_of_a_store_keeps_nobody_waiting_as_other_users() {
+    let machine = Machine::new();
     let pipe = machine.path("pipe");
     assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
     permit(&pipe, 0o644);
@@ -137,8 +139,8 @@ fn a_pipe_in_the_place_of_a_store_keeps_nobody_waiting() {
 }
 
 #[test]
-fn the_stores_of_root_and_of_a_group_with_access_are_read_from() {
-    let Some(machine) = Machine::new() else { return };
+fn the_stores_of_root_and_of_a_group_with_access_are_read_from_as_other_users() {
+    let machine = Machine::new();
     let of_root = machine.path("root/test/a");
     leave_store(&options(&of_root, MIB), "of root").unwrap();
     permit(&of_root, 0o644);
@@ -154,8 +156,8 @@ fn the_stores_of_root_and_of_a_group_with_access_are_read_from() {
 
 /// Volumes of containers are often so. Another user can put a file there, but no forged one of the same owner.
 #[test]
-fn a_store_in_a_directory_that_every_user_may_write_is_read_from() {
-    let Some(machine) = Machine::new() else { return };
+fn a_store_in_a_directory_that_every_user_may_write_is_read_from_as_other_users() {
+    let machine = Machine::new();
     let store = machine.path("root/test/a");
     leave_store(&options(&store, MIB), "of root").unwrap();
     permit(&store, 0o644);
@@ -164,8 +166,8 @@ fn a_store_in_a_directory_that_every_user_may_write_is_read_from() {
 }
 
 #[test]
-fn a_server_leaves_the_directory_of_another_user_alone() {
-    let Some(machine) = Machine::new() else { return };
+fn a_server_leaves_the_directory_of_another_user_alone_as_other_users() {
+    let machine = Machine::new();
     let directory = machine.directory("star", ALICE, 0o777);
     let refusal = machine.run(BOB, BOB, "serve", &directory.join("test/a"));
     assert!(refusal.contains(&format!("{} belongs to user 1001", directory.display())), "{refusal}");
@@ -173,8 +175,8 @@ fn a_server_leaves_the_directory_of_another_user_alone() {
 }
 
 #[test]
-fn a_server_of_root_serves_in_the_directory_of_a_user_but_nothing_that_the_user_planted() {
-    let Some(machine) = Machine::new() else { return };
+fn a_server_of_root_serves_in_the_directory_of_a_user_but_nothing_that_the_user_planted_as_other_users() {
+    let machine = Machine::new();
     let directory = machine.directory("star", ALICE, 0o755);
     let own = options(&directory.join("test/own"), MIB);
     assert_eq!(machine.run(0, 0, "serve", &own.path), "serves");

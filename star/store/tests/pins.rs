@@ -6,7 +6,7 @@ use std::{
     collections::VecDeque,
     io::{BufRead, BufReader},
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Child, Stdio},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -16,6 +16,7 @@ use std::{
 use common::{allow, mix, options, set, value};
 use star_core::{Key, store::Store};
 use star_objstore::{MappedStore, Options, Pinned, Reader, Ref};
+use star_test_support::child_process;
 
 const KEYS: usize = 48;
 const HELD_MAX: usize = 20;
@@ -116,10 +117,11 @@ fn what_threads_hold_never_changes() {
     empties(&mut store, &keys);
 }
 
-/// Not a test by itself: the reader that is killed.
+/// Child process: the reader that is killed.
 #[test]
+#[ignore = "child process"]
 fn holding_process() {
-    let Some(path) = std::env::var_os("STAR_TEST_HOLD") else { return };
+    let path = std::env::var_os("STAR_TEST_HOLD").expect("the parent test sets this variable");
     let mut holding = Holding::new(path.as_ref(), std::process::id().into());
     loop {
         holding.look();
@@ -130,8 +132,7 @@ fn holding_process() {
 }
 
 fn spawn(path: &Path) -> Child {
-    Command::new(std::env::current_exe().unwrap())
-        .args(["holding_process", "--exact", "--nocapture"])
+    child_process("holding_process")
         .env("STAR_TEST_HOLD", path)
         .stdout(Stdio::null())
         .stderr(Stdio::piped())

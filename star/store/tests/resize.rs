@@ -2,15 +2,9 @@
 
 mod common;
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    path::Path,
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::{collections::BTreeMap, fs, path::Path, process::Command, time::Duration};
 
-use common::{STARS, mix, options, set, value};
+use common::{STARS, kill_after, mix, options, set, value};
 use star_core::{
     Incarnation, Key, StarId, Version,
     config::GroupAccess,
@@ -19,6 +13,7 @@ use star_core::{
     store::{Encoding, Store},
 };
 use star_objstore::{Answer, MappedStore, OpenError, Options, Reader, StoreFile};
+use star_test_support::{child_args, child_process};
 
 const OBJECTS: u64 = 2000;
 const MIB: u64 = 1 << 20;
@@ -130,10 +125,11 @@ fn a_size_that_holds_too_little_is_not_taken() {
     assert_eq!(files(directory.path()), ["store"]);
 }
 
-/// Not a test by itself: runs on a memory file system of 48 MiB.
+/// Child process: runs on a memory file system of 48 MiB.
 #[test]
+#[ignore = "child process"]
 fn small_file_system() {
-    let Some(directory) = std::env::var_os("STAR_TEST_SMALL") else { return };
+    let directory = std::env::var_os("STAR_TEST_SMALL").expect("the parent test sets this variable");
     let path = Path::new(&directory).join("store");
     let first = options(&path, 30 * MIB);
     let wanted = filled(&first);
@@ -151,24 +147,26 @@ fn small_file_system() {
 }
 
 #[test]
-fn a_file_system_without_room_for_both_files_keeps_the_old_one() {
+fn a_resize_without_space_for_both_files_keeps_the_old_one_on_a_small_disk() {
     let directory = tempfile::tempdir().unwrap();
-    let script =
-        r#"mount -t tmpfs -o size=48m none "$STAR_TEST_SMALL" && exec "$0" small_file_system --exact --nocapture"#;
-    let mut command = Command::new("unshare");
-    command.args(["--user", "--map-root-user", "--mount"]);
-    if !command.arg("true").status().is_ok_and(|status| status.success()) {
-        return println!("this machine gives nobody a file system of their own: not tested");
-    }
-    let mut command = Command::new("unshare");
-    command.args(["--user", "--map-root-user", "--mount", "sh", "-c", script]).arg(std::env::current_exe().unwrap());
-    assert!(command.env("STAR_TEST_SMALL", directory.path()).status().unwrap().success());
+    let script = r#"mount -t tmpfs -o size=48m none "$STAR_TEST_SMALL" && exec "$0" "$@""#;
+    let output = Command::new("unshare")
+        .args(["--user", "--map-root-user", "--mount", "sh", "-c", script])
+        .arg(std::env::current_exe().unwrap())
+        .args(child_args("small_file_system"))
+        .env("STAR_TEST_SMALL", directory.path())
+        .output()
+        .expect("this test needs unshare");
+    let has_passed = output.status.success() && String::from_utf8_lossy(&output.stdout).contains(" 1 passed");
+    assert!(has_passed, "the child failed, or user namespaces are unavailable: {output:?}");
 }
 
-/// Not a test by itself: the server that is killed while its store gets another size.
+/// Child process: the server that is killed while its store gets another size.
 #[test]
+#[ignore = "child process"]
 fn resizing_process() {
-    let Some(path) = std::env::var_os("STAR_TEST_RESIZE") else { return };
+    let path = std::env::var_os("STAR_TEST_RESIZE").expect("the parent test sets this variable");
+    eprintln!("started");
     for round in 0.. {
         let capacity_bytes = if round % 2 == 0 { 48 * MIB } else { 40 * MIB };
         let (_, recovered) = MappedStore::open(&options(path.as_ref(), capacity_bytes)).unwrap();
@@ -183,16 +181,8 @@ fn a_server_killed_at_any_moment_leaves_the_old_store_or_the_new_one() {
     let wanted = filled(&options(&path, 32 * MIB));
     let mut sizes = BTreeMap::new();
     for round in 0..40 {
-        let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["resizing_process", "--exact", "--nocapture"])
-            .env("STAR_TEST_RESIZE", &path)
-            .stdout(Stdio::null())
-            .spawn()
-            .unwrap();
-        #[allow(clippy::disallowed_methods, reason = "the kill is to fall anywhere")]
-        std::thread::sleep(Duration::from_micros(2000 + mix(round) % 150_000));
-        child.kill().unwrap();
-        child.wait().unwrap();
+        let delay = Duration::from_micros(mix(round) % 150_000);
+        kill_after(child_process("resizing_process").env("STAR_TEST_RESIZE", &path), delay);
         let capacity_bytes = StoreFile::open(&path).unwrap().stat().capacity_bytes;
         *sizes.entry(capacity_bytes / MIB).or_insert(0) += 1;
         let (store, recovered) = MappedStore::open(&options(&path, capacity_bytes)).unwrap();

@@ -5,7 +5,7 @@ mod common;
 use std::{
     io::{BufRead, BufReader, Write},
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Child, Stdio},
     time::Duration,
 };
 
@@ -16,6 +16,7 @@ use star_core::{
     store::{Encoding, Place, Store},
 };
 use star_objstore::{Answer, Claim, MappedStore, Options, ROOM_BYTES_MIN, Reader, Room, RoomError};
+use star_test_support::child_process;
 
 const CAPACITY_BYTES: u64 = 8 << 20;
 const KILLS: u64 = 200;
@@ -343,10 +344,11 @@ fn as_many_rooms_as_there_are_locks() {
     drop((all, store));
 }
 
-/// Not a test by itself: the producer that is killed. Says which lock it has, is told of its room, and writes there.
+/// Child process: the producer that is killed. Says which lock it has, is told of its room, and writes there.
 #[test]
+#[ignore = "child process"]
 fn producing_process() {
-    let Some(path) = std::env::var_os("STAR_TEST_PRODUCE") else { return };
+    let path = std::env::var_os("STAR_TEST_PRODUCE").expect("the parent test sets this variable");
     let claim = Claim::take(path).unwrap();
     eprintln!("{}", claim.lock());
     let mut line = String::new();
@@ -362,8 +364,7 @@ fn producing_process() {
 }
 
 fn spawn(path: &Path) -> Child {
-    Command::new(std::env::current_exe().unwrap())
-        .args(["producing_process", "--exact", "--nocapture"])
+    child_process("producing_process")
         .env("STAR_TEST_PRODUCE", path)
         .stdin(Stdio::piped())
         .stdout(Stdio::null())

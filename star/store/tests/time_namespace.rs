@@ -7,33 +7,35 @@ use std::{path::Path, process::Command, time::Duration};
 use common::{allow, options, set};
 use star_core::{Clock, Key, Time, store::Store};
 use star_objstore::{Answer, MappedStore, Reader, Reason};
+use star_test_support::child_args;
 
-/// Not a test by itself: what a process in a container does.
+/// Child process: what a process in a container does.
 #[test]
+#[ignore = "child process"]
 fn a_shifted_reader() {
-    let Some(path) = std::env::var_os("STAR_TEST_STORE") else { return };
+    let path = std::env::var_os("STAR_TEST_STORE").expect("the parent test sets this variable");
     let answer = Reader::open(Path::new(&path)).expect("a store").get(&Key::new("key"), &mut Vec::new());
     println!("\nRESULT {answer:?}");
 }
 
-/// What a reader answers whose clock is ahead by so many seconds; None where this process may not shift clocks.
-fn read(path: &Path, ahead: i64) -> Option<String> {
-    let unshare = |arguments: &[&str]| {
-        let shifted = ["--time", "--boottime", &ahead.to_string(), "--fork"];
-        Command::new("unshare").args(shifted).args(arguments).env("STAR_TEST_STORE", path).output().ok()
-    };
-    if !unshare(&["true"])?.status.success() {
-        return None;
-    }
-    let program = std::env::current_exe().unwrap();
-    let output = unshare(&[program.to_str().unwrap(), "a_shifted_reader", "--exact", "--nocapture"])?;
+/// Returns the answer of a reader whose clock is `ahead` seconds ahead.
+fn read(path: &Path, ahead: i64) -> String {
+    let output = Command::new("unshare")
+        .args(["--time", "--boottime", &ahead.to_string(), "--fork"])
+        .arg(std::env::current_exe().unwrap())
+        .args(child_args("a_shifted_reader"))
+        .env("STAR_TEST_STORE", path)
+        .output()
+        .expect("this test needs unshare");
     let text = String::from_utf8_lossy(&output.stdout);
     let result = text.lines().find_map(|line| line.strip_prefix("RESULT "));
-    Some(result.unwrap_or_else(|| panic!("{output:?}")).to_owned())
+    result
+        .unwrap_or_else(|| panic!("the reader failed, or this user cannot create a time namespace: {output:?}"))
+        .to_owned()
 }
 
 #[test]
-fn a_lease_means_the_same_to_readers_with_shifted_clocks() {
+fn a_lease_means_the_same_to_readers_in_a_time_namespace() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("store");
     let mut store = MappedStore::create(&options(&path, 1 << 20)).unwrap();
@@ -43,10 +45,7 @@ fn a_lease_means_the_same_to_readers_with_shifted_clocks() {
     for (lease, is_found) in [(Clock.now() + minute, true), (Time(Clock.now().0 - 1), false)] {
         store.set_lease(lease);
         for ahead in [0, -100, 100] {
-            let Some(answer) = read(&path, ahead) else {
-                println!("SKIPPED: only root can run a part of this test in a time namespace, with unshare");
-                return;
-            };
+            let answer = read(&path, ahead);
             let no_lease = format!("{:?}", Answer::Ask(Reason::NoLease));
             let is_right = if is_found { answer.starts_with("Found") } else { answer == no_lease };
             assert!(is_right, "{ahead} s ahead: {answer}");

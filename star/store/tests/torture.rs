@@ -4,13 +4,14 @@ mod common;
 
 use std::{
     io::{BufRead, BufReader, Write},
-    process::{Command, Stdio},
+    process::Stdio,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use common::{allow, delete, mix, options, set, value};
 use star_core::{Key, Version, store::Store};
 use star_objstore::{Answer, MappedStore, Reader};
+use star_test_support::child_process;
 
 const KEYS: usize = 64;
 /// Keys from here on are also deleted.
@@ -110,10 +111,11 @@ fn threads_see_whole_values_that_never_go_back() {
     });
 }
 
-/// Not a test by itself: what the test below runs in a process of its own.
+/// Child process: what the test below runs in a process of its own.
 #[test]
+#[ignore = "child process"]
 fn reader_process() {
-    let Some(path) = std::env::var_os("STAR_TEST_READ") else { return };
+    let path = std::env::var_os("STAR_TEST_READ").expect("the parent test sets this variable");
     let mut watch = Watch::new(path.as_ref());
     eprintln!("ready");
     let mut number = 0;
@@ -138,8 +140,7 @@ fn another_process_sees_whole_values_that_never_go_back() {
     (1..=1000).for_each(|number| {
         write(&mut store, &keys, number);
     });
-    let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["reader_process", "--exact", "--nocapture"])
+    let mut child = child_process("reader_process")
         .env("STAR_TEST_READ", &path)
         .stdout(Stdio::null())
         .stderr(Stdio::piped())

@@ -1,7 +1,13 @@
 //! What the tests share: options, and values that say what they must be.
 #![allow(dead_code, reason = "each test uses its part")]
 
-use std::path::Path;
+use std::{
+    io::{BufRead, BufReader},
+    os::unix::process::ExitStatusExt,
+    path::Path,
+    process::{Command, Stdio},
+    time::Duration,
+};
 
 use star_core::{
     Incarnation, Key, StarId, Time, Version,
@@ -70,4 +76,17 @@ pub(crate) fn delete(store: &mut impl Store, key: &Key) {
         store.mark_dirty(key).unwrap();
         store.remove(key, false);
     }
+}
+
+/// Starts a child process, waits until it prints `started` to stderr, and kills it after `delay`. Fails if it exits by itself.
+pub(crate) fn kill_after(child: &mut Command, delay: Duration) {
+    let mut child = child.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+    let first = lines.next();
+    #[allow(clippy::disallowed_methods, reason = "the kill must hit an arbitrary moment")]
+    std::thread::sleep(delay);
+    child.kill().unwrap();
+    let (status, rest) = (child.wait().unwrap(), lines.collect::<Vec<_>>());
+    assert_eq!(first.as_deref(), Some("started"), "the child did not start its work: {rest:?}");
+    assert_eq!(status.signal(), Some(libc::SIGKILL), "the child ended by itself: {rest:?}");
 }
