@@ -67,7 +67,7 @@ impl Machine {
         let status = Command::new("setpriv").args(["--reuid", "1001", "--clear-groups", "true"]).status();
         assert!(
             status.is_ok_and(|status| status.success()),
-            "this test needs root and setpriv; use --skip as_other_users without them"
+            "this test needs root and setpriv; use --skip as_another_user without them"
         );
         let directory = tempfile::tempdir().unwrap();
         fs::set_permissions(directory.path(), Permissions::from_mode(0o1777)).unwrap();
@@ -111,7 +111,7 @@ fn permit(path: &Path, mode: u32) {
 }
 
 #[test]
-fn a_forged_store_is_not_read_from_as_other_users() {
+fn a_forged_store_is_not_read_from_as_another_user() {
     let machine = Machine::new();
     let store = machine.path("star/test/a");
     assert_eq!(machine.run(ALICE, ALICE, "serve", &store), "serves");
@@ -128,7 +128,7 @@ fn a_forged_store_is_not_read_from_as_other_users() {
 }
 
 #[test]
-fn a_pipe_in_the_place_of_a_store_keeps_nobody_waiting_as_other_users() {
+fn a_pipe_in_the_place_of_a_store_keeps_nobody_waiting_as_another_user() {
     let machine = Machine::new();
     let pipe = machine.path("pipe");
     assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
@@ -139,7 +139,7 @@ fn a_pipe_in_the_place_of_a_store_keeps_nobody_waiting_as_other_users() {
 }
 
 #[test]
-fn the_stores_of_root_and_of_a_group_with_access_are_read_from_as_other_users() {
+fn the_stores_of_root_and_of_a_group_with_access_are_read_from_as_another_user() {
     let machine = Machine::new();
     let of_root = machine.path("root/test/a");
     leave_store(&options(&of_root, MIB), "of root").unwrap();
@@ -156,7 +156,7 @@ fn the_stores_of_root_and_of_a_group_with_access_are_read_from_as_other_users() 
 
 /// Volumes of containers are often so. Another user can put a file there, but no forged one of the same owner.
 #[test]
-fn a_store_in_a_directory_that_every_user_may_write_is_read_from_as_other_users() {
+fn a_store_in_a_directory_that_every_user_may_write_is_read_from_as_another_user() {
     let machine = Machine::new();
     let store = machine.path("root/test/a");
     leave_store(&options(&store, MIB), "of root").unwrap();
@@ -166,7 +166,7 @@ fn a_store_in_a_directory_that_every_user_may_write_is_read_from_as_other_users(
 }
 
 #[test]
-fn a_server_leaves_the_directory_of_another_user_alone_as_other_users() {
+fn a_server_leaves_the_directory_of_another_user_alone_as_another_user() {
     let machine = Machine::new();
     let directory = machine.directory("star", ALICE, 0o777);
     let refusal = machine.run(BOB, BOB, "serve", &directory.join("test/a"));
@@ -175,7 +175,7 @@ fn a_server_leaves_the_directory_of_another_user_alone_as_other_users() {
 }
 
 #[test]
-fn a_server_of_root_serves_in_the_directory_of_a_user_but_nothing_that_the_user_planted_as_other_users() {
+fn a_server_of_root_serves_in_the_directory_of_a_user_but_nothing_that_the_user_planted_as_another_user() {
     let machine = Machine::new();
     let directory = machine.directory("star", ALICE, 0o755);
     let own = options(&directory.join("test/own"), MIB);
