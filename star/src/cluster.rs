@@ -31,28 +31,30 @@ const STORE_BYTES: u64 = 512 << 20;
 const STARS: u16 = 8;
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Why a local cluster could not be started.
+/// The error of starting a [`StarCluster`], or one of its servers.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalError {
-    /// A server could not be started, or more of them than can be.
+    /// A server failed to start, or the request to start it was invalid.
     #[error(transparent)]
     Start(#[from] ClusterError),
-    /// The servers do not fit together.
+    /// The list of servers is not a valid topology.
     #[error(transparent)]
     Topology(#[from] TopologyError),
-    /// There is no port to listen on.
+    /// A server cannot listen on a port.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The servers started, but cannot be used.
-    #[error("the servers started, but {0} does not serve after {READY_WITHIN:?}; its log says why")]
+    /// The named server started, but was not ready within 20 s.
+    #[error("server {0} started, but is not ready after {READY_WITHIN:?}; see its log for the cause")]
     NotServing(String),
-    /// There is no room for their files.
-    #[error("no directory for the servers' stores: {0}")]
+    /// An I/O error occurred, usually while creating the temporary directory.
+    #[error("cannot create a directory for the servers' stores: {0}")]
     Directory(#[from] std::io::Error),
 }
 
-/// Servers in this process, each on threads and a port of its own; the first 5, 3 or 1 keep the control plane. They stop,
-/// and their files go away, when this is dropped.
+/// A temporary cluster inside this process, for tests and examples.
+///
+/// Each server has its own threads, a loopback port and a store of 512 MiB, but no journal (write-ahead log). The first 5, 3 or 1 servers
+/// run the control plane. Dropping the cluster stops the servers and deletes their data.
 #[derive(Debug)]
 pub struct StarCluster {
     manager: ClusterManager<StarServer>,
@@ -69,12 +71,12 @@ impl Running for StarServer {
 }
 
 impl StarCluster {
-    /// Starts `count` servers named a, b, c … on free ports, and waits until they serve.
+    /// Starts `count` servers (at least one) named a, b, c … on free ports, and waits until they are ready. Each holds all objects.
     pub async fn start_local(count: usize) -> Result<Self, LocalError> {
         Self::start(count, None).await
     }
 
-    /// The same with so many members of each star, when there are as many servers: no server serves every star then.
+    /// Starts `count` servers with `replicas` replicas of each star (shard), at most `count`, and waits until they are ready.
     pub async fn start_local_spread(count: usize, replicas: usize) -> Result<Self, LocalError> {
         Self::start(count, Some(replicas)).await
     }
@@ -122,18 +124,18 @@ impl StarCluster {
         Ok(())
     }
 
-    /// A client of the cluster.
+    /// Connects a client with default options to the running servers.
     pub async fn connect(&self) -> Result<StarClient, ClientError> {
         let addrs: Vec<String> = self.servers().map(|server| server.addr().to_owned()).collect();
         StarClient::connect(&addrs, Options::default()).await
     }
 
-    /// The servers that run.
+    /// Returns the running servers.
     pub fn servers(&self) -> impl Iterator<Item = &StarServer> {
         self.manager.running().map(|(_, server)| server)
     }
 
-    /// Starts a server that was stopped, at its old address and without what it held, and waits until it serves again.
+    /// Restarts a stopped server at its old address with an empty store, and waits until the cluster is ready.
     pub async fn start_again(&mut self, name: &str) -> Result<(), LocalError> {
         let servers = self.manager.topology().servers().cloned().collect::<Vec<_>>();
         let (directory, replicas) = (self.directory.clone(), self.replicas);
@@ -145,7 +147,7 @@ impl StarCluster {
         self.ready().await
     }
 
-    /// Stops one server, in good order; false if none of this name runs.
+    /// Stops a server gracefully, and blocks until it has stopped. Returns `false` if no running server has this name.
     pub fn stop_server(&mut self, name: &str) -> bool {
         self.manager.take(Some(name)).map(StarServer::stop).is_some()
     }

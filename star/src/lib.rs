@@ -1,10 +1,21 @@
-//! Star replication: an object store in which any server takes a SET, one leader per star assigns versions, and any
-//! server answers a GET, with every history linearizable.
+//! Star is a replicated, linearizable object store. Every server accepts writes and serves reads locally.
 //!
-//! * [`StarClient`] (and [`BlockingClient`]): set, get, delete, compare-and-set, list, create and seal,
-//!   subscribe.
-//! * [`StarServer`]: one server; [`StarCluster`]: several on this machine.
-//! * [`protocol`]: the protocol as pure code, driven by the server and by the simulator.
+//! Keys are spread over *stars*: shards with their own replicas and a leader that assigns versions.
+//!
+//! * [`StarClient`] and [`BlockingClient`] read, write, list and watch objects. A program that needs only a client can depend on the
+//!   smaller package `star-client`.
+//! * [`StarServer`] runs one server in this process. [`StarCluster`] runs a temporary cluster, for tests and examples.
+//! * [`protocol`] is the replication protocol without I/O, which both the server and the simulator drive.
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let cluster = star::StarCluster::start_local(3).await?;
+//! let client = cluster.connect().await?;
+//! let version = client.set("greeting", "hello").await?;
+//! let object = client.get("greeting").await?.expect("the key was just written");
+//! assert_eq!((&*object.value, object.version), (&b"hello"[..], version));
+//! # Ok(()) }
+//! ```
 
 mod cluster;
 mod server;

@@ -1,4 +1,4 @@
-//! The same client for programs without an async runtime.
+//! [`BlockingClient`]: the client for programs without an async runtime.
 
 use std::{
     mem,
@@ -19,11 +19,11 @@ use super::{
     mapped::MappedRead,
 };
 
-/// A [`StarClient`] with a runtime of its own; every operation blocks until it is done.
+/// A client whose operations block the calling thread. It wraps a [`StarClient`] and a runtime of its own.
 ///
-/// Must not be used inside an async runtime: it would block it, and tokio panics rather than let that happen.
+/// Do not use it inside an async runtime: tokio panics when a runtime thread blocks on another runtime.
 ///
-/// In a process that was forked, the first operation connects anew. Rooms and subscriptions stay with the parent.
+/// After a `fork`, the first operation in the child opens new connections. Rooms and subscriptions remain the parent's.
 #[derive(Debug)]
 pub struct BlockingClient {
     runtime: Arc<Runtime>,
@@ -45,7 +45,7 @@ impl Drop for BlockingClient {
 }
 
 impl BlockingClient {
-    /// See [`StarClient::connect`].
+    /// Connects to the cluster that the servers at `addrs` (`host:port`) belong to. See [`StarClient::connect`].
     pub fn connect(addrs: &[String], options: Options) -> Result<Self, ClientError> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -72,23 +72,23 @@ impl BlockingClient {
         self.successor.get().expect("set above").here()
     }
 
-    /// The client itself, to be used by [`Self::wait`].
+    /// Returns the async client, whose futures [`Self::wait`] runs. Fails only if reconnecting after a `fork` fails.
     pub fn client(&self) -> Result<&StarClient, ClientError> {
         Ok(&self.here()?.client)
     }
 
-    /// Runs anything that [`Self::client`] offers, until it is done.
+    /// Runs a future to completion on this client's runtime. Fails only if reconnecting after a `fork` fails.
     pub fn wait<T>(&self, work: impl Future<Output = T>) -> Result<T, ClientError> {
         Ok(self.here()?.runtime.block_on(work))
     }
 
-    /// See [`StarClient::set`].
+    /// Stores `value` under `key`, and returns the new version. See [`StarClient::set`].
     pub fn set(&self, key: &str, value: impl Into<Bytes>) -> Result<Version, ClientError> {
         let this = self.here()?;
         this.runtime.block_on(this.client.set(key, value))
     }
 
-    /// See [`StarClient::get`].
+    /// Returns a copy of the latest object of `key`, or `None` if the key has no object. See [`StarClient::get`].
     #[inline]
     pub fn get(&self, key: &str) -> Result<Option<Object>, ClientError> {
         let key = KeyRef::new(key);
@@ -109,7 +109,7 @@ impl BlockingClient {
         }
     }
 
-    /// See [`StarClient::get_ref`].
+    /// Returns the latest object of `key` without copying it where possible. See [`StarClient::get_ref`].
     #[inline]
     pub fn get_ref(&self, key: &str) -> Result<Option<ObjectRef>, ClientError> {
         let key = KeyRef::new(key);
@@ -120,7 +120,9 @@ impl BlockingClient {
         }
     }
 
-    /// See [`StarClient::try_get_ref`]. Never waits, not even for a lock that another process holds.
+    /// Reads `key` from a mapped store, or returns `None` if only a server can serve the read. See [`StarClient::try_get_ref`].
+    ///
+    /// Never waits, not even for a lock that another process holds.
     #[inline]
     pub fn try_get_ref(&self, key: &str) -> Option<Option<ObjectRef>> {
         // A process that was forked has to connect first.
@@ -132,7 +134,7 @@ impl BlockingClient {
     fn get_ref_otherwise(&self, key: KeyRef<'_>) -> Result<Option<ObjectRef>, ClientError> {
         match self.client.inner.servers.pin_mapped(key) {
             MappedRead::Answer(answer) => Ok(answer),
-            MappedRead::AskServer => self.runtime.block_on(self.client.get_ref_soon(key)),
+            MappedRead::AskServer => self.runtime.block_on(self.client.get_ref_or_await_local(key)),
         }
     }
 
@@ -141,13 +143,13 @@ impl BlockingClient {
         self.runtime.block_on(self.client.get_from_server(key.to_key()))
     }
 
-    /// See [`StarClient::delete`].
+    /// Deletes the object of `key` if `condition` holds. See [`StarClient::delete`] for the result.
     pub fn delete(&self, key: &str, condition: Condition) -> Result<Option<CasOutcome>, ClientError> {
         let this = self.here()?;
         this.runtime.block_on(this.client.delete(key, condition))
     }
 
-    /// See [`StarClient::compare_and_set`].
+    /// Stores `value` under `key` if `condition` holds. See [`StarClient::compare_and_set`].
     pub fn compare_and_set(
         &self,
         key: &str,
@@ -158,13 +160,13 @@ impl BlockingClient {
         this.runtime.block_on(this.client.compare_and_set(key, condition, value))
     }
 
-    /// See [`StarClient::list`].
+    /// Returns up to `limit` keys that start with `prefix` and sort after `after`. See [`StarClient::list`].
     pub fn list(&self, prefix: &str, after: Option<&str>, limit: u32) -> Result<Page, ClientError> {
         let this = self.here()?;
         this.runtime.block_on(this.client.list(prefix, after, limit))
     }
 
-    /// See [`StarClient::get_many`].
+    /// Returns copies of the objects of `keys`, in the same order. See [`StarClient::get_many`].
     pub fn get_many(&self, keys: &[&str]) -> Result<Vec<Option<Object>>, ClientError> {
         let keys: Vec<KeyRef<'_>> = keys.iter().map(|key| KeyRef::new(key)).collect();
         let this = self.here()?;
@@ -175,58 +177,62 @@ impl BlockingClient {
         this.runtime.block_on(this.client.read_left(&keys, read))
     }
 
-    /// See [`StarClient::contains`].
+    /// Returns whether `key` has an object. See [`StarClient::contains`].
     pub fn contains(&self, key: &str) -> Result<bool, ClientError> {
         let this = self.here()?;
         this.runtime.block_on(this.client.contains(key))
     }
 
-    /// See [`StarClient::create`]. What is made here is sealed and aborted here: [`Self::seal`], [`Self::abort`].
+    /// Allocates a write buffer of `value_bytes` bytes for `key`. See [`StarClient::create`].
+    ///
+    /// Finish the room with [`Self::seal`], [`Self::seal_if`] or [`Self::abort`] of this client.
     pub fn create(&self, key: &str, value_bytes: usize) -> Result<Room, ClientError> {
         let this = self.here()?;
         this.runtime.block_on(this.client.create(key, value_bytes))
     }
 
-    /// See [`Room::seal`].
+    /// Stores the contents of `room` under its key, and returns the new version. See [`Room::seal`].
     pub fn seal(&self, room: Room) -> Result<Version, ClientError> {
         self.here()?.runtime.block_on(room.seal())
     }
 
-    /// See [`Room::seal_if`].
+    /// Stores the contents of `room` under its key if `condition` holds. See [`Room::seal_if`].
     pub fn seal_if(&self, room: Room, condition: Condition) -> Result<CasOutcome, ClientError> {
         self.here()?.runtime.block_on(room.seal_if(condition))
     }
 
-    /// See [`Room::abort`].
+    /// Discards `room` and frees its space. See [`Room::abort`].
     pub fn abort(&self, room: Room) -> Result<(), ClientError> {
         self.here()?.runtime.block_on(room.abort())
     }
 
-    /// See [`StarClient::capacity`].
+    /// Returns the size and usage of one server's store. See [`StarClient::capacity`].
     pub fn capacity(&self) -> Result<Capacity, ClientError> {
         let this = self.here()?;
         this.runtime.block_on(this.client.capacity())
     }
 
-    /// See [`StarClient::status`].
+    /// Returns the name and status of each server. See [`StarClient::status`].
+    ///
+    /// The list is empty if reconnecting after a `fork` fails.
     pub fn status(&self) -> Vec<(String, Result<String, ClientError>)> {
         let Ok(this) = self.here() else { return Vec::new() };
         this.runtime.block_on(this.client.status())
     }
 
-    /// See [`StarClient::set_many`].
+    /// Writes up to 1024 objects, each on its own, and returns their versions in order. See [`StarClient::set_many`].
     pub fn set_many(&self, objects: &[(&str, Bytes)]) -> Result<Vec<Version>, ClientError> {
         let this = self.here()?;
         this.runtime.block_on(this.client.set_many(objects))
     }
 
-    /// See [`StarClient::subscribe`]. The events come by [`Self::next`].
+    /// Starts watching the keys that start with `prefix`. [`Self::next`] returns the events. See [`StarClient::subscribe`].
     pub fn subscribe(&self, prefix: &str) -> Result<Subscription, ClientError> {
         let this = self.here()?;
         this.runtime.block_on(this.client.subscribe(prefix))
     }
 
-    /// The next event, if one comes within this time. See [`Subscription::next`].
+    /// Returns the next event of `subscription`, or `None` if none arrives `within` the timeout. See [`Subscription::next`].
     pub fn next(&self, subscription: &mut Subscription, within: Duration) -> Result<Option<Event>, ClientError> {
         let next = async { timeout(within, subscription.next()).await };
         self.here()?.runtime.block_on(next).ok().transpose()

@@ -100,7 +100,7 @@ async fn connect(addr: &str, within: Duration) -> Result<TcpStream, NetworkError
             Ok(stream)
         }
         Ok(Err(error)) => Err(unreachable(error.to_string())),
-        Err(_) => Err(unreachable(format!("no connection within {} ms", within.as_millis()))),
+        Err(_) => Err(unreachable(format!("connecting timed out after {} ms", within.as_millis()))),
     }
 }
 
@@ -123,7 +123,7 @@ async fn send(
         tokio::select! {
             written = writer.write_buf(request), if has_more => {
                 match written {
-                    Ok(0) => return Err(broken("it takes no more bytes".to_owned())),
+                    Ok(0) => return Err(broken("the socket accepts no more data".to_owned())),
                     Ok(_) => {}
                     Err(error) => return Err(broken(error.to_string())),
                 }
@@ -146,7 +146,7 @@ async fn send(
                         return Err(NetworkError::AnswerTooLarge { addr: addr.to_owned(), frame_bytes, max_bytes });
                     }
                     Some(_) => {
-                        let reason = "a frame that answers nothing".to_owned();
+                        let reason = "a frame that matches no request".to_owned();
                         return Err(NetworkError::Unexpected { addr: addr.to_owned(), reason });
                     }
                 }

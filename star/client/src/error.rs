@@ -1,31 +1,34 @@
-//! What an operation of a client can end with, other than its result.
+//! The errors of client operations.
 
 use std::fmt::Debug;
 
 use star_core::{Failure, network::NetworkError};
 
-/// Why an operation was not done, or may not have been.
+/// The error of a client operation.
+///
+/// The client has already retried transient failures, and the error describes only the last attempt. After a transient failure, an
+/// earlier attempt of a write may have been applied: read the key to find out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
-    /// A server refused it; [`Failure::code`] says why, and whether it was worth trying again (it was tried).
+    /// A server, or the client itself, rejected the operation. [`Failure::code`] gives the reason.
     #[error("{0}")]
     Refused(Failure),
-    /// No server answered. A write may have been done: see [`NetworkError::may_have_been_done`].
+    /// The request failed in transit. [`NetworkError::may_have_been_done`] tells whether the last attempt may have been applied.
     #[error("{0}")]
     Network(#[from] NetworkError),
-    /// No server of the cluster could be reached at all.
+    /// Connecting failed: no server responded at any of the given addresses.
     #[error("no server answers at {tried}: {last}. Is the cluster running? `star up` starts one")]
     NoCluster {
-        /// The addresses that were tried.
+        /// The addresses that were tried, separated by commas.
         tried: String,
-        /// What the last of them said.
+        /// The error of the last attempt.
         last: String,
     },
-    /// `transport = shm` was asked for, and there is no mapped store of this cluster on this machine.
-    #[error("no server of this machine has a mapped store that can be opened: {0}; use --transport auto or tcp")]
+    /// [`Transport::Shm`](crate::Transport::Shm) was requested, but no mapped store of the cluster can be opened on this machine.
+    #[error("cannot open a mapped store (shared memory) on this machine: {0}; use the transport auto or tcp")]
     NoMappedStore(String),
-    /// A server answered something that does not fit: does it run another version?
-    #[error("a server gave an answer that does not fit the request: {0}; does it run another version?")]
+    /// A response did not match its request. The server may run an incompatible release.
+    #[error("unexpected response from a server: {0}; check that it runs a compatible version of Star")]
     Unexpected(String),
 }
 
@@ -34,7 +37,9 @@ impl ClientError {
         Self::Unexpected(format!("{what:?}"))
     }
 
-    /// Whether the same operation may succeed later or at another server.
+    /// Returns whether the failure is transient, so that the same operation may succeed later or on another server.
+    ///
+    /// A full store (`NO_SPACE`) does not count as transient.
     pub fn retry(&self) -> bool {
         match self {
             Self::Refused(failure) => failure.code.retry() && failure.code != star_core::ErrorCode::NoSpace,

@@ -1,6 +1,23 @@
-//! [`StarClient`]: the SET/GET API of a cluster, for programs. The library `star` has it too.
+//! The client library of Star, a replicated, linearizable object store.
+//!
+//! [`StarClient`] is for programs on tokio, and [`BlockingClient`] for programs without an async runtime. The library `star`
+//! re-exports both. Conditions, versions and error codes are types of [`star_core`].
+//!
+//! If a server runs on the same machine, a client reads from that server's *mapped store*, a file in shared memory, without a system
+//! call. Writes and all other reads use TCP.
+//!
+//! ```no_run
+//! use star_client::{BlockingClient, Options};
+//!
+//! let client = BlockingClient::connect(&["127.0.0.1:7000".to_owned()], Options::default())?;
+//! client.set("greeting", "hello")?;
+//! let object = client.get("greeting")?.expect("the key was just written");
+//! assert_eq!(object.value, "hello");
+//! # Ok::<(), star_client::ClientError>(())
+//! ```
 
 mod attempts;
+mod await_local;
 mod blocking;
 mod bulk;
 mod directory;
@@ -13,8 +30,7 @@ mod mapped;
 mod names;
 mod room;
 mod servers;
-mod several;
-mod soon;
+mod store_set;
 mod subscribe;
 mod value;
 
@@ -51,20 +67,22 @@ const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// No server takes more: one and a half times the most that `[limits] value_bytes_max` can be.
 const FRAME_BYTES_MAX: u64 = 3 << 30;
 
-/// How a [`StarClient`] behaves.
+/// The settings of a [`StarClient`] or [`BlockingClient`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How each server is talked to.
+    /// The pool size, timeouts and frame size limit of the connections to each server.
     pub network: ClientOptions,
-    /// How long an operation is tried, at one server after another, before its last error is returned. The time in which bytes
-    /// of a value of 1 MiB or more move does not count.
+    /// How long an operation is retried, on one server after another, before it returns its last error. The default is 10 s.
+    ///
+    /// Time spent transferring a value of 1 MiB or more does not count.
     pub give_up_after: Duration,
-    /// Which way reads go.
+    /// Whether reads use shared memory or TCP.
     pub transport: Transport,
-    /// Talk to the given servers alone, not to all of the cluster that they belong to.
+    /// Whether to use only the addresses given to `connect`. By default the client discovers and uses all servers of the cluster.
     pub only_given: bool,
-    /// [`StarClient::get_ref`] copies objects that are shorter than this, in bytes. A process can hold 896 objects in place, so one
-    /// that holds many small ones for long should take 4096.
+    /// The size in bytes below which [`StarClient::get_ref`] copies an object instead of pinning it in shared memory. The default is 0.
+    ///
+    /// A process can pin 896 objects at a time, and gets copies beyond that. Use 4096 if it holds many small objects for a long time.
     pub in_place_from_bytes: usize,
 }
 
@@ -82,49 +100,52 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Talk to one server alone, over TCP.
+    /// Returns options for a client that uses only the given addresses, and only TCP. Use them to query one particular server.
     #[must_use]
     pub fn one_server() -> Self {
         Self { transport: Transport::Tcp, only_given: true, ..Self::default() }
     }
 }
 
-/// Which way reads go.
+/// How a client reads objects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transport {
-    /// From the mapped store of a server of this machine where there is one that can answer; else over TCP.
+    /// Reads from the mapped store of a server on this machine where possible, and otherwise over TCP.
     #[default]
     Auto,
-    /// Always over TCP.
+    /// Always uses TCP.
     Tcp,
-    /// From a mapped store; connecting fails if there is none. Reads that it cannot answer still go over TCP.
+    /// Like `Auto`, but `connect` fails if it cannot open a mapped store. Reads that the store cannot serve still use TCP.
     Shm,
 }
 
-/// An object as it was read.
+/// A copy of an object, as [`StarClient::get`] returns it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
-    /// Its bytes.
+    /// The object's bytes.
     pub value: Value,
-    /// Its version.
+    /// The object's version. It increases with every write of the key, not always by one.
     pub version: Version,
-    /// How its bytes came in.
+    /// Whether the value was written as raw bytes or as JSON.
     pub encoding: Encoding,
 }
 
-/// What came of a write with a condition.
+/// The result of a conditional write or delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CasOutcome {
-    /// The condition held: the key has this version now.
+    /// The condition held, and the operation was applied. Holds the version that the write or delete created.
     Written(Version),
-    /// It did not: the key has this version; 0 if it has no object.
+    /// The condition did not hold, and nothing changed. Holds the key's current version, or 0 if the key has no object.
     Conflict(Version),
 }
 
-/// A client of a cluster. Cheap to clone; clones share connections.
+/// An async client of a cluster. It needs a tokio runtime. Clones are cheap and share their connections.
 ///
-/// Every operation is linearizable. One that fails for a passing reason is tried again at other servers, with the same
-/// request id, so that a write takes effect once.
+/// Every operation on one key is linearizable. After a transient failure the client retries on other servers until
+/// [`Options::give_up_after`] has passed. Retries carry the same request id, so a write is applied at most once. A write that returns
+/// an error may still have been applied: see [`ClientError`].
+///
+/// Start with [`Self::connect`], which has an example.
 #[derive(Clone, Debug)]
 pub struct StarClient {
     inner: Arc<Inner>,
@@ -156,9 +177,10 @@ impl Drop for UnderWay<'_> {
 }
 
 impl StarClient {
-    /// A write of a value of this length goes to its key's leader first, two message delays from its answer instead of three,
-    /// while no more requests than this are under way. With more, batches at every server are worth more than a delay; and
-    /// longer values are spread over the links of all servers.
+    /// Returns the number of in-flight requests below which a client sends a write of `value_bytes` bytes directly to the key's leader.
+    ///
+    /// A write at the leader takes two message delays instead of three. Under more load, or for larger values, the client spreads
+    /// writes over all servers, which uses the batches and links of all of them.
     pub const fn leader_first_under_way_max(value_bytes: usize) -> usize {
         match value_bytes {
             0..=4096 => 16,
@@ -167,19 +189,44 @@ impl StarClient {
         }
     }
 
-    /// A client of the cluster that these servers (`host:port`) belong to; one that answers is enough.
+    /// Connects to the cluster that the servers at `addrs` (`host:port`) belong to.
+    ///
+    /// One reachable server is enough: the client discovers the others.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::NoCluster`] if no address responds; each is tried once. [`ClientError::NoMappedStore`] if [`Transport::Shm`] was
+    /// requested and no mapped store can be opened.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use star_client::{Options, StarClient};
+    ///
+    /// # async fn example() -> Result<(), star_client::ClientError> {
+    /// let client = StarClient::connect(&["127.0.0.1:7000".to_owned()], Options::default()).await?;
+    /// let version = client.set("greeting", "hello").await?;
+    /// println!("wrote version {version}");
+    /// if let Some(object) = client.get("greeting").await? {
+    ///     println!("read version {}: {}", object.version, String::from_utf8_lossy(&object.value));
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn connect(addrs: &[String], options: Options) -> Result<Self, ClientError> {
         let servers = Servers::discover(addrs, &options).await?;
         let (names, under_way) = (Names::new(), AtomicUsize::new(0));
         Ok(Self { inner: Arc::new(Inner { servers, options, names, under_way }) })
     }
 
-    /// The addresses of the servers that it knows now. Another client can be connected with them.
+    /// Returns the addresses of the servers that this client currently uses. Another client can connect with them.
     pub fn addresses(&self) -> Vec<String> {
         self.inner.servers.directory().all().iter().map(|server| server.client.addr().to_owned()).collect()
     }
 
-    /// Makes `value` the key's object, and returns its version.
+    /// Stores `value` under `key`, replacing any previous object, and returns the new version.
+    ///
+    /// The write is committed when this returns: every later read, by any client, sees it or a newer write. [`Self::connect`] has an
+    /// example.
     pub async fn set(&self, key: &str, value: impl Into<Bytes>) -> Result<Version, ClientError> {
         match self.write(key, value.into(), Encoding::Raw, Condition::Always).await? {
             CasOutcome::Written(version) => Ok(version),
@@ -187,7 +234,31 @@ impl StarClient {
         }
     }
 
-    /// Makes `value` the key's object if the condition holds.
+    /// Stores `value` under `key` if `condition` holds, in one atomic step.
+    ///
+    /// A condition that does not hold is not an error: the result is [`CasOutcome::Conflict`].
+    ///
+    /// # Examples
+    ///
+    /// Append to a value without losing a concurrent update:
+    ///
+    /// ```no_run
+    /// use star_client::CasOutcome;
+    /// use star_core::message::Condition;
+    ///
+    /// # async fn example(client: star_client::StarClient) -> Result<(), star_client::ClientError> {
+    /// loop {
+    ///     let (condition, mut value) = match client.get("log").await? {
+    ///         Some(object) => (Condition::IfVersion(object.version), object.value.to_vec()),
+    ///         None => (Condition::IfAbsent, Vec::new()),
+    ///     };
+    ///     value.extend_from_slice(b"one more line\n");
+    ///     if let CasOutcome::Written(_) = client.compare_and_set("log", condition, value).await? {
+    ///         break;
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn compare_and_set(
         &self,
         key: &str,
@@ -197,7 +268,9 @@ impl StarClient {
         self.write(key, value.into(), Encoding::Raw, condition).await
     }
 
-    /// The most general write.
+    /// Stores `value` under `key` with the given `encoding`, if `condition` holds.
+    ///
+    /// [`Self::set`] and [`Self::compare_and_set`] are shorthands for [`Encoding::Raw`].
     pub async fn write(
         &self,
         key: &str,
@@ -209,7 +282,7 @@ impl StarClient {
         outcome(self.call(Request { body, value }).await?.body)
     }
 
-    /// Whether the key has an object.
+    /// Returns whether `key` has an object. Without a mapped store that can serve the key, this downloads the value.
     pub async fn contains(&self, key: &str) -> Result<bool, ClientError> {
         let key = KeyRef::new(key);
         match self.inner.servers.is_mapped(key) {
@@ -218,7 +291,9 @@ impl StarClient {
         }
     }
 
-    /// The key's latest object; `None` if it has none.
+    /// Returns a copy of the latest object of `key`, or `None` if the key has no object.
+    ///
+    /// [`Self::get_ref`] avoids the copy. [`Self::connect`] has an example.
     #[inline]
     pub async fn get(&self, key: &str) -> Result<Option<Object>, ClientError> {
         let key = KeyRef::new(key);
@@ -232,10 +307,12 @@ impl StarClient {
         }
     }
 
-    /// The key's latest object; `None` if it has none. From a mapped store it is not copied, whatever its size.
+    /// Returns the latest object of `key` without copying it where possible, or `None` if the key has no object.
     ///
-    /// A mapped store hears of a write a moment after it was acknowledged. For an object of 1 MiB or more this waits for that
-    /// moment, up to a second, so that processes share one copy.
+    /// The result is a copy if no mapped store can serve the key, or if [`Options::in_place_from_bytes`] asks for one.
+    ///
+    /// A write can reach the local mapped store shortly after it was acknowledged. For an object of 1 MiB or more this call waits up to
+    /// a second for that, so that the processes of a machine share one copy.
     #[inline]
     pub async fn get_ref(&self, key: &str) -> Result<Option<ObjectRef>, ClientError> {
         let key = KeyRef::new(key);
@@ -244,11 +321,13 @@ impl StarClient {
         }
         match self.inner.servers.pin_mapped(key) {
             MappedRead::Answer(answer) => Ok(answer),
-            MappedRead::AskServer => Box::pin(self.get_ref_soon(key)).await,
+            MappedRead::AskServer => Box::pin(self.get_ref_or_await_local(key)).await,
         }
     }
 
-    /// The same if a mapped store can answer at once. `None`: a server must be asked, as [`Self::get_ref`] does.
+    /// Reads `key` from a mapped store, without waiting and without contacting a server.
+    ///
+    /// Returns `Some` with the result of [`Self::get_ref`], or `None` if only a server can serve the read.
     #[inline]
     pub fn try_get_ref(&self, key: &str) -> Option<Option<ObjectRef>> {
         let key = KeyRef::new(key);
@@ -265,8 +344,25 @@ impl StarClient {
         object(self.call(RequestBody::Get { key }.into()).await?)
     }
 
-    /// Removes the key's object if the condition holds; returns the version that was removed last, `None` if the key
-    /// had no object.
+    /// Deletes the object of `key` if `condition` holds.
+    ///
+    /// A delete creates a version of its own: deleting version 1 returns `Written` with version 2. The condition is checked first, so
+    /// `IfVersion` with a version above 0 returns `Conflict` with version 0 if the key has no object.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use star_client::CasOutcome;
+    /// use star_core::message::Condition;
+    ///
+    /// # async fn example(client: star_client::StarClient) -> Result<(), star_client::ClientError> {
+    /// match client.delete("greeting", Condition::Always).await? {
+    ///     Some(CasOutcome::Written(version)) => println!("deleted; the delete has version {version}"),
+    ///     Some(CasOutcome::Conflict(version)) => println!("the condition did not hold for version {version}"),
+    ///     None => println!("the key had no object"),
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn delete(&self, key: &str, condition: Condition) -> Result<Option<CasOutcome>, ClientError> {
         let body = RequestBody::Delete { key: Key::new(key), condition, request_id: RequestId::Unnamed };
         match self.call(body.into()).await?.body {
@@ -277,13 +373,14 @@ impl StarClient {
         }
     }
 
-    /// The status of each server as JSON text, by name; an error for those that do not answer.
+    /// Returns the name of each server with its status as JSON text, or with an error if it does not respond.
     pub async fn status(&self) -> Vec<(String, Result<String, ClientError>)> {
         self.inner.servers.status().await
     }
 
-    /// Sends a request to one server after another until one answers it or the time is up. A write that is
-    /// [`RequestId::Unnamed`] gets a name first; any other request goes as it is.
+    /// Sends a low-level request, and retries it on other servers until it succeeds or [`Options::give_up_after`] has passed.
+    ///
+    /// A write with [`RequestId::Unnamed`] gets a request id first. Any other request is sent unchanged.
     pub async fn call(&self, mut request: Request) -> Result<Response, ClientError> {
         let deadline = Clock.now() + self.inner.options.give_up_after;
         match names::request_id(&mut request.body) {
@@ -294,7 +391,7 @@ impl StarClient {
 
     async fn write_unnamed(&self, mut request: Request, deadline: Time) -> Result<Response, ClientError> {
         let Some((request_id, count)) = names::request_id(&mut request.body) else {
-            return Err(ClientError::unexpected("a write that is none"));
+            return Err(ClientError::unexpected("the request is not a write"));
         };
         let ticket = self.inner.names.take(count, deadline).await?;
         *request_id = ticket.request_id();

@@ -15,12 +15,12 @@ use super::{
     directory::{Attempt, Server},
 };
 
-/// A page of keys.
+/// One page of keys from [`StarClient::list`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// The keys, in order.
+    /// The keys, in ascending byte order.
     pub keys: Vec<String>,
-    /// Whether there may be more after the last.
+    /// Whether more keys may follow. Pass the last key as `after` to get the next page.
     pub more: bool,
 }
 
@@ -32,8 +32,25 @@ struct Part {
 }
 
 impl StarClient {
-    /// At most `limit` (and 1000) keys that begin with `prefix` and sort after `after`, in order. Each star is seen at one
-    /// point between call and answer.
+    /// Returns up to `limit` keys that start with `prefix` and sort after `after`, in ascending byte order.
+    ///
+    /// A page can be shorter than `limit` although more keys follow, so check [`Page::more`]. Each server returns at most 1000 keys,
+    /// and rejects a `limit` of 0. A page is not a snapshot: each star (shard) is read at its own instant during the call.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(client: star_client::StarClient) -> Result<(), star_client::ClientError> {
+    /// let mut keys: Vec<String> = Vec::new();
+    /// loop {
+    ///     let page = client.list("users/", keys.last().map(String::as_str), 1000).await?;
+    ///     keys.extend(page.keys);
+    ///     if !page.more {
+    ///         break;
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn list(&self, prefix: &str, after: Option<&str>, limit: u32) -> Result<Page, ClientError> {
         let deadline = Clock.now() + self.inner.options.give_up_after;
         let directory = self.inner.servers.directory();

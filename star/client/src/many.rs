@@ -50,8 +50,10 @@ impl StarClient {
         Ok(found)
     }
 
-    /// Several keys at once; each by itself is linearizable, together they are no snapshot. A mapped store answers
-    /// what it can, much faster than key by key; a server is asked for the rest, 1024 keys at a time.
+    /// Returns copies of the objects of `keys`, in the same order, with `None` for each key that has no object.
+    ///
+    /// Each read is linearizable, but together they are not a snapshot. A mapped store serves the keys that it can, faster than
+    /// separate calls. The rest go to a server in requests of up to 1024 keys.
     pub async fn get_many(&self, keys: &[&str]) -> Result<Vec<Option<Object>>, ClientError> {
         let keys: Vec<KeyRef<'_>> = keys.iter().map(|key| KeyRef::new(key)).collect();
         let read = self.inner.servers.read_many_mapped(&keys);
@@ -69,7 +71,7 @@ impl StarClient {
             let asked = places.iter().map(|place| keys[*place].to_key()).collect();
             let answered = parts(self.call(RequestBody::GetMany { keys: asked }.into()).await?)?;
             if answered.len() != places.len() {
-                return Err(ClientError::unexpected("an answer of other parts than keys"));
+                return Err(ClientError::unexpected("the number of results differs from the number of keys"));
             }
             for (place, part) in places.iter().zip(answered) {
                 found[*place] = object(part)?;
@@ -78,7 +80,9 @@ impl StarClient {
         Ok(found)
     }
 
-    /// Several writes at once (at most 1024); each by itself, not as a transaction. Returns their versions in order.
+    /// Writes up to 1024 objects in one request, and returns their versions in the same order.
+    ///
+    /// This is not a transaction. Each write is applied on its own, and after an error some of them may have been applied.
     pub async fn set_many(&self, objects: &[(&str, Bytes)]) -> Result<Vec<Version>, ClientError> {
         let mut value = Vec::with_capacity(objects.iter().map(|(_, value)| value.len()).sum());
         let mut entries = Vec::with_capacity(objects.len());
@@ -122,7 +126,7 @@ impl StarClient {
             again.spawn(async move { (place, client.call_whole(&single, deadline).await) });
         }
         while let Some(done) = again.join_next().await {
-            let (place, (answer, part_may_be_done)) = done.expect("a request does not panic, and nobody aborts it");
+            let (place, (answer, part_may_be_done)) = done.expect("request tasks neither panic nor are aborted");
             may_be_done |= part_may_be_done;
             answers[place] = match answer {
                 Ok(answer) => answer,
@@ -224,7 +228,7 @@ fn split(answer: Response) -> Result<Vec<Response>, ClientError> {
     let mut rest = answer.value;
     let part = |ManyEntry { body, value_bytes }| {
         if value_bytes as usize > rest.len() {
-            return Err(ClientError::unexpected("an answer whose parts are longer than it is"));
+            return Err(ClientError::unexpected("the results are longer than the response"));
         }
         Ok(Response { body, value: rest.split_to(value_bytes as usize) })
     };

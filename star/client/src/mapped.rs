@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use star_core::{Clock, ClusterState, KeyRef, Time, Version, store::Encoding};
 use star_objstore::{AHEAD, Answer, AtPath, Place, Reader, Reason, Ref};
 
-use super::{Object, Value, several::Several};
+use super::{Object, Value, store_set::StoreSet};
 
 /// How long a mapped store that cannot answer any more is left alone before another is looked for.
 const REOPEN_AFTER: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ struct Opened {
     paths: Vec<String>,
     /// The only one.
     reader: Option<Arc<Reader>>,
-    several: Option<Arc<Several>>,
+    store_set: Option<Arc<StoreSet>>,
 }
 
 /// What came of a read from the mapped store.
@@ -54,15 +54,15 @@ pub(super) enum MappedRead<T> {
     AskServer,
 }
 
-/// What a look for an object in place came to.
+/// The result of polling the mapped store for an object.
 #[derive(Debug)]
-pub(super) enum Soon {
-    /// It is there, or there is none.
-    Now(Option<ObjectRef>),
-    /// A write is under way, or the lease is late.
-    Later,
-    /// This store will not have it.
-    Never,
+pub(super) enum LocalRead {
+    /// The object, or `None` if the key has none.
+    Ready(Option<ObjectRef>),
+    /// A write is in flight or the lease has lapsed, so a later poll may succeed.
+    Pending,
+    /// This store cannot serve the key.
+    Unavailable,
 }
 
 /// What came of reads of several keys from the mapped store.
@@ -89,20 +89,20 @@ impl ManyRead {
     }
 }
 
-/// An object as it was read: in the mapped store, without a copy, or what a server sent.
+/// An object from [`StarClient::get_ref`](crate::StarClient::get_ref): pinned in a mapped store, or a copy. It dereferences to `[u8]`.
 ///
-/// In the store it takes room until it is dropped; keep it as long as you look at it. A process that was forked meanwhile may
-/// use it, and holds it by itself.
+/// A pinned object occupies space in the store until it is dropped, even after its key was overwritten or deleted. A forked child may
+/// use the objects that it inherits, and holds its own pins on them.
 #[derive(Debug)]
 pub enum ObjectRef {
-    /// In the mapped store, where it stays as it is.
+    /// The object is pinned in the mapped store. Later writes of the key do not change it.
     InPlace(Ref),
-    /// A copy.
+    /// The object is a copy in this process.
     Copied(Box<Object>),
 }
 
 impl ObjectRef {
-    /// Its version.
+    /// Returns the object's version.
     pub fn version(&self) -> Version {
         match self {
             Self::InPlace(object) => object.version(),
@@ -110,7 +110,7 @@ impl ObjectRef {
         }
     }
 
-    /// How its bytes came in.
+    /// Returns whether the value was written as raw bytes or as JSON.
     pub fn encoding(&self) -> Encoding {
         match self {
             Self::InPlace(object) => object.encoding(),
@@ -120,7 +120,7 @@ impl ObjectRef {
 }
 
 impl ObjectRef {
-    /// Where its bytes lie in the file of a store; they stay there as long as this does. `None` for a copy.
+    /// Returns the location of the bytes in the store's file, or `None` for a copy. It is valid until `self` is dropped.
     pub fn place(&self) -> Option<io::Result<Place>> {
         match self {
             Self::InPlace(object) => Some(object.place()),
@@ -156,7 +156,7 @@ struct Held {
     reader_id: u64,
     reader: Option<Arc<Reader>>,
     /// In place of the one, if there are several.
-    several: Option<Arc<Several>>,
+    store_set: Option<Arc<StoreSet>>,
 }
 
 impl Held {
@@ -165,19 +165,19 @@ impl Held {
     fn reader_of(&self, key: KeyRef<'_>) -> Option<&Reader> {
         match &self.reader {
             Some(reader) => Some(reader),
-            None => self.one_of_several(key),
+            None => self.reader_from_set(key),
         }
     }
 
     #[cold]
     #[inline(never)]
-    fn one_of_several(&self, key: KeyRef<'_>) -> Option<&Reader> {
-        Some(self.several.as_ref()?.reader_of(key))
+    fn reader_from_set(&self, key: KeyRef<'_>) -> Option<&Reader> {
+        Some(self.store_set.as_ref()?.reader_of(key))
     }
 }
 
 thread_local! {
-    static HELD: RefCell<Held> = const { RefCell::new(Held { id: 0, reader_id: 0, reader: None, several: None }) };
+    static HELD: RefCell<Held> = const { RefCell::new(Held { id: 0, reader_id: 0, reader: None, store_set: None }) };
 }
 
 impl Mapped {
@@ -220,14 +220,14 @@ impl Mapped {
             Some(())
         });
         if answered.is_none() {
-            self.get_many_of_several(keys, &mut read);
+            self.get_many_from_set(keys, &mut read);
         }
         read
     }
 
-    fn get_many_of_several(&self, keys: &[KeyRef<'_>], read: &mut ManyRead) {
+    fn get_many_from_set(&self, keys: &[KeyRef<'_>], read: &mut ManyRead) {
         for group in keys.chunks(AHEAD) {
-            self.held(|held| held.several.as_ref().map(|several| several.prefetch(group)));
+            self.held(|held| held.store_set.as_ref().map(|set| set.prefetch(group)));
             for key in group {
                 match self.try_get(*key) {
                     Some(object) => read.found.push(Some(object)),
@@ -253,12 +253,12 @@ impl Mapped {
         }
     }
 
-    /// The same, with what to expect where it cannot.
-    pub(super) fn look(&self, key: KeyRef<'_>) -> Soon {
+    /// Pins the key's object, or reports whether a later attempt may succeed.
+    pub(super) fn poll(&self, key: KeyRef<'_>) -> LocalRead {
         match self.get_ref(key) {
-            Ok(MappedRead::Answer(answer)) => Soon::Now(answer),
-            Ok(MappedRead::AskServer) | Err(Reason::NoLease) => Soon::Later,
-            Err(_) => Soon::Never,
+            Ok(MappedRead::Answer(answer)) => LocalRead::Ready(answer),
+            Ok(MappedRead::AskServer) | Err(Reason::NoLease) => LocalRead::Pending,
+            Err(_) => LocalRead::Unavailable,
         }
     }
 
@@ -274,7 +274,7 @@ impl Mapped {
     /// Where the store lies that reads of this key are answered from; without a key, where the first one does.
     pub(super) fn path(&self, key: Option<KeyRef<'_>>) -> Option<String> {
         let opened = self.opened.lock();
-        let place = opened.several.as_ref().zip(key).map_or(0, |(several, key)| several.place_of(key));
+        let place = opened.store_set.as_ref().zip(key).map_or(0, |(set, key)| set.index_of(key));
         opened.paths.get(place).cloned()
     }
 
@@ -298,8 +298,8 @@ impl Mapped {
         key: KeyRef<'_>,
         read: impl Fn(&Reader) -> Result<R, Reason>,
     ) -> Option<Result<R, Reason>> {
-        let several = self.opened.lock().several.clone()?;
-        Some(several.search(key, read))
+        let store_set = self.opened.lock().store_set.clone()?;
+        Some(store_set.search(key, read))
     }
 
     /// Hands what this thread holds to `read`.
@@ -318,8 +318,8 @@ impl Mapped {
 
     #[cold]
     fn take_up(&self, held: &mut Held) {
-        let Opened { reader, several, .. } = self.opened.lock().clone();
-        *held = Held { id: self.id, reader_id: self.reader_id.load(Ordering::Acquire), reader, several };
+        let Opened { reader, store_set, .. } = self.opened.lock().clone();
+        *held = Held { id: self.id, reader_id: self.reader_id.load(Ordering::Acquire), reader, store_set };
     }
 
     /// Whether another store may be looked for now: seldom, and by one thread.
@@ -363,12 +363,12 @@ impl Mapped {
             }
         }
         if readers.is_empty() {
-            return Err(why.unwrap_or_else(|| "no server of the cluster names one".to_owned()));
+            return Err(why.unwrap_or_else(|| "no server of the cluster reports a store file".to_owned()));
         }
-        let several = (readers.len() > 1).then(|| Arc::new(Several::new(readers.clone())));
-        let reader = readers.pop().filter(|_| several.is_none());
+        let store_set = (readers.len() > 1).then(|| Arc::new(StoreSet::new(readers.clone())));
+        let reader = readers.pop().filter(|_| store_set.is_none());
         let mut opened = self.opened.lock();
-        *opened = Opened { paths, reader, several };
+        *opened = Opened { paths, reader, store_set };
         self.reader_id.store(next_id(), Ordering::Release);
         Ok(())
     }
@@ -418,7 +418,7 @@ impl Drop for Mapped {
         let _ = HELD.try_with(|held| {
             let held = &mut *held.borrow_mut();
             if held.id == self.id {
-                (held.reader, held.several) = (None, None);
+                (held.reader, held.store_set) = (None, None);
             }
         });
     }

@@ -48,7 +48,7 @@ impl Names {
     /// Numbers for a request with `count` writes; waits while too many older ones are unfinished.
     pub(super) async fn take(&self, count: u64, deadline: Time) -> Result<Ticket, ClientError> {
         if count > RequestId::WINDOW {
-            let text = format!("the request has {count} writes, and at most {} are sent at once", RequestId::WINDOW);
+            let text = format!("the request has {count} writes, but the limit is {}; split it", RequestId::WINDOW);
             return Err(ClientError::Refused(Failure::new(ErrorCode::TooLarge, text)));
         }
         let session = Arc::clone(&self.session.read());
@@ -59,7 +59,7 @@ impl Names {
                 return Ok(Ticket { session: Arc::clone(&session), first, behind, count });
             }
             if tokio::time::timeout(deadline.since(Clock.now()), moved).await.is_err() {
-                let text = "this client has as many unfinished writes as it may; wait for some of them";
+                let text = "this client has too many writes in flight; wait until some of them finish";
                 return Err(ClientError::Refused(Failure::new(ErrorCode::Overloaded, text)));
             }
         }

@@ -20,13 +20,12 @@ use super::{CasOutcome, ClientError, PAUSE_MAX, PAUSE_MIN, StarClient, bulk::BUL
 /// How much longer the seal of a large value may take, for each MiB.
 const SEAL_FOR_MIB: Duration = Duration::from_millis(100);
 
-/// Room for a value, to be written through `DerefMut<Target = [u8]>` and then sealed.
+/// A write buffer for one value. Fill it as a `[u8]`, then call [`Self::seal`] to store it.
 ///
-/// Where a server runs on this machine and its mapped store can be written, the room is in that store: what is written
-/// there is not copied again on this machine. Else it is a buffer, and sealing sends it. What is in it before it is
-/// written is undefined.
+/// If a server runs on this machine and its mapped store is writable, a large room lies inside that store, and the value is not copied
+/// again on this machine. Otherwise the room is on the heap, and sealing sends it over TCP. Its initial contents are unspecified.
 ///
-/// Dropping it aborts it. It must not be used in a process that was forked from the one that created it.
+/// Dropping a room aborts it. Do not use a room in a process that was forked from its creator.
 pub struct Room {
     client: StarClient,
     key: Key,
@@ -44,11 +43,14 @@ enum Value {
 }
 
 impl StarClient {
-    /// Room for a value of `value_bytes` bytes under a key: in the mapped store of a server of this machine if it has
-    /// 64 KiB or more and that can be done, else a buffer (see [`Room::is_in_place`]).
+    /// Allocates a write buffer of `value_bytes` bytes for `key`. The key does not change until the room is sealed.
     ///
-    /// Fails with `NO_SPACE` where that store is full (others may have let go of some a little later), and with
-    /// `TOO_LARGE` for a key or value over its limit.
+    /// A room of 64 KiB or more lies in the mapped store of a server on this machine where possible: see [`Room::is_in_place`].
+    ///
+    /// # Errors
+    ///
+    /// For a room in a mapped store: `NO_SPACE` if the store is full, which may pass when other clients release space, and `TOO_LARGE`
+    /// if the key or value exceeds its limit. A room on the heap reports these errors when it is sealed.
     pub async fn create(&self, key: &str, value_bytes: usize) -> Result<Room, ClientError> {
         let key = Key::new(key);
         let value = match self.create_in_place(&key, value_bytes as u64).await? {
@@ -84,13 +86,14 @@ impl StarClient {
 }
 
 impl Room {
-    /// Whether it is in the mapped store of a server of this machine; else it is a buffer.
+    /// Returns whether the room lies in the mapped store of a server on this machine, and not on the heap.
     pub fn is_in_place(&self) -> bool {
         matches!(self.value, Value::InPlace { .. })
     }
 
-    /// Makes what was written the key's object, and returns its version. It is committed then, as after a
-    /// [`StarClient::set`], and takes effect once in the same way.
+    /// Stores the contents of the room under its key, and returns the new version.
+    ///
+    /// The write has the guarantees of [`StarClient::set`].
     pub async fn seal(self) -> Result<Version, ClientError> {
         match self.seal_if(Condition::Always).await? {
             CasOutcome::Written(version) => Ok(version),
@@ -98,7 +101,7 @@ impl Room {
         }
     }
 
-    /// The same if the condition holds.
+    /// Stores the contents of the room under its key if `condition` holds. The room is consumed even after a conflict.
     pub async fn seal_if(self, condition: Condition) -> Result<CasOutcome, ClientError> {
         let Self { client, key, value } = self;
         let deadline = Clock.now() + client.inner.options.give_up_after;
@@ -132,7 +135,7 @@ impl Room {
         outcome(response.body)
     }
 
-    /// Gives the room back, and waits until the server knows. Dropping it does as well, a moment later.
+    /// Discards the room, and waits for the server to confirm. Dropping a room also frees its space, slightly later.
     pub async fn abort(self) -> Result<(), ClientError> {
         let Value::InPlace { room, id, server } = self.value else { return Ok(()) };
         // Before the server is told, so that it can use the room at once.
@@ -184,8 +187,10 @@ impl StarClient {
         }
     }
 
-    /// How full the store of a server of this machine is, or of any server of the cluster where none runs here. The stores of a server
-    /// with several write threads count together.
+    /// Returns the size and usage of one server's store.
+    ///
+    /// If the client reads from a server on this machine, the result is the sum over that server's write threads. Otherwise it describes
+    /// one store of any server.
     pub async fn capacity(&self) -> Result<Capacity, ClientError> {
         let (mut sum, mut answers, mut failed) = (Capacity::default(), 0, None);
         for server in self.inner.servers.all_of_this_machine() {

@@ -24,7 +24,7 @@ use super::{
     bulk::{self, BULK_BYTES},
     directory::{Attempt, Directory, Given, Server},
     health::Pace,
-    mapped::{ManyRead, Mapped, MappedRead, ObjectRef, Soon, copy_of},
+    mapped::{LocalRead, ManyRead, Mapped, MappedRead, ObjectRef, copy_of},
 };
 
 /// At least this long passes between two questions of a client who serves what.
@@ -345,10 +345,10 @@ impl Servers {
         }
     }
 
-    /// The same for who can wait.
-    pub(super) fn look_mapped(&self, key: KeyRef<'_>) -> Soon {
-        match self.mapped.look(key) {
-            Soon::Now(answer) => Soon::Now(answer.map(|object| self.fit(object))),
+    /// Pins the key's object in the mapped store, or reports whether a later attempt may succeed.
+    pub(super) fn poll_mapped(&self, key: KeyRef<'_>) -> LocalRead {
+        match self.mapped.poll(key) {
+            LocalRead::Ready(answer) => LocalRead::Ready(answer.map(|object| self.fit(object))),
             other => other,
         }
     }

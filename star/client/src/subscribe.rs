@@ -24,22 +24,22 @@ const BEGIN_WITHIN: Duration = Duration::from_secs(2);
 /// As long as there are stars of which nothing is heard, that is said this often.
 const SAY_EVERY: Duration = Duration::from_secs(5);
 
-/// What a [`Subscription`] says.
+/// An event of a [`Subscription`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A key has another object, or none any more.
+    /// A key was written or deleted. For a delete, the version is that of the removed object.
     Changed(Notice),
-    /// There were changes that no server can tell of any more: look at the keys themselves. What comes next is known again.
+    /// Some changes may not have been delivered. Read the keys again to catch up. The subscription continues.
     Missed,
 }
 
-/// Notices of the keys with a prefix whose object changes.
+/// A stream of change events for the keys with a prefix, from [`StarClient::subscribe`].
 ///
-/// They come from the stores of as few servers as hold all keys between them, from one of this machine where that is enough.
-/// Each change comes once and in the order of its key's versions, after it was committed. A key that was written several times
-/// is told each time. Whoever reads slowly misses some, is told so, and never holds up a server. Some may be missed as well,
-/// and that is told too, when a server ends or gives a part of the keys to others. Directly after [`Event::Missed`], changes that
-/// were told before may come again.
+/// Every committed write or delete produces one event. The events of one key arrive in the order of its versions. They come from as few
+/// servers as cover all stars (shards), preferably from one on this machine.
+///
+/// A slow subscriber never delays a server: it loses events and receives [`Event::Missed`]. That can also happen when a server stops or
+/// a star moves to other servers. Directly after `Missed`, earlier events may be delivered again.
 #[derive(Debug)]
 pub struct Subscription {
     client: StarClient,
@@ -63,7 +63,26 @@ pub(super) struct Answer {
 }
 
 impl StarClient {
-    /// Notices of all changes of keys with this prefix from now on; an empty one for all keys.
+    /// Starts watching the keys that start with `prefix`. An empty prefix matches all keys.
+    ///
+    /// The subscription reports changes from the time when this call returns.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use star_client::Event;
+    ///
+    /// # async fn example(client: star_client::StarClient) -> Result<(), star_client::ClientError> {
+    /// let mut subscription = client.subscribe("users/").await?;
+    /// loop {
+    ///     match subscription.next().await? {
+    ///         Event::Changed(change) if change.value_bytes.is_none() => println!("{} was deleted", change.key),
+    ///         Event::Changed(change) => println!("{} has version {}", change.key, change.version),
+    ///         Event::Missed => println!("events were lost: read the keys again"),
+    ///     }
+    /// }
+    /// # }
+    /// ```
     pub async fn subscribe(&self, prefix: &str) -> Result<Subscription, ClientError> {
         let (client, prefix) = (self.clone(), prefix.into());
         let (ears, asked, events) = (Ears::default(), JoinSet::new(), VecDeque::new());
@@ -78,7 +97,7 @@ impl StarClient {
                 return Ok(new);
             }
             if passed >= self.inner.options.give_up_after {
-                let text = "no server tells of changes: those that answer serve nothing yet; try again later";
+                let text = "cannot watch for changes: no reachable server serves a star yet; try again later";
                 return Err(ClientError::Refused(Failure::new(ErrorCode::NotServing, text)));
             }
         }
@@ -86,8 +105,12 @@ impl StarClient {
 }
 
 impl Subscription {
-    /// The next event; waits for it as long as it takes. An error only if no server has answered for as long as the client
-    /// tries an operation; then it may be called again. Nothing is lost if it is dropped while it waits.
+    /// Waits for the next event, without a timeout. It is cancel safe: dropping the future loses no event.
+    ///
+    /// # Errors
+    ///
+    /// Fails if requests to the servers have failed for [`Options::give_up_after`](crate::Options::give_up_after), or at once after an
+    /// error that is not transient. The subscription stays usable.
     pub async fn next(&mut self) -> Result<Event, ClientError> {
         loop {
             if let Some(event) = self.events.pop_front() {

@@ -5,7 +5,9 @@ use std::{fmt, num::NonZero, ops::Deref};
 use bytes::Bytes;
 use star_objstore::{Candidate, SHORT_BYTES};
 
-/// An object's bytes: up to 112 of them lie in it, as a rule, without an allocation.
+/// The bytes of an object. It dereferences to `[u8]`, and converts to and from [`Bytes`].
+///
+/// A value of up to 112 bytes from a mapped store is usually stored inline, without an allocation.
 #[derive(Clone)]
 pub struct Value(Repr);
 

@@ -1,4 +1,4 @@
-//! How a server begins that keeps a journal: with what that says, or with what a store has that a run without one left.
+//! Opens a server's data at startup: replays its journal (write-ahead log), or reopens the mapped store of a run without a journal.
 
 use std::{
     path::{Path, PathBuf},
@@ -21,29 +21,29 @@ use crate::{
     protocol::{NodeConfig, Recovered, StarNode},
 };
 
-/// How long the disk may take with a few bytes.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long the first sync of the journal may take at startup.
+const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a write may wait for its sync where that may come later than its answer.
-const SOON: Duration = Duration::from_millis(100);
+/// With `sync = "soon"`, the longest delay before an acknowledged write is synced.
+const SOON_SYNC_DELAY: Duration = Duration::from_millis(100);
 
-/// A server that can be run.
-pub(super) struct Begun {
+/// A protocol node with its data loaded, and the recovery results that its agent needs.
+pub(super) struct OpenedNode {
     pub(super) node: Node,
-    /// What was in the store, if the server goes on with that.
+    /// What was recovered from an existing mapped store, if the node reuses one.
     pub(super) found: Option<star_objstore::Recovered>,
-    /// What its journal says, if the server goes on with that.
+    /// What was recovered from the journal, if the node was rebuilt from one.
     pub(super) facts: Option<JournalFacts>,
-    /// Whether the journal is on a disk.
+    /// Whether the journal is on a disk, and not on a memory file system.
     pub(super) is_durable: bool,
-    /// Says why the journal takes nothing any more, if it does not.
+    /// Receives the error if the journal stops accepting writes.
     pub(super) failing: Option<watch::Receiver<Option<String>>>,
 }
 
-/// The command queue of the server, once there is one.
+/// The handle through which other threads wake the server. It is set when the server starts.
 pub(super) type Waker = Arc<OnceLock<Handle<Node>>>;
 
-/// Refuses to begin without the journal that has the server's objects.
+/// Fails if journaling is off although an existing journal holds the server's objects.
 pub(super) fn check_unused(journal: Option<PathBuf>) -> Result<(), StartError> {
     match journal.filter(|path| counts(path)) {
         Some(path) => Err(StartError::UnusedJournal { path }),
@@ -51,16 +51,22 @@ pub(super) fn check_unused(journal: Option<PathBuf>) -> Result<(), StartError> {
     }
 }
 
-/// Begins without a journal.
-pub(super) fn without(config: NodeConfig, store: &Options, lose_objects: bool) -> Result<Begun, StartError> {
+/// Opens or creates the mapped store of a server that has no journal.
+pub(super) fn open_without_journal(
+    config: NodeConfig,
+    store: &Options,
+    lose_objects: bool,
+) -> Result<OpenedNode, StartError> {
     let (store, found) = open_store(store, lose_objects)?;
-    Ok(Begun { node: StarNode::new(config, store), found, facts: None, is_durable: false, failing: None })
+    Ok(OpenedNode { node: StarNode::new(config, store), found, facts: None, is_durable: false, failing: None })
 }
 
-/// How the journal in a directory is kept.
+/// Returns the options for the journal in `directory`.
 pub(super) fn options(directory: &Path, syncs_soon: bool) -> JournalOptions {
-    let options =
-        JournalOptions { sync_within: syncs_soon.then_some(SOON), ..JournalOptions::new(directory.to_owned()) };
+    let options = JournalOptions {
+        sync_within: syncs_soon.then_some(SOON_SYNC_DELAY),
+        ..JournalOptions::new(directory.to_owned())
+    };
     // Tests shrink the files, so that a few megabytes fill several of each kind.
     let small = std::env::var("TEST_STAR_SEGMENT_BYTES").ok().and_then(|bytes| bytes.parse::<u32>().ok());
     match small.map(|bytes| u64::from(bytes.max(64 << 10))) {
@@ -69,81 +75,81 @@ pub(super) fn options(directory: &Path, syncs_soon: bool) -> JournalOptions {
     }
 }
 
-/// Goes on from a journal. Where there is none, the server begins one.
-pub(super) fn with(
+/// Rebuilds the node from its journal. A new journal imports the objects of an existing mapped store.
+pub(super) fn open_with_journal(
     options: &JournalOptions,
     mut config: NodeConfig,
     store: &Options,
     lose_objects: bool,
     waker: Waker,
-) -> Result<Begun, StartError> {
+) -> Result<OpenedNode, StartError> {
     config.is_durable = true;
-    let mut journal = open(options, config.stars, lose_objects)?;
+    let mut journal = open_checked(options, config.stars, lose_objects)?;
     let is_durable = journal.is_on_disk();
     let (report, failing) = watch::channel(None);
-    let tell = move |event| match event {
+    let on_event = move |event| match event {
         Event::Kept => drop(waker.get().map(Handle::end_turn)),
         Event::Failed(why) => drop(report.send_replace(Some(why))),
     };
     let is_new = journal.is_empty() && journal.damage().is_empty() && journal.states().next().is_none();
     if is_new && store.path.exists() {
         let (mut mapped, found) = open_store(store, lose_objects)?;
-        // Without these facts the agent takes the journal for missing, if the last incarnation had one.
+        // Without these facts the agent would treat the journal as missing if the previous incarnation had one.
         let facts = journal.is_incomplete().then(JournalFacts::default);
         if found.is_some() {
-            info!("the journal begins with what is in the store");
+            info!("importing the objects of the existing store into the new journal");
             journal.import()?;
         }
-        mapped.keep_journal(journal, tell)?;
+        mapped.keep_journal(journal, on_event)?;
         let node = StarNode::new(config, mapped);
-        return synced(Begun { node, found, facts, is_durable, failing: Some(failing) });
+        return sync_incarnation(OpenedNode { node, found, facts, is_durable, failing: Some(failing) });
     }
     journal.begin()?;
     let lacks_end = journal.lacks_end();
-    // What is left there was made from the journal, and may be of an earlier run of the machine.
+    // An existing mapped store is derived from the journal and may predate a reboot, so it is replaced.
     let (mut node, recovered) = MappedStore::rebuild(store, &journal, |mapped| {
         StarNode::recover_with_gaps(Clock.now(), config.clone(), mapped, journal.states(), journal.log())
             .map_err(|what| StartError::from(JournalError::Unusable { path: options.directory.clone(), what }))
     })?;
     if lacks_end {
         warn!(
-            "the machine has failed, and its disk may lack the last writes: this server goes on with copies from others, and with what \
-               it has only where all of them have failed"
+            "the journal may lack the last writes after a machine crash: this server recovers from other replicas, and uses its own \
+             data only for stars whose replicas all failed"
         );
     }
     let Recovered { runs, cluster, lineage, logs } = recovered;
     let facts = JournalFacts { runs, cluster, lacks_end, lineage, logs };
     report_damage(&journal, &options.directory, &facts, lose_objects)?;
-    node.store_mut().keep_journal(journal, tell)?;
-    synced(Begun { node, found: None, facts: Some(facts), is_durable, failing: Some(failing) })
+    node.store_mut().keep_journal(journal, on_event)?;
+    sync_incarnation(OpenedNode { node, found: None, facts: Some(facts), is_durable, failing: Some(failing) })
 }
 
-/// Has the journal name this run before anybody else hears of it.
-fn synced(mut begun: Begun) -> Result<Begun, StartError> {
-    begun.node.write_down(Clock.now());
-    if begun.node.store().wait_for_journal(PATIENCE) {
-        return Ok(begun);
+/// Records this incarnation in the journal and waits for the sync, before the server registers with the cluster.
+fn sync_incarnation(mut opened: OpenedNode) -> Result<OpenedNode, StartError> {
+    opened.node.write_down(Clock.now());
+    if opened.node.store().wait_for_journal(FIRST_SYNC_TIMEOUT) {
+        return Ok(opened);
     }
-    let why = begun.failing.and_then(|failing| failing.borrow().clone());
+    let why = opened.failing.and_then(|failing| failing.borrow().clone());
     Err(StartError::SlowDisk(why.unwrap_or_else(|| {
-        if begun.node.store().has_disk_room() {
-            format!("the disk of the journal has not answered for {PATIENCE:?}")
+        if opened.node.store().has_disk_room() {
+            format!("syncing the journal timed out after {FIRST_SYNC_TIMEOUT:?}; check its disk")
         } else {
-            "the disk of the journal is full. Free some space there or enlarge it, and keep the journal's files".into()
+            "the disk of the journal is full. Free some space on it, but do not delete the journal's files".into()
         }
     })))
 }
 
-/// Opens a journal, and checks that it fits the configuration. It is set aside only if the operator has given it up.
-fn open(options: &JournalOptions, stars: u16, lose_objects: bool) -> Result<Journal, JournalError> {
+/// Opens a journal, and checks its number of stars. An unusable journal is set aside only if the operator has given up its objects.
+fn open_checked(options: &JournalOptions, stars: u16, lose_objects: bool) -> Result<Journal, JournalError> {
     let directory = options.directory.as_path();
     let opened = Journal::open(options.clone()).and_then(|journal| {
-        let known = Recovered::first_cluster(journal.states().chain(journal.batches())).map(|state| state.stars.len());
-        match known.filter(|known| *known != usize::from(stars)) {
-            Some(known) => {
+        let stored = Recovered::first_cluster(journal.states().chain(journal.batches())).map(|state| state.stars.len());
+        match stored.filter(|stored| *stored != usize::from(stars)) {
+            Some(stored) => {
                 let what = format!(
-                    "its cluster was made with {known} stars, and {stars} are configured. The number cannot be changed later: set \
-                     [cluster] stars = {known}"
+                    "its cluster was created with {stored} stars, but {stars} are configured. The number cannot be changed: set \
+                     [cluster] stars = {stored}"
                 );
                 Err(JournalError::Unusable { path: directory.to_owned(), what })
             }
@@ -177,10 +183,10 @@ fn report_damage(
     if stars.is_empty() {
         return Ok(());
     }
-    warn!(%stars, "records of these stars are missing in the journal: this server serves them once other servers have repaired them");
+    warn!(%stars, "records of these stars are missing in the journal: this server serves them after a repair from other replicas");
     if lose_objects {
         let kept = journal.preserve().map_err(io_error("copy", directory))?;
-        warn!(kept = %kept.display(), "--lose-objects was given: a copy of the damaged journal stays for `star store salvage`");
+        warn!(kept = %kept.display(), "--lose-objects was given: a copy of the damaged journal is kept for `star store salvage`");
     }
     Ok(())
 }

@@ -152,7 +152,9 @@ impl LocalService<Node> for StoreService {
                         return LocalOutcome::Later;
                     }
                     None => {
-                        let text = format!("{WATCHERS_MAX} others wait for changes here; try again, or elsewhere");
+                        let text = format!(
+                            "this server has reached its limit of {WATCHERS_MAX} waiting watch requests; try another server"
+                        );
                         ResponseBody::error(ErrorCode::Overloaded, text)
                     }
                 }
@@ -191,7 +193,7 @@ impl Watcher {
     /// The answer, if there are notices, or the time is up.
     fn look(&mut self, now: Time, has_lease: bool, store: &MappedStore, service: &Service) -> Option<ResponseBody> {
         if !has_lease {
-            let text = "this server holds no lease, so there may be changes that it does not know; ask another server";
+            let text = "this server holds no lease, so it may have missed changes; try another server";
             return (now >= self.until + LEASE_WITHIN).then(|| ResponseBody::error(ErrorCode::NoLease, text));
         }
         let begins = self.is_new && self.wants_service;

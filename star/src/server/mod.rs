@@ -6,7 +6,7 @@ mod options;
 mod plane;
 mod prepared;
 mod readers;
-mod retiring;
+mod retirement;
 mod writers;
 
 use std::{net::TcpListener, sync::Arc};
@@ -22,12 +22,12 @@ pub use self::{
     options::{ServerOptions, StartError},
     plane::control_plane,
 };
-use self::{prepared::Prepared, retiring::Retiring, writers::Writer};
+use self::{prepared::PreparedServer, retirement::Retirement, writers::WriteThread};
 use crate::protocol::StarNode;
 
 type Node = StarNode<MappedStore>;
 
-/// A running server. Dropping it stops it.
+/// A server that runs on its own threads in this process. Dropping it stops it gracefully.
 #[derive(Debug)]
 pub struct StarServer {
     /// One for each thread that writes, and those that hand over what an earlier start left. The first has the server's name.
@@ -36,7 +36,7 @@ pub struct StarServer {
 }
 
 impl StarServer {
-    /// Starts the server of this name: when this returns it listens, and joins its cluster by itself.
+    /// Starts the server `name` of the configuration. It is listening when this returns, and joins its cluster in the background.
     pub fn start(config: &Config, name: &str) -> Result<Self, StartError> {
         let options = ServerOptions::from_config(config, name)?;
         Self::start_on(options.bind()?, options)
@@ -47,29 +47,29 @@ impl StarServer {
         let bound = listener.local_addr().map_err(HostError::from)?;
         if !bound.ip().is_loopback() {
             warn!(
-                "listening at {bound}, beyond this machine: whoever reaches port {} can read, overwrite and delete every object. \
-                 Keep it in a network that you trust, behind a firewall",
+                "listening at {bound}, beyond this machine, without authentication: any client that reaches port {} can read, \
+                 overwrite and delete every object. Restrict the port to a trusted network with a firewall",
                 bound.port()
             );
         }
         let (control, cluster, ttl) = (options.control.clone(), options.cluster.clone(), options.lease.ttl);
-        let mut writers = writers::of(options)?.into_iter();
-        let first = writers.next().expect("there is always a first one");
+        let mut writers = writers::plan(options)?.into_iter();
+        let first = writers.next().expect("a server has at least one write thread");
         let mut plane = ControlPlane::start(&control, &cluster, &first.options.name, ttl)?;
         plane.is_shared = writers.len() > 0;
         let mut all = Vec::new();
         for mut writer in writers {
-            let listener = writer.options.bind_beside(bound)?;
+            let listener = writer.options.bind_sibling(bound)?;
             all.push((listener, writer, plane.beside(&control, &cluster, ttl)?));
         }
         all.insert(0, (listener, first, plane));
         let failure = watch::Sender::new(None);
         let mut server = Self { hosts: Vec::new(), failure: failure.subscribe() };
         // All are ready before one of them starts: a store that cannot be used keeps them all from it.
-        let prepare = |(listener, writer, plane): (_, Writer, _)| {
-            let Writer { machine, retires, .. } = &writer;
+        let prepare = |(listener, writer, plane): (_, WriteThread, _)| {
+            let WriteThread { machine, retires, .. } = &writer;
             let (machine, retires, failure) = (machine.clone(), *retires, failure.clone());
-            Prepared::new(listener, writer, plane, Company { machine, retires, failure, ..Company::default() })
+            PreparedServer::new(listener, writer, plane, Company { machine, retires, failure, ..Company::default() })
         };
         for one in all.into_iter().map(prepare).collect::<Result<Vec<_>, _>>()? {
             server.hosts.push(one.start()?);
@@ -77,32 +77,32 @@ impl StarServer {
         Ok(server)
     }
 
-    /// The server's name.
+    /// Returns the server's name.
     pub fn name(&self) -> &str {
         self.hosts[0].name()
     }
 
-    /// Where others find the server.
+    /// Returns the address (`host:port`) at which clients and other servers reach this server.
     pub fn addr(&self) -> &str {
         self.hosts[0].addr()
     }
 
-    /// Says why the server had to end by itself, if it did.
+    /// Returns a channel that receives the reason if the server stops because of a failure.
     pub fn failure(&self) -> watch::Receiver<Option<String>> {
         self.failure.clone()
     }
 
-    /// Breaks the link to another server, for tests: nothing is sent to it or taken from it.
+    /// Cuts the link to another server, in both directions. For tests only.
     pub fn fail_link(&self, to: ServerId) {
         self.hosts.iter().for_each(|host| host.fail_link(to));
     }
 
-    /// Mends the link to another server.
+    /// Restores a link that [`Self::fail_link`] has cut.
     pub fn fix_link(&self, to: ServerId) {
         self.hosts.iter().for_each(|host| host.fix_link(to));
     }
 
-    /// See [`Host::stop`].
+    /// Hands the server's stars over to other servers where possible, releases its lease, and blocks until it has stopped.
     pub fn stop(self) {
         drop(self);
     }
@@ -116,7 +116,7 @@ impl Drop for StarServer {
 }
 
 /// Answers processes of this machine, and tells people of the control plane and of full stops.
-fn companions(server: &mut Server<Node>, plane: ControlPlane, retiring: Option<Retiring>) -> Companions {
+fn companions(server: &mut Server<Node>, plane: ControlPlane, retirement: Option<Retirement>) -> Companions {
     server.serve_local(Box::<local::StoreService>::default());
     let (report_trouble, trouble) = watch::channel(None);
     let mut known: Option<Arc<ClusterState>> = None;
@@ -124,7 +124,7 @@ fn companions(server: &mut Server<Node>, plane: ControlPlane, retiring: Option<R
         plane::note(&report_trouble, event);
         if let ControlEvent::Cluster(cluster) = event {
             tell_of_full_stops(known.as_deref(), cluster);
-            retiring.iter().for_each(|retiring| retiring.look(cluster));
+            retirement.iter().for_each(|retirement| retirement.on_cluster_change(cluster));
             known = Some(Arc::clone(cluster));
         }
     };
@@ -146,17 +146,17 @@ fn tell_of_full_stops(before: Option<&ClusterState>, after: &ClusterState) {
     }
     if !resumed.is_empty() {
         let stars = resumed.join(" ");
-        info!(%stars, "all servers of these stars had ended: they go on with what a store held");
+        info!(%stars, "all replicas of these stars had stopped: the stars were recovered from stored data");
     }
     if !uncertain.is_empty() {
         let stars = uncertain.join(" ");
-        warn!(%stars, "all servers of these stars had ended, and no store is certain to have every write: they go on with the store \
-             that has committed most. The last writes before the stop may be missing, and so may any object of a lost or damaged file");
+        warn!(%stars, "all replicas of these stars had stopped, and none is certain to have every write: the stars were recovered from \
+             the most up-to-date one. The last writes before the stop may be missing, and so may any object of a lost or damaged file");
     }
     if !lost.is_empty() {
         let stars = lost.join(" ");
-        warn!(%stars, "the objects of these stars are lost: all servers that held them have ended, and none came back with a store. \
-             They begin empty");
+        warn!(%stars, "the objects of these stars are lost: all their replicas stopped, and none restarted with its data. \
+             The stars were reset and begin empty");
     }
 }
 
@@ -172,15 +172,15 @@ fn open_store(
             let Recovered { objects, dropped, torn, .. } = found;
             if !found.unreadable_notes.is_empty() {
                 let stars = found.unreadable_notes.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
-                warn!(%path, %stars, "what the store notes of these stars is damaged: their objects are kept, and count only where no \
-                     other server has them");
+                warn!(%path, %stars, "the store's progress records for these stars are damaged: their objects are kept, but are used \
+                     only if no other server has them");
             }
             if let Some(why) = &found.kept_size {
-                warn!(%path, %why, "the store keeps its size");
+                warn!(%path, %why, "the store was not resized");
             }
             info!(%path, objects, dropped, torn,
-                "found the store of an earlier life: the server keeps what other serving members have as well; where all servers \
-                 had ended, a star goes on with the store that has committed most");
+                "found the store of an earlier run: objects that match the serving replicas are kept; a star whose replicas all \
+                 stopped recovers from the most up-to-date store");
             Ok((store, Some(found)))
         }
         Err(error) => match error.at_path() {

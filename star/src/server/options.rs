@@ -17,62 +17,62 @@ use star_objstore::{OpenError, journal::JournalError};
 
 use crate::protocol::NodeConfig;
 
-/// Everything that one server needs to know before it starts.
+/// The settings of one server. [`Self::from_config`] derives them from a configuration.
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
-    /// Its name, unique in the cluster.
+    /// The server's name, unique in the cluster.
     pub name: String,
-    /// Where others find it: `host:port`.
+    /// The address (`host:port`) that the server advertises to clients and other servers.
     pub addr: String,
-    /// Where it listens, if not there: a host, or `host:port`. Empty: at `addr`.
+    /// The address to bind, as a host or `host:port`. If it is empty, the server binds `addr`.
     pub listen: String,
     /// The cluster's name; the same at all servers.
     pub cluster: String,
-    /// The protocol's settings; who the server is gets filled in.
+    /// The settings of the replication protocol. The server fills in its own identity.
     pub node: NodeConfig,
-    /// How much is taken from outside.
+    /// The limits on connections, requests and buffers.
     pub limits: Limits,
-    /// Threads that write, each for stars of its own; they share memory, reader threads and limits. 0 is as good as 1.
+    /// The number of write threads; 0 means 1. Each has its own stars, and a share of the memory, reader threads and limits.
     pub writers: usize,
-    /// Threads that answer reads, beside those that write; 0 for one for every two processors.
+    /// The number of reader threads; 0 means one for every two CPUs.
     pub readers: usize,
-    /// How these threads wait for their sockets.
+    /// The I/O mechanism of the reader threads.
     pub reader_io: ReaderIo,
     /// The file of the mapped store.
     pub store_path: PathBuf,
     /// Bytes for objects in the mapped store.
     pub store_capacity_bytes: u64,
-    /// The most keys in the mapped store; `None` for what fits its capacity.
+    /// The maximum number of keys in the mapped store; `None` derives it from the capacity.
     pub store_entries_max: Option<u64>,
     /// What users of the file's group may do with it.
     pub store_group: GroupAccess,
     /// Whether to ask for pages of 2 MiB.
     pub store_huge_pages: bool,
-    /// Where the server keeps its journal; `None`: it keeps none.
+    /// The directory of the journal (write-ahead log); `None` turns journaling off.
     pub journal: Option<PathBuf>,
     /// Whether writes are acknowledged before they are on disk, and synced soon after.
     pub syncs_soon: bool,
     /// How fast the scrubber reads the journal. 0 turns it off.
     pub scrub_bytes_per_second: u64,
-    /// If it keeps none: where one would be, which an earlier run may have left.
+    /// With journaling off, the directory to check for a journal of an earlier run. See [`StartError::UnusedJournal`].
     pub unused_journal: Option<PathBuf>,
-    /// Whether the store stays when the server ends and nobody takes over from it, so that a start goes on with it.
+    /// Whether the store file is kept for the next start when the server stops and no other server takes over.
     pub keeps_store: bool,
-    /// Whether people have given up the objects that no store of a living server has: the server replaces a store that it cannot
-    /// use, and does not wait for servers that are missing.
+    /// Whether the operator accepts the loss of objects that no running server has. The server then replaces a store or journal that it
+    /// cannot use, and does not wait for missing servers.
     pub lose_objects: bool,
-    /// Where views and leases are kept.
+    /// The control plane, which stores views and leases.
     pub control: ControlOptions,
-    /// What the views should look like.
+    /// The numbers of stars and replicas that the planner aims for.
     pub plan: PlanConfig,
-    /// How long leases run.
+    /// The duration and drift margin of leases.
     pub lease: LeaseConfig,
-    /// Whether clients may ask for faults.
+    /// Whether any client may inject faults. For tests only.
     pub allows_faults: bool,
 }
 
 impl ServerOptions {
-    /// What the configuration says of the server of this name.
+    /// Returns the settings of the server `name` in the configuration.
     pub fn from_config(config: &Config, name: &str) -> Result<Self, StartError> {
         let servers = &config.cluster.servers;
         let Some(index) = servers.iter().position(|server| server.name == name) else {
@@ -138,7 +138,7 @@ impl ServerOptions {
 }
 
 impl ServerOptions {
-    /// Begins to listen where these options say.
+    /// Binds the listening socket for these settings.
     pub fn bind(&self) -> Result<TcpListener, BindError> {
         bind_for(&self.addr, &self.listen)
     }
@@ -151,46 +151,46 @@ impl ServerOptions {
     }
 }
 
-/// Why a server cannot start.
+/// The error of starting a server.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The configuration names no such server.
-    #[error("the configuration names no server {name:?}; it names {known}")]
+    /// The configuration has no server of this name.
+    #[error("the configuration names no server {name:?}; use one of: {known}")]
     UnknownServer {
         /// The name that was asked for.
         name: String,
-        /// The names there are.
+        /// The configured names, separated by commas.
         known: String,
     },
-    /// It cannot listen.
+    /// The listening socket cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// Its store cannot be made.
+    /// The mapped store cannot be created or opened.
     #[error(transparent)]
     Store(#[from] OpenError),
-    /// Its journal cannot be used.
+    /// The journal cannot be opened or replayed.
     #[error(transparent)]
     Journal(#[from] JournalError),
-    /// The objects are in a journal that is not to be used.
+    /// Journaling is off, but an existing journal holds the server's objects.
     #[error(
-        "the objects of this server are in the journal {}, and the configuration says [journal] sync = \"off\". Set it to \"always\" \
-         to go on with them. To give them up, start the server once with --lose-objects",
+        "the objects of this server are in the journal {}, but the configuration has [journal] sync = \"off\". Set it to \"always\" \
+         to keep them, or start the server once with --lose-objects to discard them",
         path.display()
     )]
     UnusedJournal {
         /// The directory.
         path: PathBuf,
     },
-    /// Its disk does not answer.
+    /// The first sync of the journal failed or timed out, or its disk is full.
     #[error("{0}")]
     SlowDisk(String),
-    /// It is to answer reads by `io_uring` alone, and cannot.
+    /// The reader threads cannot start, usually because `io_uring` is required but not available.
     #[error(
-        "reads cannot be answered by io_uring: {0}. The system may forbid it (see /proc/sys/kernel/io_uring_disabled), as many containers \
-         do; [server] reader_io = \"auto\" takes epoll then"
+        "cannot start the reader threads with io_uring: {0}. The kernel (/proc/sys/kernel/io_uring_disabled) or the container may forbid \
+         it; set [server] reader_io = \"auto\" to fall back to epoll"
     )]
     Readers(std::io::Error),
-    /// It cannot be run.
+    /// The server's threads or its control plane cannot start.
     #[error(transparent)]
     Host(#[from] HostError),
 }

@@ -32,8 +32,8 @@ fn status(plane: &ControlPlane, trouble: Option<&str>) -> PlaneStatus {
     let note = note.or_else(|| trouble.map(ToOwned::to_owned));
     PlaneStatus { backend: "embedded", role, leader: member.leader().map(|leader| leader.name), note }
 }
-/// A client of the control plane that the configuration names, for programs that are none of its servers. To be used on
-/// one runtime.
+
+/// Returns a client of the configured control plane, for programs that are not servers. Use it on a single runtime.
 pub fn control_plane(config: &Config) -> Result<Plane, StartError> {
     let options = ServerOptions::from_config(config, &config.cluster.servers[0].name)?;
     Ok(options.control.client(&options.cluster, options.lease.ttl).map_err(HostError::from)?)
@@ -41,14 +41,14 @@ pub fn control_plane(config: &Config) -> Result<Plane, StartError> {
 
 fn founding(missing: &[String]) -> String {
     if missing.is_empty() {
-        return "the control plane is being founded".to_owned();
+        return "the control plane is being initialized".to_owned();
     }
     let missing = missing.join(", ");
     format!("the control plane's first start needs all of its members: start {missing}")
 }
 
 fn failed(why: &str) -> String {
-    format!("this server takes no part in the control plane: {why}; once that is mended it goes on by itself")
+    format!("this server's control-plane replica stopped: {why}; it restarts automatically once the cause is fixed")
 }
 
 /// Keeps what is wrong between the agent and the control plane, for people: `None` once it can be used again. That the lease

@@ -1,4 +1,4 @@
-//! One server before it runs: its store, its journal and its readers are there, and nobody has heard of it yet.
+//! The two phases of starting a server: open its store, journal and reader threads, then run it and register it with the cluster.
 
 use std::{net::TcpListener, sync::Arc};
 
@@ -8,24 +8,24 @@ use star_host::{Company, ControlPlane, Host, HostError, HostOptions, new_incarna
 use star_readers::Readers;
 use tracing::info;
 
-use super::{Node, StartError, companions, journal, readers, retiring::Retiring, writers::Writer};
+use super::{Node, StartError, companions, journal, readers, retirement::Retirement, writers::WriteThread};
 
-/// See the module.
-pub(super) struct Prepared {
+/// A server whose resources are open, but that does not run yet.
+pub(super) struct PreparedServer {
     listener: TcpListener,
     host: HostOptions,
     node: Node,
     waker: journal::Waker,
     readers: Option<Readers>,
-    /// Whether the configuration leaves the use of reader threads to the server.
-    chooses_readers: bool,
+    /// Whether `[server] readers` is 0. The server may then take reads back from its reader threads while it is CPU-starved.
+    has_auto_readers: bool,
 }
 
-impl Prepared {
-    /// Opens all that the server needs.
+impl PreparedServer {
+    /// Opens the store and the journal, and starts the reader threads.
     pub(super) fn new(
         listener: TcpListener,
-        writer: Writer,
+        writer: WriteThread,
         plane: ControlPlane,
         company: Company,
     ) -> Result<Self, StartError> {
@@ -46,31 +46,34 @@ impl Prepared {
             huge_pages: options.store_huge_pages,
         };
         let waker = journal::Waker::default();
-        let begun = match &options.journal {
+        let opened = match &options.journal {
             Some(directory) => {
                 let mut journal = journal::options(directory, options.syncs_soon);
                 journal.scrub_bytes_per_second = options.scrub_bytes_per_second;
-                journal::with(&journal, node, &store_options, options.lose_objects, Arc::clone(&waker))?
+                journal::open_with_journal(&journal, node, &store_options, options.lose_objects, Arc::clone(&waker))?
             }
             None => {
                 journal::check_unused(options.unused_journal.filter(|_| !options.lose_objects))?;
-                journal::without(node, &store_options, options.lose_objects)?
+                journal::open_without_journal(node, &store_options, options.lose_objects)?
             }
         };
-        let journal::Begun { node, found, facts, is_durable, failing } = begun;
+        let journal::OpenedNode { node, found, facts, is_durable, failing } = opened;
         let (store, incarnation) = (node.store(), node.config().incarnation);
         let mut limits = options.limits;
         limits.connections_max = make_room(limits.connections_max);
-        let reading = star_readers::Options {
+        let reader_options = star_readers::Options {
             threads: options.readers,
             io: options.reader_io,
             key_bytes_max: node.config().key_bytes_max,
             connections_max: limits.connections_max,
         };
-        let readers = readers::start(&reading, store, &waker)?;
+        let readers = readers::start(&reader_options, store, &waker)?;
         if options.store_huge_pages {
             let (huge_bytes, file_bytes) = (store.huge_bytes(), store.file_bytes());
-            info!(huge_bytes, file_bytes, "huge pages were asked for; the rest of the file lies in ordinary ones");
+            info!(
+                huge_bytes,
+                file_bytes, "huge pages are enabled: huge_bytes of the store file use them, the rest uses normal pages"
+            );
         }
         let with_damage =
             |claim: Claim| Claim { damaged: claim.damaged || store.is_whole_but_for_damage(claim.star), ..claim };
@@ -98,23 +101,23 @@ impl Prepared {
             allows_faults: options.allows_faults,
             company,
         };
-        Ok(Self { listener, host, node, waker, readers, chooses_readers: options.readers == 0 })
+        Ok(Self { listener, host, node, waker, readers, has_auto_readers: options.readers == 0 })
     }
 
-    /// Starts it: when this returns it listens, and joins its cluster by itself.
+    /// Starts the server. It is listening when this returns, and joins its cluster in the background.
     pub(super) fn start(self) -> Result<Host<Node>, HostError> {
-        let Self { listener, host, node, waker, readers, chooses_readers } = self;
-        let (plane, retiring) = (host.plane.clone(), Retiring::of(&host));
+        let Self { listener, host, node, waker, readers, has_auto_readers } = self;
+        let (plane, retirement) = (host.plane.clone(), Retirement::for_host(&host));
         let companions = move |server: &mut Server<Node>| {
-            // Nobody else sets it.
+            // This is the only place that sets it, so it cannot fail.
             let _ = waker.set(server.handle());
             if let Some(readers) = readers {
                 server.hand_reads_to(Box::new(move |connection| readers.take(connection)));
             }
-            if chooses_readers {
+            if has_auto_readers {
                 server.recall_reads_when_crowded();
             }
-            companions(server, plane, retiring)
+            companions(server, plane, retirement)
         };
         Host::start(listener, host, move || node, companions)
     }

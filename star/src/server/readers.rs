@@ -1,4 +1,4 @@
-//! The threads that answer reads beside the server's own.
+//! Starts a server's reader threads, which serve reads from its mapped store.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use tracing::info;
 
 use super::{StartError, journal::Waker};
 
-/// Starts the threads; `None` if there are to be none, or if they could not read the server's store.
+/// Starts the reader threads. Returns `None` if they are turned off, or if the store cannot be opened for reading.
 pub(super) fn start(options: &Options, store: &MappedStore, waker: &Waker) -> Result<Option<Readers>, StartError> {
     if options.io == ReaderIo::Off {
         return Ok(None);
@@ -17,15 +17,15 @@ pub(super) fn start(options: &Options, store: &MappedStore, waker: &Waker) -> Re
     let reader = match Reader::open(store.path()) {
         Ok(reader) => reader,
         Err(error) => {
-            info!(%error, "the server's own thread answers all reads: others cannot read its store");
+            info!(%error, "reader threads are disabled: cannot open the store for reading; the server thread serves all reads");
             return Ok(None);
         }
     };
     let waker = Arc::clone(waker);
-    let back = move |connection: Moving| {
+    let hand_back = move |connection: Moving| {
         if let Some(server) = waker.get() {
             server.take_back(connection);
         }
     };
-    Readers::start(options, reader, &store.reads(), Arc::new(back)).map(Some).map_err(StartError::Readers)
+    Readers::start(options, reader, &store.reads(), Arc::new(hand_back)).map(Some).map_err(StartError::Readers)
 }
