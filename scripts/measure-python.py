@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measures reads of one object from Python: Star, Plasma, Redis and SharedMemory, in turns of one run.
+"""Measures reads of one object from Python: Star, Plasma, Redis and SharedMemory, in interleaved rounds.
 
-Usage: measure-python.py [ADDRESS]. Star runs there, by default at 127.0.0.1:7000. Needs redis-server and:
+Usage: measure-python.py [ADDRESS]. ADDRESS is a Star server, by default 127.0.0.1:7000. Needs redis-server and:
 
     python3.11 -m venv V && V/bin/pip install starstore-*.whl 'pyarrow==11.*' 'numpy<2' redis
 """
@@ -17,9 +17,9 @@ import warnings
 from multiprocessing.shared_memory import SharedMemory
 from timeit import Timer
 
-TURNS = 31
-#: How long a turn takes, in seconds.
-TURN = 0.02
+ROUNDS = 31
+#: The target duration of one statement's share of a round.
+ROUND_SECONDS = 0.02
 SIZES = {"100 B": 100, "16 MiB": 16 << 20}
 
 
@@ -32,8 +32,8 @@ def wait_for(path: str) -> None:
     sys.exit(f"nothing listens at {path}")
 
 
-def contestants(address: str, directory: str, size: int) -> tuple[dict[str, str], dict[str, object]]:
-    """The statements that are measured, by name, and what they use."""
+def prepare_statements(address: str, directory: str, size: int) -> tuple[dict[str, str], dict[str, object]]:
+    """Returns the statements to measure by name, and the globals that they use."""
     import numpy as np
     import redis
     import starstore
@@ -70,23 +70,23 @@ def contestants(address: str, directory: str, size: int) -> tuple[dict[str, str]
 
 
 def measure(address: str, directory: str, size: int) -> dict[str, tuple[float, float]]:
-    """The median and the least time of a call in microseconds, by name."""
-    statements, names = contestants(address, directory, size)
+    """Returns the median and minimum time of each statement in microseconds."""
+    statements, names = prepare_statements(address, directory, size)
     timers = {name: Timer(statement, globals=names) for name, statement in statements.items()}
-    counts = {name: max(1, int(TURN / (timer.timeit(3) / 3))) for name, timer in timers.items()}
+    counts = {name: max(1, int(ROUND_SECONDS / (timer.timeit(3) / 3))) for name, timer in timers.items()}
     times: dict[str, list[float]] = {name: [] for name in timers}
-    for _ in range(TURNS):
+    for _ in range(ROUNDS):
         for name, timer in timers.items():
             times[name].append(timer.timeit(counts[name]) / counts[name] * 1e6)
     shared = names["shared"]
     assert isinstance(shared, SharedMemory)
     shared.unlink()
-    return {name: (sorted(found)[TURNS // 2], min(found)) for name, found in times.items()}
+    return {name: (sorted(found)[ROUNDS // 2], min(found)) for name, found in times.items()}
 
 
 def main() -> None:
     """Prints a table."""
-    # Plasma says with each call that it is going away.
+    # Plasma emits a deprecation warning on every call.
     warnings.simplefilter("ignore")
     address = sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:7000"
     plasma_store = os.path.join(os.path.dirname(sys.executable), "plasma_store")
@@ -108,7 +108,7 @@ def main() -> None:
             for server in servers:
                 server.terminate()
                 server.wait()
-    print(f"| µs, median of {TURNS} turns (least) | {' | '.join(SIZES)} |")
+    print(f"| µs, median of {ROUNDS} rounds (minimum) | {' | '.join(SIZES)} |")
     print(f"| --- | {' | '.join('---:' for _ in SIZES)} |")
     for name in found["100 B"]:
         cells = (f"{found[title][name][0]:,.2f} ({found[title][name][1]:,.2f})" for title in SIZES)

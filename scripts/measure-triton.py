@@ -17,9 +17,9 @@ from http.client import HTTPConnection
 import numpy as np
 import starstore
 
-TURNS = 31
+REQUESTS = 31
 SIZES = {"100 B": 100, "1 MiB": 1 << 20, "16 MiB": 16 << 20}
-#: Takes an array, and answers with its last number.
+#: A model that returns the last element of its input.
 MODEL = """import triton_python_backend_utils as pb
 from starstore import triton
 
@@ -33,12 +33,12 @@ class TritonPythonModel:
 
 
 def post(triton: HTTPConnection, path: str, body: bytes, headers: dict[str, str]) -> bytes:
-    """Sends a request, and returns the answer's body."""
+    """Sends a request, and returns the response body."""
     triton.request("POST", f"/v2/{path}", body, headers)
     response = triton.getresponse()
     answer = response.read()
     if response.status != 200:
-        sys.exit(f"Triton refuses {path}: {answer.decode()}")
+        sys.exit(f"Triton rejected {path}: {answer.decode()}")
     return answer
 
 
@@ -59,11 +59,11 @@ def load(triton: HTTPConnection, star: str) -> None:
 
 
 def measure(triton: HTTPConnection, name: str, datatype: str, count: int, data: bytes) -> str:
-    """Asks the model again and again: the median and the least time, in milliseconds."""
+    """Runs the model repeatedly, and returns the median and minimum latency in milliseconds."""
     tensor = {"name": name, "datatype": datatype, "shape": [count], "parameters": {"binary_data_size": len(data)}}
     head = json.dumps({"inputs": [tensor]}).encode()
     times = []
-    for _ in range(TURNS):
+    for _ in range(REQUESTS):
         began = time.perf_counter()
         answer = post(triton, "models/measured/infer", head + data, {"Inference-Header-Content-Length": str(len(head))})
         times.append((time.perf_counter() - began) * 1000)
@@ -77,7 +77,7 @@ def main() -> None:
     address = sys.argv[2] if len(sys.argv) > 2 else "127.0.0.1:8000"
     store, triton = starstore.connect(star), HTTPConnection(address)
     load(triton, star)
-    print(f"| ms, median of {TURNS} requests (least) | {' | '.join(SIZES)} |\n| --- |{' ---: |' * len(SIZES)}")
+    print(f"| ms, median of {REQUESTS} requests (minimum) | {' | '.join(SIZES)} |\n| --- |{' ---: |' * len(SIZES)}")
     rows: dict[str, list[str]] = {"the array's data": [], "**the array's key**": []}
     for size in SIZES.values():
         array = np.full(size // 4, 7, np.float32)

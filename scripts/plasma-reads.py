@@ -46,7 +46,7 @@ def main() -> None:
     try:
         from pyarrow import plasma
     except ImportError:
-        print("no Plasma here: see the head of scripts/plasma-reads.py")
+        print("skipping Plasma: it is not installed; see the top of scripts/plasma-reads.py")
         return
     count = int(sys.argv[1]) if len(sys.argv) > 1 else 10_000
     size = int(sys.argv[2]) if len(sys.argv) > 2 else 100

@@ -231,7 +231,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// Redis has fewer calls to a turn, and a turn of its own after the others: its process must not take theirs.
 fn ask_redis(directory: &Path, keys: &[Key], value: &[u8], calls: usize) -> Result<(), Box<dyn Error>> {
     let Some(server) = Redis::start(directory)? else {
-        println!("no redis-server here");
+        println!("skipping Redis: redis-server is not available");
         return Ok(());
     };
     let (mut unix, mut tcp) = (server.unix()?, server.tcp()?);

@@ -97,7 +97,7 @@ pub enum HistoryError {
         error: io::Error,
     },
     /// A line is not an operation.
-    #[error("line {line} of the history is not an operation: {reason}; mend or remove the line")]
+    #[error("line {line} of the history is not an operation: {reason}; fix or remove the line")]
     Line {
         /// The line, from 1 on.
         line: u64,
@@ -231,13 +231,13 @@ fn outcome_of(record: &Record<'_>) -> Result<Outcome, String> {
         let conditional = matches!(record.op, Op::CompareAndSet | Op::Delete) && record.if_version.is_some();
         return match record.version {
             Some(met) if conditional => Ok(Outcome::Conflict { ret, met }),
-            Some(_) => Err("`ok` is false with a `version`, but there was no condition that it could break".into()),
+            Some(_) => Err("`ok` is false with a `version`, but the operation has no condition".into()),
             None => Ok(Outcome::Refused { ret }),
         };
     }
     match record.op {
         Op::Write | Op::CompareAndSet if version.is_none() => {
-            Err(format!("a `{}` that was done needs the `version` that it made", record.op.name()))
+            Err(format!("a successful `{}` needs the `version` that it created", record.op.name()))
         }
         Op::Read if version.is_some() != record.value.is_some() => {
             Err("a read has both `value` and `version`, or neither where there was no object".into())
@@ -289,7 +289,7 @@ mod tests {
             ("{\"client\":0", "EOF"),
             (r#"{"client":0,"op":"x","key":"k","call":1}"#, "unknown variant `x`"),
             (r#"{"client":0,"op":"w","key":"k","call":1}"#, "needs a `value`"),
-            (r#"{"client":0,"op":"w","key":"k","value":"v","call":1,"ret":2,"ok":true}"#, "`version` that it made"),
+            (r#"{"client":0,"op":"w","key":"k","value":"v","call":1,"ret":2,"ok":true}"#, "`version` that it created"),
             (r#"{"client":0,"op":"r","key":"k","value":"v","call":1,"ret":2,"ok":true}"#, "both `value` and `version`"),
             (r#"{"client":0,"op":"r","key":"k","call":3,"ret":2,"ok":true}"#, "before its call"),
             (r#"{"client":0,"op":"cas","key":"k","value":"v","call":3}"#, "needs `if_version`"),

@@ -14,7 +14,7 @@ pub enum ModelError {
     #[error("there is no model {0:?} in the store")]
     NotPushed(String),
     /// Another push of the model, or its removal, began later. The store holds what that one made of it.
-    #[error("another push of model {0:?}, or its removal, began after this one: nothing was changed by this push")]
+    #[error("a later push or removal of model {0:?} superseded this push: nothing was changed")]
     Overtaken(String),
     /// A part of a file is missing in the store or is not as it was pushed.
     #[error("file {file} of model {model:?} is damaged in the store")]
@@ -65,12 +65,12 @@ impl ModelError {
     pub fn cure(&self) -> Option<String> {
         Some(match self {
             Self::Store(_) => return None,
-            Self::NotPushed(name) => format!("`star model push {name} PATH` stores it; `star model ls` lists all"),
-            Self::Overtaken(name) => format!("`star model ls` shows the model; push {name} again if yours is newer"),
+            Self::NotPushed(name) => format!("store it with `star model push {name} PATH`"),
+            Self::Overtaken(name) => format!("push {name} again if your copy is the newer one"),
             Self::Damaged { model, .. } => format!("push it again: `star model push {model} PATH`"),
             Self::Wrong { cure, .. } => cure.clone(),
             Self::NoServer { .. } => {
-                "`make triton` starts one here; --triton HOST:PORT names another (its HTTP port)".to_owned()
+                "start one with `make triton`, or pass the HTTP address of another with --triton HOST:PORT".to_owned()
             }
             Self::Refused { why, .. } => return cure_of(why),
         })
@@ -84,7 +84,7 @@ fn cure_of(why: &str) -> Option<String> {
         let package = module.split('.').next().unwrap_or(module);
         if package == "starstore" {
             let cure =
-                "`make triton` installs it; for another Triton, `make python` builds it, and its pip installs the file";
+                "run `make triton`; for another Triton, install the wheel from `make python` with that Triton's pip";
             return Some(cure.to_owned());
         }
         return Some(format!("install it for the Python that this Triton uses: `bin/pip install {package}` there"));
@@ -107,10 +107,10 @@ fn cure_of(why: &str) -> Option<String> {
         ("exceeds the maximum allowed", "start Triton with a larger --http-max-input-size"),
         (
             "failed to poll from model repository",
-            "Triton's own log has the reason; as a rule config.pbtxt has a setting that this Triton does not know",
+            "see Triton's own log for the cause; usually config.pbtxt has a setting that this Triton does not support",
         ),
-        ("restricted", "this Triton does not let others load models (--http-restricted-api)"),
-        ("model.py", "the message names the line of the model's own file; correct it and push the model again"),
+        ("restricted", "this Triton restricts loading models; check its --http-restricted-api option"),
+        ("model.py", "the message names a line of model.py: correct it and push the model again"),
     ];
     known.iter().find(|(words, _)| why.contains(words)).map(|(_, cure)| (*cure).to_owned())
 }

@@ -42,7 +42,7 @@ impl Input {
             return Ok(Self::Npy(format!("{key:?}"), value.to_vec()));
         }
         let cure = "write it in Python with store.set_array(key, array), or as a file: `star set KEY @array.npy`";
-        Err(ModelError::wrong(format!("the object {key:?} is no array"), cure))
+        Err(ModelError::wrong(format!("the object {key:?} is not an array"), cure))
     }
 }
 
@@ -64,7 +64,7 @@ impl Triton {
         crate::record::check_name(model)?;
         let about = self.get(&format!("/v2/models/{model}")).await?;
         if matches!(about.status, 400 | 404) {
-            let cure = format!("`star model load {model}` loads it");
+            let cure = format!("load it with `star model load {model}`");
             return Err(ModelError::wrong(format!("model {model:?} is not loaded at {}", self.addr()), cure));
         }
         self.done(&about, || format!("describe model {model:?}"))?;
@@ -80,16 +80,15 @@ impl Triton {
         let extensions = server["extensions"].as_array().into_iter().flatten();
         let takes_binary = extensions.into_iter().any(|name| name == "binary_tensor_data");
         if let Some(tensor) = tensors.iter().find(|tensor| !takes_binary && !tensor.fits_json()) {
-            let what =
-                format!("input {:?} has bytes that are no text, and {} takes only text", tensor.name, self.addr());
-            return Err(ModelError::wrong(what, "give them as Base64 if the model decodes it"));
+            let what = format!("input {:?} is not valid UTF-8, and {} accepts only text", tensor.name, self.addr());
+            return Err(ModelError::wrong(what, "encode it as Base64 if the model can decode that"));
         }
         let (body, json_bytes) = request(&tensors, takes_binary);
         let answer = self.post(&format!("/v2/models/{model}/infer"), body.into(), json_bytes, INFER_WITHIN).await?;
-        self.done(&answer, || format!("answer with model {model:?}, which takes {}", all(&wanted)))?;
+        self.done(&answer, || format!("run model {model:?}, which takes {}", all(&wanted)))?;
         outputs(&answer).map_err(|why| ModelError::Refused {
             addr: self.addr().to_owned(),
-            what: format!("answer with model {model:?} in a form that is known here"),
+            what: format!("return the outputs of model {model:?} in a supported format"),
             why,
         })
     }
@@ -134,7 +133,7 @@ fn key(model: &str, name: &str, key: &str, wanted: &[Wanted]) -> Result<Tensor, 
     };
     // One key, in as many dimensions as the model has there.
     let value = input.shape.iter().fold(json!(key), |value, _| json!([value]));
-    Tensor::from_json(&input.name, Datatype::Bytes, &value).map_err(|why| ModelError::wrong(why, "take another key"))
+    Tensor::from_json(&input.name, Datatype::Bytes, &value).map_err(|why| ModelError::wrong(why, "use another key"))
 }
 
 /// An input as the model takes it.
@@ -203,10 +202,10 @@ fn request(tensors: &[Tensor], as_binary: bool) -> (Vec<u8>, Option<usize>) {
 
 fn outputs(answer: &Answer) -> Result<Vec<Tensor>, String> {
     let json_bytes = answer.json_bytes.unwrap_or(answer.body.len());
-    let (text, mut data) = answer.body.split_at_checked(json_bytes).ok_or("it is cut off")?;
+    let (text, mut data) = answer.body.split_at_checked(json_bytes).ok_or("the response is truncated")?;
     let text: Value = serde_json::from_slice(text).map_err(|error| error.to_string())?;
     let mut tensors = Vec::new();
-    for output in text["outputs"].as_array().ok_or("it has no outputs")? {
+    for output in text["outputs"].as_array().ok_or("the response has no outputs")? {
         let name = output["name"].as_str().unwrap_or_default();
         let datatype = output["datatype"].as_str().unwrap_or_default();
         let datatype =
@@ -215,7 +214,7 @@ fn outputs(answer: &Answer) -> Result<Vec<Tensor>, String> {
         let shape = shape.map(|size| size as usize).collect();
         let tensor = match output["parameters"]["binary_data_size"].as_u64() {
             Some(bytes) => {
-                let (own, rest) = data.split_at_checked(bytes as usize).ok_or("it is cut off")?;
+                let (own, rest) = data.split_at_checked(bytes as usize).ok_or("the response is truncated")?;
                 data = rest;
                 Tensor { name: name.to_owned(), datatype, shape, data: own.to_vec() }
             }
@@ -250,7 +249,7 @@ mod tests {
         assert_eq!(check("x", &Input::Json(json!([[1, 2]]))), "[[1.0,2.0]]");
         assert!(check("y", &Input::Json(json!(1))).ends_with("no input \"y\"; it takes x (FP32 [-1,2])"));
         assert!(check("x", &Input::Json(json!([1, 2]))).contains("has the shape [-1,2], and the value has [2]"));
-        assert!(check("x", &Input::Json(json!([["a", 2]]))).contains("\"a\" is no FP32"));
+        assert!(check("x", &Input::Json(json!([["a", 2]]))).contains("\"a\" is not a valid FP32"));
         let doubles = Tensor::from_json("", Datatype::Fp64, &json!([[1, 2]])).expect("it fits").to_npy();
         let said = check("x", &Input::of_file("in.npy", doubles).expect("an array"));
         assert!(said.contains("is FP32, and in.npy is FP64") && said.contains("astype(\"float32\")"), "{said}");

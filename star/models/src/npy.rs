@@ -10,7 +10,7 @@ const ALIGN: usize = 64;
 
 /// Reads an array; else says what is wrong with it.
 pub(crate) fn read(name: &str, file: &[u8]) -> Result<Tensor, String> {
-    let cut = || "it is cut off or no .npy file".to_owned();
+    let cut = || "it is truncated or not an .npy file".to_owned();
     let rest = file.strip_prefix(MAGIC).ok_or_else(cut)?;
     let ([major, _minor], rest) = rest.split_first_chunk().ok_or_else(cut)?;
     let (length, rest) = if *major == 1 {
@@ -51,7 +51,7 @@ fn kind(descr: &str) -> Result<(Datatype, usize), String> {
     if let Some(bytes) = characters("<U").and_then(|count| count.checked_mul(4)) {
         return Ok((Datatype::Bytes, bytes));
     }
-    Err(format!("its type {descr:?} is none that models take; convert it in numpy with .astype(…)"))
+    Err(format!("its type {descr:?} is not supported; convert it in numpy with .astype(…)"))
 }
 
 /// Brings the elements of an array that is stored by columns into the usual order.

@@ -83,7 +83,7 @@ impl<'a> Parser<'a> {
         let end = rest.find(|c: char| !(c.is_ascii_alphanumeric() || "_.+-".contains(c))).unwrap_or(rest.len());
         self.at += end;
         match (end, next) {
-            (0, Some(odd)) => Err(format!("{odd:?} where a name or a value belongs")),
+            (0, Some(odd)) => Err(format!("expected a name or a value, found {odd:?}")),
             (0, None) => Err("the file ends too early".to_owned()),
             _ => Ok(&rest[..end]),
         }
@@ -92,7 +92,7 @@ impl<'a> Parser<'a> {
     /// Fields up to the closing bracket, or to the end of the text.
     fn message(&mut self, end: Option<char>, depth: usize) -> Result<Map<String, Value>, String> {
         if depth > DEPTH_MAX {
-            return Err("too many brackets in each other".to_owned());
+            return Err("brackets are nested too deeply".to_owned());
         }
         let mut fields: Vec<(&str, Vec<Value>)> = Vec::new();
         while self.peek() != end {
@@ -153,7 +153,7 @@ impl<'a> Parser<'a> {
         let rest = &self.text.as_bytes()[self.at..];
         let mut place = 1;
         let mut next = || {
-            let byte = rest.get(place).copied().filter(|byte| *byte != b'\n').ok_or("a string without its end");
+            let byte = rest.get(place).copied().filter(|byte| *byte != b'\n').ok_or("unterminated string");
             place += 1;
             byte
         };
@@ -168,7 +168,7 @@ impl<'a> Parser<'a> {
                     b't' => b'\t',
                     b'r' => b'\r',
                     same @ (b'\\' | b'"' | b'\'' | b'?') => same,
-                    odd => return Err(format!("\\{} in a string", odd.escape_ascii())),
+                    odd => return Err(format!("invalid escape \\{} in a string", odd.escape_ascii())),
                 },
                 byte => byte,
             });

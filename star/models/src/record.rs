@@ -85,7 +85,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), ModelError> {
     if !name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.starts_with(['.', '-']) && name.bytes().all(is_plain) {
         return Ok(());
     }
-    let cure = format!("take 1 to {NAME_BYTES_MAX} letters, digits, _, - or ., and neither . nor - at the beginning");
+    let cure = format!("use 1 to {NAME_BYTES_MAX} letters, digits, _, - or ., and do not start with . or -");
     Err(ModelError::wrong(format!("{name:?} cannot be the name of a model"), cure))
 }
 

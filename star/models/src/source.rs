@@ -92,7 +92,7 @@ fn directory(path: &Path) -> Result<Parts, ModelError> {
         if files.iter().any(|(name, _)| name.ends_with("/model.py")) {
             return Ok((python(), files));
         }
-        let cure = "write one, or push the .onnx file itself: its configuration is made for you";
+        let cure = "write one, or push the .onnx file itself: its configuration is then generated";
         return Err(ModelError::wrong(format!("{shown} has no {CONFIG}"), cure));
     };
     files.remove(place);
@@ -113,8 +113,8 @@ fn directory(path: &Path) -> Result<Parts, ModelError> {
 /// All files below a directory, but for hidden ones and Python's caches.
 fn collect(path: &Path, under: &str, depth: usize, files: &mut Vec<(String, Content)>) -> Result<(), ModelError> {
     if depth > DEPTH_MAX {
-        let cure = "does a link lead back to a directory above it?";
-        return Err(ModelError::wrong(format!("{} has too many directories in each other", path.display()), cure));
+        let cure = "check for a symbolic link to a parent directory";
+        return Err(ModelError::wrong(format!("{} has too many nested directories", path.display()), cure));
     }
     let unreadable = |error: io::Error| ModelError::unreadable(path, &error);
     for entry in fs::read_dir(path).map_err(unreadable)? {
@@ -144,7 +144,7 @@ fn onnx(path: &Path) -> Result<Parts, ModelError> {
     if first != [0x08] {
         let cure =
             "give an .onnx file or a model directory; where the file is a pointer of Git LFS, run `git lfs pull`";
-        return Err(ModelError::wrong(format!("{} is no ONNX model", path.display()), cure));
+        return Err(ModelError::wrong(format!("{} is not an ONNX model", path.display()), cure));
     }
     let mut files = vec![
         ("1/model.onnx".to_owned(), Content::File(path.to_owned())),
@@ -194,7 +194,7 @@ mod tests {
         let names: Vec<_> = source.files.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!((names, source.bytes()), (vec!["1/deep/w", "1/model.py", "1/weights", "labels.txt"], 13));
         std::os::unix::fs::symlink(path, path.join("1/loop")).expect("a link");
-        assert!(wrong(path).contains("too many directories"));
+        assert!(wrong(path).contains("too many nested directories"));
     }
 
     #[test]
@@ -202,7 +202,7 @@ mod tests {
         let place = tempfile::tempdir().expect("a directory");
         let path = place.path().join("m.onnx");
         fs::write(&path, "version https://git-lfs").expect("a file");
-        assert!(wrong(&path).contains("m.onnx is no ONNX model; "));
+        assert!(wrong(&path).contains("m.onnx is not an ONNX model; "));
         fs::write(&path, [8, 9]).expect("a file");
         fs::write(place.path().join("m.onnx.data"), "w").expect("a file");
         let names: Vec<_> = Source::open(&path).expect("a model").files.into_iter().map(|(name, _)| name).collect();

@@ -164,8 +164,9 @@ impl Models {
         };
         let record = serde_json::from_slice(&object.value).map_err(|error| {
             let key = record_key(&name);
-            let cure = format!("`star get {key}` shows it; take another name, or `star del {key}` if nobody needs it");
-            ModelError::wrong(format!("the object {key:?} is no model's record: {error}"), cure)
+            let cure =
+                format!("use another model name, or remove the object with `star del {key}` if it is not needed");
+            ModelError::wrong(format!("the object {key:?} is not a model record: {error}"), cure)
         })?;
         Ok(Stored { name, version: object.version, record })
     }
@@ -181,7 +182,7 @@ impl Models {
     }
 
     async fn write(&self, name: &str, expected: Version, record: &Record) -> Result<CasOutcome, ModelError> {
-        let value = serde_json::to_vec(record).expect("a record has nothing that JSON lacks");
+        let value = serde_json::to_vec(record).expect("a record serializes to JSON");
         match self.client.compare_and_set(&record_key(name), Condition::IfVersion(expected), value).await {
             Err(error) if is_too_large(&error) => {
                 let cure = "push fewer files, such as one archive, or raise limits.value_bytes_max of the cluster";

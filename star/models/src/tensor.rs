@@ -229,7 +229,7 @@ fn flatten_any(value: &Value, datatype: Datatype, data: &mut Vec<u8>) -> Result<
 }
 
 fn encode(datatype: Datatype, value: &Value, data: &mut Vec<u8>) -> Result<(), String> {
-    let refused = || format!("{value} is no {}", datatype.name());
+    let refused = || format!("{value} is not a valid {}", datatype.name());
     macro_rules! integer {
         ($type:ty) => {{
             let number = value.as_i64().map(i128::from).or_else(|| value.as_u64().map(i128::from));

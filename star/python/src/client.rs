@@ -1,4 +1,4 @@
-//! A connection to a cluster, for programs without asyncio.
+//! The native base class of `starstore.Client`: blocking operations that release the GIL while they wait.
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
@@ -13,39 +13,39 @@ use star_core::{Version, message::Condition, network::address};
 
 use crate::{
     errors::{conflict, raise},
-    many::set_many,
     object::Object,
     room::Room,
+    set_many::set_many,
     value::bytes_of,
     watch::Watch,
 };
 
-/// How often a call that waits looks whether the program was interrupted.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Shorter objects are copied: that is as fast, and a process can hold 896 objects in place.
+/// How often a blocking call checks for signals such as Ctrl-C.
+pub(crate) const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Smaller objects are copied: that is as fast as pinning them, and a process can pin only 896 objects.
 const IN_PLACE_FROM_BYTES: usize = 4096;
-/// Values from this length on are written in place where a server runs on this machine.
+/// Values of at least this size are written directly into shared memory if a server runs on this machine.
 const ROOM_FROM_BYTES: usize = 1 << 20;
-/// Keys that are asked for at once.
+/// The number of keys per list request.
 const PAGE_KEYS: u32 = 1000;
 
-/// See `starstore.Client`, which adds what is written in Python.
+/// The native base class of `starstore.Client`. Use `starstore.connect` to create a client.
 #[pyclass(frozen, subclass, module = "starstore._native")]
 pub(crate) struct Client {
     client: Arc<BlockingClient>,
 }
 
-/// Runs an operation while other threads of the program run Python. Ctrl-C ends it.
+/// Runs an operation to completion with the GIL released. An exception from a signal handler cancels it.
 pub(crate) fn wait<T: Send, F: Future<Output = Result<T, ClientError>> + Send>(
     py: Python<'_>,
     client: &BlockingClient,
     work: impl FnOnce(StarClient) -> F + Send,
 ) -> PyResult<T> {
     py.detach(|| {
-        let here = client.client().map_err(|error| raise(&error))?.clone();
-        let mut work = pin!(work(here));
+        let async_client = client.client().map_err(|error| raise(&error))?.clone();
+        let mut work = pin!(work(async_client));
         loop {
-            let step = async { tokio::time::timeout(LOOK_EVERY, work.as_mut()).await };
+            let step = async { tokio::time::timeout(SIGNAL_CHECK_INTERVAL, work.as_mut()).await };
             match client.wait(step).map_err(|error| raise(&error))? {
                 Ok(done) => return done.map_err(|error| raise(&error)),
                 Err(_) => Python::attach(|py| py.check_signals())?,
@@ -54,17 +54,18 @@ pub(crate) fn wait<T: Send, F: Future<Output = Result<T, ClientError>> + Send>(
     })
 }
 
-/// The address of a server.
-fn checked(text: &str) -> PyResult<String> {
-    address(text).map_err(|hint| PyValueError::new_err(format!("{text:?} is no address of a server: {hint}")))
+/// Validates a server address.
+fn parse_address(text: &str) -> PyResult<String> {
+    address(text).map_err(|hint| PyValueError::new_err(format!("{text:?} is not a valid server address: {hint}")))
 }
 
-/// A number of seconds.
+/// Converts a timeout in seconds.
 pub(crate) fn duration(seconds: f64) -> PyResult<Duration> {
     Duration::try_from_secs_f64(seconds)
-        .map_err(|_| PyValueError::new_err(format!("a time is a number of seconds from 0 on, and not {seconds}")))
+        .map_err(|_| PyValueError::new_err(format!("timeout must be a finite number of seconds >= 0, not {seconds}")))
 }
 
+/// Converts the keyword arguments of a conditional write.
 pub(crate) fn condition(if_version: Option<u64>, if_absent: bool) -> PyResult<Condition> {
     match (if_version, if_absent) {
         (None, false) => Ok(Condition::Always),
@@ -74,15 +75,15 @@ pub(crate) fn condition(if_version: Option<u64>, if_absent: bool) -> PyResult<Co
     }
 }
 
-/// The version that was written.
-pub(crate) fn outcome(key: &str, outcome: CasOutcome) -> PyResult<u64> {
+/// Returns the new version, or raises `ConflictError`.
+pub(crate) fn written_version(key: &str, outcome: CasOutcome) -> PyResult<u64> {
     match outcome {
         CasOutcome::Written(version) => Ok(version.0),
         CasOutcome::Conflict(version) => Err(conflict(key, version)),
     }
 }
 
-/// Writes an object in the way that is best for its length.
+/// Writes a large value through shared memory where possible, and any other value over TCP.
 pub(crate) async fn write(
     client: &StarClient,
     key: &str,
@@ -102,7 +103,7 @@ pub(crate) async fn write(
 impl Client {
     #[inline]
     fn read(&self, py: Python<'_>, key: &str) -> PyResult<Option<Object>> {
-        // What the store of this machine has is there before another thread could take over the interpreter.
+        // A read from shared memory is faster than releasing the GIL.
         let found = match self.client.try_get_ref(key) {
             Some(found) => found,
             None => wait(py, &self.client, |client| async move { client.get_ref(key).await })?,
@@ -113,7 +114,7 @@ impl Client {
     fn write(&self, py: Python<'_>, key: &str, value: &Bound<'_, PyAny>, condition: Condition) -> PyResult<u64> {
         let value = bytes_of(value)?;
         let written = wait(py, &self.client, |client| async move { write(&client, key, value, condition).await })?;
-        outcome(key, written)
+        written_version(key, written)
     }
 }
 
@@ -121,12 +122,12 @@ impl Client {
 impl Client {
     #[new]
     fn new(py: Python<'_>, addresses: Vec<String>, timeout: f64, transport: &str) -> PyResult<Self> {
-        let addresses: Vec<_> = addresses.into_iter().map(|text| checked(&text)).collect::<PyResult<_>>()?;
+        let addresses: Vec<_> = addresses.into_iter().map(|text| parse_address(&text)).collect::<PyResult<_>>()?;
         let transport = match transport {
             "auto" => Transport::Auto,
             "tcp" => Transport::Tcp,
             "shm" => Transport::Shm,
-            _ => return Err(PyValueError::new_err(format!("transport is auto, tcp or shm, and not {transport:?}"))),
+            _ => return Err(PyValueError::new_err(format!("transport must be auto, tcp or shm, not {transport:?}"))),
         };
         let in_place_from_bytes = IN_PLACE_FROM_BYTES;
         let options =
@@ -135,6 +136,7 @@ impl Client {
         Ok(Self { client: Arc::new(client) })
     }
 
+    /// Returns the latest object of `key`, or `default` if there is none.
     #[pyo3(signature = (key, default=None))]
     fn get<'py>(
         &self,
@@ -148,11 +150,12 @@ impl Client {
         }
     }
 
-    /// The same if no server has to be asked: `(True, object or None)`, else `(False, None)`.
+    /// Reads without waiting. Returns `(True, object or None)`, or `(False, None)` if only a server can serve the read.
     fn try_get(&self, key: &str) -> (bool, Option<Object>) {
         self.client.try_get_ref(key).map_or((false, None), |found| (true, found.map(Object::from)))
     }
 
+    /// Stores `value` under `key`, and returns the new version. Raises `ConflictError` if a condition does not hold.
     #[pyo3(signature = (key, value, *, if_version=None, if_absent=false))]
     fn set(
         &self,
@@ -165,17 +168,18 @@ impl Client {
         self.write(py, key, value, condition(if_version, if_absent)?)
     }
 
-    /// Whether there was an object.
+    /// Deletes the object of `key`, and returns whether there was one. Raises `ConflictError` if `if_version` does not match.
     #[pyo3(signature = (key, *, if_version=None))]
     fn delete(&self, py: Python<'_>, key: &str, if_version: Option<u64>) -> PyResult<bool> {
         let condition = condition(if_version, false)?;
         match wait(py, &self.client, |client| async move { client.delete(key, condition).await })? {
-            Some(done) => outcome(key, done).map(|_| true),
+            Some(done) => written_version(key, done).map(|_| true),
             None if if_version.is_some_and(|version| version > 0) => Err(conflict(key, Version(0))),
             None => Ok(false),
         }
     }
 
+    /// Returns copies of the objects of `keys` in the same order, with `None` for each missing key.
     fn get_many(&self, py: Python<'_>, keys: Vec<String>) -> PyResult<Vec<Option<Object>>> {
         let found = wait(py, &self.client, |client| async move {
             let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
@@ -184,6 +188,7 @@ impl Client {
         Ok(found.into_iter().map(|object| object.map(|object| ObjectRef::from(object).into())).collect())
     }
 
+    /// Writes each object on its own, and returns the version of each key. After an exception some may have been written.
     fn set_many<'py>(&self, py: Python<'py>, objects: &Bound<'py, PyMapping>) -> PyResult<Bound<'py, PyDict>> {
         let items = objects.items()?.into_iter().map(|item| item.extract::<(String, Bound<'_, PyAny>)>());
         let objects: Arc<[(String, Bytes)]> =
@@ -196,23 +201,26 @@ impl Client {
         Ok(versions)
     }
 
-    /// The keys after `after`, and whether there are more.
+    /// Returns up to 1000 keys that start with `prefix` and sort after `after`, and whether more may follow.
     fn page(&self, py: Python<'_>, prefix: &str, after: Option<&str>) -> PyResult<(Py<PyList>, bool)> {
         let page = wait(py, &self.client, |client| async move { client.list(prefix, after, PAGE_KEYS).await })?;
         Ok((PyList::new(py, page.keys)?.unbind(), page.more))
     }
 
+    /// Allocates a write buffer of `size` bytes for `key`. Fill it, then seal it.
     fn create(&self, py: Python<'_>, key: &str, size: usize) -> PyResult<Room> {
         let room = wait(py, &self.client, |client| async move { client.create(key, size).await })?;
         Ok(Room::new(Arc::clone(&self.client), key, room))
     }
 
+    /// Starts watching the keys that start with `prefix`.
     #[pyo3(signature = (prefix=""))]
     fn watch(&self, py: Python<'_>, prefix: &str) -> PyResult<Watch> {
         let subscription = wait(py, &self.client, |client| async move { client.subscribe(prefix).await })?;
         Ok(Watch::new(Arc::clone(&self.client), subscription))
     }
 
+    /// Returns the size and usage of one server's store, preferably the one on this machine.
     fn capacity(&self, py: Python<'_>) -> PyResult<BTreeMap<&'static str, u64>> {
         let found = wait(py, &self.client, |client| async move { client.capacity().await })?;
         Ok(BTreeMap::from([

@@ -1,19 +1,19 @@
-//! Bytes of an object that one process changes for itself.
-#![allow(unsafe_code, reason = "Python takes bytes by their address")]
+//! `starstore.Draft`: a private, writable, copy-on-write view of an object.
+#![allow(unsafe_code, reason = "Python's buffer protocol uses raw pointers")]
 
 use std::ffi::c_int;
 
 use pyo3::{exceptions::PyOSError, ffi, prelude::*};
 use star_client::ObjectRef;
 
-use crate::object::lend;
+use crate::object::fill_buffer_view;
 
-/// Begins as the bytes of an object. Pages that are written take memory of this process, and the object stays as it is.
+/// A writable, copy-on-write view of an object. Writes are private to this process, and do not change the object.
 #[pyclass(frozen, module = "starstore")]
 pub(crate) struct Draft {
     start: *mut u8,
     bytes: usize,
-    /// What the address belongs to.
+    /// Keeps the memory at `start` alive.
     _owner: Owner,
 }
 
@@ -22,17 +22,19 @@ enum Owner {
     Copied(#[expect(dead_code, reason = "it holds the memory")] Vec<u8>),
 }
 
-// SAFETY: the address belongs to the whole process, and what lies there is used by nobody but Python, through views.
+// SAFETY: the pointer is valid on every thread, and only Python accesses the memory, through buffer views.
 unsafe impl Send for Draft {}
-// SAFETY: as above; it is up to the program what its threads write there at once, as with a `bytearray`.
+// SAFETY: Rust never dereferences the pointer. The Python program must synchronize its writes, as with a `bytearray`.
 unsafe impl Sync for Draft {}
 
 impl Draft {
     pub(crate) fn new(object: &ObjectRef) -> PyResult<Self> {
         let bytes = object.len();
         let (start, owner) = if let ObjectRef::InPlace(object) = object {
-            let again = object.again().ok_or_else(|| PyOSError::new_err("this process holds too many objects"))?;
-            let mut draft = star_objstore::Draft::new(again)?;
+            let pin = object.again().ok_or_else(|| {
+                PyOSError::new_err("cannot pin the object: this process holds too many objects; release some of them")
+            })?;
+            let mut draft = star_objstore::Draft::new(pin)?;
             (draft.as_mut_ptr(), Owner::Mapped(draft))
         } else {
             let mut copy = object.to_vec();
@@ -50,7 +52,7 @@ impl Draft {
 
     unsafe fn __getbuffer__(slf: &Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
         let Self { start, bytes, .. } = *slf.get();
-        // SAFETY: the bytes are there as long as the owner, and only views of this object reach them.
-        unsafe { lend(slf.as_any(), view, flags, start, bytes, false) }
+        // SAFETY: the bytes live as long as the owner, and only views of this object access them.
+        unsafe { fill_buffer_view(slf.as_any(), view, flags, start, bytes, false) }
     }
 }

@@ -1,4 +1,4 @@
-//! What a client fails with, as exceptions that say what to do.
+//! Converts client errors to the exceptions of `starstore.errors`.
 
 use pyo3::{exceptions::PyRuntimeError, import_exception, prelude::*};
 use star_client::ClientError;
@@ -11,15 +11,15 @@ import_exception!(starstore.errors, StoreFullError);
 import_exception!(starstore.errors, TooLargeError);
 import_exception!(starstore.errors, UnavailableError);
 
-/// The exception for an operation that failed.
+/// Returns the Python exception for a client error.
 pub(crate) fn raise(error: &ClientError) -> PyErr {
     let text = error.to_string();
     match error {
         ClientError::Refused(failure) => match failure.code {
-            // Some servers say what to do by themselves.
+            // Some server messages already include a hint.
             ErrorCode::NoSpace if text.contains("delete") => StoreFullError::new_err(text),
             ErrorCode::NoSpace => {
-                let hint = "delete objects, or raise [store] capacity_bytes at the servers";
+                let hint = "delete objects, or raise [store] capacity_bytes on the servers";
                 StoreFullError::new_err(format!("{text}; {hint}"))
             }
             ErrorCode::TooLarge => TooLargeError::new_err(text),
@@ -37,14 +37,14 @@ pub(crate) fn raise(error: &ClientError) -> PyErr {
     }
 }
 
-/// The condition of a write did not hold.
+/// Returns the `ConflictError` for a write whose condition did not hold.
 pub(crate) fn conflict(key: &str, found: Version) -> PyErr {
     ConflictError::new_err((key.to_owned(), found.0))
 }
 
-/// Rooms and watches belong to the process that made them.
-pub(crate) fn of_another_process(what: &str) -> PyErr {
+/// Returns the error for using a room or a watch in a forked child.
+pub(crate) fn used_after_fork(what: &str) -> PyErr {
     PyRuntimeError::new_err(format!(
-        "{what} belongs to the process that this one was forked from; make another one here"
+        "{what} belongs to the parent process and cannot be used after a fork; create a new one"
     ))
 }

@@ -1,15 +1,15 @@
-//! The part of the Python package `starstore` that is fast: clients, objects in place, rooms, notices.
+//! The native extension module of the Python package `starstore`: the client, zero-copy objects, write buffers and watches.
 //!
-//! Everything here is also described for Python, in `starstore/_native.pyi`.
+//! `starstore/_native.pyi` declares its Python types.
 
 use pyo3::prelude::*;
 
 mod client;
 mod draft;
 mod errors;
-mod many;
 mod object;
 mod room;
+mod set_many;
 mod value;
 mod watch;
 

@@ -1,5 +1,5 @@
-//! Objects as they were read.
-#![allow(unsafe_code, reason = "Python takes bytes by their address")]
+//! `starstore.Object`: the result of a read, exposed through Python's buffer protocol.
+#![allow(unsafe_code, reason = "Python's buffer protocol uses raw pointers")]
 
 use std::{
     ffi::{c_int, c_void},
@@ -13,36 +13,36 @@ use pyo3::{
     prelude::*,
     types::{PyBytes, PyTuple},
 };
-use star_client::{Object as Read, ObjectRef};
+use star_client::{Object as CopiedObject, ObjectRef};
 use star_core::{Version, store::Encoding};
 use star_objstore::{Birthplace, let_go};
 
 use crate::{draft::Draft, value::bytes_of};
 
-/// An object: its bytes, as they were when it was read.
+/// The read-only bytes and the version of an object. Later writes of the key do not change it.
 #[pyclass(frozen, module = "starstore")]
 pub(crate) struct Object {
     object: Option<ObjectRef>,
-    home: Birthplace,
+    process: Birthplace,
 }
 
 impl From<ObjectRef> for Object {
     #[inline]
     fn from(object: ObjectRef) -> Self {
-        Self { object: Some(object), home: Birthplace::here() }
+        Self { object: Some(object), process: Birthplace::here() }
     }
 }
 
 impl Object {
     fn object(&self) -> &ObjectRef {
-        self.object.as_ref().expect("it is there until this is dropped")
+        self.object.as_ref().expect("only `drop` clears the object")
     }
 }
 
 impl Drop for Object {
     fn drop(&mut self) {
-        if !self.home.is_here() {
-            // What a forked process had from its parent ends when it is looked for.
+        if !self.process.is_here() {
+            // A forked child releases its inherited pins only on request.
             self.object = None;
             let_go();
         }
@@ -55,20 +55,23 @@ impl Object {
     #[new]
     fn new(value: &Bound<'_, PyAny>, version: u64) -> PyResult<Self> {
         let value = Bytes::copy_from_slice(&bytes_of(value)?);
-        Ok(ObjectRef::from(Read { value: value.into(), version: Version(version), encoding: Encoding::Raw }).into())
+        Ok(ObjectRef::from(CopiedObject { value: value.into(), version: Version(version), encoding: Encoding::Raw })
+            .into())
     }
 
+    /// The object's version. It increases with every write of the key.
     #[getter]
     fn version(&self) -> u64 {
         self.object().version().0
     }
 
+    /// Whether the bytes are in shared memory, and not a private copy.
     #[getter]
     fn in_place(&self) -> bool {
         matches!(self.object(), ObjectRef::InPlace(_))
     }
 
-    /// A buffer with the same bytes, to be changed by this process for itself.
+    /// Returns a writable, copy-on-write view of the bytes that is private to this process.
     fn draft(slf: &Bound<'_, Self>) -> PyResult<Draft> {
         Draft::new(slf.get().object())
     }
@@ -79,7 +82,7 @@ impl Object {
 
     #[allow(clippy::unused_self, reason = "Python calls it on an object")]
     fn __bool__(&self) -> bool {
-        // An empty object is one, too.
+        // An empty object is truthy, so that `if store.get(key)` tests for existence.
         true
     }
 
@@ -111,16 +114,16 @@ impl Object {
 
     unsafe fn __getbuffer__(slf: &Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
         let (start, bytes) = (slf.get().object().as_ptr(), slf.get().object().len());
-        // SAFETY: the bytes are there, and nobody writes them, as long as the object lives, which the view holds.
-        unsafe { lend(slf.as_any(), view, flags, start.cast_mut(), bytes, true) }
+        // SAFETY: the bytes are valid and immutable while the object lives, and the view holds a reference to it.
+        unsafe { fill_buffer_view(slf.as_any(), view, flags, start.cast_mut(), bytes, true) }
     }
 }
 
 /// Fills in a view of bytes that belong to `owner`.
 ///
 /// # Safety
-/// The bytes are there as long as `owner`, and may be written unless this is `readonly`. `view` came from the interpreter.
-pub(crate) unsafe fn lend(
+/// The bytes must live as long as `owner`, and be writable unless `readonly` is set. `view` must come from the interpreter.
+pub(crate) unsafe fn fill_buffer_view(
     owner: &Bound<'_, PyAny>,
     view: *mut ffi::Py_buffer,
     flags: c_int,
@@ -129,9 +132,9 @@ pub(crate) unsafe fn lend(
     readonly: bool,
 ) -> PyResult<()> {
     if view.is_null() {
-        return Err(PyBufferError::new_err("there is no view to fill in"));
+        return Err(PyBufferError::new_err("the buffer view is null"));
     }
-    let bytes = isize::try_from(bytes).map_err(|_| PyBufferError::new_err("it is too long"))?;
+    let bytes = isize::try_from(bytes).map_err(|_| PyBufferError::new_err("the object is too large for a buffer"))?;
     // SAFETY: by the caller's promise. The interpreter fills in all fields, and takes a reference to the owner.
     let failed = unsafe {
         ffi::PyBuffer_FillInfo(view, owner.as_ptr(), start.cast::<c_void>(), bytes, c_int::from(readonly), flags)
@@ -139,7 +142,7 @@ pub(crate) unsafe fn lend(
     if failed == 0 { Ok(()) } else { Err(PyErr::fetch(owner.py())) }
 }
 
-/// A lock that no panic spoils.
+/// Locks a mutex, ignoring poisoning.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }

@@ -1,5 +1,5 @@
-//! Values that a program writes in place.
-#![allow(unsafe_code, reason = "Python takes bytes by their address")]
+//! `starstore.Room`: a write buffer that Python fills through the buffer protocol and then seals.
+#![allow(unsafe_code, reason = "Python's buffer protocol uses raw pointers")]
 
 use std::{
     ffi::c_int,
@@ -19,12 +19,12 @@ use star_client::BlockingClient;
 use star_objstore::Birthplace;
 
 use crate::{
-    client::{condition, outcome, wait},
-    errors::of_another_process,
-    object::{lend, lock},
+    client::{condition, wait, written_version},
+    errors::used_after_fork,
+    object::{fill_buffer_view, lock},
 };
 
-/// Room for the value of a key, until it is sealed.
+/// A write buffer for one value. Fill it through `memoryview(room)` or `numpy.frombuffer(room)`, then call `seal()`.
 #[pyclass(frozen, module = "starstore")]
 pub(crate) struct Room {
     client: Arc<BlockingClient>,
@@ -32,47 +32,47 @@ pub(crate) struct Room {
     start: *mut u8,
     bytes: usize,
     open: Mutex<Option<star_client::Room>>,
-    /// Buffers that look at it.
+    /// The number of exported buffer views.
     views: AtomicUsize,
-    home: Birthplace,
+    process: Birthplace,
 }
 
-// SAFETY: the address belongs to the whole process, and what lies there is used by nobody but Python, through views.
+// SAFETY: the pointer is valid on every thread, and only Python accesses the memory, through buffer views.
 unsafe impl Send for Room {}
-// SAFETY: as above; it is up to the program what its threads write there at once, as with a `bytearray`.
+// SAFETY: Rust never dereferences the pointer. The Python program must synchronize its writes, as with a `bytearray`.
 unsafe impl Sync for Room {}
 
 impl Room {
     pub(crate) fn new(client: Arc<BlockingClient>, key: &str, mut room: star_client::Room) -> Self {
         let (start, bytes) = (room.as_mut_ptr(), room.len());
         let (open, views) = (Mutex::new(Some(room)), AtomicUsize::new(0));
-        Self { client, key: key.to_owned(), start, bytes, open, views, home: Birthplace::here() }
+        Self { client, key: key.to_owned(), start, bytes, open, views, process: Birthplace::here() }
     }
 
-    /// Takes the room, if nothing looks at it any more.
+    /// Takes the room for sealing or aborting. Fails while a buffer view of it exists.
     fn take(&self) -> PyResult<star_client::Room> {
-        if !self.home.is_here() {
-            return Err(of_another_process("this room"));
+        if !self.process.is_here() {
+            return Err(used_after_fork("this room"));
         }
-        // Under the lock no view can come.
+        // The lock prevents new views.
         let mut room = lock(&self.open);
         if self.views.load(SeqCst) > 0 {
             let text =
-                "an array or a memoryview still looks at this room: delete it (`del array`) before the room is sealed";
+                "an array or a memoryview still references this room: delete it (`del array`) before seal() or abort()";
             return Err(PyBufferError::new_err(text));
         }
-        room.take().ok_or_else(gone)
+        room.take().ok_or_else(closed_error)
     }
 }
 
-fn gone() -> PyErr {
-    PyValueError::new_err("this room was sealed or given back: create another one")
+fn closed_error() -> PyErr {
+    PyValueError::new_err("this room was already sealed or aborted: create another one")
 }
 
 impl Drop for Room {
     fn drop(&mut self) {
-        if !self.home.is_here() {
-            // The connections of the parent are nothing to end here.
+        if !self.process.is_here() {
+            // Dropping the room in a forked child could close the parent's connections.
             mem::forget(lock(&self.open).take());
         }
     }
@@ -85,18 +85,21 @@ impl Room {
         &self.key
     }
 
+    /// Whether the room is in the store's shared memory. Otherwise sealing sends it over TCP.
     #[getter]
     fn in_place(&self) -> bool {
         lock(&self.open).as_ref().is_some_and(star_client::Room::is_in_place)
     }
 
+    /// Stores the contents under the key, and returns the new version. Delete all arrays and views of the room first.
     #[pyo3(signature = (*, if_version=None, if_absent=false))]
     fn seal(&self, py: Python<'_>, if_version: Option<u64>, if_absent: bool) -> PyResult<u64> {
         let condition = condition(if_version, if_absent)?;
         let room = self.take()?;
-        outcome(&self.key, wait(py, &self.client, |_| room.seal_if(condition))?)
+        written_version(&self.key, wait(py, &self.client, |_| room.seal_if(condition))?)
     }
 
+    /// Discards the room and frees its space.
     fn abort(&self, py: Python<'_>) -> PyResult<()> {
         let room = self.take()?;
         wait(py, &self.client, |_| room.abort())
@@ -121,7 +124,7 @@ impl Room {
         if is_open && error.is_none() {
             self.seal(py, None, false)?;
         } else if is_open && self.views.load(SeqCst) == 0 {
-            // The first error counts. A room that is still looked at is given back with its last view.
+            // The original exception takes precedence. A room that still has views is aborted when it is dropped.
             let _ = self.abort(py);
         }
         Ok(false)
@@ -135,10 +138,10 @@ impl Room {
         let this = slf.get();
         let room = lock(&this.open);
         if room.is_none() {
-            return Err(PyBufferError::new_err("this room was sealed or given back: read the object instead"));
+            return Err(PyBufferError::new_err("this room was already sealed or aborted: read the object instead"));
         }
-        // SAFETY: the bytes are there as long as the room, which is not taken while there are views.
-        unsafe { lend(slf.as_any(), view, flags, this.start, this.bytes, false)? };
+        // SAFETY: the bytes live as long as the room, and `take` fails while views exist.
+        unsafe { fill_buffer_view(slf.as_any(), view, flags, this.start, this.bytes, false)? };
         this.views.fetch_add(1, SeqCst);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Notices of changes.
+//! `starstore.Watch` and `starstore.Event`: a blocking iterator over change events.
 
 use std::{
     mem,
@@ -12,12 +12,12 @@ use star_core::Clock;
 use star_objstore::Birthplace;
 
 use crate::{
-    client::{LOOK_EVERY, duration},
-    errors::{of_another_process, raise},
+    client::{SIGNAL_CHECK_INTERVAL, duration},
+    errors::{raise, used_after_fork},
     object::lock,
 };
 
-/// A change of a key, or word that some changes were missed.
+/// A write or delete of a key. If `missed` is true, some events may have been lost: read the keys again.
 #[pyclass(frozen, get_all, eq, module = "starstore")]
 #[derive(PartialEq, Eq)]
 pub(crate) struct Event {
@@ -60,25 +60,25 @@ impl From<star_client::Event> for Event {
     }
 }
 
-/// The changes of keys with a prefix, one after another.
+/// A blocking iterator over the changes of the keys with a prefix.
 #[pyclass(frozen, module = "starstore")]
 pub(crate) struct Watch {
     client: Arc<BlockingClient>,
-    /// There until this is dropped.
+    /// `Some` until the watch is dropped.
     subscription: Mutex<Option<Subscription>>,
-    home: Birthplace,
+    process: Birthplace,
 }
 
 impl Watch {
     pub(crate) fn new(client: Arc<BlockingClient>, subscription: Subscription) -> Self {
-        Self { client, subscription: Mutex::new(Some(subscription)), home: Birthplace::here() }
+        Self { client, subscription: Mutex::new(Some(subscription)), process: Birthplace::here() }
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        if !self.home.is_here() {
-            // Its questions to servers are the parent's, and go on there.
+        if !self.process.is_here() {
+            // The in-flight requests belong to the parent, so a forked child must not cancel them.
             mem::forget(lock(&self.subscription).take());
         }
     }
@@ -86,22 +86,24 @@ impl Drop for Watch {
 
 #[pymethods]
 impl Watch {
-    /// The next event; `None` if there is none in time.
+    /// Returns the next event, or `None` if none arrives within `timeout` seconds.
     #[pyo3(signature = (timeout=None))]
     fn next(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<Option<Event>> {
-        if !self.home.is_here() {
-            return Err(of_another_process("this watch"));
+        if !self.process.is_here() {
+            return Err(used_after_fork("this watch"));
         }
-        let end = timeout.map(duration).transpose()?.map(|timeout| Clock.now() + timeout);
+        let deadline = timeout.map(duration).transpose()?.map(|timeout| Clock.now() + timeout);
         loop {
-            let left = end.map_or(Duration::MAX, |end| end.since(Clock.now()));
+            let remaining = deadline.map_or(Duration::MAX, |deadline| deadline.since(Clock.now()));
             let next = py.detach(|| {
                 let mut subscription = lock(&self.subscription);
-                subscription.as_mut().map_or(Ok(None), |one| self.client.next(one, left.min(LOOK_EVERY)))
+                subscription
+                    .as_mut()
+                    .map_or(Ok(None), |one| self.client.next(one, remaining.min(SIGNAL_CHECK_INTERVAL)))
             });
             match next.map_err(|error| raise(&error))? {
                 Some(event) => return Ok(Some(event.into())),
-                None if left <= LOOK_EVERY => return Ok(None),
+                None if remaining <= SIGNAL_CHECK_INTERVAL => return Ok(None),
                 None => py.check_signals()?,
             }
         }

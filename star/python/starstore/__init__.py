@@ -1,4 +1,4 @@
-"""Star from Python: objects that all processes of a machine read in place, without a copy.
+"""The Python client of the Star object store. Processes on a server's machine read from shared memory, without a copy.
 
 >>> import starstore
 >>> store = starstore.connect("127.0.0.1:7000")

@@ -6,46 +6,48 @@ from numpy.typing import NDArray
 from typing_extensions import Buffer
 
 _T = TypeVar("_T")
-# Before Python 3.12 numpy does not say that its arrays are buffers.
+# Before Python 3.12 numpy's types do not declare arrays as buffers.
 _Value: TypeAlias = Buffer | NDArray[Any]
 
 class Client:
-    """A connection to a cluster: see `starstore.Client`."""
+    """The native base class of `starstore.Client`. Use `starstore.connect` to create a client."""
 
     def __new__(cls, addresses: list[str], timeout: float, transport: str) -> Self: ...
     @overload
     def get(self, key: str) -> Object | None:
-        """The key's latest object; `default` if there is none."""
+        """Returns the latest object of `key`, or `default` if there is none."""
     @overload
     def get(self, key: str, default: _T) -> Object | _T: ...
     def try_get(self, key: str) -> tuple[bool, Object | None]:
-        """Like `get`, but never waits: `(False, None)` if a server must be asked."""
+        """Reads without waiting. Returns `(True, object or None)`, or `(False, None)` if only a server can serve it."""
     def set(self, key: str, value: _Value, *, if_version: int | None = None, if_absent: bool = False) -> int:
-        """Makes `value` the key's object, and returns its version.
+        """Stores `value` under `key`, and returns the new version.
 
-        With `if_version` or `if_absent` it does so only if the key has that version, or no object. Otherwise it raises
-        `ConflictError`.
+        Raises `ConflictError` if `if_version` is not the key's version, or if `if_absent` is set and the key exists.
         """
     def delete(self, key: str, *, if_version: int | None = None) -> bool:
-        """Removes the key's object. Says whether there was one."""
-    def get_many(self, keys: list[str]) -> list[Object | None]:
-        """The objects of many keys, in their order. Copies them, several times as fast as key by key."""
-    def set_many(self, objects: Mapping[str, _Value]) -> dict[str, int]:
-        """Writes many objects, short ones over ten times as fast as key by key. Returns the version of each.
+        """Deletes the object of `key`, and returns whether there was one.
 
-        Each is written by itself, as by `set`. After an exception some of them may have been written.
+        Raises `ConflictError` if `if_version` is not the key's version.
+        """
+    def get_many(self, keys: list[str]) -> list[Object | None]:
+        """Returns copies of the objects of `keys` in order, with `None` for a missing key. Faster than `get` calls."""
+    def set_many(self, objects: Mapping[str, _Value]) -> dict[str, int]:
+        """Writes many objects in batches, and returns the version of each key. Faster than `set` for small values.
+
+        This is not a transaction. After an exception some of the objects may have been written.
         """
     def page(self, prefix: str, after: str | None) -> tuple[list[str], bool]:
-        """Up to 1000 keys after `after`, and whether there are more: see `starstore.Client.keys`."""
+        """Returns up to 1000 keys that start with `prefix` and sort after `after`, and whether more may follow."""
     def create(self, key: str, size: int) -> Room:
-        """Room for a value of `size` bytes, to be written in place and then sealed."""
+        """Allocates a write buffer of `size` bytes for `key`. Fill it, then seal it."""
     def watch(self, prefix: str = "") -> Watch:
-        """The changes of keys that begin with `prefix`, from now on."""
+        """Starts watching the keys that start with `prefix`."""
     def capacity(self) -> dict[str, int]:
-        """How full the store of this machine is.
+        """Returns the size and usage of one server's store, preferably the one on this machine.
 
-        `pinned_bytes` are those of replaced and deleted objects that somebody still uses, and `room_bytes` those of
-        rooms that are not sealed. The others are `objects`, `used_bytes`, `capacity_bytes` and `largest_free_bytes`.
+        `pinned_bytes` counts replaced and deleted objects that a process still holds, and `room_bytes` counts unsealed
+        rooms. The other keys are `objects`, `used_bytes`, `capacity_bytes` and `largest_free_bytes`.
         """
     def __contains__(self, key: str, /) -> bool: ...
     def __getitem__(self, key: str, /) -> Object: ...
@@ -54,50 +56,51 @@ class Client:
 
 @final
 class Object:
-    """An object as it was read: `bytes(o)` copies it, `memoryview(o)` and `numpy.frombuffer(o)` do not.
+    """The result of a read: `bytes(o)` copies it, `memoryview(o)` and `numpy.frombuffer(o)` do not.
 
-    It stays as it is while others write the key. In place it takes space in the store until nothing uses it any more.
+    Later writes of the key do not change it. An object in shared memory occupies space in the store until its last
+    reference is dropped.
     """
 
     def __new__(cls, value: Buffer, version: int) -> Object: ...
     @property
     def version(self) -> int:
-        """Grows with each write of the key."""
+        """The object's version. It increases with every write of the key."""
     @property
     def in_place(self) -> bool:
-        """Whether the bytes are in memory that all processes of the machine share."""
+        """Whether the bytes are in shared memory, and not a private copy."""
     def draft(self) -> Draft:
-        """The same bytes, to be changed by this process. Only pages that are written are copied."""
+        """Returns a writable, copy-on-write view of the bytes that is private to this process."""
     def __len__(self) -> int: ...
     def __bool__(self) -> bool: ...
     def __bytes__(self) -> bytes: ...
     def __eq__(self, other: object, /) -> bool:
-        """Whether the bytes are those of another object, or of `bytes`."""
+        """Compares the bytes with those of another `Object` or of a `bytes` value. Versions are ignored."""
     def __buffer__(self, flags: int, /) -> memoryview: ...
 
 @final
 class Draft:
-    """A buffer that began as the bytes of an object, and belongs to this process."""
+    """A writable, copy-on-write view of an object. Writes are private to this process."""
 
     def __len__(self) -> int: ...
     def __buffer__(self, flags: int, /) -> memoryview: ...
 
 @final
 class Room:
-    """Room for the value of a key. Write it through `memoryview(room)` or `numpy.frombuffer(room)`, then `seal()`.
+    """A write buffer for one value. Fill it through `memoryview(room)` or `numpy.frombuffer(room)`, then `seal()`.
 
-    In a `with` block it is sealed at the end, and given back after an exception.
+    A `with` block seals the room at its end, or aborts it after an exception.
     """
 
     @property
     def key(self) -> str: ...
     @property
     def in_place(self) -> bool:
-        """Whether it is in the store already; else it is sent when it is sealed."""
+        """Whether the room is in the store's shared memory. Otherwise sealing sends it over TCP."""
     def seal(self, *, if_version: int | None = None, if_absent: bool = False) -> int:
-        """Makes it the key's object, as `Client.set` does. Arrays and views of it must be deleted before."""
+        """Stores the contents like `Client.set`, and returns the version. Delete all views of the room first."""
     def abort(self) -> None:
-        """Gives it back."""
+        """Discards the room and frees its space."""
     def __len__(self) -> int: ...
     def __enter__(self) -> Room: ...
     def __exit__(
@@ -107,7 +110,7 @@ class Room:
 
 @final
 class Event:
-    """A change of a key. If `missed`, there were changes that nobody can tell of any more: read the keys themselves."""
+    """A write or delete of a key. If `missed` is true, some events may have been lost: read the keys again."""
 
     @property
     def key(self) -> str | None: ...
@@ -115,7 +118,7 @@ class Event:
     def version(self) -> int: ...
     @property
     def size(self) -> int | None:
-        """The length of the new object in bytes."""
+        """The size of the new object in bytes; `None` if `deleted` or `missed` is true."""
     @property
     def deleted(self) -> bool: ...
     @property
@@ -123,9 +126,9 @@ class Event:
 
 @final
 class Watch:
-    """Iterates over changes, and waits for them."""
+    """A blocking iterator over the changes of the keys with a prefix."""
 
     def next(self, timeout: float | None = None) -> Event | None:
-        """The next change; `None` if there is none within `timeout` seconds."""
+        """Returns the next event, or `None` if none arrives within `timeout` seconds."""
     def __iter__(self) -> Iterator[Event]: ...
     def __next__(self) -> Event: ...

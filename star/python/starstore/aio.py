@@ -1,4 +1,4 @@
-"""The same for programs with asyncio.
+"""The asyncio client. It runs the operations of a blocking client in a thread pool.
 
 >>> import starstore.aio
 >>> store = await starstore.aio.connect("127.0.0.1:7000")
@@ -23,22 +23,22 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: Operations of one client that wait for servers at the same time. Further ones wait for them.
+#: The maximum number of operations that one client has in flight. Further operations are queued.
 UNDER_WAY = 32
 
 
 class AsyncClient:
-    """A `starstore.Client` whose operations are awaited. What is in the memory of this machine is read at once."""
+    """An asyncio wrapper of `starstore.Client`. `get` reads from shared memory without using the thread pool."""
 
     def __init__(self, client: Client) -> None:
-        #: The client that does the work.
+        #: The wrapped blocking client.
         self.client = client
         self._threads = ThreadPoolExecutor(UNDER_WAY, thread_name_prefix="starstore")
         self._process = os.getpid()
 
     async def _run(self, work: Callable[..., T], *arguments: Any, **options: Any) -> T:  # noqa: ANN401
         if self._process != os.getpid():
-            # A fork copies no threads.
+            # A forked child does not inherit the pool's threads.
             self.__init__(self.client)  # type: ignore[misc]
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._threads, lambda: work(*arguments, **options))
@@ -50,61 +50,61 @@ class AsyncClient:
         self.close()
 
     def close(self) -> None:
-        """Ends the threads of this client, when they have done their work."""
+        """Shuts the thread pool down, without waiting for pending operations to finish."""
         self._threads.shutdown(wait=False)
 
     async def get(self, key: str) -> Object | None:
-        """See `starstore.Client.get`."""
+        """Returns the latest object of `key`, or `None` if there is none."""
         is_known, found = self.client.try_get(key)
         return found if is_known else await self._run(self.client.get, key)
 
     async def get_many(self, keys: list[str]) -> list[Object | None]:
-        """See `starstore.Client.get_many`."""
+        """Returns copies of the objects of `keys` in order, with `None` for a missing key."""
         return await self._run(self.client.get_many, keys)
 
     async def set(self, key: str, value: Buffer, *, if_version: int | None = None, if_absent: bool = False) -> int:
-        """See `starstore.Client.set`."""
+        """Stores `value` under `key`, and returns the version. Raises `ConflictError` if a condition does not hold."""
         return await self._run(self.client.set, key, value, if_version=if_version, if_absent=if_absent)
 
     async def set_many(self, objects: Mapping[str, Buffer]) -> dict[str, int]:
-        """See `starstore.Client.set_many`."""
+        """Writes many objects, not as a transaction, and returns the version of each key."""
         return await self._run(self.client.set_many, objects)
 
     async def delete(self, key: str, *, if_version: int | None = None) -> bool:
-        """See `starstore.Client.delete`."""
+        """Deletes the object of `key`, and returns whether there was one. See `starstore.Client.delete`."""
         return await self._run(self.client.delete, key, if_version=if_version)
 
     async def keys(self, prefix: str = "") -> list[str]:
-        """The keys that begin with `prefix`, in order."""
+        """Returns the keys that start with `prefix`, in order."""
         return await self._run(lambda: list(self.client.keys(prefix)))
 
     async def get_array(self, key: str, *, writable: bool = False) -> NDArray[Any]:
-        """See `starstore.Client.get_array`."""
+        """Returns the object of `key` as a numpy array. See `starstore.Client.get_array`."""
         return await self._run(self.client.get_array, key, writable=writable)
 
     async def set_array(self, key: str, array: NDArray[Any]) -> int:
-        """See `starstore.Client.set_array`."""
+        """Stores a numpy array with its dtype and shape, and returns the new version."""
         return await self._run(self.client.set_array, key, array)
 
     async def get_object(self, key: str, *, writable: bool = False) -> Any:  # noqa: ANN401
-        """See `starstore.Client.get_object`."""
+        """Unpickles a value that `set_object` stored. Unpickling can run arbitrary code: read only trusted objects."""
         return await self._run(self.client.get_object, key, writable=writable)
 
     async def set_object(self, key: str, value: object) -> int:
-        """See `starstore.Client.set_object`."""
+        """Stores any picklable value, and returns the new version."""
         return await self._run(self.client.set_object, key, value)
 
     async def watch(self, prefix: str = "") -> AsyncIterator[Event]:
-        """The changes of keys that begin with `prefix`, from the first `async for` step on."""
+        """Yields the changes of the keys that start with `prefix`. Watching starts with the first iteration."""
         watch = await self._run(self.client.watch, prefix)
         while True:
-            # Briefly each time, so that the thread is free soon after nobody waits any more.
+            # A short timeout frees the thread soon after the caller is cancelled.
             event = await self._run(watch.next, 0.5)
             if event is not None:
                 yield event
 
 
 async def connect(*addresses: str, timeout: float = 10.0, transport: Transport = "auto") -> AsyncClient:
-    """See `starstore.connect`."""
+    """Connects to the cluster of the servers at `addresses`. The arguments are those of `starstore.connect`."""
     arguments = (addresses or ("127.0.0.1:7000",), timeout, transport)
     return AsyncClient(await asyncio.get_running_loop().run_in_executor(None, Client, *arguments))

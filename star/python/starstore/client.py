@@ -1,4 +1,4 @@
-"""Clients for programs without asyncio."""
+"""The blocking client: `connect` and `Client`."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ Transport = Literal["auto", "tcp", "shm"]
 
 
 class Client(_native.Client):
-    """A connection to a cluster. Threads may share it; forked and pickled ones connect by themselves.
+    """A thread-safe client of a cluster. It reconnects automatically after a fork or after unpickling.
 
     Keys are `str`, values are `bytes` or anything with a buffer. `client[key]`, `client[key] = value`,
-    `del client[key]` and `key in client` work as in a dictionary. Every operation sees all writes that were done
-    before it, by anybody.
+    `del client[key]` and `key in client` work as in a dictionary. Every operation sees all writes that completed
+    before it started, from any client.
     """
 
     _arguments: tuple[tuple[str, ...], float, Transport]
@@ -41,13 +41,13 @@ class Client(_native.Client):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Does nothing: the connections end when nothing uses the client any more."""
+        """Does nothing: the connections close when the client is garbage-collected."""
 
     def __repr__(self) -> str:
         return f"<starstore.Client of {', '.join(self._arguments[0])}>"
 
     def keys(self, prefix: str = "") -> Iterator[str]:
-        """The keys that begin with `prefix`, in order. They are fetched 1000 at a time."""
+        """Yields the keys that start with `prefix`, in order. They are fetched 1000 at a time."""
         after, more = None, True
         while more:
             page, more = self.page(prefix, after)
@@ -56,17 +56,17 @@ class Client(_native.Client):
             more = more and bool(page)
 
     def get_in_place(self, key: str) -> _native.Object:
-        """The object, without a copy of its own for this process. Raises `NotInPlaceError` where that cannot be had."""
+        """Returns the object in shared memory. Raises `NotInPlaceError` if only a copy is available, or `KeyError`."""
         found = self[key]
         if found.in_place:
             return found
-        reason = "it is shorter than 4 KiB" if len(found) < 4096 else "no server of this machine can share it now"
-        raise NotInPlaceError(f"{key!r} is there as a copy only: {reason}. Use get() where a copy will do")
+        reason = "it is shorter than 4 KiB" if len(found) < 4096 else "it cannot be pinned in a local store now"
+        raise NotInPlaceError(f"{key!r} is only available as a copy: {reason}. Use get() if a copy is acceptable")
 
     def set_array(
         self, key: str, array: NDArray[Any], *, if_version: int | None = None, if_absent: bool = False
     ) -> int:
-        """Writes a numpy array with its type and shape, and returns the object's version."""
+        """Stores a numpy array with its dtype and shape, and returns the new version."""
         return arrays.write(self, key, array, if_version=if_version, if_absent=if_absent)
 
     def get_array(
@@ -77,29 +77,31 @@ class Client(_native.Client):
         dtype: DTypeLike | None = None,
         shape: tuple[int, ...] | None = None,
     ) -> NDArray[Any]:
-        """A numpy array over the object, without a copy. It stays as it is while others write the key.
+        """Returns the object as a numpy array, without a copy where possible. Later writes of the key do not change it.
 
-        A `writable` array belongs to this process: only pages that it writes are copied, and the object stays as it is.
-        `dtype` and `shape` are for objects that have the numbers alone, as `tofile()` writes them.
+        A `writable` array is copy-on-write: changes are private to this process, and do not change the object.
+        Pass `dtype` and `shape` for raw data without an `.npy` header, as `tofile()` writes it.
+        Raises `KeyError` if the key has no object.
         """
         return arrays.read(self[key], key, writable=writable, dtype=dtype, shape=shape)
 
     def set_object(self, key: str, value: object, *, if_version: int | None = None, if_absent: bool = False) -> int:
-        """Writes any Python object that can be pickled: a DataFrame, an Arrow table, a dictionary of arrays."""
+        """Stores any picklable value, such as a DataFrame or a dictionary of arrays, and returns the new version."""
         return objects.write(self, key, value, if_version=if_version, if_absent=if_absent)
 
     def get_object(self, key: str, *, writable: bool = False) -> Any:  # noqa: ANN401
-        """What `set_object` wrote. Arrays in it are not copied; see `get_array` for `writable`.
+        """Unpickles a value that `set_object` stored. Its arrays are not copied; see `get_array` for `writable`.
 
-        This runs code that the object names, as `pickle` does. Read only what you trust.
+        Unpickling can run arbitrary code: read only trusted objects. Raises `KeyError` if the key has no object.
         """
         return objects.read(self[key], key, writable=writable)
 
 
 def connect(*addresses: str, timeout: float = 10.0, transport: Transport = "auto") -> Client:
-    """Connects to the cluster of these servers (`host:port`); one that answers is enough.
+    """Connects to the cluster of the servers at `addresses` (`host:port`, by default `127.0.0.1:7000`).
 
-    `timeout`: how many seconds an operation is tried. `transport`: `"shm"` fails where no server of this machine
-    shares its memory, and `"tcp"` never uses that.
+    One reachable server is enough. `timeout` is how many seconds an operation is retried. With `transport="auto"`,
+    reads use the shared memory of a server on this machine if there is one. `"shm"` fails to connect without such a
+    server, and `"tcp"` never uses shared memory.
     """
     return Client(addresses or ("127.0.0.1:7000",), timeout, transport)

@@ -1,14 +1,14 @@
-"""What operations fail with. Each text says what happened and what to do."""
+"""The exceptions that operations raise."""
 
 from __future__ import annotations
 
 
 class StarError(Exception):
-    """The operation failed."""
+    """The base class of all exceptions of this package."""
 
 
 class UnavailableError(StarError, ConnectionError):
-    """No server answers, or none can do it now. A write may have been done: read the key before you write again."""
+    """No server is reachable or able to serve the request. A write may have been applied: read the key to check."""
 
 
 class StoreFullError(StarError):
@@ -16,7 +16,7 @@ class StoreFullError(StarError):
 
 
 class TooLargeError(StarError, ValueError):
-    """The key or the value is longer than the servers take. Nothing was written."""
+    """The key or the value exceeds the servers' size limit. Nothing was written."""
 
 
 class ConflictError(StarError):
@@ -38,8 +38,8 @@ class DamagedError(StarError):
 
 
 class NotInPlaceError(StarError):
-    """The object could only be had as a copy."""
+    """The object is only available as a copy, not in shared memory."""
 
 
 class FormatError(StarError, ValueError):
-    """The object was not written in the form that it is read in."""
+    """The object does not have the format that the read expects."""

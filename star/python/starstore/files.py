@@ -1,8 +1,8 @@
-"""Objects as files for everything that takes `star://` URLs: pandas, pyarrow, dask.
+"""An fsspec file system that exposes objects as files, for libraries such as pandas, pyarrow and dask.
 
     pandas.read_parquet("star://127.0.0.1:7000/frames/2026.parquet")
 
-A folder is a prefix of keys that ends with `/`. It is there as long as there is a key below it.
+A folder is a prefix of keys that ends with `/`. It exists as long as a key has that prefix.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from .client import Client, connect
 
 
 class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
-    """The objects of a cluster as files. `address` is that of any of its servers."""
+    """The objects of a cluster as files. `address` is the `host:port` of any of its servers."""
 
     protocol = "star"
     root_marker = ""
-    # Other processes write as well.
     cachable = True
+    # Other processes also write, so cached listings would go stale.
     use_listings_cache = False
 
     def __init__(self, address: str = "127.0.0.1:7000", timeout: float = 10.0, **options: Any) -> None:  # noqa: ANN401
@@ -42,14 +42,14 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return {"address": address} if address else {}
 
     def unstrip_protocol(self, name: str) -> str:
-        """The whole URL of a file."""
+        """Returns the full URL of a file."""
         return f"star://{self.storage_options.get('address', '127.0.0.1:7000')}/{self._strip_protocol(name)}"
 
     def _file(self, key: str, size: int) -> dict[str, Any]:
         return {"name": key, "size": size, "type": "file"}
 
     def ls(self, path: str, detail: bool = True, **options: Any) -> list[Any]:  # noqa: ANN401
-        """What is in a folder."""
+        """Lists the files and folders in a folder."""
         path = self._strip_protocol(path)
         prefix = f"{path}/" if path else ""
         files, folders = [], set()
@@ -73,7 +73,7 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return sorted(found, key=lambda one: str(one["name"]))
 
     def info(self, path: str, **options: Any) -> dict[str, Any]:  # noqa: ANN401
-        """The length of a file, or that it is a folder."""
+        """Returns the name, size and type of a file or folder."""
         path = self._strip_protocol(path)
         found = self.client.get(path) if path else None
         if found is not None:
@@ -83,7 +83,7 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         raise FileNotFoundError(path)
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None, **options: Any) -> bytes:  # noqa: ANN401
-        """The bytes of a file, or a part of them."""
+        """Returns the bytes of a file, or the range from `start` to `end`."""
         found = self.client.get(self._strip_protocol(path))
         if found is None:
             raise FileNotFoundError(path)
@@ -99,9 +99,9 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
             raise FileNotFoundError(path)
 
     def rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None) -> None:
-        """Removes files, and with `recursive` what is in folders."""
+        """Removes files, and with `recursive` also the contents of folders."""
         for one in self.expand_path(path, recursive=recursive, maxdepth=maxdepth):
-            # A folder ends with its last file.
+            # A folder has no key: it disappears with its last file.
             if not self.client.delete(one) and not recursive:
                 raise IsADirectoryError(f"{one!r} is a folder: use recursive=True")
 
@@ -115,13 +115,13 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self.client.set(self._strip_protocol(path2), found)
 
     def mkdir(self, path: str, create_parents: bool = True, **options: Any) -> None:  # noqa: ANN401
-        """Nothing is to be done: folders are there with their files."""
+        """Does nothing: folders exist implicitly."""
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
-        """The same."""
+        """Does nothing: folders exist implicitly."""
 
     def rmdir(self, path: str) -> None:
-        """The same."""
+        """Does nothing: folders exist implicitly."""
 
     def _open(self, path: str, mode: str = "rb", **options: Any) -> Any:  # noqa: ANN401
         key = self._strip_protocol(path)
@@ -131,12 +131,12 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 raise FileNotFoundError(path)
             return ObjectFile(memoryview(found))
         if mode not in ("wb", "xb"):
-            raise ValueError(f"a file of the store is read whole or written whole (rb, wb or xb), and not {mode!r}")
+            raise ValueError(f"unsupported mode {mode!r}: objects are read or written whole; use rb, wb or xb")
         return NewFile(self.client, key, is_new=mode == "xb")
 
 
 class ObjectFile(io.RawIOBase):
-    """Reads an object where it lies."""
+    """A read-only file that is backed by an object's memory."""
 
     def __init__(self, view: memoryview) -> None:
         self.view = view
@@ -144,27 +144,27 @@ class ObjectFile(io.RawIOBase):
         self.size = len(view)
 
     def readable(self) -> bool:
-        """Yes."""
+        """Returns `True`."""
         return True
 
     def seekable(self) -> bool:
-        """Yes."""
+        """Returns `True`."""
         return True
 
     def tell(self) -> int:
-        """Where the next read begins."""
+        """Returns the current position."""
         return self.at
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        """Goes to another place."""
+        """Changes the position, and returns the new one."""
         start = {io.SEEK_SET: 0, io.SEEK_CUR: self.at, io.SEEK_END: self.size}[whence]
         if start + offset < 0:
-            raise ValueError("there is nothing before the first byte")
+            raise ValueError("negative seek position")
         self.at = start + offset
         return self.at
 
     def readinto(self, target: Any) -> int:  # noqa: ANN401
-        """Copies what comes next."""
+        """Copies the next bytes into `target`, and returns their number."""
         part = self.view[self.at : self.at + len(target)]
         target[: len(part)] = part
         self.at += len(part)
@@ -172,7 +172,7 @@ class ObjectFile(io.RawIOBase):
 
 
 class NewFile(io.BytesIO):
-    """Becomes an object when it is closed. After an exception in a `with` block it does not."""
+    """A buffered file that is stored as an object when it is closed. An exception in a `with` block discards it."""
 
     def __init__(self, client: Client, key: str, *, is_new: bool) -> None:
         super().__init__()

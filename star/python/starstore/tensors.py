@@ -1,4 +1,4 @@
-"""Models in the format of safetensors, read where they lie: one copy for all processes of a machine.
+"""Reads safetensors files from shared memory, so that all processes of a machine share one copy of a model.
 
 Store the file as it is: `store["model"] = open("model.safetensors", "rb").read()`.
 """
@@ -38,7 +38,7 @@ TYPES = {
 
 
 def parts(found: Object, key: str) -> Iterator[tuple[str, str, list[int], int, int]]:
-    """Name, type, shape, first byte and length of each tensor."""
+    """Yields the name, dtype, shape, byte offset and byte length of each tensor."""
     with memoryview(found) as view:
         head_bytes = int.from_bytes(view[:8], "little")
         head = bytes(view[8 : 8 + head_bytes])
@@ -49,11 +49,11 @@ def parts(found: Object, key: str) -> Iterator[tuple[str, str, list[int], int, i
                 begin, end = tensor["data_offsets"]
                 yield name, tensor["dtype"], tensor["shape"], 8 + head_bytes + begin, end - begin
     except (ValueError, KeyError, AttributeError, TypeError) as error:
-        raise FormatError(f"{key!r} is no safetensors file: write it with safetensors.numpy.save(tensors)") from error
+        raise FormatError(f"{key!r} is not a safetensors file: write it with safetensors.numpy.save()") from error
 
 
 def get_numpy(client: Client, key: str, *, writable: bool = False) -> dict[str, NDArray[Any]]:
-    """All tensors as numpy arrays. See `starstore.Client.get_array` for `writable`."""
+    """Returns all tensors as numpy arrays. See `starstore.Client.get_array` for `writable`."""
     import numpy as np
 
     found = client[key]
@@ -62,16 +62,16 @@ def get_numpy(client: Client, key: str, *, writable: bool = False) -> dict[str, 
     for name, kind, shape, begin, length in parts(found, key):
         numpy_type = TYPES.get(kind, (None, ""))[0]
         if numpy_type is None:
-            raise TypeError(f"{name!r} in {key!r} has type {kind}, which numpy does not know: use get_torch()")
+            raise TypeError(f"{name!r} in {key!r} has type {kind}, which numpy does not support: use get_torch()")
         data = np.frombuffer(buffer, np.uint8, length, begin) if length else np.empty(0, np.uint8)
         tensors[name] = data.view(numpy_type).reshape(shape)
     return tensors
 
 
 def get_torch(client: Client, key: str) -> dict[str, torch.Tensor]:
-    """All tensors for PyTorch, for example for `model.load_state_dict(tensors, assign=True)`.
+    """Returns all tensors as PyTorch tensors, for example for `model.load_state_dict(tensors, assign=True)`.
 
-    A program may write to them: only pages that it writes are copied, and the object stays as it is.
+    They are copy-on-write: changes are private to this process, and do not change the object.
     """
     import torch
 
@@ -81,7 +81,7 @@ def get_torch(client: Client, key: str) -> dict[str, torch.Tensor]:
     for name, kind, shape, begin, length in parts(found, key):
         torch_type = getattr(torch, TYPES.get(kind, (None, ""))[1], None)
         if torch_type is None:
-            raise TypeError(f"{name!r} in {key!r} has type {kind}, which this version of PyTorch does not know")
+            raise TypeError(f"{name!r} in {key!r} has type {kind}, which this version of PyTorch does not support")
         count = length // torch.empty(0, dtype=torch_type).element_size()
         data = torch.frombuffer(buffer, dtype=torch_type, count=count, offset=begin) if count else None
         tensors[name] = torch.empty(shape, dtype=torch_type) if data is None else data.reshape(shape)

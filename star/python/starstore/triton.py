@@ -1,4 +1,4 @@
-"""Models in Triton's python backend: inputs and weights that they read where these lie in the store.
+"""Helpers for models in Triton's Python backend: read inputs and weights from the store without a copy.
 
 >>> from starstore import triton
 >>> class TritonPythonModel:
@@ -22,14 +22,14 @@ if TYPE_CHECKING:
     import triton_python_backend_utils as pb
     from numpy.typing import NDArray
 
-#: An input with this prefix takes the key of the array that is to be the input with the rest of its name.
+#: The prefix of key inputs: the input `star:x` carries the key of the array to use as input `x`.
 KEY_OF = "star:"
 #: The parameter of a model's configuration that names the servers. `star model load` writes it.
 SERVERS = "star_servers"
 
 
 def servers(args: dict[str, str]) -> list[str]:
-    """The addresses of the servers that a model came from."""
+    """Returns the addresses of the servers that a model was loaded from."""
     parameters = json.loads(args["model_config"]).get("parameters", {})
     return parameters.get(SERVERS, {}).get("string_value", "127.0.0.1:7000").split(",")  # type: ignore[no-any-return]
 
@@ -40,7 +40,7 @@ def connect(args: dict[str, str]) -> client.Client:
 
 
 def with_key(tensor: dict[str, Any]) -> list[dict[str, Any]]:
-    """For `auto_complete_config`: an input that takes data or a key, as the two inputs that the configuration needs."""
+    """Returns the two optional inputs that let `tensor` be sent as data or as a key, for `auto_complete_config`."""
     key = {"name": KEY_OF + tensor["name"], "data_type": "TYPE_STRING", "dims": [1], "optional": True}
     return [{**tensor, "optional": True}, key]
 
@@ -59,11 +59,11 @@ class Inputs:
 
     @cached_property
     def store(self) -> client.Client:
-        """The store that the model came from. Without requests for it, no server has to be there."""
+        """A client of the store that the model came from. It connects on first use."""
         return connect(self._args)
 
     def get(self, request: pb.InferenceRequest, name: str) -> NDArray[Any]:
-        """An input as an array. One from the store is read-only, and not copied."""
+        """Returns an input as an array. A numeric array from the store is read-only, and is not copied."""
         import triton_python_backend_utils as pb
 
         sent = pb.get_input_tensor_by_name(request, name)
@@ -84,7 +84,7 @@ class Inputs:
             asked = ", ".join(servers(self._args))
             raise StarError(f"there is no object {key!r} for input {name!r} in the store of {asked}") from None
         except FormatError:
-            raise FormatError(f"the object {key!r} for input {name!r} is no array: write it with set_array()") from None
+            raise FormatError(f"object {key!r} for input {name!r} is not an array: write it with set_array()") from None
         if array.dtype.kind in "SU":  # Strings are Python objects in Triton.
             array = (np.char.encode(array, "utf-8") if array.dtype.kind == "U" else array).astype(object)
         kind, dims = self._inputs[name]["data_type"], [int(size) for size in self._inputs[name]["dims"]]
@@ -92,6 +92,6 @@ class Inputs:
         if array.dtype != wanted:
             raise FormatError(f"input {name!r} is {wanted}, and the array {key!r} is {array.dtype}: use astype()")
         shape = [-1, *dims] if self._is_batched else dims
-        if len(shape) != array.ndim or any(size not in (-1, is_) for size, is_ in zip(shape, array.shape, strict=True)):
+        if len(shape) != array.ndim or any(dim not in (-1, size) for dim, size in zip(shape, array.shape, strict=True)):
             raise FormatError(f"input {name!r} has the shape {shape}, and the array {key!r} has {list(array.shape)}")
         return array

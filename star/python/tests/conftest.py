@@ -1,4 +1,4 @@
-"""Real servers for the tests, as `star up` runs them."""
+"""Fixtures that start real servers with `star up`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ STAR = os.environ.get("STAR_PROGRAM", "star")
 
 
 def free_ports(count: int) -> int:
-    """The first of some free ports in a row, below those that systems give to outgoing connections."""
+    """Returns the first of `count` consecutive free ports below the kernel's ephemeral range."""
     for first in range(20_000 + os.getpid() % 1000 * 10, 32_000, count):
         sockets = [socket.socket() for _ in range(count)]
         try:
@@ -49,12 +49,12 @@ class Cluster:
             [STAR, "up", "--json", *options, *changed], stdout=subprocess.PIPE, stderr=log, text=True, cwd=directory
         )
         assert self.process.stdout is not None
-        # The first line comes when all servers serve.
+        # `star up` prints its first line when all servers are ready.
         if not json.loads(self.process.stdout.readline() or "{}"):
-            raise RuntimeError("the servers do not start: " + (directory / "log").read_text())
+            raise RuntimeError("the servers failed to start: " + (directory / "log").read_text())
 
     def connect(self, timeout: float = 60.0) -> starstore.Client:
-        """A client that is patient with a busy machine."""
+        """Connects a client whose timeout is long enough for a loaded machine."""
         return starstore.connect(*self.addresses, timeout=timeout)
 
     def stop(self) -> None:
@@ -65,7 +65,7 @@ class Cluster:
 
 @contextmanager
 def running(servers: int, *settings: str) -> Iterator[Cluster]:
-    """Servers that stop at the end."""
+    """Runs a cluster for the duration of a `with` block."""
     with tempfile.TemporaryDirectory() as directory:
         cluster = Cluster(servers, settings, Path(directory))
         try:
@@ -83,5 +83,5 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def store(cluster: Cluster) -> starstore.Client:
-    """A client of them."""
+    """A client of the shared cluster."""
     return cluster.connect()

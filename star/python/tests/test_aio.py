@@ -1,4 +1,4 @@
-"""Operations that are awaited."""
+"""Tests of the asyncio client."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from conftest import Cluster
 import starstore.aio
 
 
-def test_operations_run_side_by_side(cluster: Cluster) -> None:
+def test_operations_run_concurrently(cluster: Cluster) -> None:
     async def work() -> None:
         async with await starstore.aio.connect(*cluster.addresses, timeout=60) as store:
             assert await store.get("aio/none") is None
@@ -34,12 +34,12 @@ def test_operations_run_side_by_side(cluster: Cluster) -> None:
     asyncio.run(work())
 
 
-def test_changes_are_awaited(cluster: Cluster) -> None:
+def test_watch_yields_changes(cluster: Cluster) -> None:
     async def work() -> None:
         async with await starstore.aio.connect(*cluster.addresses, timeout=60) as store:
             changes = store.watch("aiow/")
             first = asyncio.ensure_future(anext(changes))
-            # The watch may begin after any of these writes, and hears of the next.
+            # The watch may begin after any of these writes, and then reports the next one.
             while not first.done():
                 await store.set("aiow/k", b"one")
                 await asyncio.sleep(0.01)

@@ -1,4 +1,4 @@
-"""Arrays, and whatever else pickle takes."""
+"""Tests of storing numpy arrays and pickled Python values."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ import starstore
     ],
     ids=lambda array: f"{array.dtype}{array.shape}",
 )
-def test_arrays_come_back(store: starstore.Client, array: np.ndarray) -> None:
+def test_arrays_round_trip(store: starstore.Client, array: np.ndarray) -> None:
     store.set_array("a/k", array)
     for writable in (False, True):
         found = store.get_array("a/k", writable=writable)
@@ -34,7 +34,7 @@ def test_arrays_come_back(store: starstore.Client, array: np.ndarray) -> None:
     assert (np.load(io.BytesIO(bytes(store["a/k"]))) == array).all(), "it is a file that numpy reads"
 
 
-def test_a_writable_array_is_this_processs_own(store: starstore.Client) -> None:
+def test_a_writable_array_is_copy_on_write(store: starstore.Client) -> None:
     for size in (100, 1_000_000):
         store.set_array("w/k", np.zeros(size))
         first, second = store.get_array("w/k", writable=True), store.get_array("w/k", writable=True)
@@ -45,7 +45,7 @@ def test_a_writable_array_is_this_processs_own(store: starstore.Client) -> None:
             store.get_array("w/k")[0] = 1
 
 
-def test_numbers_without_a_head(store: starstore.Client) -> None:
+def test_raw_data_without_a_header(store: starstore.Client) -> None:
     store["n/k"] = np.arange(6, dtype=np.int16)
     assert store.get_array("n/k", dtype=np.int16, shape=(2, 3)).tolist() == [[0, 1, 2], [3, 4, 5]]
     with pytest.raises(starstore.FormatError, match="give dtype"):

@@ -1,4 +1,4 @@
-"""The examples of the documentation, as they stand there."""
+"""Runs the Python examples of the documentation, and checks their output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Objects as files of fsspec."""
+"""Tests of the fsspec file system `star://`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads, writes, lists and errors."""
+"""Tests of the blocking client: reads, writes, lists, watches and errors."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_conditions(store: starstore.Client) -> None:
         store.set("c/k", b"", if_version=1, if_absent=True)
 
 
-def test_an_object_stays_as_it_was_read(store: starstore.Client) -> None:
+def test_later_writes_do_not_change_a_read_object(store: starstore.Client) -> None:
     for size in (100, 5000, LARGE):
         store["s/k"] = b"a" * size
         view = memoryview(store["s/k"])
@@ -116,7 +116,7 @@ def test_a_room_is_written_in_place(store: starstore.Client) -> None:
     assert "r/never" not in store
 
 
-def test_errors_say_what_to_do(cluster: Cluster, store: starstore.Client) -> None:
+def test_errors_include_a_hint(cluster: Cluster, store: starstore.Client) -> None:
     wrong: list[Any] = ["text", {"a": 1}]
     with pytest.raises(TypeError, match=r"text.encode\(\)"):
         store["e/k"] = wrong[0]
@@ -140,7 +140,7 @@ def test_errors_say_what_to_do(cluster: Cluster, store: starstore.Client) -> Non
 
 def test_a_full_store_and_a_stopped_cluster() -> None:
     with running(1, "store.capacity_bytes=16 MiB", "limits.value_bytes_max=8 MiB") as cluster:
-        store = cluster.connect(timeout=5)
+        store, short_timeout = cluster.connect(), cluster.connect(timeout=5)
         with pytest.raises(starstore.StoreFullError, match="delete objects.*capacity"):
             for number in range(100):
                 store[f"{number}"] = bytes(1 << 20)
@@ -148,10 +148,10 @@ def test_a_full_store_and_a_stopped_cluster() -> None:
         store["0"] = b"there is space for what is short"
         cluster.stop()
         with pytest.raises(starstore.UnavailableError, match="running"):
-            store["0"] = b""
+            short_timeout["0"] = b""
         with pytest.raises(ConnectionError, match="star up"):
             starstore.connect(*cluster.addresses)
-        assert held == bytes(1 << 20), "what is held outlives its server"
+        assert held == bytes(1 << 20), "a pinned object outlives its server"
 
 
 def test_threads_share_a_client(store: starstore.Client) -> None:
@@ -182,37 +182,37 @@ def test_objects_and_clients_are_pickled(store: starstore.Client) -> None:
     assert other["q/k"] == store["q/k"]
 
 
-def test_nothing_is_held_that_nobody_uses(store: starstore.Client) -> None:
-    def held() -> int:
+def test_dropping_the_last_view_unpins_an_object(store: starstore.Client) -> None:
+    def pinned_bytes() -> int:
         gc.collect()
-        # The server looks for what was let go of when it gives back space.
+        # The server checks for released pins only when it reclaims space.
         for _ in range(200):
             store["h/small"] = bytes(5000)
         return store.capacity()["pinned_bytes"]
 
-    before = held()
+    before = pinned_bytes()
     store["h/k"] = bytes(LARGE)
     views = [memoryview(store["h/k"])[100:200] for _ in range(500)]
     store["h/k"] = b""
-    assert held() >= before + LARGE
+    assert pinned_bytes() >= before + LARGE
     del views
-    assert held() <= before
+    assert pinned_bytes() <= before
 
 
-def test_a_signal_ends_a_call_that_waits(store: starstore.Client) -> None:
+def test_a_signal_interrupts_a_blocking_call(store: starstore.Client) -> None:
     def interrupt(*_: object) -> None:
         raise InterruptedError
 
     before = signal.signal(signal.SIGALRM, interrupt)
     try:
-        signal.setitimer(signal.ITIMER_REAL, 0.05)
         with pytest.raises(InterruptedError):
-            next(store.watch("nobody writes this"))
+            signal.setitimer(signal.ITIMER_REAL, 0.05)
+            next(store.watch("never written"))
     finally:
         signal.signal(signal.SIGALRM, before)
 
 
-def test_changes_are_told(cluster: Cluster, store: starstore.Client) -> None:
+def test_watch_reports_writes_and_deletes(cluster: Cluster, store: starstore.Client) -> None:
     watch = store.watch("w/")
     assert watch.next(timeout=0) is None
     writer = cluster.connect()

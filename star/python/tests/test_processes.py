@@ -1,4 +1,4 @@
-"""Processes that share objects: forked, killed, and each with a client of its own."""
+"""Tests of sharing objects between processes: forks, killed processes and worker pools."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SPAWN = multiprocessing.get_context("spawn")
 
 
 def forked(work: Callable[[], bool]) -> bool:
-    """Runs this in a forked process; whether all was as it should be."""
+    """Runs `work` in a forked child, and returns whether it succeeded."""
     pid = os.fork()
     if pid == 0:
         try:
@@ -33,22 +33,22 @@ def forked(work: Callable[[], bool]) -> bool:
     return os.waitpid(pid, 0)[1] == 0
 
 
-def held(store: starstore.Client) -> int:
-    """The bytes of replaced objects that somebody holds."""
-    # The server looks for what was let go of when it gives back space.
+def pinned_bytes(store: starstore.Client) -> int:
+    """Returns the size of the replaced objects that some process still pins."""
+    # The server checks for released pins only when it reclaims space.
     for _ in range(200):
         store["held"] = bytes(5000)
     return store.capacity()["pinned_bytes"]
 
 
-def own_memory() -> int:
-    """The bytes that this process shares with none."""
+def private_bytes() -> int:
+    """Returns the size of this process's private memory."""
     with open("/proc/self/smaps_rollup") as file:
         return sum(int(line.split()[1]) << 10 for line in file if line.startswith(("Private_Clean", "Private_Dirty")))
 
 
-def test_parent_and_child_hold_objects_by_themselves(store: starstore.Client) -> None:
-    before = held(store)
+def test_parent_and_child_have_separate_pins(store: starstore.Client) -> None:
+    before = pinned_bytes(store)
     numbers = np.arange(SIZE // 8)
     store.set_array("f/k", numbers)
     array = store.get_array("f/k")
@@ -58,10 +58,10 @@ def test_parent_and_child_hold_objects_by_themselves(store: starstore.Client) ->
     pid = os.fork()
     if pid == 0:
         try:
-            # Until the parent has dropped the arrays, and others have used the space.
+            # Wait until the parent has dropped its arrays and overwritten the key.
             os.read(ours, 1)
-            assert (array == numbers).all(), "what is held stays as it is"
-            assert draft[0] == 7 and (draft[1:] == numbers[1:]).all(), "a draft as well"
+            assert (array == numbers).all(), "a pinned object does not change"
+            assert draft[0] == 7 and (draft[1:] == numbers[1:]).all(), "a draft does not change"
             del array, draft
             store["f/child"] = b"1"
             assert store.get_array("f/k")[0] == 1, "the child has connections"
@@ -73,19 +73,19 @@ def test_parent_and_child_hold_objects_by_themselves(store: starstore.Client) ->
     del array, draft
     for _ in range(8):
         store.set_array("f/k", np.ones(SIZE // 8))
-    holds = held(store) - before
+    pinned_before = pinned_bytes(store) - before
     os.write(theirs, b"1")
-    said = os.read(done, 1000)
-    holds_still = held(store) - before
+    report = os.read(done, 1000)
+    pinned_after = pinned_bytes(store) - before
     os.kill(pid, signal.SIGKILL)
     os.waitpid(pid, 0)
-    assert said == b"all is well"
-    assert holds >= SIZE > holds_still, "the child has let go, and lived"
+    assert report == b"all is well"
+    assert pinned_before >= SIZE > pinned_after, "the child released its pins while it was still running"
     assert store["f/child"] == b"1"
 
 
-def test_a_killed_process_holds_nothing(cluster: Cluster, store: starstore.Client) -> None:
-    before = held(store)
+def test_a_killed_process_loses_its_pins(cluster: Cluster, store: starstore.Client) -> None:
+    before = pinned_bytes(store)
     store["k/k"] = bytes(SIZE)
     program = (
         "import sys, time, starstore\n"
@@ -97,10 +97,10 @@ def test_a_killed_process_holds_nothing(cluster: Cluster, store: starstore.Clien
     child = subprocess.Popen([sys.executable, "-c", program, *cluster.addresses], stdout=subprocess.PIPE)
     assert child.stdout is not None and child.stdout.readline() == b"holds\n"
     store["k/k"] = b""
-    assert held(store) >= before + SIZE
+    assert pinned_bytes(store) >= before + SIZE
     child.kill()
     child.communicate()
-    assert held(store) <= before
+    assert pinned_bytes(store) <= before
 
 
 def test_rooms_and_watches_stay_with_their_process(store: starstore.Client) -> None:
@@ -110,7 +110,7 @@ def test_rooms_and_watches_stay_with_their_process(store: starstore.Client) -> N
         # Forked processes may write one room together.
         memoryview(room)[:3] = b"abc"
         for call in (room.seal, room.abort, watch.next):
-            with pytest.raises(RuntimeError, match="another one here"):
+            with pytest.raises(RuntimeError, match="after a fork"):
                 call()
         return True
 
@@ -123,12 +123,12 @@ def test_rooms_and_watches_stay_with_their_process(store: starstore.Client) -> N
 def sample(addresses: list[str], worker: int, results: multiprocessing.Queue[tuple[int, int, int]]) -> None:
     """Reads every fourth of a million samples."""
     store = starstore.connect(*addresses, timeout=60)
-    before = own_memory()
+    before = private_bytes()
     samples = store.get_array("samples")
     total = 0
     for number in range(worker, len(samples), 4):
         total += int(samples[number, 0])
-    results.put((worker, total, own_memory() - before))
+    results.put((worker, total, private_bytes() - before))
 
 
 @pytest.mark.parametrize("context", [FORK, SPAWN], ids=["fork", "spawn"])

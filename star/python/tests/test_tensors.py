@@ -1,4 +1,4 @@
-"""Models in the format of safetensors."""
+"""Tests of reading safetensors files as numpy and PyTorch tensors."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def model(store: starstore.Client) -> str:
     return "model"
 
 
-def test_tensors_are_read_where_they_lie(store: starstore.Client, model: str) -> None:
+def test_tensors_are_read_without_a_copy(store: starstore.Client, model: str) -> None:
     found = tensors.get_numpy(store, model)
     assert found.keys() == MODEL.keys()
     for name, wanted in MODEL.items():

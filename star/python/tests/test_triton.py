@@ -1,4 +1,4 @@
-"""Models on a real Triton that read arrays of the store in place. `scripts/python.sh` says where Triton is."""
+"""Tests of models on a real Triton that read arrays from the store. `scripts/python.sh` sets `STAR_TEST_TRITON`."""
 
 from __future__ import annotations
 
@@ -42,23 +42,23 @@ class Triton:
             assert done.returncode == 0, done.stderr
 
     def infer(self, name: str, *inputs: str) -> list[object]:
-        """What the first output of a model is."""
+        """Runs a model, and returns the data of its first output."""
         done = self.model("infer", name, *inputs, "--json")
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)["outputs"][0]["data"]  # type: ignore[no-any-return]
 
     def private_bytes(self, model: str) -> list[int]:
-        """The memory that each instance of a model shares with no other process."""
+        """Returns the size of the private memory of each instance of a model."""
         found = []
         for process in Path("/proc").glob("[0-9]*"):
             try:
                 is_child = int((process / "stat").read_text().rsplit(")", 1)[1].split()[1]) == self.process.pid
-                # Triton tells each process which instance it is.
+                # Triton passes the instance name on the command line.
                 if is_child and f"{model}_0_" in (process / "cmdline").read_text():
                     lines = (process / "smaps_rollup").read_text().splitlines()
                     found.append(sum(int(line.split()[1]) << 10 for line in lines if line.startswith("Private_")))
             except (FileNotFoundError, ProcessLookupError):
-                continue  # It has just ended.
+                continue  # The process has just exited.
         return found
 
 
@@ -77,6 +77,8 @@ def triton(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterat
             if "is not loaded" in triton.model("infer", "none").stderr:
                 break
             time.sleep(0.1)
+        else:
+            pytest.fail("Triton did not start: " + (directory / "log").read_text())
         yield triton
     finally:
         process.terminate()
@@ -92,7 +94,7 @@ def test_an_onnx_model_takes_keys(triton: Triton, store: starstore.Client) -> No
     store.set_array("xor/wide", np.zeros((1, 3), np.float32))
     for inputs, wanted in [
         (["x=star:xor/none"], "no object 'xor/none' for input 'x' in the store of 127.0.0.1:"),
-        (["x=star:xor/text"], "'xor/text' for input 'x' is no array: write it with set_array()"),
+        (["x=star:xor/text"], "'xor/text' for input 'x' is not an array: write it with set_array()"),
         (["x=star:xor/doubles"], "input 'x' is float32, and the array 'xor/doubles' is float64"),
         (["x=star:xor/wide"], "input 'x' has the shape [-1, 2], and the array 'xor/wide' has [1, 3]"),
         ([], "input 'x' is missing"),

@@ -46,14 +46,14 @@ pub fn check_key(history: &History, group: &[usize]) -> Verdict {
         Err(fault) => return violation(fault),
     };
     let doubt = match order.check(true) {
-        Ok(()) if order.unknown_writers => "a version was seen that no answered write made",
+        Ok(()) if order.unknown_writers => "a version was observed that no acknowledged write created",
         Ok(()) => return Verdict::Linearizable,
-        Err(_) => "it fits only if writes or deletes of unknown outcome were done, if at all",
+        Err(_) => "the history can be linearizable only if writes or deletes with an unknown outcome were applied",
     };
     match order.check(false) {
         Ok(()) => Verdict::Undecided {
             key: history.key(history.operations()[group[0]].key).to_owned(),
-            why: format!("versions alone do not tell: {doubt}"),
+            why: format!("versions alone cannot decide: {doubt}"),
         },
         Err(fault) => violation(fault),
     }
@@ -122,7 +122,10 @@ impl Order {
                     continue;
                 }
                 Event::Absurd => {
-                    return Err(("a conflict names the very version that was wanted".into(), vec![item.index]));
+                    return Err((
+                        "a conflict reports the version that its condition expected".into(),
+                        vec![item.index],
+                    ));
                 }
                 _ => continue,
             };
@@ -219,13 +222,15 @@ impl Order {
             let is_delete = at % 2 == 1;
             let shown = || before.map(|(_, before)| before.shown_by).into_iter().chain([change.shown_by]).collect();
             let fault = match (change.expected, object) {
-                (Some(0), Some(found)) if strict || self.pending_deletes.is_empty() => {
-                    Some(format!("it was done if there was no object, but version {found} is right before it"))
-                }
+                (Some(0), Some(found)) if strict || self.pending_deletes.is_empty() => Some(format!(
+                    "it succeeded on the condition that there was no object, but version {found} directly precedes it"
+                )),
                 (Some(wanted @ 1..), found)
                     if found != Some(wanted) && (strict || !self.may_be_before(wanted, before)) =>
                 {
-                    Some(format!("it was done if the version was {wanted}, but that is not right before it"))
+                    Some(format!(
+                        "it succeeded on the condition of version {wanted}, but that version does not directly precede it"
+                    ))
                 }
                 (_, None) if is_delete && (strict || !self.pending_writes) => {
                     Some("there was nothing to delete".to_owned())
@@ -296,7 +301,7 @@ impl Order {
                 }
             }
             Event::SawNothing => self.absence(item, floor, strict),
-            Event::Absurd => Err("a conflict names the very version that was wanted".into()),
+            Event::Absurd => Err("a conflict reports the version that its condition expected".into()),
         }
     }
 

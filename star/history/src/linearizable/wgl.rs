@@ -52,7 +52,7 @@ pub fn check_key(history: &History, group: &[usize], states_max: usize) -> Verdi
         End::Found => Verdict::Linearizable,
         End::TooLong => {
             let key = history.key(history.operations()[group[0]].key).to_owned();
-            let why = format!("the search was given up after {states_max} states; allow more");
+            let why = format!("the search reached its limit of {states_max} states; raise the limit");
             Verdict::Undecided { key, why }
         }
         End::None => Verdict::Violation(Box::new(search.witness(history))),

@@ -1,0 +1,56 @@
+//! Implements `Client.set_many`: splits the objects into batches, and sends several batches concurrently.
+
+use std::{ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use star_client::{CasOutcome, ClientError, StarClient};
+use star_core::{Version, admission::PARTS_MAX, message::Condition};
+use tokio::task::JoinSet;
+
+use crate::client::write;
+
+/// The maximum total size of the values in a batch. A larger value is sent alone.
+const BATCH_BYTES_MAX: usize = 512 << 10;
+/// The maximum number of batches in flight.
+const IN_FLIGHT_MAX: usize = 16;
+
+/// Writes each object on its own, and returns the versions in order. After an error some may have been written.
+pub(crate) async fn set_many(client: StarClient, objects: Arc<[(String, Bytes)]>) -> Result<Vec<Version>, ClientError> {
+    let mut versions = vec![Version(0); objects.len()];
+    let (mut next, mut in_flight) = (0, JoinSet::new());
+    loop {
+        while next < objects.len() && in_flight.len() < IN_FLIGHT_MAX {
+            let range = next_batch(&objects, next);
+            next = range.end;
+            let (client, objects) = (client.clone(), Arc::clone(&objects));
+            in_flight.spawn(async move {
+                let written = write_batch(&client, &objects[range.clone()]).await;
+                (range, written)
+            });
+        }
+        let Some(done) = in_flight.join_next().await else { return Ok(versions) };
+        let (range, written) = done.expect("request tasks neither panic nor are aborted");
+        versions[range].copy_from_slice(&written?);
+    }
+}
+
+/// Returns the range of objects in the batch that starts at `first`.
+fn next_batch(objects: &[(String, Bytes)], first: usize) -> Range<usize> {
+    let mut bytes = 0;
+    let fits = |(_, value): &&(String, Bytes)| {
+        bytes += value.len();
+        bytes <= BATCH_BYTES_MAX
+    };
+    let count = objects[first..].iter().take(PARTS_MAX).take_while(fits).count();
+    first..first + count.max(1)
+}
+
+async fn write_batch(client: &StarClient, objects: &[(String, Bytes)]) -> Result<Vec<Version>, ClientError> {
+    if let [(key, value)] = objects {
+        return match write(client, key, value.clone(), Condition::Always).await? {
+            CasOutcome::Written(version) | CasOutcome::Conflict(version) => Ok(vec![version]),
+        };
+    }
+    let objects: Vec<_> = objects.iter().map(|(key, value)| (key.as_str(), value.clone())).collect();
+    client.set_many(&objects).await
+}
