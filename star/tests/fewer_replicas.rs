@@ -13,6 +13,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use star::{Options, StarClient, StarCluster, Transport};
 use star_core::{Clock, ErrorCode, Version, network::ClientOptions};
+use star_test_support::block_on;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -20,10 +21,6 @@ use tokio::{
 
 /// Long after anything here should have happened, on whatever machine.
 const LATE: Duration = Duration::from_mins(2);
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
-}
 
 async fn start() -> StarCluster {
     StarCluster::start_local_spread(5, 3).await.expect("the cluster starts")

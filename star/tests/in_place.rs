@@ -1,28 +1,26 @@
-//! Reads of objects in place: right after a write, in a process that was forked, and of large and small objects.
-#![allow(unsafe_code, reason = "a fork has no safe name")]
+//! Tests of zero-copy reads from the mapped store: right after a write, after a fork, and around the size threshold.
+#![allow(unsafe_code, reason = "fork has no safe wrapper")]
 
 use std::{sync::mpsc, time::Duration};
 
 use rustix::process::{Pid, WaitOptions, waitpid};
 use star::{BlockingClient, ObjectRef, Options, StarCluster, StarServer, Transport};
 use star_core::{Clock, Version, cluster::ServerInfo, config::Config, message::Condition};
+use star_test_support::{block_on, free_port};
 
-/// Long after anything here should have happened, on whatever machine.
-const LATE: Duration = Duration::from_mins(2);
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
-}
+/// A timeout that a loaded machine does not reach.
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 fn addrs(cluster: &StarCluster) -> Vec<String> {
     cluster.servers().map(|server| server.addr().to_owned()).collect()
 }
 
 fn connect(addrs: &[String]) -> BlockingClient {
-    BlockingClient::connect(addrs, Options { give_up_after: LATE, ..Options::default() }).expect("the cluster answers")
+    BlockingClient::connect(addrs, Options { give_up_after: TIMEOUT, ..Options::default() })
+        .expect("the cluster answers")
 }
 
-/// Runs this in a process that is forked now, and returns whether it found all as it should be.
+/// Runs `work` in a forked child, and returns whether it succeeded.
 fn forked(work: impl FnOnce() -> bool) -> bool {
     // SAFETY: the child is the only thread of its process, and ends without any destructor.
     match unsafe { libc::fork() } {
@@ -35,7 +33,7 @@ fn forked(work: impl FnOnce() -> bool) -> bool {
     }
 }
 
-/// The one test that forks, so that no other thread of the program is in the middle of something.
+/// All checks that fork are in this one test, so that forks never overlap.
 #[test]
 fn a_large_object_is_read_in_place_at_once_also_in_a_forked_process() {
     let cluster = block_on(StarCluster::start_local(3)).expect("the cluster starts");
@@ -52,44 +50,43 @@ fn a_large_object_is_read_in_place_at_once_also_in_a_forked_process() {
 
     let held = reader.get_ref("large").expect("a read").expect("an object");
     assert!(forked(|| {
-        let is_whole = held.iter().all(|byte| *byte == 20);
+        let is_intact = held.iter().all(|byte| *byte == 20);
         drop(held);
         let object = reader.get_ref("large").expect("a read").expect("an object");
         let second = reader.set("child", "one").expect("a write");
-        is_whole && object.len() == 16 << 20 && second == Version(1) && forked(|| writer.contains("child") == Ok(true))
+        is_intact && object.len() == 16 << 20 && second == Version(1) && forked(|| writer.contains("child") == Ok(true))
     }));
-    assert_eq!(reader.set("child", "two"), Ok(Version(2)), "the parent's connections are as they were");
+    assert_eq!(reader.set("child", "two"), Ok(Version(2)), "the parent's connections still work");
     assert!(reader.get("child").expect("a read").expect("an object").value == "two");
 }
 
 #[test]
-fn what_is_short_is_copied_where_that_is_wanted() {
+fn objects_below_the_threshold_are_copied() {
     let cluster = block_on(StarCluster::start_local(1)).expect("the cluster starts");
-    let options = Options { in_place_from_bytes: 4096, transport: Transport::Shm, ..Options::default() };
+    let options =
+        Options { in_place_from_bytes: 4096, transport: Transport::Shm, give_up_after: TIMEOUT, ..Options::default() };
     let client = BlockingClient::connect(&addrs(&cluster), options).expect("the cluster answers");
-    for (bytes, is_long) in [(0, false), (100, false), (4095, false), (4096, true)] {
+    for (bytes, is_in_place) in [(0, false), (100, false), (4095, false), (4096, true)] {
         client.set("k", vec![7; bytes]).expect("a write");
-        let end = Clock.now() + LATE;
-        // Until the server has its lease.
+        let deadline = Clock.now() + TIMEOUT;
+        // Retry until the server has its lease.
         let object = loop {
             match client.try_get_ref("k") {
                 Some(found) => break found.expect("an object"),
-                None => assert!(Clock.now() < end, "the mapped store does not answer"),
+                None => assert!(Clock.now() < deadline, "the mapped store does not answer"),
             }
         };
-        assert!(*object == vec![7; bytes] && matches!(object, ObjectRef::InPlace(_)) == is_long, "{object:?}");
-        assert_eq!(object.place().is_some(), is_long);
+        assert!(*object == vec![7; bytes] && matches!(object, ObjectRef::InPlace(_)) == is_in_place, "{object:?}");
+        assert_eq!(object.place().is_some(), is_in_place);
     }
     client.delete("k", Condition::Always).expect("a delete");
     assert!(client.get_ref("k").expect("a read").is_none());
 }
 
 #[test]
-fn the_servers_say_what_is_too_large() {
+fn the_server_limit_decides_the_maximum_value_size() {
     let directory = tempfile::tempdir().expect("a directory");
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let addr = listener.local_addr().expect("an address").to_string();
-    drop(listener);
+    let addr = format!("127.0.0.1:{}", free_port());
     let mut config = Config::default();
     config.cluster.servers = vec![ServerInfo::new("a", addr.clone())];
     config.store.directory = directory.path().join("store");
@@ -99,7 +96,7 @@ fn the_servers_say_what_is_too_large() {
     config.service.directory = directory.path().join("service");
     let server = StarServer::start(&config, "a").expect("it starts");
     let client = connect(&[addr]);
-    client.set("k", vec![1; 120 << 20]).expect("more than the default is taken where the server takes it");
+    client.set("k", vec![1; 120 << 20]).expect("the client accepts any size that the server allows");
     let error = client.set("k", vec![1; (120 << 20) + 1]).expect_err("one byte too many").to_string();
     assert!(error.contains("value_bytes_max"), "{error}");
     let mut room = client.create("k", 120 << 20).expect("room");
@@ -109,7 +106,7 @@ fn the_servers_say_what_is_too_large() {
 }
 
 #[test]
-fn events_are_waited_for_without_a_runtime() {
+fn the_blocking_client_receives_events() {
     let cluster = block_on(StarCluster::start_local(1)).expect("the cluster starts");
     let client = connect(&addrs(&cluster));
     let mut subscription = client.subscribe("dir/").expect("a subscription");
@@ -117,7 +114,7 @@ fn events_are_waited_for_without_a_runtime() {
     let (sender, versions) = mpsc::channel();
     let other = connect(&addrs(&cluster));
     std::thread::spawn(move || sender.send(other.set("dir/k", "one").expect("a write")));
-    let event = client.next(&mut subscription, LATE).expect("an answer").expect("an event");
+    let event = client.next(&mut subscription, TIMEOUT).expect("an answer").expect("an event");
     let star::Event::Changed(notice) = event else { panic!("{event:?}") };
     assert_eq!((&*notice.key, notice.version), ("dir/k", versions.recv().expect("it was written")));
 }

@@ -12,12 +12,16 @@ use star_core::{
     message::{RequestBody, ResponseBody},
     network::{ClientOptions, TcpClient},
 };
+use star_test_support::block_on;
 
 /// Long after anything here should have happened, on whatever machine.
 const LATE: Duration = Duration::from_mins(2);
 
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
+async fn connect(cluster: &StarCluster) -> StarClient {
+    let addrs: Vec<String> = cluster.servers().map(|server| server.addr().to_owned()).collect();
+    StarClient::connect(&addrs, Options { give_up_after: LATE, ..Options::default() })
+        .await
+        .expect("the cluster answers")
 }
 
 /// The cluster's state as this server knows it.
@@ -55,7 +59,7 @@ fn a_server_that_is_stopped_was_out_of_all_views_before_it_ended() {
         let addr = cluster.servers().next().expect("a server").addr().to_owned();
         let before = wait_for(&addr, "all are in", is_whole).await;
         let epochs: Vec<_> = before.stars.iter().map(|view| view.epoch).collect();
-        let client = cluster.connect().await.expect("the cluster answers");
+        let client = connect(&cluster).await;
         client.set("k", "before").await.expect("a write");
         assert!(cluster.stop_server("c"));
         let c = named(&before, "c").id;
@@ -76,7 +80,7 @@ fn a_server_ends_in_order_although_a_client_does_not_read_its_answer() {
         let addr = cluster.servers().last().expect("a server").addr().to_owned();
         let state = wait_for(&addr, "all are in", |state| state.stars.iter().all(|view| view.members.len() == 2)).await;
         let store = std::path::PathBuf::from(named(&state, "b").store.as_deref().expect("a store"));
-        let client = cluster.connect().await.expect("the cluster answers");
+        let client = connect(&cluster).await;
         client.set("large", vec![7; 48 << 20]).await.expect("a write");
         let question = br#"{"type":"GET","key":"large"}"#;
         let mut idle = std::net::TcpStream::connect(&addr).expect("a connection");

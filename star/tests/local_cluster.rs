@@ -5,26 +5,34 @@ use std::time::Duration;
 use bytes::Bytes;
 use star::{BlockingClient, CasOutcome, ObjectRef, StarCluster};
 use star_core::{Clock, Version, message::Condition, network::ClientOptions};
+use star_test_support::block_on;
 
 /// Long after anything here should have happened, on whatever machine.
 const LATE: Duration = Duration::from_mins(2);
 
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
+fn long_timeout() -> star::Options {
+    star::Options { give_up_after: LATE, ..star::Options::default() }
+}
+
+async fn connect(cluster: &StarCluster) -> star::StarClient {
+    let addrs = cluster.connect().await.expect("the cluster answers").addresses();
+    star::StarClient::connect(&addrs, long_timeout()).await.expect("the cluster answers")
 }
 
 #[test]
 fn what_one_client_writes_every_client_reads() {
     block_on(async {
         let cluster = StarCluster::start_local(3).await.expect("the cluster starts");
-        let client = cluster.connect().await.expect("the cluster answers");
+        let client = connect(&cluster).await;
         assert_eq!(client.get("missing").await.expect("a read"), None);
         assert_eq!(client.set("k", "one").await.expect("a write"), Version(1));
         assert_eq!(client.set("k", "two").await.expect("a write"), Version(2));
         for server in cluster.servers() {
             let addr = vec![server.addr().to_owned()];
             let other =
-                star::StarClient::connect(&addr, star::Options::one_server()).await.expect("the server answers");
+                star::StarClient::connect(&addr, star::Options { give_up_after: LATE, ..star::Options::one_server() })
+                    .await
+                    .expect("the server answers");
             let object = other.get("k").await.expect("a read").expect("an object");
             assert_eq!((&*object.value, object.version), (&b"two"[..], Version(2)));
         }
@@ -47,7 +55,7 @@ fn what_one_client_writes_every_client_reads() {
 fn an_object_in_place_stays_as_it_was_read() {
     let cluster = block_on(StarCluster::start_local(3)).expect("the cluster starts");
     let addrs: Vec<String> = cluster.servers().map(|server| server.addr().to_owned()).collect();
-    let client = BlockingClient::connect(&addrs, star::Options::default()).expect("the cluster answers");
+    let client = BlockingClient::connect(&addrs, long_timeout()).expect("the cluster answers");
     assert!(client.get_ref("k").expect("a read").is_none());
     client.set("k", "one").expect("a write");
     // It is a copy while the store's server has no lease, as on a machine that is busy.
@@ -75,7 +83,7 @@ fn an_object_in_place_stays_as_it_was_read() {
 fn many_keys_in_one_request_and_lists() {
     block_on(async {
         let cluster = StarCluster::start_local(3).await.expect("the cluster starts");
-        let client = cluster.connect().await.expect("the cluster answers");
+        let client = connect(&cluster).await;
         let names: Vec<String> = (0..100).map(|number| format!("dir/{number:03}")).collect();
         let objects: Vec<(&str, Bytes)> = names.iter().map(|name| (name.as_str(), Bytes::from(name.clone()))).collect();
         let versions = client.set_many(&objects).await.expect("the writes");
@@ -100,7 +108,7 @@ fn more_keys_than_a_server_takes_at_a_time_are_read_by_each_way() {
     let addrs: Vec<String> = cluster.servers().map(|server| server.addr().to_owned()).collect();
     let names: Vec<String> = (0..2500).map(|number| format!("k{number}")).collect();
     let keys: Vec<&str> = names.iter().map(String::as_str).collect();
-    let client = BlockingClient::connect(&addrs, star::Options::default()).expect("the cluster answers");
+    let client = BlockingClient::connect(&addrs, long_timeout()).expect("the cluster answers");
     // Every other key, so that those which are there and those which are not stand side by side.
     let objects: Vec<(&str, Bytes)> =
         keys.iter().step_by(2).map(|key| (*key, Bytes::copy_from_slice(key.as_bytes()))).collect();
@@ -108,7 +116,7 @@ fn more_keys_than_a_server_takes_at_a_time_are_read_by_each_way() {
         client.set_many(some).expect("the writes");
     }
     for transport in [star::Transport::Tcp, star::Transport::Shm] {
-        let options = star::Options { transport, ..star::Options::default() };
+        let options = star::Options { transport, ..long_timeout() };
         let client = BlockingClient::connect(&addrs, options).expect("the cluster answers");
         let read = client.get_many(&keys).expect("the reads");
         assert_eq!(read.len(), keys.len());
@@ -124,7 +132,7 @@ fn more_keys_than_a_server_takes_at_a_time_are_read_by_each_way() {
 fn a_value_of_any_length_is_read_as_it_was_written() {
     let cluster = block_on(StarCluster::start_local(1)).expect("the cluster starts");
     let addrs: Vec<String> = cluster.servers().map(|server| server.addr().to_owned()).collect();
-    let options = star::Options { transport: star::Transport::Shm, ..star::Options::default() };
+    let options = star::Options { transport: star::Transport::Shm, ..long_timeout() };
     let client = BlockingClient::connect(&addrs, options).expect("the cluster answers");
     let value = |length: usize| -> Bytes { (0..length).map(|at| (at * 7 + length) as u8).collect() };
     for length in (0..=260).chain([4095, 4096, 4097, 70_000]) {
@@ -166,7 +174,7 @@ fn an_object_of_the_greatest_size_and_one_above_it() {
 fn a_member_that_leaves_does_not_stop_the_others() {
     block_on(async {
         let mut cluster = StarCluster::start_local(3).await.expect("the cluster starts");
-        let client = cluster.connect().await.expect("the cluster answers");
+        let client = connect(&cluster).await;
         for number in 0..50 {
             client.set(&format!("k{number}"), "before").await.expect("a write");
         }
@@ -184,7 +192,7 @@ fn a_member_that_leaves_does_not_stop_the_others() {
 fn a_server_that_comes_back_without_its_memory_gets_everything_again() {
     block_on(async {
         let mut cluster = StarCluster::start_local(3).await.expect("the cluster starts");
-        let client = cluster.connect().await.expect("the cluster answers");
+        let client = connect(&cluster).await;
         for number in 0..300 {
             client.set(&format!("k{number}"), format!("before {number}")).await.expect("a write");
         }
@@ -195,7 +203,10 @@ fn a_server_that_comes_back_without_its_memory_gets_everything_again() {
         client.delete("k299", Condition::Always).await.expect("a delete");
         cluster.start_again("c").await.expect("the server starts again and serves");
         let addr = cluster.servers().last().expect("a server").addr().to_owned();
-        let other = star::StarClient::connect(&[addr], star::Options::one_server()).await.expect("the server answers");
+        let other =
+            star::StarClient::connect(&[addr], star::Options { give_up_after: LATE, ..star::Options::one_server() })
+                .await
+                .expect("the server answers");
         for number in 0..299 {
             let word = if number < 100 { "after" } else { "before" };
             let object = other.get(&format!("k{number}")).await.expect("a read").expect("an object");

@@ -1,14 +1,9 @@
 //! The control plane that the servers keep together: how it begins, and what is left of it after a full stop.
 
-use std::{
-    net::TcpListener,
-    path::Path,
-    sync::atomic::{AtomicU16, Ordering},
-    time::Duration,
-};
+use std::{path::Path, time::Duration};
 
 use serde_json::Value;
-use star::{Options, StarClient, StarServer};
+use star::{ClientError, Options, StarClient, StarServer};
 use star_core::{
     Clock, Version,
     cluster::ServerInfo,
@@ -16,14 +11,11 @@ use star_core::{
     message::{RequestBody, ResponseBody},
     network::{ClientOptions, TcpClient},
 };
+use star_test_support::{block_on, free_port};
 use tempfile::TempDir;
 
 /// How long anything may take on a loaded machine.
 const PATIENCE: Duration = Duration::from_secs(60);
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
-}
 
 /// The configuration of so many servers, and a directory for all their files.
 fn place(count: usize) -> (TempDir, Config) {
@@ -35,15 +27,6 @@ fn place(count: usize) -> (TempDir, Config) {
     config.store.capacity_bytes = 64 << 20;
     config.control.directory = directory.path().join("control");
     (directory, config)
-}
-
-/// A port that is free now; below those that systems give to outgoing connections, so that none of those takes it before
-/// its server does.
-fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let own = (std::process::id() % 150) as u16 * 50;
-    let mut candidates = std::iter::repeat_with(|| 12_000 + (own + NEXT.fetch_add(1, Ordering::Relaxed)) % 7_900);
-    candidates.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("a free port")
 }
 
 fn start(config: &Config, name: &str) -> StarServer {
@@ -68,7 +51,8 @@ async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
 
 /// What a server says of itself, if it answers.
 async fn status(addr: &str) -> Option<Value> {
-    let client = TcpClient::new(addr.to_owned(), ClientOptions::default());
+    let client =
+        TcpClient::new(addr.to_owned(), ClientOptions { request_timeout: PATIENCE, ..ClientOptions::default() });
     match client.call(&RequestBody::Status.into()).await.ok()?.body {
         ResponseBody::Status(text) => serde_json::from_str(&text).ok(),
         other => panic!("{other:?}"),
@@ -99,7 +83,12 @@ fn a_server_says_what_it_waits_for_and_refuses_until_the_plane_is_founded() {
         let (only, hasty) =
             ([addr.clone()], Options { give_up_after: Duration::from_millis(300), ..Options::one_server() });
         let one = StarClient::connect(&only, hasty).await.expect("a connection");
-        let error = one.get("k").await.expect_err("nobody has a lease");
+        // On a loaded machine an attempt can time out before the refusal arrives.
+        let error = until("the server refuses a read", async || {
+            Some(one.get("k").await.expect_err("no server has a lease"))
+                .filter(|error| !matches!(error, ClientError::Network(_)))
+        })
+        .await;
         assert!(error.to_string().contains("NO_LEASE") || error.to_string().contains("NOT_SERVING"), "{error}");
         servers.push(start(&config, "c"));
         let client = client(&config).await;

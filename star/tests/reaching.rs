@@ -4,7 +4,7 @@
 use std::{
     io::Read,
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Child, Stdio},
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
@@ -17,8 +17,10 @@ use star_core::{
     Epoch, ServerId, StarId, Version,
     config::Config,
     message::{Request, RequestBody, Response, ResponseBody, Wire, frame},
+    network::ClientOptions,
     store::Encoding,
 };
+use star_test_support::{block_on, child_process, free_port};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -28,21 +30,24 @@ use tokio::{
 const SERVER: &str = "STAR_TEST_SERVER";
 /// Long after anything here should have happened, on whatever machine.
 const LATE: Duration = Duration::from_mins(1);
-/// The default time for a request is 5 s: whoever waits for a server that does not answer takes longer than this.
-const SOON: Duration = Duration::from_secs(4);
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
-}
+/// The timeouts of [`long_timeouts`]. A client that waits for an unresponsive server takes this long, and so exceeds [`LATE`].
+const CLIENT_TIMEOUT: Duration = Duration::from_mins(2);
 
 fn over_tcp() -> Options {
     Options { transport: Transport::Tcp, ..Options::default() }
 }
 
-/// No test: what [`Processes::start`] runs. It ends with the test that started it.
+fn long_timeouts() -> Options {
+    let network =
+        ClientOptions { connect_timeout: CLIENT_TIMEOUT, request_timeout: CLIENT_TIMEOUT, ..ClientOptions::default() };
+    Options { network, give_up_after: 2 * CLIENT_TIMEOUT, ..over_tcp() }
+}
+
+/// Runs one server for [`Processes::start`], until the parent closes its stdin.
 #[test]
+#[ignore = "child process"]
 fn a_server_in_a_process_of_its_own() {
-    let Ok(what) = std::env::var(SERVER) else { return };
+    let what = std::env::var(SERVER).expect("the parent names a server");
     let (config, name) = what.split_once(' ').expect("a file and a name");
     let config = Config::load(Some(Path::new(config)), std::iter::empty(), &[]).expect("a configuration");
     let server = StarServer::start(&config, name).expect("it starts");
@@ -59,10 +64,7 @@ struct Processes {
 impl Processes {
     fn start(names: &[&str]) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
-        let free =
-            names.iter().map(|_| std::net::TcpListener::bind("127.0.0.1:0").expect("a port")).collect::<Vec<_>>();
-        let addrs: Vec<String> = free.iter().map(|one| one.local_addr().expect("an address").to_string()).collect();
-        drop(free);
+        let addrs: Vec<String> = names.iter().map(|_| format!("127.0.0.1:{}", free_port())).collect();
         let entries =
             names.iter().zip(&addrs).map(|(name, addr)| format!("{{ name = \"{name}\", addr = \"{addr}\" }}"));
         let path = directory.path().display();
@@ -74,8 +76,7 @@ impl Processes {
         let config = directory.path().join("config.toml");
         std::fs::write(&config, text).expect("a file");
         let start = |name: &&str| {
-            let mut command = Command::new(std::env::current_exe().expect("this program"));
-            command.args(["--exact", "a_server_in_a_process_of_its_own", "--nocapture"]);
+            let mut command = child_process("a_server_in_a_process_of_its_own");
             command.env(SERVER, format!("{} {name}", config.display())).stdin(Stdio::piped()).stdout(Stdio::null());
             command.spawn().expect("it starts")
         };
@@ -101,7 +102,7 @@ impl Drop for Processes {
 async fn connect_when_ready(addrs: &[String]) -> StarClient {
     let ends = Instant::now() + LATE;
     loop {
-        if let Ok(client) = StarClient::connect(addrs, over_tcp()).await {
+        if let Ok(client) = StarClient::connect(addrs, long_timeouts()).await {
             let all = client.status().await;
             let serving = |text: &String| text.matches("\"serving\":true").count() == 8;
             if all.len() == addrs.len() && all.iter().all(|(_, status)| status.as_ref().is_ok_and(serving)) {
@@ -129,12 +130,12 @@ fn a_paused_server_holds_up_nobody() {
             assert!(client.get(&format!("k{}", turn % 8)).await.expect("a read").is_some());
             slowest = slowest.max(began.elapsed());
         }
-        assert!(slowest < SOON, "a read took {slowest:?}");
+        assert!(slowest < LATE, "a read took {slowest:?}");
         let began = Instant::now();
         assert_eq!(client.list("k", None, 100).await.expect("a list").keys.len(), 8);
-        let new = StarClient::connect(&servers.addrs, over_tcp()).await.expect("two servers answer");
+        let new = StarClient::connect(&servers.addrs, long_timeouts()).await.expect("two servers answer");
         assert!(new.get("k0").await.expect("a read").is_some());
-        assert!(began.elapsed() < SOON, "a list and a new client took {:?}", began.elapsed());
+        assert!(began.elapsed() < LATE, "a list and a new client took {:?}", began.elapsed());
         servers.signal(0, Signal::CONT);
     });
 }
@@ -151,7 +152,7 @@ fn writes_leave_a_paused_server_and_take_effect_once() {
             assert_eq!(client.set("k", "v").await, Ok(Version(version)), "each takes effect once");
         }
         // The others go on without it once its lease has run out.
-        assert!(began.elapsed() < SOON, "writes took {:?}", began.elapsed());
+        assert!(began.elapsed() < LATE, "writes took {:?}", began.elapsed());
         servers.signal(1, Signal::CONT);
         for version in 20..100 {
             assert_eq!(client.set("k", "v").await, Ok(Version(version)));
@@ -280,7 +281,7 @@ fn behind_a_port_mapping_the_given_addresses_go_on_working() {
         let key_of =
             |star| (0..99).map(|n| format!("k{n}")).find(|k| star_core::KeyRef::new(k).star(2) == star).unwrap();
         let began = Instant::now();
-        let client = StarClient::connect(&given, over_tcp()).await.expect("an answer");
+        let client = StarClient::connect(&given, long_timeouts()).await.expect("an answer");
         for (star, name) in [(StarId(0), "a"), (StarId(1), "b")] {
             for _ in 0..20 {
                 let object = client.get(&key_of(star)).await.expect("a read").expect("an object");
@@ -288,13 +289,13 @@ fn behind_a_port_mapping_the_given_addresses_go_on_working() {
             }
         }
         assert!(client.status().await.iter().all(|(_, status)| status.is_ok()));
-        let one = StarClient::connect(&given[..1], over_tcp()).await.expect("an answer");
+        let one = StarClient::connect(&given[..1], long_timeouts()).await.expect("an answer");
         for _ in 0..20 {
             for star in [StarId(0), StarId(1)] {
                 let object = one.get(&key_of(star)).await.expect("a read").expect("an object");
                 assert_eq!(object.value, *"a", "the only one that can be reached");
             }
         }
-        assert!(began.elapsed() < SOON, "it took {:?}", began.elapsed());
+        assert!(began.elapsed() < LATE, "it took {:?}", began.elapsed());
     });
 }

@@ -1,4 +1,4 @@
-//! Reader threads: clients that only read are served by them, by `io_uring` and by `epoll`, and nothing else looks different.
+//! Tests that reader threads serve read-only connections, with `io_uring` and with `epoll`, and that clients see no difference.
 
 use std::{
     io::{Read, Write},
@@ -20,40 +20,39 @@ use star_core::{
     status::ServerStatus,
     store::Encoding,
 };
+use star_test_support::free_port;
 
-/// Long after anything here should have happened, on whatever machine.
-const LATE: Duration = Duration::from_mins(2);
+/// A timeout that a loaded machine does not reach.
+const TIMEOUT: Duration = Duration::from_mins(2);
 
-/// A cluster of one server, whose reader threads wait in this way.
-struct Place {
+/// A cluster of one server with reader threads.
+struct TestServer {
     server: StarServer,
     threads: usize,
     _directory: tempfile::TempDir,
 }
 
-impl Place {
+impl TestServer {
     fn new(io: ReaderIo) -> Self {
-        Self::start(io, LATE).expect("a server")
+        Self::start(io, TIMEOUT).expect("a server")
     }
 
-    /// A request that is not whole after `patience` is given up.
-    fn start(io: ReaderIo, patience: Duration) -> Result<Self, StartError> {
-        Self::with_readers(2, io, patience)
+    /// Starts a server that closes a connection whose request is still incomplete after `partial_timeout`.
+    fn start(io: ReaderIo, partial_timeout: Duration) -> Result<Self, StartError> {
+        Self::with_readers(2, io, partial_timeout)
     }
 
-    /// With 0 readers the caller has one processor, so that there is one thread.
-    fn with_readers(readers: usize, io: ReaderIo, patience: Duration) -> Result<Self, StartError> {
+    /// Starts a server with `readers` threads. For 0 (automatic) the caller must be pinned to one CPU, which gives one thread.
+    fn with_readers(readers: usize, io: ReaderIo, partial_timeout: Duration) -> Result<Self, StartError> {
         let directory = tempfile::tempdir().expect("a directory");
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let addr = listener.local_addr().expect("an address").to_string();
-        drop(listener);
+        let addr = format!("127.0.0.1:{}", free_port());
         let mut config = Config::default();
         config.cluster.servers = vec![star_core::cluster::ServerInfo::new("a", addr)];
         config.store.directory = directory.path().join("store");
         config.store.keep = false;
         config.store.capacity_bytes = 64 << 20;
         config.limits.value_bytes_max = 8 << 20;
-        config.limits.partial_age_ms_max = patience.as_millis() as u64;
+        config.limits.partial_age_ms_max = partial_timeout.as_millis() as u64;
         config.service.directory = directory.path().join("service");
         // On a busy machine a short lease may lapse, and then every read is refused.
         config.control.lease_ttl_ms = 3_000;
@@ -64,22 +63,22 @@ impl Place {
     fn connect(&self) -> Client {
         let stream = TcpStream::connect(self.server.addr()).expect("a connection");
         stream.set_nodelay(true).expect("a socket");
-        stream.set_read_timeout(Some(LATE)).expect("a socket");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
         Client { stream, buffer: BytesMut::new(), decoder: Decoder::new(64 << 20), last: 0 }
     }
 
-    /// How many reads the threads have answered, and how they wait for their sockets.
+    /// Returns the number of reads that the reader threads have served, and their I/O mechanism.
     fn readers(&self) -> (u64, ReaderIo) {
-        let answer = self.connect().ask(&RequestBody::Status.into());
+        let answer = self.connect().call(&RequestBody::Status.into());
         let ResponseBody::Status(text) = answer.body else { panic!("{answer:?}") };
         let status: ServerStatus = serde_json::from_str(&text).expect("a status");
-        let readers = status.readers.expect("there are such threads");
+        let readers = status.readers.expect("the status lists reader threads");
         assert!(status.counters.reads() >= readers.reads && readers.threads == self.threads);
         (readers.reads, readers.io)
     }
 }
 
-/// A client that speaks frames by itself.
+/// A minimal client that sends and receives raw frames.
 struct Client {
     stream: TcpStream,
     buffer: BytesMut,
@@ -109,13 +108,13 @@ impl Client {
                 None => {}
             }
             let mut some = [0; 16 << 10];
-            let count = self.stream.read(&mut some).expect("more comes");
+            let count = self.stream.read(&mut some).expect("more data");
             assert!(count > 0, "the server closed the connection");
             self.buffer.extend_from_slice(&some[..count]);
         }
     }
 
-    fn ask(&mut self, request: &Request) -> Response {
+    fn call(&mut self, request: &Request) -> Response {
         let frame = self.frame(request);
         self.stream.write_all(&frame).expect("the server reads");
         let (id, answer) = self.next();
@@ -124,23 +123,23 @@ impl Client {
     }
 
     fn set(&mut self, key: &str, value: &[u8]) -> Version {
-        let end = Clock.now() + LATE;
+        let deadline = Clock.now() + TIMEOUT;
         loop {
             let request_id = RequestId::Text(format!("{key}-{}", self.last).into());
             let (encoding, condition) = (Encoding::Raw, Condition::Always);
             let body = RequestBody::Set { key: Key::new(key), encoding, condition, request_id };
-            let answer = self.ask(&Request { body, value: Bytes::copy_from_slice(value) });
+            let answer = self.call(&Request { body, value: Bytes::copy_from_slice(value) });
             if let ResponseBody::Written { version } = answer.body {
                 return version;
             }
             // It has not joined its cluster yet.
-            assert!(Clock.now() < end, "{answer:?}");
+            assert!(Clock.now() < deadline, "{answer:?}");
             pause(20);
         }
     }
 
     /// Writes the same value many times, with all writes in flight at once.
-    fn set_often(&mut self, key: &str, value: &[u8]) {
+    fn set_pipelined(&mut self, key: &str, value: &[u8]) {
         let (encoding, condition, request_id) = (Encoding::Raw, Condition::Always, RequestId::Unnamed);
         let body = RequestBody::Set { key: Key::new(key), encoding, condition, request_id };
         let request = Request { body, value: Bytes::copy_from_slice(value) };
@@ -150,13 +149,13 @@ impl Client {
     }
 
     fn read(&mut self, key: &str) -> Bytes {
-        let answer = self.ask(&get(key));
+        let answer = self.call(&get(key));
         assert!(matches!(answer.body, ResponseBody::Value { .. }), "{answer:?}");
         answer.value
     }
 }
 
-#[allow(clippy::disallowed_methods, reason = "the thread of a test, beside the server's")]
+#[allow(clippy::disallowed_methods, reason = "blocks only the test's own thread")]
 fn pause(ms: u64) {
     std::thread::sleep(Duration::from_millis(ms));
 }
@@ -165,20 +164,21 @@ fn value(number: usize, bytes: usize) -> Vec<u8> {
     number.to_le_bytes().into_iter().cycle().take(bytes).collect()
 }
 
-fn with_both(test: impl Fn(&Place)) {
+fn with_each_io(test: impl Fn(&TestServer)) {
     for io in [ReaderIo::Auto, ReaderIo::Epoll] {
-        test(&Place::new(io));
+        test(&TestServer::new(io));
     }
 }
 
 #[test]
-fn reads_are_answered_in_whatever_pieces_they_come() {
-    with_both(|place| {
-        let mut writer = place.connect();
+fn requests_split_at_any_byte_are_served() {
+    with_each_io(|server| {
+        let mut writer = server.connect();
         (0..100).for_each(|number| _ = writer.set(&format!("k{number}"), &value(number, 8 + 7 * number)));
-        let mut reader = place.connect();
-        let asked: Vec<u8> = (0..1000).flat_map(|number| reader.frame(&get(&format!("k{}", number % 101)))).collect();
-        let mut rest = asked.as_slice();
+        let mut reader = server.connect();
+        let requests: Vec<u8> =
+            (0..1000).flat_map(|number| reader.frame(&get(&format!("k{}", number % 101)))).collect();
+        let mut rest = requests.as_slice();
         for length in (1..).map(|round: usize| 1 + round * round % 1500) {
             let (piece, after) = rest.split_at(length.min(rest.len()));
             reader.stream.write_all(piece).expect("the server reads");
@@ -195,48 +195,48 @@ fn reads_are_answered_in_whatever_pieces_they_come() {
                 key => assert_eq!(answer.value, value(key, 8 + 7 * key)),
             }
         }
-        assert!(place.readers().0 > 900, "{:?}", place.readers());
+        assert!(server.readers().0 > 900, "{:?}", server.readers());
     });
 }
 
 #[test]
 fn a_client_that_reads_and_writes_sees_its_writes() {
-    with_both(|place| {
-        let mut client = place.connect();
+    with_each_io(|server| {
+        let mut client = server.connect();
         client.set("k", &value(0, 9));
         for number in 1..300 {
-            // Long enough to go to the readers now and then, and back.
+            // The longer read streaks move the connection to a reader thread, and the write moves it back.
             (0..number).for_each(|_| assert_eq!(client.read("k"), value(number - 1, 9)));
             client.set("k", &value(number, 9));
         }
-        assert!(place.readers().0 > 0);
+        assert!(server.readers().0 > 0);
     });
 }
 
 #[test]
-fn large_objects_and_refusals_come_from_the_server_itself() {
-    with_both(|place| {
-        place.connect().set("large", &value(7, 4 << 20));
-        place.connect().set("small", &value(1, 100));
-        let mut client = place.connect();
+fn large_objects_and_invalid_keys_fall_back_to_the_server_thread() {
+    with_each_io(|server| {
+        server.connect().set("large", &value(7, 4 << 20));
+        server.connect().set("small", &value(1, 100));
+        let mut client = server.connect();
         assert_eq!(client.read("small"), value(1, 100));
         assert_eq!(client.read("large"), value(7, 4 << 20));
-        let refused = client.ask(&get(""));
+        let refused = client.call(&get(""));
         assert!(matches!(refused.body, ResponseBody::Error(_)), "{refused:?}");
-        let refused = client.ask(&get(&"long".repeat(1000)));
+        let refused = client.call(&get(&"long".repeat(1000)));
         assert!(matches!(refused.body, ResponseBody::Error(_)), "{refused:?}");
         assert_eq!(client.read("small"), value(1, 100));
     });
 }
 
 #[test]
-fn who_takes_answers_late_gets_all_of_them() {
-    with_both(|place| {
-        place.connect().set("k", &value(3, 10_000));
-        let mut client = place.connect();
-        let asked: Vec<u8> = (0..3000).flat_map(|_| client.frame(&get("k"))).collect();
-        client.stream.write_all(&asked).expect("the server reads");
-        // 30 MB, which no socket holds.
+fn a_slow_client_receives_all_responses() {
+    with_each_io(|server| {
+        server.connect().set("k", &value(3, 10_000));
+        let mut client = server.connect();
+        let requests: Vec<u8> = (0..3000).flat_map(|_| client.frame(&get("k"))).collect();
+        client.stream.write_all(&requests).expect("the server reads");
+        // The responses total 30 MB, more than the socket buffers hold.
         pause(300);
         for id in 1..=3000 {
             let answer = client.next();
@@ -247,13 +247,13 @@ fn who_takes_answers_late_gets_all_of_them() {
 }
 
 #[test]
-fn who_only_says_that_no_more_requests_come_gets_its_answers() {
-    with_both(|place| {
-        place.connect().set("k", &value(3, 100));
+fn a_half_closed_connection_receives_its_responses() {
+    with_each_io(|server| {
+        server.connect().set("k", &value(3, 100));
         for _ in 0..50 {
-            let mut client = place.connect();
-            let asked: Vec<u8> = (0..20).flat_map(|_| client.frame(&get("k"))).collect();
-            client.stream.write_all(&asked).expect("the server reads");
+            let mut client = server.connect();
+            let requests: Vec<u8> = (0..20).flat_map(|_| client.frame(&get("k"))).collect();
+            client.stream.write_all(&requests).expect("the server reads");
             client.stream.shutdown(Shutdown::Write).expect("a socket");
             (1..=20).for_each(|id| assert_eq!(client.next().0, id));
         }
@@ -261,10 +261,10 @@ fn who_only_says_that_no_more_requests_come_gets_its_answers() {
 }
 
 #[test]
-fn bytes_that_make_no_sense_are_refused_with_a_reason() {
-    with_both(|place| {
-        place.connect().set("k", &value(3, 100));
-        let mut client = place.connect();
+fn invalid_frames_are_rejected_with_a_reason() {
+    with_each_io(|server| {
+        server.connect().set("k", &value(3, 100));
+        let mut client = server.connect();
         assert_eq!(client.read("k"), value(3, 100));
         client.stream.write_all(&[0xff; 30]).expect("the server reads");
         let mut rest = Vec::new();
@@ -274,11 +274,11 @@ fn bytes_that_make_no_sense_are_refused_with_a_reason() {
 }
 
 #[test]
-fn a_request_that_never_becomes_whole_ends_its_connection() {
+fn an_incomplete_request_times_out_and_closes_its_connection() {
     for io in [ReaderIo::Auto, ReaderIo::Epoll] {
-        let place = Place::start(io, Duration::from_secs(1)).expect("a server");
-        place.connect().set("k", &value(3, 100));
-        let mut client = place.connect();
+        let server = TestServer::start(io, Duration::from_secs(1)).expect("a server");
+        server.connect().set("k", &value(3, 100));
+        let mut client = server.connect();
         assert_eq!(client.read("k"), value(3, 100));
         let frame = client.frame(&get("k"));
         client.stream.write_all(&frame[..frame.len() - 1]).expect("the server reads");
@@ -287,49 +287,50 @@ fn a_request_that_never_becomes_whole_ends_its_connection() {
 }
 
 #[test]
-fn io_uring_is_taken_where_the_system_allows_it() {
-    let wanted = match Place::start(ReaderIo::IoUring, LATE) {
-        Ok(place) => place.readers().1,
+fn auto_selects_io_uring_if_the_kernel_allows_it() {
+    let wanted = match TestServer::start(ReaderIo::IoUring, TIMEOUT) {
+        Ok(server) => server.readers().1,
         Err(StartError::Readers(_)) => ReaderIo::Epoll,
         Err(error) => panic!("{error}"),
     };
-    assert_eq!(Place::new(ReaderIo::Auto).readers().1, wanted);
+    assert_eq!(TestServer::new(ReaderIo::Auto).readers().1, wanted);
 }
 
 #[test]
-fn reads_leave_the_reader_threads_while_writes_crowd_the_processor() {
-    if !std::fs::read_to_string("/proc/thread-self/schedstat").is_ok_and(|text| text.trim() != "0 0 0") {
-        return; // This system does not tell how long threads wait, so reads always stay with the reader threads.
-    }
+fn a_cpu_starved_server_takes_reads_back_with_schedstat() {
+    assert!(
+        std::fs::read_to_string("/proc/thread-self/schedstat").is_ok_and(|text| text.trim() != "0 0 0"),
+        "this test needs a kernel that reports run-queue delays in /proc/thread-self/schedstat; use --skip with_schedstat"
+    );
     // Threads that start from here on share this one's processor.
     let mut one = CpuSet::new();
     one.set(sched_getcpu());
     sched_setaffinity(None, &one).expect("the processor that it runs on");
     for io in [ReaderIo::Auto, ReaderIo::Epoll] {
-        let place = Place::with_readers(0, io, LATE).expect("a server");
-        let (mut writer, mut reader) = (place.connect(), place.connect());
+        let server = TestServer::with_readers(0, io, TIMEOUT).expect("a server");
+        let (mut writer, mut reader) = (server.connect(), server.connect());
         let mut by_reader_thread = |number: usize| {
-            let before = place.readers().0;
+            let before = server.readers().0;
             (0..20).for_each(|_| assert_eq!(reader.read("k"), value(number, 9)));
-            place.readers().0 > before
+            server.readers().0 > before
         };
-        let (mut number, end) = (0, Clock.now() + LATE);
+        let (mut number, deadline) = (0, Clock.now() + TIMEOUT);
         writer.set("k", &value(number, 9));
         assert!(by_reader_thread(number));
 
-        let crowd = Arc::new(());
-        for alive in [Arc::downgrade(&crowd), Arc::downgrade(&crowd)] {
+        let spinners = Arc::new(());
+        for alive in [Arc::downgrade(&spinners), Arc::downgrade(&spinners)] {
             std::thread::spawn(move || while alive.strong_count() > 0 {});
         }
         while by_reader_thread(number) {
-            assert!(Clock.now() < end, "the server never took the reads back");
+            assert!(Clock.now() < deadline, "the server never took the reads back");
             number += 1;
-            writer.set_often("k", &value(number, 9));
+            writer.set_pipelined("k", &value(number, 9));
         }
 
-        drop(crowd);
+        drop(spinners);
         while !by_reader_thread(number) {
-            assert!(Clock.now() < end, "the server kept the reads");
+            assert!(Clock.now() < deadline, "the server kept the reads");
             pause(20);
         }
     }

@@ -15,14 +15,11 @@ use star_core::{
     store::Encoding,
 };
 use star_objstore::Claim;
+use star_test_support::{block_on, child_process};
 
 /// Long after anything here should have happened, on whatever machine.
 const LATE: Duration = Duration::from_mins(2);
 const LARGE: usize = 16 << 20;
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
-}
 
 fn patient() -> Options {
     let network = ClientOptions { request_timeout: LATE, ..ClientOptions::default() };
@@ -61,10 +58,12 @@ async fn settles(client: &StarClient, wanted: Capacity) {
     }
 }
 
-/// Not a test by itself: a process that reads an object in place, or that begins to write one until it is killed.
+/// Reads an object in place, or writes into a room until the process is killed.
 #[test]
+#[ignore = "child process"]
 fn other_process() {
-    let (Ok(task), Ok(addrs)) = (std::env::var("STAR_TEST_TASK"), std::env::var("STAR_TEST_ADDRS")) else { return };
+    let [task, addrs] =
+        ["STAR_TEST_TASK", "STAR_TEST_ADDRS"].map(|name| std::env::var(name).expect("the parent sets it"));
     let addrs: Vec<String> = addrs.split(',').map(str::to_owned).collect();
     block_on(async {
         let client = client(&addrs, patient()).await;
@@ -89,8 +88,7 @@ fn other_process() {
 }
 
 fn spawn(task: &str, cluster: &StarCluster) -> Child {
-    Command::new(std::env::current_exe().expect("a name"))
-        .args(["other_process", "--exact", "--nocapture"])
+    child_process("other_process")
         .envs([("STAR_TEST_TASK", task.to_owned()), ("STAR_TEST_ADDRS", addrs(cluster).join(","))])
         .stdout(Stdio::null())
         .stderr(Stdio::piped())

@@ -1,9 +1,9 @@
 //! Notices of what changes in a server's store.
 
 use std::{
-    collections::BTreeMap,
+    collections::BTreeSet,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -16,15 +16,12 @@ use star_core::{
     message::{Condition, Notice},
     network::ClientOptions,
 };
+use star_test_support::block_on;
 
 /// Long after anything here should have happened, on whatever machine.
 const LATE: Duration = Duration::from_mins(2);
 /// More changes than a server remembers.
 const MANY: usize = 17;
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
-}
 
 async fn client(addrs: &[String]) -> StarClient {
     let network = ClientOptions { request_timeout: LATE, ..ClientOptions::default() };
@@ -158,14 +155,37 @@ fn write_all_the_time(addrs: Vec<String>, is_over: Arc<AtomicBool>) -> std::thre
     })
 }
 
-/// What was heard, each with when it was, until nothing more comes.
-async fn hear(mut subscription: Subscription, is_over: Arc<AtomicBool>) -> Vec<(Event, Time)> {
-    let mut heard = Vec::new();
+/// Returns the keys that have an event.
+fn changed_keys(events: &[(Event, Time)]) -> BTreeSet<&str> {
+    let keys = events.iter().filter_map(|(event, _)| match event {
+        Event::Changed(notice) => Some(notice.key.as_str()),
+        Event::Missed => None,
+    });
+    keys.collect()
+}
+
+/// Returns the writes that have no event, and that began after the last [`Event::Missed`].
+fn unreported<'a>(written: &'a [(String, Time)], events: &[(Event, Time)]) -> Vec<&'a (String, Time)> {
+    let keys = changed_keys(events);
+    let last_gap = events.iter().rev().find(|(event, _)| *event == Event::Missed).map_or(Time::ZERO, |(_, at)| *at);
+    written.iter().filter(|(key, began)| !keys.contains(key.as_str()) && *began > last_gap).collect()
+}
+
+/// Collects events with their arrival times, until `written` is set and the subscription is idle.
+///
+/// While a write is still unreported it waits for a minute, because a loaded machine can delay events.
+async fn hear(mut subscription: Subscription, written: &OnceLock<Vec<(String, Time)>>) -> Vec<(Event, Time)> {
+    let (mut heard, mut deadline) = (Vec::new(), None);
     loop {
         match tokio::time::timeout(Duration::from_secs(6), subscription.next()).await {
             Ok(event) => heard.push((event.expect("an answer"), Clock.now())),
-            Err(_) if is_over.load(Ordering::Relaxed) => return heard,
-            Err(_) => {}
+            Err(_) => {
+                let Some(written) = written.get() else { continue };
+                let deadline = *deadline.get_or_insert_with(|| Clock.now() + Duration::from_mins(1));
+                if unreported(written, &heard).is_empty() || Clock.now() >= deadline {
+                    return heard;
+                }
+            }
         }
     }
 }
@@ -175,14 +195,15 @@ fn no_change_is_missed_in_silence_while_servers_come_and_go() {
     let mut cluster = block_on(StarCluster::start_local_spread(5, 3)).expect("the cluster starts");
     let addrs = addrs(&cluster);
     let is_over = Arc::new(AtomicBool::new(false));
+    let written = Arc::new(OnceLock::new());
     let (ready, is_ready) = std::sync::mpsc::channel();
     let listener = std::thread::spawn({
-        let (addrs, is_over) = (addrs.clone(), Arc::clone(&is_over));
+        let (addrs, written) = (addrs.clone(), Arc::clone(&written));
         move || {
             block_on(async {
                 let subscription = client(&addrs).await.subscribe("all/").await.expect("an answer");
                 ready.send(()).expect("the test waits");
-                hear(subscription, is_over).await
+                hear(subscription, &written).await
             })
         }
     });
@@ -195,16 +216,9 @@ fn no_change_is_missed_in_silence_while_servers_come_and_go() {
         block_on(cluster.start_again(name)).expect("it comes back");
     }
     is_over.store(true, Ordering::Relaxed);
-    let (written, heard) = (writer.join().expect("it wrote"), listener.join().expect("it listened"));
-    let mut told: BTreeMap<&str, usize> = BTreeMap::new();
-    for (event, _) in &heard {
-        if let Event::Changed(notice) = event {
-            *told.entry(&notice.key).or_default() += 1;
-        }
-    }
-    let last_gap = heard.iter().rev().find(|(event, _)| *event == Event::Missed).map_or(Time::ZERO, |(_, at)| *at);
-    let silent: Vec<_> =
-        written.iter().filter(|(key, began)| !told.contains_key(key.as_str()) && *began > last_gap).collect();
+    let written = written.get_or_init(|| writer.join().expect("it wrote"));
+    let heard = listener.join().expect("it listened");
+    let (told, silent) = (changed_keys(&heard), unreported(written, &heard));
     assert!(silent.is_empty(), "{} of {} changes were missed in silence: {silent:?}", silent.len(), written.len());
     assert!(told.len() * 2 > written.len(), "{} of {} changes were heard of", told.len(), written.len());
 }

@@ -1,4 +1,4 @@
-//! Servers with several threads that write.
+//! Tests of servers with several write threads: sharing stars, changing the number of threads, and restarts.
 
 use std::{path::Path, time::Duration};
 
@@ -11,18 +11,17 @@ use star_core::{
     server::bind,
     status::{Readiness, ServerStatus},
 };
+use star_test_support::{block_on, free_port};
 
-/// Long after anything here should have happened, on whatever machine.
-const LATE: Duration = Duration::from_mins(2);
+/// A timeout that a loaded machine does not reach.
+const TIMEOUT: Duration = Duration::from_mins(2);
 const KEYS: usize = 200;
 
-/// So many servers on free ports, with all their files in one directory.
+/// Returns a configuration of `servers` servers on free ports, with all their files in `directory`.
 fn config(directory: &Path, servers: usize, writers: usize) -> Config {
     let mut config = Config::default();
-    let listeners: Vec<_> = (0..servers).map(|_| bind("127.0.0.1:0").expect("a port")).collect();
-    let addr = |one: &std::net::TcpListener| one.local_addr().expect("an address").to_string();
-    config.cluster.servers =
-        listeners.iter().zip(["a", "b", "c"]).map(|(one, name)| ServerInfo::new(name, addr(one))).collect();
+    let server = |name| ServerInfo::new(name, format!("127.0.0.1:{}", free_port()));
+    config.cluster.servers = ["a", "b", "c"].into_iter().take(servers).map(server).collect();
     config.store.directory = directory.join("store");
     config.store.capacity_bytes = 64 << 20;
     config.limits.value_bytes_max = 1 << 20;
@@ -40,19 +39,19 @@ fn start(config: &Config) -> Vec<StarServer> {
 
 async fn connect(config: &Config, transport: Transport) -> StarClient {
     let addrs: Vec<String> = config.cluster.servers.iter().map(|server| server.addr.clone()).collect();
-    let options = Options { give_up_after: LATE, transport, ..Options::default() };
+    let options = Options { give_up_after: TIMEOUT, transport, ..Options::default() };
     StarClient::connect(&addrs, options).await.expect("the cluster answers")
 }
 
-/// What each server of the cluster says of itself, once `is_so` of all of them.
-async fn until(config: &Config, what: &str, is_so: impl Fn(&[ServerStatus]) -> bool) -> Vec<ServerStatus> {
-    let deadline = Clock.now() + LATE;
+/// Polls the status of all servers until `condition` holds, and returns it.
+async fn wait_until(config: &Config, what: &str, condition: impl Fn(&[ServerStatus]) -> bool) -> Vec<ServerStatus> {
+    let deadline = Clock.now() + TIMEOUT;
     loop {
-        // A new client each time: it asks those that the cluster has now.
+        // A new client discovers the current set of servers.
         let answers = connect(config, Transport::Tcp).await.status().await;
         let read = |text: &String| serde_json::from_str(text).expect("a status");
         let all: Vec<ServerStatus> = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).map(read).collect();
-        if is_so(&all) {
+        if condition(&all) {
             return all;
         }
         assert!(Clock.now() < deadline, "{what}: {all:#?}");
@@ -60,7 +59,7 @@ async fn until(config: &Config, what: &str, is_so: impl Fn(&[ServerStatus]) -> b
     }
 }
 
-/// Whether so many servers are there, all of them ready.
+/// Returns the condition that exactly `count` servers respond and are ready.
 fn ready(count: usize) -> impl Fn(&[ServerStatus]) -> bool {
     move |all| all.len() == count && all.iter().all(|one| matches!(one.readiness(), Readiness::Ready { .. }))
 }
@@ -82,9 +81,9 @@ async fn check(client: &StarClient, value: &str) {
     }
 }
 
-/// Reads of a moment ago may have met a store that was not open yet; in the end no server is asked.
+/// Waits until the mapped stores serve every key. The first reads may happen before all stores are open.
 async fn reads_all_in_place(client: &StarClient, value: &str) {
-    let deadline = Clock.now() + LATE;
+    let deadline = Clock.now() + TIMEOUT;
     let reads = |number: usize| {
         client.try_get_ref(&format!("k{number}")).flatten().is_some_and(|found| *found == *value.as_bytes())
     };
@@ -97,17 +96,13 @@ async fn reads_all_in_place(client: &StarClient, value: &str) {
     assert!(found.iter().all(|one| one.as_ref().is_some_and(|one| &*one.value == value.as_bytes())));
 }
 
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
-}
-
 #[test]
-fn each_thread_has_stars_of_its_own_and_their_number_may_change() {
+fn stars_are_rebalanced_when_the_number_of_write_threads_changes() {
     block_on(async {
-        let place = tempfile::tempdir().expect("a directory");
-        let mut config = config(place.path(), 1, 2);
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut config = config(directory.path(), 1, 2);
         let servers = start(&config);
-        let all = until(&config, "two threads share the stars", ready(2)).await;
+        let all = wait_until(&config, "two threads share the stars", ready(2)).await;
         let leaders: Vec<u16> = cluster(&all).stars.iter().map(|view| view.leader.0).collect();
         assert_eq!(leaders.iter().filter(|leader| **leader == 0).count(), 4, "{leaders:?}");
         assert!(cluster(&all).stars.iter().all(|view| view.members.len() == 1), "one copy on a machine is enough");
@@ -119,12 +114,12 @@ fn each_thread_has_stars_of_its_own_and_their_number_may_change() {
         assert_eq!((capacity.objects, capacity.capacity_bytes), (KEYS as u64, 64 << 20), "both stores count");
         for number in 0..8 {
             let room = client.create(&format!("large{number}"), 1 << 17).await.expect("room");
-            assert!(room.is_in_place(), "each key has it in the store of its thread");
+            assert!(room.is_in_place(), "the room is in the store of the key's thread");
             room.seal().await.expect("it is written");
         }
         drop(servers);
 
-        // What the second thread had is not lost, though nobody is to have it any more.
+        // The second thread's objects survive although that thread is no longer configured.
         config.server.writers = 1;
         let servers = start(&config);
         check(&connect(&config, Transport::Tcp).await, "two").await;
@@ -132,8 +127,8 @@ fn each_thread_has_stars_of_its_own_and_their_number_may_change() {
             let one = all.first().and_then(|one| one.cluster.as_ref()).and_then(|state| state.server_named("a.1"));
             one.is_some_and(|one| one.standing == Standing::Removed)
         };
-        until(&config, "the second thread hands over and ends", is_gone).await;
-        assert!(!place.path().join("journal/star/a.1").exists(), "nothing of it stays");
+        wait_until(&config, "the second thread hands over and ends", is_gone).await;
+        assert!(!directory.path().join("journal/star/a.1").exists(), "its journal is removed");
         write(&connect(&config, Transport::Tcp).await, "one").await;
         drop(servers);
 
@@ -143,25 +138,25 @@ fn each_thread_has_stars_of_its_own_and_their_number_may_change() {
             let led = |one: &ServerStatus| one.readiness() == Readiness::Ready { serving: 2, leading: 2 };
             ready(4)(all) && all.iter().all(led)
         };
-        until(&config, "four threads share the stars", is_spread).await;
+        wait_until(&config, "four threads share the stars", is_spread).await;
         check(&connect(&config, Transport::Tcp).await, "one").await;
         drop(servers);
     });
 }
 
 #[test]
-fn all_threads_begin_again_where_the_machine_has_forgotten_their_stores() {
+fn all_threads_restart_empty_after_their_stores_are_lost() {
     block_on(async {
-        let place = tempfile::tempdir().expect("a directory");
-        let mut config = config(place.path(), 1, 2);
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut config = config(directory.path(), 1, 2);
         config.journal.sync = SyncMode::Off;
         let servers = start(&config);
-        until(&config, "two threads share the stars", ready(2)).await;
+        wait_until(&config, "two threads share the stars", ready(2)).await;
         write(&connect(&config, Transport::Tcp).await, "lost").await;
         drop(servers);
         std::fs::remove_dir_all(&config.store.directory).expect("stores were kept");
         let servers = start(&config);
-        until(&config, "both have other ports, and are at home", ready(2)).await;
+        wait_until(&config, "both threads are ready again", ready(2)).await;
         let found = connect(&config, Transport::Tcp).await.get("k1").await.expect("an answer");
         assert!(found.is_none(), "{found:?}");
         drop(servers);
@@ -169,13 +164,13 @@ fn all_threads_begin_again_where_the_machine_has_forgotten_their_stores() {
 }
 
 #[test]
-fn objects_outlive_the_threads_of_a_server() {
+fn objects_survive_the_stop_of_all_threads_of_a_server() {
     block_on(async {
-        let place = tempfile::tempdir().expect("a directory");
-        let mut config = config(place.path(), 3, 2);
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut config = config(directory.path(), 3, 2);
         config.cluster.replicas = 2;
         let mut servers = start(&config);
-        let all = until(&config, "six threads share the stars", ready(6)).await;
+        let all = wait_until(&config, "six threads share the stars", ready(6)).await;
         for view in &cluster(&all).stars {
             let [one, other] = view.members[..] else { panic!("two members: {view:?}") };
             assert!(!cluster(&all).share_machine(one, other), "{view:?}");
@@ -186,7 +181,7 @@ fn objects_outlive_the_threads_of_a_server() {
         check(&client, "before").await;
         write(&client, "after").await;
         check(&client, "after").await;
-        let all = until(&config, "others make copies", |all| {
+        let all = wait_until(&config, "the other servers restore the replicas", |all| {
             all.len() == 4 && cluster(all).stars.iter().all(|view| view.members.len() == 2 && view.is_settled())
         })
         .await;
@@ -198,7 +193,7 @@ fn objects_outlive_the_threads_of_a_server() {
             )
             .expect("it starts again"),
         );
-        until(&config, "both threads are back", ready(6)).await;
+        wait_until(&config, "both threads are back", ready(6)).await;
         check(&client, "after").await;
     });
 }

@@ -1,11 +1,12 @@
 //! Models stay whole while many push, read and remove them.
 
-use std::{path::Path, thread};
+use std::{path::Path, thread, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::Value;
-use star::StarCluster;
+use star::{Options, StarClient, StarCluster};
 use star_models::{ModelError, Models, Source};
+use star_test_support::block_on;
 use tokio::runtime::Runtime;
 
 /// A model whose files all say who wrote them.
@@ -29,13 +30,21 @@ fn writer_of(body: &[u8]) -> u8 {
     all[0]
 }
 
+/// Connects a client whose timeout a loaded machine does not reach.
+async fn connect(cluster: &StarCluster) -> StarClient {
+    let addrs: Vec<String> = cluster.servers().map(|server| server.addr().to_owned()).collect();
+    let options = Options { give_up_after: Duration::from_mins(2), ..Options::default() };
+    StarClient::connect(&addrs, options).await.expect("a client")
+}
+
+/// Returns a runtime that outlives one call, so that a client keeps its connections.
 fn runtime() -> Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime")
 }
 
 /// Pushes again and again; says how often nobody else came in between.
 async fn write(cluster: &StarCluster, source: &Source) -> usize {
-    let models = Models::new(cluster.connect().await.expect("a client"));
+    let models = Models::new(connect(cluster).await);
     let mut done = 0;
     for _ in 0..8 {
         match models.push("m", source, |_| ()).await {
@@ -53,7 +62,7 @@ fn readers_get_whole_models_while_pushes_race() {
     let cluster = runtime_here.block_on(StarCluster::start_local(3)).expect("a cluster");
     let directory = tempfile::tempdir().expect("a directory");
     let source = |writer: usize| write_model(&directory.path().join(writer.to_string()), writer);
-    let models = Models::new(runtime_here.block_on(cluster.connect()).expect("a client"));
+    let models = Models::new(runtime_here.block_on(connect(&cluster)));
     let read = || runtime_here.block_on(models.load_request("m"));
     assert!(matches!(read(), Err(ModelError::NotPushed(_))));
     runtime_here.block_on(models.push("m", &source(0), |_| ())).expect("the first push");
@@ -61,7 +70,7 @@ fn readers_get_whole_models_while_pushes_race() {
     // On threads of their own, so that nobody waits for the others.
     let sources = [1, 2, 3].map(source);
     thread::scope(|scope| {
-        let writers = sources.each_ref().map(|source| scope.spawn(|| runtime().block_on(write(&cluster, source))));
+        let writers = sources.each_ref().map(|source| scope.spawn(|| block_on(write(&cluster, source))));
         while !writers.iter().all(thread::ScopedJoinHandle::is_finished) {
             writer_of(read().expect("there is always a model").body());
         }
@@ -75,7 +84,7 @@ async fn check_end(cluster: &StarCluster, models: &Models, source: &Source) {
     // The next push leaves nothing of the others.
     let last = models.push("m", source, |_| ()).await.expect("nobody else pushes");
     assert_eq!(writer_of(models.load_request("m").await.expect("a model").body()), b'4');
-    let client = cluster.connect().await.expect("a client");
+    let client = connect(cluster).await;
     let keys = client.list("model-parts/", None, 1000).await.expect("a list").keys;
     assert_eq!(keys.len(), 4, "an empty file has no parts: {keys:?}");
     assert!(keys.iter().all(|key| key.contains(&last.model.push)), "{keys:?}");

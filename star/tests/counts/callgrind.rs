@@ -25,7 +25,7 @@ pub(crate) fn count(test: &str, function: &str, parts: &[&str]) -> Counts {
         .arg(format!("--toggle-collect=*::{function}"))
         .arg(format!("--callgrind-out-file={}", out.display()))
         .arg(std::env::current_exe().expect("this program has a path"))
-        .args(["--exact", test, "--ignored", "--test-threads=1"])
+        .args(star_test_support::child_args(test))
         .output()
         .expect("valgrind can be started");
     assert!(output.status.success(), "{}\n{}", text(&output.stdout), text(&output.stderr));

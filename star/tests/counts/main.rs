@@ -33,17 +33,17 @@ const SERVERS: [(&str, &str); 3] = [("origin", "origin_turn"), ("leader", "leade
 type Table = BTreeMap<String, BTreeMap<String, u64>>;
 
 #[test]
-#[ignore = "the load: run by the tests below, under valgrind"]
+#[ignore = "child process"]
 fn load() {
     load::run();
 }
 
 #[test]
 fn no_operation_takes_more_instructions_than_recorded_under_valgrind() {
-    if !callgrind::is_there() {
-        eprintln!("SKIPPED: valgrind is not installed, or runs nothing here; `make test` installs it");
-        return;
-    }
+    assert!(
+        callgrind::is_there(),
+        "this test needs a working valgrind: run `make test` to install it, or use --skip under_valgrind"
+    );
     let mut table = Table::new();
     for (name, function, by_server) in COUNTED {
         let parts: Vec<&str> = if by_server { SERVERS.iter().map(|(_, turn)| *turn).collect() } else { Vec::new() };
