@@ -262,13 +262,13 @@ mod tests {
     fn errors_name_the_line() {
         for (text, line) in [
             ("name: \"a\"\nbackend \"b\"", "line 2: a colon"),
-            ("name: \"a\nb\"", "line 1: a string without"),
+            ("name: \"a\nb\"", "line 1: unterminated string"),
             ("input [ {\n name: \"x\" }", "line 2: the file ends"),
             ("a: {", "line 1: the file ends"),
-            ("\n\n}", "line 3: '}'"),
+            ("\n\n}", "line 3: expected a name or a value, found '}'"),
             ("name: \"a\" name: \"b\"", "line 1: \"name\" takes one"),
-            ("a: \"\\", "line 1: a string without"),
-            ("é: 1", "line 1: 'é'"),
+            ("a: \"\\", "line 1: unterminated string"),
+            ("é: 1", "line 1: expected a name or a value, found 'é'"),
         ] {
             let error = to_json(text).expect_err(text);
             assert!(error.starts_with(line), "{text:?}: {error}");

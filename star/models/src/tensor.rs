@@ -342,10 +342,10 @@ mod tests {
         for (datatype, value, why) in [
             (Fp32, json!([[1], [2, 3]]), "its lists have different lengths"),
             (Fp32, json!([1, [2]]), "its lists have different lengths"),
-            (Uint8, json!([256]), "256 is no UINT8"),
-            (Int32, json!([1.5]), "1.5 is no INT32"),
-            (Bytes, json!([1]), "1 is no BYTES"),
-            (Fp32, json!([null]), "null is no FP32"),
+            (Uint8, json!([256]), "256 is not a valid UINT8"),
+            (Int32, json!([1.5]), "1.5 is not a valid INT32"),
+            (Bytes, json!([1]), "1 is not a valid BYTES"),
+            (Fp32, json!([null]), "null is not a valid FP32"),
         ] {
             assert_eq!(Tensor::from_json("x", datatype, &value), Err(why.to_owned()));
         }
