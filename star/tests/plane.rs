@@ -143,7 +143,7 @@ fn a_server_that_lost_its_part_of_the_plane_says_so_and_serves() {
                 .then_some(status)
         });
         let note = found.await["plane"]["note"].as_str().expect("a note").to_owned();
-        assert!(note.contains("Put back the very directory"), "the way out: {note}");
+        assert!(note.contains("If the original directory was only moved, put it back"), "the way out: {note}");
         assert_eq!(client.get("k").await.expect("a read").expect("an object").value, "v");
     });
 }
