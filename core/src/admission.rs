@@ -22,8 +22,7 @@ pub fn refuse_key(key: &Key, key_bytes_max: usize) -> Option<ResponseBody> {
         return Some(ResponseBody::error(ErrorCode::BadRequest, "`key` must not be empty"));
     }
     (key.len() > key_bytes_max).then(|| {
-        let text =
-            format!("the key has {} bytes, and at most {key_bytes_max} are taken ([limits] key_bytes_max)", key.len());
+        let text = format!("the key has {} bytes; the limit is {key_bytes_max} ([limits] key_bytes_max)", key.len());
         ResponseBody::error(ErrorCode::TooLarge, text)
     })
 }
@@ -31,7 +30,7 @@ pub fn refuse_key(key: &Key, key_bytes_max: usize) -> Option<ResponseBody> {
 /// Refuses a text that keys are compared with and that is longer than any key may be: it could only take room while it waits.
 pub fn refuse_range(field: &str, text: &str) -> Option<ResponseBody> {
     (text.len() > KEY_BYTES_LIMIT).then(|| {
-        let text = format!("`{field}` has {} bytes, and no key has more than {KEY_BYTES_LIMIT}", text.len());
+        let text = format!("`{field}` has {} bytes; the limit is {KEY_BYTES_LIMIT}", text.len());
         ResponseBody::error(ErrorCode::TooLarge, text)
     })
 }
@@ -39,9 +38,8 @@ pub fn refuse_range(field: &str, text: &str) -> Option<ResponseBody> {
 /// Refuses a value longer than `value_bytes_max` bytes.
 pub fn refuse_value(value_bytes: usize, value_bytes_max: usize) -> Option<ResponseBody> {
     (value_bytes > value_bytes_max).then(|| {
-        let text = format!(
-            "the value has {value_bytes} bytes, and at most {value_bytes_max} are taken ([limits] value_bytes_max)"
-        );
+        let text =
+            format!("the value has {value_bytes} bytes; the limit is {value_bytes_max} ([limits] value_bytes_max)");
         ResponseBody::error(ErrorCode::TooLarge, text)
     })
 }
@@ -50,10 +48,8 @@ pub fn refuse_value(value_bytes: usize, value_bytes_max: usize) -> Option<Respon
 pub fn refuse_condition(condition: Condition) -> Option<ResponseBody> {
     let Condition::Restore { generation, .. } = condition else { return None };
     (generation > Version::GENERATION_MAX).then(|| {
-        let text = format!(
-            "the restore asks for version generation {generation}, and the highest is {}",
-            Version::GENERATION_MAX
-        );
+        let text =
+            format!("the restore asks for version generation {generation}; the limit is {}", Version::GENERATION_MAX);
         ResponseBody::error(ErrorCode::BadRequest, text)
     })
 }
@@ -62,11 +58,11 @@ pub fn refuse_condition(condition: Condition) -> Option<ResponseBody> {
 pub fn refuse_request_id(request_id: &RequestId) -> Option<ResponseBody> {
     match request_id {
         RequestId::Text(text) if text.is_empty() || text.contains('\0') => {
-            let text = "`request_id` must not be empty, nor have a NUL character in it";
+            let text = "`request_id` must not be empty or contain a NUL character";
             Some(ResponseBody::error(ErrorCode::BadRequest, text))
         }
         RequestId::Text(text) if text.len() > RequestId::TEXT_BYTES_MAX => {
-            let text = format!("`request_id` has {} bytes, and at most 128 are taken", text.len());
+            let text = format!("`request_id` has {} bytes; the limit is 128", text.len());
             Some(ResponseBody::error(ErrorCode::TooLarge, text))
         }
         id => refuse_request_number(id),
@@ -78,13 +74,14 @@ pub fn refuse_request_number(request_id: &RequestId) -> Option<ResponseBody> {
     let RequestId::Counted { client, number, behind } = request_id else { return None };
     if *behind >= RequestId::WINDOW {
         let text = format!(
-            "the client may still send {behind} earlier writes again, and at most {} are taken; finish some first",
+            "the client's oldest unfinished write is {behind} requests behind this one; the limit is {}. Wait for \
+             earlier writes to finish",
             RequestId::WINDOW - 1
         );
         return Some(ResponseBody::error(ErrorCode::Overloaded, text));
     }
     (!(1..=ClientId::BORN_MAX).contains(&client.born) || behind > number).then(|| {
-        let text = "a counted request id whose date or number no client of ours gives";
+        let text = "invalid counted request id: `born` is out of range, or `behind` exceeds `number`";
         ResponseBody::error(ErrorCode::BadRequest, text)
     })
 }
@@ -92,9 +89,9 @@ pub fn refuse_request_number(request_id: &RequestId) -> Option<ResponseBody> {
 /// Refuses a request of no parts, or of more than [`PARTS_MAX`].
 pub fn refuse_parts(parts: usize) -> Option<ResponseBody> {
     match parts {
-        0 => Some(ResponseBody::error(ErrorCode::BadRequest, "a request with many parts needs at least one")),
+        0 => Some(ResponseBody::error(ErrorCode::BadRequest, "a multi-key request needs at least one key")),
         _ if parts > PARTS_MAX => {
-            let text = format!("the request has {parts} parts, and at most {PARTS_MAX} are taken");
+            let text = format!("the request has {parts} keys; the limit is {PARTS_MAX}");
             Some(ResponseBody::error(ErrorCode::TooLarge, text))
         }
         _ => None,
@@ -106,8 +103,8 @@ pub fn refuse_parts(parts: usize) -> Option<ResponseBody> {
 pub fn refuse_overload(name: &str, held_bytes: u64, wanted_bytes: u64, bytes_max: u64) -> Option<ResponseBody> {
     (held_bytes > 0 && held_bytes + wanted_bytes > bytes_max).then(|| {
         let text = format!(
-            "server {name} holds {held_bytes} bytes of unfinished writes and may hold {bytes_max}; try again a little \
-             later, or at another server"
+            "server {name} has {held_bytes} bytes of uncommitted writes; the limit is {bytes_max} ([limits] \
+             buffer_bytes_max). Retry later"
         );
         ResponseBody::error(ErrorCode::Overloaded, text)
     })
@@ -115,7 +112,7 @@ pub fn refuse_overload(name: &str, held_bytes: u64, wanted_bytes: u64, bytes_max
 
 /// What server `name` answers while it holds no lease.
 pub fn no_lease(name: &str) -> ResponseBody {
-    let text = format!("server {name} holds no lease, so others may have gone on without it; try another server");
+    let text = format!("server {name} holds no lease, so its data may be stale; try another server");
     ResponseBody::error(ErrorCode::NoLease, text)
 }
 
@@ -127,7 +124,7 @@ pub fn stars_of_list(named: &[StarId], count: u16) -> Result<BTreeSet<StarId>, R
     match named.iter().find(|star| star.0 >= count) {
         None => Ok(named.iter().copied().collect()),
         Some(star) => {
-            let text = format!("`stars` names star {star}, and there are {count}, counted from 0");
+            let text = format!("`stars` names star {star}, but the cluster has {count} stars, numbered from 0");
             Err(ResponseBody::error(ErrorCode::BadRequest, text))
         }
     }

@@ -1,13 +1,15 @@
 //! A set of servers: who they are, who may send to whom, and starting, connecting and stopping them together.
 
 mod manager;
-mod neighbours;
 mod topology;
+mod write_threads;
 
 pub use manager::{ClusterError, ClusterManager, Running};
-pub use neighbours::{neighbour_name, neighbours_beside};
 use serde::{Deserialize, Serialize};
 pub use topology::{Topology, TopologyError};
+pub use write_threads::{write_thread_name, write_thread_paths};
+#[doc(hidden)]
+pub use write_threads::{write_thread_name as neighbour_name, write_thread_paths as neighbours_beside};
 
 /// A server as its cluster knows it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -40,7 +42,7 @@ pub(crate) fn check_addr(addr: &str) -> Result<(), String> {
     let port = addr.rsplit_once(':').filter(|(host, _)| !host.is_empty()).and_then(|(_, port)| port.parse().ok());
     match port {
         None => Err(format!("the address {addr:?} is not host:port, such as 127.0.0.1:7000")),
-        Some(0_u16) => Err(format!("the address {addr:?} has port 0, at which nobody can find a server")),
+        Some(0_u16) => Err(format!("the address {addr:?} has port 0; a server needs a fixed port")),
         Some(_) => Ok(()),
     }
 }

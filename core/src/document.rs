@@ -54,11 +54,12 @@ impl ClusterState {
         struct Format {
             format: u32,
         }
-        let unreadable = |error| format!("the document of the cluster cannot be read: {error}");
+        let unreadable = |error| format!("cannot parse the cluster document: {error}");
         let Format { format } = serde_json::from_slice(document).map_err(unreadable)?;
         if format != Self::FORMAT {
             return Err(format!(
-                "the document of the cluster has format {format}, and this program knows {}: use one program everywhere",
+                "the cluster document has format {format}, but this program supports format {}; run the same version \
+                 on all servers",
                 Self::FORMAT
             ));
         }
@@ -71,15 +72,15 @@ impl ClusterState {
     pub fn check(&self) -> Result<(), String> {
         for (place, server) in self.servers.iter().enumerate() {
             if usize::from(server.id.0) != place {
-                return Err(format!("server {} stands in place {place}", server.id));
+                return Err(format!("server {} is listed at index {place}", server.id));
             }
             if self.servers[..place].iter().any(|other| other.name == server.name) {
-                return Err(format!("two servers are called {:?}", server.name));
+                return Err(format!("two servers are named {:?}", server.name));
             }
         }
         for (place, view) in self.stars.iter().enumerate() {
             if usize::from(view.star.0) != place {
-                return Err(format!("star {} stands in place {place}", view.star));
+                return Err(format!("star {} is listed at index {place}", view.star));
             }
             self.check_view(view).map_err(|why| format!("the view of star {}: {why}", view.star))?;
         }
@@ -92,13 +93,13 @@ impl ClusterState {
             return Err(format!("server {unknown} is not in the cluster"));
         }
         if let Some(twice) = named().find(|id| named().filter(|other| other == id).count() > 1) {
-            return Err(format!("server {twice} is in it twice"));
+            return Err(format!("server {twice} is listed twice"));
         }
         if let Some(stray) = view.joining.iter().find(|id| !view.is_member(**id)) {
-            return Err(format!("server {stray} is joining but no member"));
+            return Err(format!("server {stray} is joining but is not a member"));
         }
         if let Some(stray) = view.leaving.iter().find(|id| !view.is_member(**id)) {
-            return Err(format!("server {stray} is leaving but no member"));
+            return Err(format!("server {stray} is leaving but is not a member"));
         }
         if !view.members.is_empty() && !view.serving().any(|id| id == view.leader) {
             return Err(format!("its leader {} is not one of its serving members", view.leader));
@@ -107,7 +108,7 @@ impl ClusterState {
             return Err("it has members in epoch 0".into());
         }
         if view.founded > view.epoch || (!view.members.is_empty() && view.founded == Epoch(0)) {
-            return Err(format!("founded in epoch {}, it cannot be in epoch {}", view.founded, view.epoch));
+            return Err(format!("its creation epoch {} is invalid in epoch {}", view.founded, view.epoch));
         }
         Ok(())
     }
@@ -120,7 +121,7 @@ impl ClusterState {
         let (earlier, later) = if revision < known_revision { (self, known) } else { (known, self) };
         later.check_follows(earlier)?;
         if revision == known_revision && self != known {
-            return Err(format!("it holds another state under the same revision {revision}"));
+            return Err(format!("it holds a different state under the same revision {revision}"));
         }
         Ok(revision > known_revision)
     }
@@ -129,15 +130,18 @@ impl ClusterState {
     /// or holds another cluster, and no server may act on it; the error is a sentence for people.
     pub fn check_follows(&self, earlier: &Self) -> Result<(), String> {
         if self.cluster != earlier.cluster {
-            return Err(format!("it knows cluster {:?}, and this server is in {:?}", self.cluster, earlier.cluster));
+            return Err(format!(
+                "it holds cluster {:?}, but this server belongs to {:?}",
+                self.cluster, earlier.cluster
+            ));
         }
         if self.servers.len() < earlier.servers.len() || self.stars.len() != earlier.stars.len() {
-            return Err("it has forgotten servers or stars".into());
+            return Err("it lists fewer servers, or a different number of stars, than before".into());
         }
         for (view, before) in self.stars.iter().zip(&earlier.stars) {
             if view.epoch < before.epoch || view.founded < before.founded {
                 return Err(format!(
-                    "star {} was in epoch {} and would be in {} now",
+                    "star {} went back from epoch {} to epoch {}",
                     view.star, before.epoch, view.epoch
                 ));
             }
@@ -149,7 +153,7 @@ impl ClusterState {
                 ..view.clone()
             };
             if view.epoch == before.epoch && as_released(view) != as_released(before) {
-                return Err(format!("star {} has another view in the same epoch {}", view.star, view.epoch));
+                return Err(format!("star {} has two different views in epoch {}", view.star, view.epoch));
             }
         }
         Ok(())
@@ -211,17 +215,17 @@ mod tests {
         type Spoil = fn(&mut ClusterState);
         let broken: [(&str, Spoil); 13] = [
             ("format 4", |state| state.format = 4),
-            ("stands in place 0", |state| state.servers[0].id = ServerId(7)),
-            ("are called \"a\"", |state| state.servers[1].name = "a".into()),
-            ("star 5 stands", |state| state.stars[0].star = StarId(5)),
+            ("is listed at index 0", |state| state.servers[0].id = ServerId(7)),
+            ("are named \"a\"", |state| state.servers[1].name = "a".into()),
+            ("star 5 is listed", |state| state.stars[0].star = StarId(5)),
             ("server 9 is not in", |state| state.stars[1].members.push(ServerId(9))),
-            ("server 1 is in it twice", |state| state.stars[1].learners.push(ServerId(1))),
-            ("joining but no member", |state| state.stars[0].joining.push(ServerId(1))),
+            ("server 1 is listed twice", |state| state.stars[1].learners.push(ServerId(1))),
+            ("joining but is not a member", |state| state.stars[0].joining.push(ServerId(1))),
             ("leader 1 is not one", |state| state.stars[1].joining.push(ServerId(1))),
             ("leader 1 is not one", |state| state.stars[1].leaving.push(ServerId(1))),
-            ("leaving but no member", |state| state.stars[0].leaving.push(ServerId(1))),
-            ("founded in epoch 4", |state| state.stars[1].founded = Epoch(4)),
-            ("founded in epoch 0", |state| state.stars[1].founded = Epoch(0)),
+            ("leaving but is not a member", |state| state.stars[0].leaving.push(ServerId(1))),
+            ("creation epoch 4", |state| state.stars[1].founded = Epoch(4)),
+            ("creation epoch 0", |state| state.stars[1].founded = Epoch(0)),
             ("members in epoch 0", |state| state.stars[1].epoch = Epoch(0)),
         ];
         for (expected, spoil) in broken {

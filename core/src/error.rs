@@ -16,7 +16,7 @@ pub enum ErrorCode {
     TooLarge,
     /// The server holds as much unfinished work as it may: try again a little later, or at another server.
     Overloaded,
-    /// The store has no room: delete something, or start with a larger store; the write was not done.
+    /// The store's memory or the journal's disk is full, and the write was not applied: delete objects, or add space.
     NoSpace,
     /// The server holds no lease, so it cannot know that its objects are current: try another server.
     NoLease,
@@ -30,7 +30,8 @@ pub enum ErrorCode {
     Disabled,
     /// A mistake of ours: please report it.
     Internal,
-    /// The write was done with before, or its client is forgotten: it may or may not have been done, and is not done now.
+    /// The server no longer remembers this request id or client. It did not apply this attempt. An earlier attempt may have been
+    /// applied.
     Forgotten,
     /// The object exists, but no server has a readable copy of its value: write it again, or delete it.
     Damaged,

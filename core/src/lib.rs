@@ -5,28 +5,14 @@
 //! Nothing here knows which protocol runs: Star, CRAQ and Raft plug in from above.
 
 pub mod admission;
-#[cfg(feature = "server")]
-pub mod catch_up;
 pub mod cluster;
 pub mod collections;
 #[cfg(feature = "server")]
 pub mod config;
-#[cfg(feature = "server")]
-pub mod dirty;
 pub mod document;
-#[cfg(feature = "server")]
-pub mod early;
 pub mod error;
-#[cfg(feature = "server")]
-pub mod gather;
 pub mod ids;
 pub mod key;
-#[cfg(feature = "server")]
-pub mod leaving;
-#[cfg(feature = "server")]
-pub mod lists;
-#[cfg(feature = "server")]
-pub mod log;
 #[cfg(feature = "server")]
 pub mod logger;
 pub mod machine;
@@ -37,11 +23,7 @@ mod outbox;
 #[cfg(feature = "server")]
 pub mod protocol;
 #[cfg(feature = "server")]
-pub mod repair;
-#[cfg(feature = "server")]
-pub mod requests;
-#[cfg(feature = "server")]
-pub mod results;
+pub mod replication;
 #[cfg(feature = "server")]
 pub mod server;
 pub mod session;
@@ -57,3 +39,17 @@ pub use ids::{ClientId, Epoch, Incarnation, RequestId, Seq, ServerId, StarId, Ve
 pub use key::{Key, KeyRef};
 pub use time::{Clock, Time};
 pub use view::{ClusterState, ServerRecord, View};
+
+// Released paths.
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use replication::{
+    catch_up, dirty_keys as dirty, early_messages as early, gather, graceful_leave as leaving, lists, log, requests,
+    result_cache as results, retransmit as repair,
+};
+
+/// The version of this build: the value of `STAR_VERSION` at compile time, or the package version if that is unset or empty.
+pub const VERSION: &str = match option_env!("STAR_VERSION") {
+    Some(version) if !version.is_empty() => version,
+    _ => env!("CARGO_PKG_VERSION"),
+};

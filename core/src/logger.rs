@@ -35,7 +35,7 @@ pub const FILE_VARIABLE: &str = "STAR_LOG_FILE";
 
 /// The log cannot be set up: its level is no filter.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("log.level {level:?} is no filter: {reason}")]
+#[error("log.level {level:?} is not a valid filter: {reason}")]
 pub struct LogError {
     /// The level that was asked for.
     pub level: String,

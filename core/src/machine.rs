@@ -57,9 +57,9 @@ pub fn has_lost(pid: u32, path: &Path) -> bool {
 /// What is wrong with a server whose store has lost its file, and what to do.
 pub fn lost_store(path: &Path) -> String {
     format!(
-        "the file of its store, {}, has been removed, so its objects are gone once all servers have stopped. Restart the \
-         servers one at a time, each when the others are up: a restarted server makes a new file. If this happened at a \
-         logout, systemd did it (RemoveIPC): `loginctl enable-linger` prevents it",
+        "its store file, {}, has been removed, so objects that are not in a journal are lost once all servers stop. \
+         Restart the servers one at a time, each when the others are up, to recreate the file. (If it vanished at a \
+         logout, the cause is systemd's RemoveIPC, which `loginctl enable-linger` prevents.)",
         path.display()
     )
 }
@@ -101,11 +101,11 @@ mod tests {
         drop(listener);
         // Another test's process may have been begun just now: it has all open files of this one until its program runs.
         let is_given_back = || is_free(addr).expect("an answer") && holder(addr.port()).is_none();
-        let is_given_back = (0..10_000).any(|_| {
+        let deadline = crate::Clock.now() + std::time::Duration::from_secs(60);
+        while !is_given_back() {
+            assert!(crate::Clock.now() < deadline, "the port is still in use");
             std::thread::yield_now();
-            is_given_back()
-        });
-        assert!(is_given_back);
+        }
     }
 
     #[test]

@@ -53,9 +53,9 @@ impl GroupAccess {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Place(pub u64);
 
-/// The store has no room for an object of this size.
+/// The store's memory has no space for an object of this size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no room for {wanted_bytes} bytes: {free_bytes} bytes are free")]
+#[error("cannot allocate {wanted_bytes} bytes of store memory: {free_bytes} bytes are free")]
 pub struct NoSpace {
     /// Bytes asked for, with the store's own overhead.
     pub wanted_bytes: u64,

@@ -344,7 +344,7 @@ fn answers_within_answers_do_not_nest() {
     // Each level takes two bytes (variant 5, one part), so a header could nest a million deep.
     let nested: Vec<u8> = [5_u8, 1].repeat(1 << 20);
     let error = Response::decode(&nested, Bytes::new()).unwrap_err();
-    assert!(error.contains("cannot be read"), "{error}");
+    assert!(error.contains("cannot decode"), "{error}");
     let deep_text = format!(r#"{{"type":"SET","key":"k","value":{}"#, "[".repeat(1 << 20));
     assert_eq!(json::asked(deep_text.as_bytes()).unwrap_err().code, ErrorCode::BadRequest);
 }

@@ -132,7 +132,7 @@ fn what_an_earlier_version_left_in_the_working_directory_is_found() {
     std::fs::create_dir_all(moved.join("control")).unwrap();
     let (paths, notes) = locate(Some(&file), &[], &[]);
     assert_eq!(paths[2], moved);
-    assert!(notes.len() == 1 && notes[0].contains(&format!("{} is not", left.display())), "{notes:?}");
+    assert!(notes.len() == 1 && notes[0].contains(&format!("ignoring {}", left.display())), "{notes:?}");
 }
 
 #[test]
@@ -198,11 +198,11 @@ fn values_that_do_not_go_together_are_refused() {
             "[cluster]\nservers = [{name = \"a\", addr = \"h:1\"}, {name = \"b\", addr = \"h:1\"}]",
             &["two servers have the address h:1"],
         ),
-        ("[cluster]\nservers = []", &["FILE:2: cluster.servers: a cluster has at least one server"]),
+        ("[cluster]\nservers = []", &["FILE:2: cluster.servers: a cluster needs at least one server"]),
         ("[cluster]\nservers = [{name = \"a\", addr = \"h\"}]", &["not host:port"]),
         ("[cluster]\nname = \"a/b\"", &["FILE:2: cluster.name:"]),
         ("[cluster]\nstars = 0", &["FILE:2: cluster.stars: 0 is not between 1 and 1024"]),
-        ("[cluster]\nreplicas = 6", &["FILE:2: cluster.replicas: 6 members", "there are 5 servers"]),
+        ("[cluster]\nreplicas = 6", &["FILE:2: cluster.replicas: 6 replicas", "cluster's 5 servers"]),
         (
             "[control]\nlease_drift_margin_ms = 301",
             &["FILE:2: control.lease_drift_margin_ms: 301 is not between 2 and 300"],
@@ -213,7 +213,7 @@ fn values_that_do_not_go_together_are_refused() {
         ("[limits]\nunread_bytes_max = 1", &["FILE:2: limits.unread_bytes_max:", "limits.value_bytes_max"]),
         ("[store]\ncapacity_bytes = \"32 MiB\"", &["FILE:2: store.capacity_bytes:", "limits.value_bytes_max"]),
         ("[server]\nwriters = 0", &["FILE:2: server.writers: 0 is not between 1 and 64"]),
-        ("[server]\nwriters = 9", &["FILE:2: server.writers: 9 threads at each of 5 servers", "work for 40"]),
+        ("[server]\nwriters = 9", &["FILE:2: server.writers: 9 write threads on each of 5 servers", "only 40"]),
         (
             "[server]\nwriters = 8\n[store]\ncapacity_bytes = \"511 MiB\"",
             &["FILE:2: server.writers:", "value_bytes_max"],

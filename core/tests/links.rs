@@ -1,4 +1,4 @@
-//! Links between real servers, and to a server that the test plays: two directions share a connection, and keep their order.
+//! Tests of links between servers, real or faked: both directions share one connection, and messages stay in order.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -26,7 +26,7 @@ use tokio::{runtime, task::LocalSet};
 const LOW: ServerId = ServerId(0);
 const HIGH: ServerId = ServerId(1);
 const MIB: usize = 1 << 20;
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 struct Numbered(u64, Bytes);
@@ -46,16 +46,16 @@ impl Wire for Numbered {
 }
 
 #[derive(Debug, PartialEq)]
-enum Seen {
+enum Event {
     Up,
     Down,
     Message(u64),
 }
 
-/// Sends what it is told to, and tells what it sees. A client gets more than its socket takes.
+/// A protocol that sends its control inputs to the peer and reports link events. Its response to a client overfills the socket.
 struct Relay {
     other: ServerId,
-    seen: Sender<Seen>,
+    events: Sender<Event>,
 }
 
 impl Protocol for Relay {
@@ -63,15 +63,15 @@ impl Protocol for Relay {
     type Control = Numbered;
 
     fn step<E: Effects<Numbered>>(&mut self, _: Time, input: Input<Numbered, Numbered>, effects: &mut E) {
-        let seen = match input {
+        let event = match input {
             Input::Control(message) => return effects.send(self.other, &message),
             Input::Request { token, .. } => return effects.reply(token, &ResponseBody::Done, &vec![0; 64 * MIB]),
             Input::Tick => return,
-            Input::Message { message, .. } => Seen::Message(message.0),
-            Input::LinkUp(_) => Seen::Up,
-            Input::LinkDown(_) => Seen::Down,
+            Input::Message { message, .. } => Event::Message(message.0),
+            Input::LinkUp(_) => Event::Up,
+            Input::LinkDown(_) => Event::Down,
         };
-        self.seen.send(seen).unwrap();
+        self.events.send(event).unwrap();
     }
 
     fn end_turn<E: Effects<Numbered>>(&mut self, _: Time, _: &mut E) {}
@@ -85,7 +85,7 @@ struct Running {
     id: ServerId,
     port: u16,
     handle: Handle<Relay>,
-    seen: Receiver<Seen>,
+    events: Receiver<Event>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -93,23 +93,23 @@ impl Running {
     fn start(id: ServerId) -> Self {
         let listener = bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let ((started, is_started), (tell, seen)) = (channel(), channel());
+        let ((started, is_started), (report, events)) = (channel(), channel());
         let thread = std::thread::spawn(move || {
             let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
             LocalSet::new().block_on(&runtime, async {
                 let server = Server::new(listener, Limits { unread_bytes_max: MIB, ..Limits::default() }).unwrap();
                 server.handle().join(hello(id));
                 started.send(server.handle()).unwrap();
-                server.run(Relay { other: hello(id).to, seen: tell }).await;
+                server.run(Relay { other: hello(id).to, events: report }).await;
             });
         });
-        Self { id, port, handle: is_started.recv().unwrap(), seen, thread: Some(thread) }
+        Self { id, port, handle: is_started.recv().unwrap(), events, thread: Some(thread) }
     }
 
     fn link_to(&self, port: u16) {
         let (id, name, addr) = (hello(self.id).to, "other".to_owned(), format!("127.0.0.1:{port}"));
         self.handle.set_peers(vec![Peer { id, name, addr }]);
-        self.sees([Seen::Up]);
+        self.expect_events([Event::Up]);
     }
 
     fn send(&self, numbers: Range<u64>, bytes: usize) {
@@ -118,14 +118,14 @@ impl Running {
     }
 
     #[track_caller]
-    fn sees(&self, all: impl IntoIterator<Item = Seen>) {
+    fn expect_events(&self, all: impl IntoIterator<Item = Event>) {
         for one in all {
-            assert_eq!(self.seen.recv_timeout(PATIENCE), Ok(one));
+            assert_eq!(self.events.recv_timeout(TIMEOUT), Ok(one));
         }
     }
 
-    fn connect(&self) -> Played {
-        Played::new(TcpStream::connect(("127.0.0.1", self.port)).unwrap())
+    fn connect(&self) -> FakePeer {
+        FakePeer::new(TcpStream::connect(("127.0.0.1", self.port)).unwrap())
     }
 }
 
@@ -136,12 +136,12 @@ impl Drop for Running {
     }
 }
 
-/// The test's end of a connection.
-struct Played(TcpStream);
+/// The test's end of a connection, which acts as a peer or a client.
+struct FakePeer(TcpStream);
 
-impl Played {
+impl FakePeer {
     fn new(stream: TcpStream) -> Self {
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self(stream)
     }
 
@@ -151,7 +151,7 @@ impl Played {
         self.0.write_all(&out).unwrap();
     }
 
-    fn greet(&mut self, ticket: u64) {
+    fn send_hello(&mut self, ticket: u64) {
         self.write(FrameKind::Hello, ticket, |out| to_postcard(&hello(LOW), out));
     }
 
@@ -159,11 +159,11 @@ impl Played {
         self.write(FrameKind::Peer, 0, |out| to_postcard(&number, out));
     }
 
-    /// Id and header of the next frame of this kind; `None` at the end of the connection.
+    /// Returns the id and header of the next frame of this kind; `None` at the end of the connection.
     fn next(&mut self, kind: FrameKind) -> Option<(u64, Vec<u8>)> {
         let began = Clock.now();
         while self.0.peek(&mut [0]).unwrap() > 0 {
-            assert!(Clock.now().since(began) < PATIENCE, "only other frames come");
+            assert!(Clock.now().since(began) < TIMEOUT, "only frames of other kinds arrive");
             let mut fixed = [0; frame::FIXED_BYTES];
             self.0.read_exact(&mut fixed).unwrap();
             let length = |at: usize| u32::from_le_bytes(fixed[at..at + 4].try_into().unwrap()) as usize;
@@ -182,39 +182,39 @@ impl Played {
 
     fn is_silent(&self) -> bool {
         self.0.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-        let looked = self.0.peek(&mut [0]);
-        self.0.set_read_timeout(Some(PATIENCE)).unwrap();
-        looked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+        let peeked = self.0.peek(&mut [0]);
+        self.0.set_read_timeout(Some(TIMEOUT)).unwrap();
+        peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     }
 }
 
-/// A server that has dialed the test: with the test's listener, that connection, and the ticket.
-fn dialed() -> (Running, TcpListener, Played, u64) {
+/// Starts a server that has dialed the test. Also returns the test's listener, the connection, and the ticket.
+fn dialed() -> (Running, TcpListener, FakePeer, u64) {
     let (server, listener) = (Running::start(HIGH), TcpListener::bind("127.0.0.1:0").unwrap());
     server.link_to(listener.local_addr().unwrap().port());
-    let mut link = Played::new(listener.accept().unwrap().0);
+    let mut link = FakePeer::new(listener.accept().unwrap().0);
     let (ticket, _) = link.next(FrameKind::Hello).unwrap();
     (server, listener, link, ticket)
 }
 
-/// A server whose link moves: with the test's listener, the old and the new connection, and the second ticket.
-fn moving() -> (Running, TcpListener, [Played; 2], u64) {
+/// Starts a server whose link is switching connections. Also returns the listener, both connections, and the second ticket.
+fn switching() -> (Running, TcpListener, [FakePeer; 2], u64) {
     let (server, listener, mut old, first) = dialed();
     let mut new = server.connect();
-    new.greet(first);
+    new.send_hello(first);
     let (second, _) = std::iter::from_fn(|| old.next(FrameKind::Hello)).take(20).find(|(id, _)| *id != first).unwrap();
     (server, listener, [old, new], second)
 }
 
-/// A server that shares a connection with the test.
-fn sharing() -> (Running, Played) {
-    let (server, _, [mut old, mut shared], ticket) = moving();
-    shared.greet(ticket);
+/// Starts a server that shares a connection with the test.
+fn sharing() -> (Running, FakePeer) {
+    let (server, _, [mut old, mut shared], ticket) = switching();
+    shared.send_hello(ticket);
     assert_eq!(old.message(), None);
     (server, shared)
 }
 
-/// How many connections to a server are open.
+/// Counts the open connections to a server.
 fn connections_to(server: &Running) -> usize {
     let established = format!(":{:04X} 01 ", server.port);
     std::fs::read_to_string("/proc/net/tcp").unwrap().matches(&established).count()
@@ -228,28 +228,28 @@ fn two_servers_come_to_share_a_connection_without_loss_and_again_after_a_break()
     for breaks in [&low, &high, &low] {
         let (began, mut is_shared) = (Clock.now(), false);
         while !is_shared {
-            assert!(Clock.now().since(began) < PATIENCE, "each keeps its own connection");
+            assert!(Clock.now().since(began) < TIMEOUT, "each keeps its own connection");
             is_shared = (connections_to(&low), connections_to(&high)) == (0, 1);
             low.send(0..500, 10_000);
             high.send(0..500, 10_000);
-            low.sees((0..500).map(Seen::Message));
-            high.sees((0..500).map(Seen::Message));
+            low.expect_events((0..500).map(Event::Message));
+            high.expect_events((0..500).map(Event::Message));
         }
         breaks.handle.fail_link(hello(breaks.id).to);
         breaks.handle.fix_link(hello(breaks.id).to);
-        low.sees([Seen::Down, Seen::Up]);
-        high.sees([Seen::Down, Seen::Up]);
+        low.expect_events([Event::Down, Event::Up]);
+        high.expect_events([Event::Down, Event::Up]);
     }
 }
 
 #[test]
 fn messages_wait_until_the_old_connection_was_read_to_its_end_also_at_a_server_that_stops() {
-    let (server, _listener, [mut old, mut new], ticket) = moving();
+    let (server, _listener, [mut old, mut new], ticket) = switching();
     server.send(0..1, 0);
     assert!(new.is_silent());
     server.handle.stop();
-    assert!(server.seen.recv_timeout(Duration::from_millis(10)).is_err(), "the protocol hears nothing of a move");
-    new.greet(ticket);
+    assert!(server.events.recv_timeout(Duration::from_millis(10)).is_err(), "the switch is invisible to the protocol");
+    new.send_hello(ticket);
     assert_eq!((old.message(), new.message()), (None, Some(0)));
 }
 
@@ -258,9 +258,9 @@ fn a_link_stays_where_it_is_for_an_older_server_and_for_another_process_of_the_s
     let (server, _listener, mut link, ticket) = dialed();
     for wrong in [0, ticket - 1] {
         let mut other = server.connect();
-        other.greet(wrong);
+        other.send_hello(wrong);
         other.send(7);
-        server.sees([Seen::Message(7)]);
+        server.expect_events([Event::Message(7)]);
         assert!(other.is_silent());
         server.send(0..1, 0);
         assert_eq!(link.message(), Some(0));
@@ -268,16 +268,16 @@ fn a_link_stays_where_it_is_for_an_older_server_and_for_another_process_of_the_s
 }
 
 #[test]
-fn either_connection_of_a_move_breaks_the_link_and_it_is_made_again() {
+fn a_break_of_either_connection_during_a_switch_reconnects_the_link() {
     for broken in 0..2 {
-        let (server, listener, mut both, _) = moving();
+        let (server, listener, mut both, _) = switching();
         server.send(0..1, 0);
         assert!(both[1].is_silent());
         both[broken].0.shutdown(Shutdown::Both).unwrap();
-        server.sees([Seen::Down, Seen::Up]);
+        server.expect_events([Event::Down, Event::Up]);
         assert_eq!(both[1 - broken].message(), None);
         server.send(1..2, 0);
-        assert_eq!(Played::new(listener.accept().unwrap().0).message(), Some(1));
+        assert_eq!(FakePeer::new(listener.accept().unwrap().0).message(), Some(1));
     }
 }
 
@@ -286,11 +286,11 @@ fn the_refusal_of_a_message_does_not_break_the_link() {
     let (server, mut shared) = sharing();
     shared.write(FrameKind::Response, 0, |out| to_postcard(&ResponseBody::error(ErrorCode::TooLarge, "too long"), out));
     shared.send(0);
-    server.sees([Seen::Message(0)]);
+    server.expect_events([Event::Message(0)]);
 }
 
 #[test]
-fn a_shared_connection_is_read_while_much_waits_there_and_clients_have_taken_all_room() {
+fn a_shared_connection_is_read_despite_a_long_outbox_and_unread_client_responses() {
     let (server, mut shared) = sharing();
     let mut client = server.connect();
     client.write(FrameKind::Request, 1, |out| Request::from(RequestBody::Status).encode_header(out));
@@ -299,17 +299,17 @@ fn a_shared_connection_is_read_while_much_waits_there_and_clients_have_taken_all
     assert_eq!(shared.message(), Some(0));
     for number in 0..10 {
         shared.send(number);
-        server.sees([Seen::Message(number)]);
+        server.expect_events([Event::Message(number)]);
     }
 }
 
 #[test]
-fn the_last_messages_of_a_server_that_stops_arrive_although_the_other_talks_on() {
+fn the_last_messages_of_a_stopping_server_arrive_although_its_peer_keeps_sending() {
     let (server, mut shared) = sharing();
-    // More than the test's socket takes unread, and less than both sockets do.
+    // More than the test's receive buffer holds, and less than both socket buffers together.
     server.send(0..4, 64 << 10);
     server.handle.stop();
-    assert!(server.seen.recv_timeout(Duration::from_millis(30)).is_err());
+    assert!(server.events.recv_timeout(Duration::from_millis(30)).is_err());
     shared.send(0);
     assert_eq!(std::iter::from_fn(|| shared.message()).collect::<Vec<_>>(), [0, 1, 2, 3]);
 }

@@ -4,7 +4,7 @@ use std::{
     fs::{self, File},
     io::{BufRead, BufReader, Read, Write},
     path::Path,
-    process::{Child, Command, Output, Stdio},
+    process::{Child, Output, Stdio},
 };
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
@@ -13,13 +13,15 @@ use star_core::{
     config::{LogConfig, LogFormat},
     logger,
 };
+use star_test_support::child_process;
 
 const FORMAT: &str = "STAR_TEST_LOG_FORMAT";
 
-/// Not a test of its own: what the processes do that the tests start.
+/// Logs at several levels, in the format that the environment names.
 #[test]
+#[ignore = "child process"]
 fn child() {
-    let Ok(format) = std::env::var(FORMAT) else { return };
+    let format = std::env::var(FORMAT).expect("the parent test sets the format");
     let format = if format == "json" { LogFormat::Json } else { LogFormat::Text };
     let config = LogConfig { level: "info,quiet=error".to_owned(), format };
     logger::init(&config, "server \"a\"").unwrap();
@@ -30,9 +32,7 @@ fn child() {
 }
 
 fn log(format: &str) -> Vec<String> {
-    let program = std::env::current_exe().unwrap();
-    let Output { status, stderr, .. } =
-        Command::new(program).args(["--exact", "child", "--nocapture"]).env(FORMAT, format).output().unwrap();
+    let Output { status, stderr, .. } = child_process("child").env(FORMAT, format).output().unwrap();
     let stderr = String::from_utf8(stderr).unwrap();
     assert!(status.success(), "{stderr}");
     stderr.lines().map(str::to_owned).collect()
@@ -64,10 +64,11 @@ fn a_level_that_is_no_filter_is_an_error() {
 /// How many lines of a kilobyte the process logs for each line on its stdin.
 const LINES: &str = "STAR_TEST_LOG_LINES";
 
-/// Not a test of its own: a process that logs when it is told to, and says on stdout when it has.
+/// Logs once for each line on stdin, and reports each round on stdout.
 #[test]
+#[ignore = "child process"]
 fn child_on_demand() {
-    let Ok(lines) = std::env::var(LINES) else { return };
+    let lines = std::env::var(LINES).expect("the parent test sets the number of lines");
     logger::init(&LogConfig::default(), "a").unwrap();
     logger::log_panics();
     for (round, command) in std::io::stdin().lines().enumerate() {
@@ -88,8 +89,8 @@ fn child_on_demand() {
 
 /// The process, with its log going there.
 fn on_demand(lines: usize, log: impl Into<Stdio>, file: Option<&Path>) -> Child {
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "child_on_demand", "--nocapture"]).env(LINES, lines.to_string());
+    let mut command = child_process("child_on_demand");
+    command.env(LINES, lines.to_string());
     command.envs(file.map(|file| (logger::FILE_VARIABLE, file)));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log).spawn().unwrap()
 }
@@ -130,7 +131,7 @@ fn lines_that_nobody_reads_are_counted_and_the_count_is_logged_when_somebody_doe
     let mut log = BufReader::new(reader).lines().map_while(Result::ok);
     round(&mut child, "log");
     let told = log.find(|line| line.contains("WARN")).unwrap();
-    assert!(told.contains("the log takes lines again") && told.contains("lines=3 why=\"Broken pipe"), "{told}");
+    assert!(told.contains("logging resumed") && told.contains("lines=3 why=\"Broken pipe"), "{told}");
     end(child);
 }
 

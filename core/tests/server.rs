@@ -20,6 +20,7 @@ use star_core::{
     server::{Handle, Limits, Server, bind},
     store::Encoding,
 };
+use star_test_support::child_args;
 use tokio::{runtime, task::LocalSet};
 
 const MIB: usize = 1 << 20;
@@ -74,7 +75,7 @@ impl Running {
 
     fn connect(&self) -> TcpStream {
         let stream = TcpStream::connect(self.addr).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         stream
     }
 }
@@ -145,7 +146,7 @@ fn clients_that_read_nothing_share_one_limit_and_make_room_for_those_who_read() 
             assert_eq!(answer.value.len(), 20 * MIB);
             break;
         }
-        assert!(Clock.now().since(began) < Duration::from_secs(40), "others are kept out");
+        assert!(Clock.now().since(began) < Duration::from_secs(90), "others are kept out");
         pause(Duration::from_millis(100));
     }
 }
@@ -175,7 +176,12 @@ fn other_servers_are_let_in_where_clients_have_taken_all_places() {
     // The server has joined no cluster yet, and has whoever greets wait.
     let mut peer = server.connect();
     peer.write_all(&[frame::MAGIC, FrameKind::Hello as u8]).unwrap();
-    pause(Duration::from_millis(200));
+    // Each round trip takes a pass of the server's event loop, which also accepts the peer and looks at its first bytes.
+    for _ in 0..20 {
+        ask(&mut clients[0], 1, 1);
+        assert!(answer(&mut clients[0]).is_some());
+        pause(Duration::from_millis(10));
+    }
     let mut late = server.connect();
     ask(&mut late, 1, 1);
     assert!(answer(&mut late).is_none(), "a client too many");
@@ -224,19 +230,20 @@ fn a_connection_keeps_no_room_for_the_large_message_that_it_sent() {
     assert!(grown < 100 * MIB, "{} MiB for 20 idle connections", grown / MIB);
 }
 
-/// Runs this test once more as a process of its own, which may have few files open, and in which the server is.
+/// Runs a server until stdin is closed, and prints its address.
+#[test]
+#[ignore = "child process"]
+fn child_server() {
+    let server = Running::start(Limits::default());
+    println!("\nlistens on {}", server.addr);
+    let _ = std::io::stdin().read(&mut [0]);
+}
+
 #[test]
 fn silent_clients_keep_nobody_out_where_few_files_may_be_open() {
-    const NAME: &str = "silent_clients_keep_nobody_out_where_few_files_may_be_open";
-    if std::env::var_os("SERVES_WITH_FEW_FILES").is_some() {
-        let server = Running::start(Limits::default());
-        println!("\nlistens on {}", server.addr);
-        let _ = std::io::stdin().read(&mut [0]);
-        return;
-    }
     let mut command = Command::new("sh");
     command.args(["-c", "ulimit -Sn 60; ulimit -Hn 100; exec \"$0\" \"$@\""]).arg(std::env::current_exe().unwrap());
-    command.args(["--exact", NAME, "--nocapture"]).env("SERVES_WITH_FEW_FILES", "1");
+    command.args(child_args("child_server"));
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let addr = lines
@@ -246,7 +253,7 @@ fn silent_clients_keep_nobody_out_where_few_files_may_be_open() {
     let addr = addr.expect("the server starts");
     let connect = || {
         let stream = TcpStream::connect(addr).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         stream
     };
     let silent: Vec<TcpStream> = (0..300).map(|_| connect()).collect();

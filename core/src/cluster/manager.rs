@@ -25,10 +25,10 @@ pub enum ClusterError {
         reason: String,
     },
     /// The servers run already.
-    #[error("the servers are running: stop them before they are started again")]
+    #[error("the servers are already running; stop them first")]
     AlreadyRunning,
     /// A server could not reach those that it may send to.
-    #[error("server {name} cannot send to all its peers: {error}")]
+    #[error("server {name} cannot connect to all its peers: {error}")]
     NotConnected {
         /// The server's name.
         name: String,
@@ -104,7 +104,7 @@ impl<S: Running> ClusterManager<S> {
                 Err(error) => {
                     let mut reason = error.to_string();
                     if let Err(error) = self.stop().await {
-                        reason = format!("{reason}; and then {error}");
+                        reason = format!("{reason}; cleanup also failed: {error}");
                     }
                     return Err(ClusterError::NotStarted { name: server.name, addr: server.addr, reason });
                 }

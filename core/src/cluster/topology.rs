@@ -14,7 +14,7 @@ pub struct Topology {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TopologyError {
     /// There are no servers.
-    #[error("a topology has at least one server")]
+    #[error("a topology needs at least one server")]
     Empty,
     /// A server's name or address cannot be used.
     #[error("{0}")]
@@ -23,7 +23,7 @@ pub enum TopologyError {
     #[error("servers {0} and {1} share a name or an address: each server needs its own")]
     Duplicate(String, String),
     /// A link begins or ends at a server that is not there.
-    #[error("a link leads from {from} to {to}, and {to} is not one of the servers")]
+    #[error("the link from {from} to {to} names an unknown server, {to}")]
     UnknownServer {
         /// Where the link begins.
         from: String,
@@ -31,7 +31,7 @@ pub enum TopologyError {
         to: String,
     },
     /// A link leads from a server to itself.
-    #[error("a link leads from {0} to itself; a server needs no link to reach itself")]
+    #[error("server {0} has a link to itself; remove it")]
     SelfLink(String),
     /// The leader is not one of the servers.
     #[error("the leader {leader:?} is not one of the servers ({servers})")]

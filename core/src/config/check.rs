@@ -35,7 +35,7 @@ impl Config {
         let servers = cluster.servers.len();
         ensure("cluster.replicas", usize::from(cluster.replicas) <= servers, || {
             format!(
-                "{} members of a star, and there are {servers} servers: take 0 (all) to {servers}",
+                "{} replicas exceed the cluster's {servers} servers; use 1 to {servers}, or 0 for all",
                 cluster.replicas
             )
         })
@@ -50,19 +50,18 @@ impl Config {
         for (key, bytes) in
             [("limits.buffer_bytes_max", limits.buffer_bytes_max), ("limits.outbox_bytes_max", limits.outbox_bytes_max)]
         {
-            ensure(key, bytes >= value, || {
-                format!("{bytes} bytes do not hold one object of limits.value_bytes_max, {value}")
-            })?;
+            ensure(key, bytes >= value, || format!("{bytes} bytes is less than limits.value_bytes_max ({value})"))?;
         }
         ensure("limits.unread_bytes_max", limits.unread_bytes_max == 0 || limits.unread_bytes_max >= value, || {
             let bytes = limits.unread_bytes_max;
             format!(
-                "{bytes} bytes do not hold one object of limits.value_bytes_max, {value}; 0 takes what suits outbox_bytes_max"
+                "{bytes} bytes is less than limits.value_bytes_max ({value}); raise it, or use 0 for the automatic \
+                 limit"
             )
         })?;
         let frame = limits.frame_bytes_max();
         ensure("limits.partial_bytes_max", limits.partial_bytes_max >= frame, || {
-            format!("{} bytes do not hold the longest frame, {frame} bytes", limits.partial_bytes_max)
+            format!("{} bytes is less than the longest frame ({frame} bytes)", limits.partial_bytes_max)
         })?;
         range("limits.connections_max", limits.connections_max, 1..=1_000_000)?;
         range("limits.requests_under_way_max", limits.requests_under_way_max, 1..=1_000_000)?;
@@ -79,15 +78,15 @@ impl Config {
         let places = usize::from(cluster.stars) * members;
         ensure("server.writers", writers == 1 || writers * servers <= places, || {
             format!(
-                "{writers} threads at each of {servers} servers, and there is work for {places} ([cluster] stars times replicas): each \
-                 needs a star of its own"
+                "{writers} write threads on each of {servers} servers need one replica each, but there are only \
+                 {places} (cluster.stars times cluster.replicas); raise cluster.stars"
             )
         })?;
         let (share, value) = (self.store.capacity_bytes / writers as u64, self.limits.value_bytes_max);
         ensure("server.writers", writers == 1 || share >= value, || {
             format!(
-                "each of {writers} threads gets {share} bytes of store.capacity_bytes, which do not hold one object of \
-                 limits.value_bytes_max, {value}"
+                "each of {writers} write threads gets {share} bytes of store.capacity_bytes, less than \
+                 limits.value_bytes_max ({value})"
             )
         })
     }
@@ -108,7 +107,7 @@ impl Config {
         let (capacity, value) = (self.store.capacity_bytes, self.limits.value_bytes_max);
         range("store.capacity_bytes", capacity, (1 << 20)..=(1 << 44))?;
         ensure("store.capacity_bytes", capacity >= value, || {
-            format!("{capacity} bytes do not hold one object of limits.value_bytes_max, {value}")
+            format!("{capacity} bytes is less than limits.value_bytes_max ({value})")
         })?;
         ensure("store.directory", !self.store.directory.as_os_str().is_empty(), || "must not be empty".to_owned())
     }
@@ -167,20 +166,20 @@ fn is_place(listen: &str) -> bool {
 
 fn check_servers(servers: &[ServerInfo]) -> Result<(), String> {
     if servers.is_empty() {
-        return Err("a cluster has at least one server".to_owned());
+        return Err("a cluster needs at least one server".to_owned());
     }
     if servers.len() > 64 {
-        return Err(format!("{} servers, and a cluster has at most 64", servers.len()));
+        return Err(format!("{} servers are listed; the limit is 64", servers.len()));
     }
     let (mut names, mut addrs) = (BTreeSet::new(), BTreeSet::new());
     for server in servers {
         cluster::check_name(&server.name)?;
         cluster::check_addr(&server.addr)?;
         if !names.insert(&server.name) {
-            return Err(format!("two servers are named {:?}: each needs a name of its own", server.name));
+            return Err(format!("two servers are named {:?}; names must be unique", server.name));
         }
         if !addrs.insert(&server.addr) {
-            return Err(format!("two servers have the address {}: each needs one of its own", server.addr));
+            return Err(format!("two servers have the address {}; addresses must be unique", server.addr));
         }
     }
     Ok(())

@@ -114,7 +114,7 @@ impl Layers {
     /// All layers as one.
     pub(super) fn config(&self) -> Result<Config, ConfigError> {
         let all = self.entries.clone().try_into::<Config>();
-        all.map_err(|error| entry_error("all layers together".to_owned(), "configuration", &error))
+        all.map_err(|error| entry_error("merged configuration".to_owned(), "configuration", &error))
     }
 
     /// An error about a key, with what set it.

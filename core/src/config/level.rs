@@ -31,7 +31,7 @@ impl LogConfig {
             .and_then(|directives| {
                 EnvFilter::try_new(format!("{always}{}", directives.join(","))).map_err(|error| error.to_string())
             })
-            .map_err(|why| format!("{why}; allowed are {levels}, also by module"))
+            .map_err(|why| format!("{why}; use one of {levels}, optionally as MODULE=LEVEL"))
     }
 }
 
@@ -47,7 +47,11 @@ fn directive(text: &str) -> Result<String, String> {
             let is_level = LEVELS.contains(&&*lower) || lower.parse::<u8>().is_ok() || lower.is_empty();
             let is_module = MODULES.iter().any(|module| lower.starts_with(module));
             let is_span = lower.starts_with('[');
-            if is_level || is_module || is_span { Ok(text.to_owned()) } else { Err(format!("{level:?} is no level")) }
+            if is_level || is_module || is_span {
+                Ok(text.to_owned())
+            } else {
+                Err(format!("{level:?} is not a log level"))
+            }
         }
     }
 }
@@ -72,7 +76,7 @@ mod tests {
     fn a_misspelled_level_is_refused_and_does_not_silence_the_log() {
         for level in ["warnning", "information", "info,debgu", "high"] {
             let why = filter(level).unwrap_err();
-            assert!(why.contains("is no level") && why.contains("off, error, warn"), "{why}");
+            assert!(why.contains("is not a log level") && why.contains("off, error, warn"), "{why}");
         }
         for level in ["star_raft", "info,openraft", "3", "star_core=5", "info,[turn]", "[turn{star=1}]=trace"] {
             filter(level).unwrap();

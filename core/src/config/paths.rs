@@ -79,16 +79,16 @@ impl Surroundings<'_> {
                 place
             } else if is_used(&place) {
                 notes.push(format!(
-                    "{} is used, and {} is not, which an earlier version left in the working directory. If the wrong one of \
-                     them is used, set {key}",
+                    "using {} and ignoring {}, which an earlier version left in the working directory; set {key} to \
+                     choose the other",
                     place.display(),
                     here.display()
                 ));
                 place
             } else {
                 notes.push(format!(
-                    "{} is used, which an earlier version left in the working directory. Starts from other directories do not \
-                     find it: stop all servers and move it to {}, or set {key}",
+                    "using {}, which an earlier version left in the working directory. A start from another directory \
+                     will not find it: stop all servers and move it to {}, or set {key}",
                     here.display(),
                     place.display()
                 ));
@@ -112,7 +112,7 @@ fn of_this_user(directory: &mut PathBuf) -> Option<String> {
         return None;
     }
     let note =
-        format!("the stores of this user are in {}, because others have theirs in {}", own.display(), shared.display());
+        format!("using {} for this user's stores, because {} belongs to another user", own.display(), shared.display());
     *directory = own;
     Some(note)
 }

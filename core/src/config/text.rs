@@ -18,7 +18,7 @@ pub(super) fn read(path: &Path) -> Result<String, String> {
         Some(&BIG) => wide(u16::from_be_bytes),
         _ => String::from_utf8(bytes).ok(),
     };
-    text.ok_or_else(|| "it is not in UTF-8: save it so in your editor".to_owned())
+    text.ok_or_else(|| "the file is not in UTF-8; save it as UTF-8".to_owned())
 }
 
 /// What a line has that looks like something else; the end of an error about it.
@@ -26,9 +26,9 @@ pub(super) fn oddity(line: &str) -> &'static str {
     if line.trim_start().starts_with("```") {
         "; the line with ``` is not part of the configuration: remove it"
     } else if line.contains(['\u{a0}', '\u{202f}', '\u{2007}']) {
-        "; the line has a non-breaking space, as web pages do: type a plain space in its place"
+        "; the line has a non-breaking space: replace it with a plain space"
     } else if line.contains(['\u{201c}', '\u{201d}', '\u{201e}', '\u{2018}', '\u{2019}']) {
-        "; the line has typographic quotes: type plain ones in their place"
+        "; the line has typographic quotes: replace them with plain quotes"
     } else {
         ""
     }

@@ -122,7 +122,7 @@ impl Queue {
             }
             // Those that found no room came while the lines above were being written.
             let dropped = std::mem::take(&mut self.state().dropped);
-            writer.lost.add(dropped, "the log was too slow");
+            writer.lost.add(dropped, "the log queue was full");
             writer.tell_of_lost();
         }
     }
@@ -187,7 +187,7 @@ impl Writer {
     fn tell_of_lost(&mut self) {
         if self.lost.lines > 0 && self.lost.is_over {
             let Lost { lines, why, .. } = std::mem::take(&mut self.lost);
-            tracing::warn!(lines, why, "the log takes lines again; some before this one are lost");
+            tracing::warn!(lines, why, "logging resumed; earlier lines were dropped");
         }
     }
 }

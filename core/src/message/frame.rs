@@ -156,13 +156,13 @@ pub enum FrameError {
     )]
     Garbage(u8),
     /// The kind is unknown.
-    #[error("a compact frame of unknown kind {0}")]
+    #[error("unknown compact frame kind {0}")]
     UnknownKind(u8),
     /// The reserved bytes are not 0: a newer version of the format.
-    #[error("a compact frame with reserved bytes {0:#06x}, from a newer version?")]
+    #[error("the reserved bytes of a compact frame are {0:#06x}, not 0; the sender may run a newer version")]
     Reserved(u16),
     /// The frame is so long that it is not worth passing over.
-    #[error("a frame of {frame_bytes} bytes, and at most {max_bytes} are taken")]
+    #[error("the frame has {frame_bytes} bytes; the limit is {max_bytes}")]
     Absurd {
         /// What the frame says of its length.
         frame_bytes: u64,

@@ -87,7 +87,7 @@ fn framed(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
 }
 
 fn not_an_object(error: &serde_json::Error) -> Failure {
-    Failure::new(ErrorCode::BadRequest, format!("a message is one JSON object in UTF-8, and this is not: {error}"))
+    Failure::new(ErrorCode::BadRequest, format!("the message is not one JSON object in UTF-8: {error}"))
 }
 
 #[cfg(test)]

@@ -71,6 +71,6 @@ pub fn from_postcard<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result<T
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
         Ok((_, rest)) => Err(format!("{} bytes are left over after the message", rest.len())),
-        Err(error) => Err(format!("the message cannot be read: {error}")),
+        Err(error) => Err(format!("cannot decode the message: {error}")),
     }
 }

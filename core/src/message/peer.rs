@@ -1,4 +1,4 @@
-//! What the servers of a star say to one another, whatever their protocol.
+//! The envelope of messages between servers, shared by all replication protocols.
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
@@ -6,16 +6,16 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{Wire, from_postcard, to_postcard};
 use crate::ids::{Epoch, StarId};
 
-/// A message between servers. `B` is what the protocol says with it.
+/// A message between servers. `B` is the protocol's message type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerMessage<B> {
-    /// The star that it is about.
+    /// The star that the message belongs to.
     pub star: StarId,
     /// The sender's epoch in that star.
     pub epoch: Epoch,
-    /// What it says.
+    /// The protocol's message.
     pub body: B,
-    /// Bytes of values where the body speaks of some; else empty.
+    /// The bytes of the values that the body refers to; empty if there are none.
     pub tail: Bytes,
 }
 
@@ -34,7 +34,7 @@ impl<B: Clone + std::fmt::Debug + Serialize + DeserializeOwned> Wire for PeerMes
     }
 }
 
-/// The message of servers that say nothing to one another.
+/// The message type of a protocol whose servers exchange no messages.
 #[derive(Clone, Debug)]
 pub struct NoMessage(Bytes);
 

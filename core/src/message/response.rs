@@ -106,9 +106,9 @@ fn without_parts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ResponseB
         Part::NotFound => ResponseBody::NotFound,
         Part::Conflict { version } => ResponseBody::Conflict { version },
         Part::Keys { keys, more } => ResponseBody::Keys { keys, more },
-        Part::Many => return Err(D::Error::custom("a part of an answer has parts of its own")),
+        Part::Many => return Err(D::Error::custom("a multi-key response is nested in another")),
         Part::Room | Part::Done | Part::Capacity | Part::Notices => {
-            return Err(D::Error::custom("a part of an answer that answers no part of a request"));
+            return Err(D::Error::custom("a multi-key response has an entry of an invalid type"));
         }
         Part::Status(text) => ResponseBody::Status(text),
         Part::Error(failure) => ResponseBody::Error(failure),

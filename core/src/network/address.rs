@@ -1,6 +1,6 @@
-//! Addresses as people write them on a command line.
+//! Parses server addresses given on a command line.
 
-/// The address `host:port` that a text stands for. `:1234` and `1234` are ports of 127.0.0.1. The error says what to write.
+/// Expands `text` to `host:port`. `:1234` and `1234` mean a port of 127.0.0.1. The error names the accepted forms.
 pub fn address(text: &str) -> Result<String, String> {
     let port = text.strip_prefix(':').unwrap_or(text);
     if let Ok(port) = port.parse::<u16>() {
@@ -8,7 +8,7 @@ pub fn address(text: &str) -> Result<String, String> {
     }
     match text.rsplit_once(':') {
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(text.to_owned()),
-        _ => Err("give a port, or host:port".to_owned()),
+        _ => Err("expected a port or host:port".to_owned()),
     }
 }
 

@@ -114,7 +114,7 @@ impl TcpClient {
         let (limit, is_read) = (self.pool.options.request_timeout, matches!(request.body, RequestBody::Get { .. }));
         let (kind, header, tail) = self.send(FrameKind::Request, request.tail(), write, limit, is_read).await?;
         if kind != FrameKind::Response {
-            return Err(self.unexpected(format!("a frame of kind {kind:?} answers a request")));
+            return Err(self.unexpected(format!("expected a response, but received a frame of kind {kind:?}")));
         }
         Response::decode(&header, tail).map_err(|reason| self.unexpected(reason))
     }
@@ -188,9 +188,7 @@ impl Pool {
                 Ok(connection)
             }
             Ok(Err(error)) => Err(self.dial_failed(error.to_string())),
-            Err(_) => {
-                Err(self.dial_failed(format!("no connection within {} ms", self.options.connect_timeout.as_millis())))
-            }
+            Err(_) => Err(self.dial_failed(format!("timed out after {} ms", self.options.connect_timeout.as_millis()))),
         }
     }
 

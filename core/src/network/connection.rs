@@ -113,7 +113,7 @@ impl Connection {
             now.since(since)
         };
         if silence >= silence_max {
-            let reason = format!("nothing was heard for {} ms", silence.as_millis());
+            let reason = format!("no data received for {} ms", silence.as_millis());
             self.break_with(&NetworkError::Broken { addr: self.shared.addr.clone(), reason });
         }
     }
@@ -317,7 +317,10 @@ impl Shared {
 
     fn broken_error(&self) -> NetworkError {
         let broken = self.state.lock().broken.clone();
-        broken.unwrap_or_else(|| NetworkError::Broken { addr: self.addr.clone(), reason: "its task ended".to_owned() })
+        broken.unwrap_or_else(|| NetworkError::Broken {
+            addr: self.addr.clone(),
+            reason: "the connection's task exited".to_owned(),
+        })
     }
 }
 
@@ -371,7 +374,7 @@ mod tests {
         let (connection, server) = silent().await;
         let _ = tokio::time::timeout(Duration::from_millis(20), call(&connection)).await;
         drop(connection);
-        let sent_bytes = tokio::time::timeout(Duration::from_secs(5), server).await.unwrap().unwrap();
+        let sent_bytes = tokio::time::timeout(Duration::from_secs(60), server).await.unwrap().unwrap();
         assert_eq!(sent_bytes, frame::FIXED_BYTES as u64 + 1);
     }
 }

@@ -4,10 +4,7 @@
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkError {
     /// No connection could be made; the request was not sent.
-    #[error(
-        "cannot connect to {addr}: {reason}; the next attempt is made {retry_in_ms} ms from now. \
-         Is the server running? Try again later, or at another server"
-    )]
+    #[error("cannot connect to {addr}: {reason} (next attempt in {retry_in_ms} ms). Check that the server is running")]
     Unreachable {
         /// The server's address.
         addr: String,
@@ -16,10 +13,10 @@ pub enum NetworkError {
         /// Requests made before this many milliseconds have passed fail with this same error, without an attempt.
         retry_in_ms: u64,
     },
-    /// The connection ended with the request under way.
+    /// The connection ended with the request in flight. A read has no effect; a write may have been applied.
     #[error(
-        "the connection to {addr} broke before the answer came: {reason}. A write may or may not have been done: \
-         send it again with the same request id"
+        "the connection to {addr} broke before the response arrived: {reason}. Retry the request; if it is a write, \
+         it may have been applied, so keep its request id"
     )]
     Broken {
         /// The server's address.
@@ -27,10 +24,10 @@ pub enum NetworkError {
         /// What happened to the connection.
         reason: String,
     },
-    /// No answer came in time.
+    /// No response arrived in time. A read has no effect; a write may have been applied.
     #[error(
-        "{addr} did not answer within {waited_ms} ms. A write may or may not have been done: send it again with the \
-         same request id"
+        "{addr} did not answer within {waited_ms} ms (timeout). Retry the request; if it is a write, it may have been \
+         applied, so keep its request id"
     )]
     TimedOut {
         /// The server's address.
@@ -39,7 +36,7 @@ pub enum NetworkError {
         waited_ms: u64,
     },
     /// The request is larger than a frame may be; it was not sent.
-    #[error("a request of {frame_bytes} bytes to {addr}, and a frame holds at most {max_bytes}: split it")]
+    #[error("the request to {addr} has {frame_bytes} bytes; the limit is {max_bytes}. Split it")]
     RequestTooLarge {
         /// The server's address.
         addr: String,
@@ -49,7 +46,7 @@ pub enum NetworkError {
         max_bytes: u64,
     },
     /// The answer is larger than this client takes. The request was done.
-    #[error("an answer of {frame_bytes} bytes from {addr}, and this client takes at most {max_bytes}: ask for less")]
+    #[error("the response from {addr} has {frame_bytes} bytes; this client's limit is {max_bytes}. Request less data")]
     AnswerTooLarge {
         /// The server's address.
         addr: String,
@@ -59,9 +56,7 @@ pub enum NetworkError {
         max_bytes: u64,
     },
     /// What came back is no answer to the request: the other side speaks another version, or is no server of ours.
-    #[error(
-        "{addr} does not answer as a Star server of this version does: {reason}. Check the address and the versions"
-    )]
+    #[error("unexpected response from {addr}: {reason}. Check that it is a Star server of a compatible version")]
     Unexpected {
         /// The server's address.
         addr: String,
@@ -69,7 +64,7 @@ pub enum NetworkError {
         reason: String,
     },
     /// The link was switched off with [`super::ConnectionStub::fail_link`].
-    #[error("the link to server {name} is switched off; switch it on again with fixLink")]
+    #[error("the link to server {name} was cut by failLink; restore it with fixLink")]
     LinkFailed {
         /// The server's name.
         name: String,

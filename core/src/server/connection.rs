@@ -17,7 +17,7 @@ use super::{
     ConnectionId, Shared,
     files::{FOR_SERVERS, keep_alive},
     log_end,
-    moving::{Habit, Moving, Pass},
+    offload::{OffloadState, OffloadedConnection, ReadStreak},
     read_size::ReadSize,
     turn::end_turn,
 };
@@ -56,7 +56,7 @@ pub(super) fn accepted<P: Protocol + 'static>(
     let is_for_servers = is_full(0) && !has_made_room();
     if is_for_servers && is_full(FOR_SERVERS) {
         // Dropping the stream closes it.
-        return Err(format!("{max} are open, as many as may be ([limits] connections_max), and all are in use"));
+        return Err(format!("all {max} connections are in use ([limits] connections_max)"));
     }
     if let Err(error) = stream.set_nodelay(true).and_then(|()| keep_alive(&stream)) {
         log_end(from, &error);
@@ -86,8 +86,8 @@ pub(super) fn dialed<P: Protocol + 'static>(shared: &Rc<Shared<P>>, stream: TcpS
 }
 
 /// A client that only read wants something else, or does not take its answers.
-pub(super) fn came_back<P: Protocol + 'static>(shared: &Rc<Shared<P>>, moving: Moving) {
-    let Moving { stream, input, output, pass } = moving;
+pub(super) fn came_back<P: Protocol + 'static>(shared: &Rc<Shared<P>>, moving: OffloadedConnection) {
+    let OffloadedConnection { stream, input, output, pass } = moving;
     let from = stream.peer_addr().ok();
     let stream = match TcpStream::from_std(stream) {
         Ok(stream) => stream,
@@ -100,7 +100,7 @@ pub(super) fn came_back<P: Protocol + 'static>(shared: &Rc<Shared<P>>, moving: M
         id
     });
     serve(shared, id, async move |mut connection: Connection<'_, P>| {
-        (connection.from, connection.buffer, connection.habit) = (from, input, pass.habit_on_return());
+        (connection.from, connection.buffer, connection.streak) = (from, input, pass.streak_on_return());
         connection.run(reader).await;
     });
 }
@@ -116,8 +116,8 @@ fn serve<P: Protocol + 'static>(
         let wake = shared.with_io(|io| io.get(id).map(|connection| Rc::clone(&connection.wake_reader)));
         if let Some(wake) = wake {
             let (buffer, inputs, read_size) = (BytesMut::new(), Vec::new(), ReadSize::new());
-            let (from, is_for_servers, habit) = (None, false, Habit::default());
-            work(Connection { shared: &shared, id, from, is_for_servers, wake, buffer, inputs, read_size, habit })
+            let (from, is_for_servers, streak) = (None, false, ReadStreak::default());
+            work(Connection { shared: &shared, id, from, is_for_servers, wake, buffer, inputs, read_size, streak })
                 .await;
         }
         shared.with_io(|io| io.remove(id));
@@ -142,8 +142,8 @@ pub(super) fn close_a_silent_one<P: Protocol>(shared: &Shared<P>) -> bool {
 /// Tells all connections to end, and waits until they have (or a second has passed).
 pub(super) async fn close_all<P: Protocol + 'static>(shared: &Rc<Shared<P>>) {
     shared.with_io(|io| {
-        io.gathers_answers = false;
-        io.send_what_waits();
+        io.batches_responses = false;
+        io.schedule_deferred();
     });
     for _ in 0..100 {
         end_turn(shared);
@@ -169,7 +169,7 @@ struct Connection<'a, P: Protocol> {
     /// What was read from frames and is no step yet; empty but while frames are taken.
     inputs: Vec<Input<P::Message, P::Control>>,
     read_size: ReadSize,
-    habit: Habit,
+    streak: ReadStreak,
 }
 
 impl<P: Protocol + 'static> Connection<'_, P> {
@@ -236,7 +236,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             start[0] == frame::MAGIC && [FrameKind::Hello as u8, FrameKind::Control as u8].contains(&start[1]);
         if self.is_for_servers && !is_server {
             let max = self.shared.limits.connections_max;
-            debug!(from = ?self.from, max, "closing a client's connection: as many are open as may be");
+            debug!(from = ?self.from, max, "closing a client connection: the connection limit is reached");
             return None;
         }
         if start[0] != frame::MAGIC {
@@ -272,9 +272,9 @@ impl<P: Protocol + 'static> Connection<'_, P> {
 
     /// Whether the client only reads, and its next read is here.
     fn may_move(&self, decoder: &Decoder) -> bool {
-        self.shared.reader_door.is_some()
-            && self.habit.only_reads()
-            && !self.shared.state.borrow().io.away.is_recalled()
+        self.shared.reader_handoff.is_some()
+            && self.streak.is_long_enough()
+            && !self.shared.state.borrow().io.offloaded.is_recalled()
             && self.inputs.is_empty()
             && !decoder.is_in_a_frame()
             && matches!(frame::next_read(&self.buffer), NextRead::Whole(_))
@@ -283,10 +283,10 @@ impl<P: Protocol + 'static> Connection<'_, P> {
 
     /// Hands the connection to the threads that answer reads.
     fn move_on(&mut self, reader: OwnedReadHalf) {
-        let pass = Pass { habit: self.habit, away: self.shared.with_io(|io| io.leave_open()) };
-        if let (Some(stream), Some(door)) = (self.let_go(reader), &self.shared.reader_door) {
+        let pass = OffloadState { streak: self.streak, offloaded: self.shared.with_io(|io| io.leave_open()) };
+        if let (Some(stream), Some(door)) = (self.let_go(reader), &self.shared.reader_handoff) {
             let input = std::mem::take(&mut self.buffer);
-            door(Moving { stream, input, output: Vec::new(), pass });
+            door(OffloadedConnection { stream, input, output: Vec::new(), pass });
         }
     }
 
@@ -351,7 +351,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         let partial_bytes = self.buffer.len();
         let too_much = self.shared.state.borrow_mut().io.note_partial(self.id, whole, partial_bytes);
         too_much.then(|| {
-            let text = "the server holds as many unfinished messages as it may; try again a little later";
+            let text = "the server's buffer for incomplete messages is full ([limits] partial_bytes_max); retry later";
             self.refuse(ErrorCode::Overloaded, text);
             Next::End
         })

@@ -33,7 +33,7 @@ impl Faults {
     /// Has a fault, or mends it. The answer names the links that are cut from then on.
     pub(super) fn have(&self, fault: &Fault, io: &mut Io) -> ResponseBody {
         if !self.is_allowed {
-            let text = "faults are switched off here; [faults] allow = true in the configuration switches them on";
+            let text = "fault injection is disabled; set [faults] allow = true to enable it";
             return ResponseBody::error(ErrorCode::Disabled, text);
         }
         let (name, is_failed) = match fault {
@@ -43,10 +43,10 @@ impl Faults {
         };
         let Some(server) = self.servers.get(name.as_str()) else {
             let known: Vec<&str> = self.servers.keys().map(String::as_str).collect();
-            let text = format!("there is no other server {name:?}; there are {}", known.join(", "));
+            let text = format!("no peer is named {name:?}; the peers are {}", known.join(", "));
             return ResponseBody::error(ErrorCode::BadRequest, text);
         };
-        warn!(server = %name, is_failed, "a fault was asked for: a link");
+        warn!(server = %name, is_failed, "fault injection: cutting or restoring a link");
         io.fail_link(*server, is_failed);
         let failed = self.servers.iter().filter(|(_, id)| io.is_failed(**id)).map(|(name, _)| name);
         ResponseBody::Status(json!({ "failed_links": failed.collect::<Vec<_>>() }).to_string())
@@ -55,7 +55,7 @@ impl Faults {
 
 /// Ends this process as a crash would: nothing is written, given back or removed.
 fn end_process() -> ! {
-    warn!("a fault was asked for: the end of this process");
+    warn!("fault injection: killing this process");
     // It cannot fail for a process's own number; and if it did, the next line ends the process too.
     let _ = kill_process(getpid(), Signal::KILL);
     std::process::abort()

@@ -30,8 +30,8 @@ pub fn make_room(connections_max: usize) -> usize {
     let room = usize::try_from(room).unwrap_or(usize::MAX).max(1);
     if room < connections_max {
         warn!(
-            "the system allows {allowed} open files, so at most {room} connections are taken, and not {connections_max} ([limits] \
-             connections_max); `ulimit -Hn`, or LimitNOFILE= of a systemd unit, allows more"
+            "the limit of {allowed} open files allows only {room} connections, not {connections_max} ([limits] \
+             connections_max); raise it with `ulimit -Hn`, or with LimitNOFILE= in a systemd unit"
         );
     }
     room.min(connections_max)

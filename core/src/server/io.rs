@@ -11,7 +11,7 @@ use tokio::{
 };
 use tracing::info;
 
-use super::{Limits, links::Link, moving::Away};
+use super::{Limits, links::Link, offload::OffloadShared};
 use crate::outbox::Outbox;
 use crate::{
     collections::{Map, Set},
@@ -49,7 +49,7 @@ pub(crate) struct Connection {
     /// Whether it is in [`Io::later`].
     is_later: bool,
     /// Answers to writes that were held back since the last send.
-    gathered: usize,
+    batched: usize,
     /// Whether nothing is written for now. A task ends that: one that waits for the socket, or that of a link that moves.
     is_blocked: bool,
     /// It was the so-manyeth that was opened.
@@ -97,8 +97,8 @@ pub(crate) struct Io {
     use_counts: Vec<u32>,
     free: Vec<u32>,
     pub(super) open: usize,
-    /// One more reference to it for each connection that another thread has (see [`super::Moving`]).
-    pub(super) away: Arc<Away>,
+    /// One more reference to it for each connection that another thread has (see [`super::OffloadedConnection`]).
+    pub(super) offloaded: Arc<OffloadShared>,
     /// How many were opened since the start.
     opened: u64,
     /// The connections that this server's messages to others go out on.
@@ -109,7 +109,7 @@ pub(crate) struct Io {
     /// Connections with something that may wait a little, and perhaps nothing else.
     later: Vec<ConnectionId>,
     /// Whether answers to writes may wait for the answers to their client's other requests.
-    pub(super) gathers_answers: bool,
+    pub(super) batches_responses: bool,
     /// Connections whose socket took no more in the last flush: to be waited for.
     blocked: Vec<(ConnectionId, Rc<OwnedWriteHalf>)>,
     scratch: Vec<u8>,
@@ -129,13 +129,13 @@ impl Io {
             use_counts: Vec::new(),
             free: Vec::new(),
             open: 0,
-            away: Arc::default(),
+            offloaded: Arc::default(),
             opened: 0,
             links: Map::default(),
             failed_links: Set::default(),
             dirty: Vec::new(),
             later: Vec::new(),
-            gathers_answers: false,
+            batches_responses: false,
             blocked: Vec::new(),
             scratch: Vec::new(),
             partial_bytes: 0,
@@ -146,16 +146,16 @@ impl Io {
 
     /// All open connections, also those that other threads have.
     pub(crate) fn open_connections(&self) -> usize {
-        self.open + self.away()
+        self.open + self.offloaded()
     }
 
-    fn away(&self) -> usize {
-        Arc::strong_count(&self.away) - 1
+    fn offloaded(&self) -> usize {
+        Arc::strong_count(&self.offloaded) - 1
     }
 
     /// The open connections that are not about to end.
     pub(crate) fn staying(&self) -> usize {
-        self.connections.iter().flatten().filter(|connection| !connection.is_closing).count() + self.away()
+        self.connections.iter().flatten().filter(|connection| !connection.is_closing).count() + self.offloaded()
     }
 
     pub(crate) fn add(&mut self, stream: OwnedWriteHalf) -> ConnectionId {
@@ -171,7 +171,7 @@ impl Io {
             outbox: Outbox::default(),
             is_dirty: false,
             is_later: false,
-            gathered: 0,
+            batched: 0,
             is_blocked: false,
             number: self.opened,
             wake_reader: Rc::new(Notify::new()),
@@ -232,8 +232,8 @@ impl Io {
     }
 
     /// What another thread holds while it has a connection.
-    pub(super) fn leave_open(&self) -> Arc<Away> {
-        Arc::clone(&self.away)
+    pub(super) fn leave_open(&self) -> Arc<OffloadShared> {
+        Arc::clone(&self.offloaded)
     }
 
     /// Lets go of a connection on which nothing waits, without closing it.
@@ -326,7 +326,8 @@ impl Io {
         let gives_way = ConnectionId { slot: slot as u32, use_count: self.use_counts[slot] };
         if gives_way != id {
             info!(
-                "closing the client that has sent most of a message that is not whole: others need the room ([limits] partial_bytes_max)"
+                "closing the client with the largest incomplete message: the buffer for incomplete messages is full \
+                 ([limits] partial_bytes_max)"
             );
             self.close(gives_way);
         }

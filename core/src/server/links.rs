@@ -97,7 +97,7 @@ async fn keep_linked<P: Protocol + 'static>(shared: Rc<Shared<P>>, server: Serve
     loop {
         let began = shared.clock.now();
         let dialed = if shared.state.borrow().io.is_failed(server) {
-            Err(std::io::Error::other("the link is cut on demand"))
+            Err(std::io::Error::other("the link is cut by fault injection"))
         } else {
             dial(&addr).await
         };
@@ -108,7 +108,7 @@ async fn keep_linked<P: Protocol + 'static>(shared: Rc<Shared<P>>, server: Serve
                 serve_link(&shared, server, stream).await;
             }
             Err(error) => {
-                debug!(%server, addr, %error, "cannot reach a server yet");
+                debug!(%server, addr, %error, "cannot connect to a peer yet");
                 shared.state.borrow_mut().reach.failed(server, began);
             }
         }
@@ -122,7 +122,7 @@ async fn keep_linked<P: Protocol + 'static>(shared: Rc<Shared<P>>, server: Serve
 async fn dial(addr: &str) -> std::io::Result<TcpStream> {
     let stream = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(addr))
         .await
-        .map_err(|_| std::io::Error::new(std::io::ErrorKind::TimedOut, "no answer to the connection request"))??;
+        .map_err(|_| std::io::Error::new(std::io::ErrorKind::TimedOut, "the connection attempt timed out"))??;
     stream.set_nodelay(true)?;
     limit_unacknowledged(&stream)?;
     Ok(stream)

@@ -21,7 +21,7 @@ pub enum BindError {
         addr: String,
     },
     /// The address cannot be used.
-    #[error("cannot listen on {addr}: {source}; [cluster] listen (`star serve --listen`) can name another address")]
+    #[error("cannot listen on {addr}: {source}; set another address with [cluster] listen or `star serve --listen`")]
     Io {
         /// The address.
         addr: String,
@@ -70,8 +70,8 @@ fn listen_on(addr: &str, resolved: &[SocketAddr]) -> io::Result<TcpListener> {
         Some(first) if is_own_name(split(addr).0) && resolved.iter().all(|one| one.ip().is_loopback()) => {
             let found = first.ip();
             warn!(
-                "this machine knows {addr} as {found}, where no other machine can reach a server: listening on all \
-                 addresses. To listen on one, set [cluster] listen, or `star serve --listen`"
+                "{addr} resolves to the loopback address {found}, which other machines cannot reach: listening on all \
+                 addresses. To choose one, set [cluster] listen or `star serve --listen`"
             );
             listen_on_all(first.port())?
         }

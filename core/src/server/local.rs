@@ -44,7 +44,7 @@ impl<P: Protocol> Shared<P> {
             _ if let Some(refusal) = too_long => LocalOutcome::Answer(refusal),
             Some(local) => local.ask(now, protocol, token, question),
             None => {
-                let text = "this server keeps no store that others of its machine can use";
+                let text = "this server has no shared-memory store";
                 LocalOutcome::Answer(ResponseBody::error(ErrorCode::Disabled, text))
             }
         };

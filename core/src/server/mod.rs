@@ -6,20 +6,20 @@
 //! comes from outside (the control plane, a shell, a signal) arrives in the *command queue*.
 
 mod connection;
+mod cpu_pressure;
 mod faults;
 mod files;
 mod io;
 mod links;
 pub(crate) mod listen;
 mod local;
-mod moving;
-mod pressure;
+mod offload;
 mod reach;
 mod read_size;
 mod timers;
 mod turn;
 mod unread;
-mod yielding;
+mod yield_budget;
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -28,13 +28,15 @@ use std::{
     time::Duration,
 };
 
+use cpu_pressure::CpuPressure;
 use faults::Faults;
 pub use files::make_room;
 use io::{ConnectionId, Io};
 pub use listen::{BindError, bind, bind_for};
 pub use local::{LocalOutcome, LocalService};
-pub use moving::{Moving, Pass, ReaderDoor};
-use pressure::Pressure;
+pub use offload::{OffloadState, OffloadedConnection, ReaderHandoff};
+#[doc(hidden)]
+pub use offload::{OffloadState as Pass, OffloadedConnection as Moving, ReaderHandoff as ReaderDoor};
 use reach::Reach;
 use tokio::{
     net::TcpListener,
@@ -120,7 +122,7 @@ enum Command<P: Protocol> {
     Peers(Vec<Peer>),
     Turn,
     FailLink(ServerId, bool),
-    TakeBack(Moving),
+    TakeBack(OffloadedConnection),
     Stop,
 }
 
@@ -175,7 +177,7 @@ impl<P: Protocol> Handle<P> {
     }
 
     /// Gives a client's connection back, which [`Server::hand_reads_to`] had handed on.
-    pub fn take_back(&self, connection: Moving) {
+    pub fn take_back(&self, connection: OffloadedConnection) {
         self.send(Command::TakeBack(connection));
     }
 
@@ -195,7 +197,7 @@ pub struct Server<P: Protocol> {
     listener: TcpListener,
     limits: Limits,
     control_door: Option<ControlDoor>,
-    reader_door: Option<ReaderDoor>,
+    reader_handoff: Option<ReaderHandoff>,
     observer: Option<Observer<P>>,
     local: Option<Box<dyn LocalService<P>>>,
     reporter: Option<watch::Sender<BTreeMap<ServerId, Time>>>,
@@ -215,7 +217,7 @@ pub(crate) struct Shared<P: Protocol> {
     has_joined: Notify,
     limits: Limits,
     control_door: Option<ControlDoor>,
-    reader_door: Option<ReaderDoor>,
+    reader_handoff: Option<ReaderHandoff>,
 }
 
 pub(crate) struct State<P> {
@@ -224,7 +226,7 @@ pub(crate) struct State<P> {
     io: Io,
     faults: Faults,
     reach: Reach,
-    pressure: Pressure,
+    pressure: CpuPressure,
     turn_is_due: bool,
     /// Whether the turn has a cause that the protocol may not know of, so that it must not linger.
     turn_must_end: bool,
@@ -246,7 +248,7 @@ impl<P: Protocol + 'static> Server<P> {
             listener,
             limits,
             control_door: None,
-            reader_door: None,
+            reader_handoff: None,
             observer: None,
             local: None,
             reporter: None,
@@ -268,8 +270,8 @@ impl<P: Protocol + 'static> Server<P> {
     }
 
     /// Has the server hand on the connections of clients that only read. They come back by [`Handle::take_back`].
-    pub fn hand_reads_to(&mut self, door: ReaderDoor) {
-        self.reader_door = Some(door);
+    pub fn hand_reads_to(&mut self, door: ReaderHandoff) {
+        self.reader_handoff = Some(door);
     }
 
     /// Has the server answer reads itself while many writes come and processors are short.
@@ -292,7 +294,7 @@ impl<P: Protocol + 'static> Server<P> {
         self.reporter = Some(reporter);
     }
 
-    /// Has clients break links and end the process as they like: for tests.
+    /// Lets any client inject faults: cut links, or kill the process. For tests only.
     pub fn allow_faults(&mut self) {
         self.allows_faults = true;
     }
@@ -306,7 +308,7 @@ impl<P: Protocol + 'static> Server<P> {
             io: Io::new(self.limits),
             faults: Faults::new(self.allows_faults),
             reach: Reach::default(),
-            pressure: Pressure::default(),
+            pressure: CpuPressure::default(),
             turn_is_due: false,
             turn_must_end: false,
             later_is_due: false,
@@ -319,13 +321,13 @@ impl<P: Protocol + 'static> Server<P> {
             has_joined: Notify::new(),
             limits: self.limits,
             control_door: self.control_door,
-            reader_door: self.reader_door,
+            reader_handoff: self.reader_handoff,
         });
         let tasks = [
             spawn_local(accept(Rc::clone(&shared), self.listener)),
             spawn_local(turn::end_turns(Rc::clone(&shared))),
             spawn_local(timers::tick(Rc::clone(&shared), self.observer, self.reporter, self.recalls_reads)),
-            spawn_local(timers::look_after_connections(Rc::clone(&shared))),
+            spawn_local(timers::expire_connections(Rc::clone(&shared))),
         ];
         drain_queue(&shared, self.queue).await;
         tasks.iter().for_each(JoinHandle::abort);
@@ -434,7 +436,7 @@ async fn drain_queue<P: Protocol + 'static>(shared: &Rc<Shared<P>>, mut queue: m
                 Command::Stop => {
                     links::settle(shared).await;
                     // What was said to the other servers goes out before the links go, also what could have waited.
-                    shared.with_io(Io::send_what_waits);
+                    shared.with_io(Io::schedule_deferred);
                     turn::end_turn(shared);
                     return links.stop(shared).await;
                 }
@@ -454,7 +456,7 @@ async fn accept<P: Protocol + 'static>(shared: Rc<Shared<P>>, listener: TcpListe
             }
             Err(error) => {
                 // Out of files, most likely, which others in this process or on this machine have taken.
-                refusals.note(shared.clock.now(), None, &format!("{error}; clients that say nothing are closed first"));
+                refusals.note(shared.clock.now(), None, &format!("{error}; closing clients that have sent no request"));
                 connection::close_a_silent_one(&shared);
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }

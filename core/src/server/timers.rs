@@ -1,17 +1,18 @@
-//! What a server does at regular times.
+//! The server's periodic tasks: the protocol tick, and timeouts of connections.
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 use tokio::sync::watch;
 use tracing::info;
 
-use super::{Observer, Shared, State, pressure::Times};
+use super::{Observer, Shared, State, cpu_pressure::SchedTimes};
 use crate::{
     ids::ServerId,
     protocol::{Input, Protocol, TICK_MS},
     time::Time,
 };
 
+/// Ticks the protocol, samples CPU pressure, and reports to the observer and the agent.
 pub(super) async fn tick<P: Protocol + 'static>(
     shared: Rc<Shared<P>>,
     mut observer: Option<Observer<P>>,
@@ -25,10 +26,10 @@ pub(super) async fn tick<P: Protocol + 'static>(
         shared.step(Input::Tick);
         {
             let State { io, pressure, .. } = &mut *shared.state.borrow_mut();
-            pressure.reads += io.away.take_reads();
-            pressure.tick(shared.clock.now(), Times::of_this_thread);
-            io.gathers_answers = pressure.is_crowded;
-            io.away.recall(recalls_reads && pressure.is_crowded);
+            pressure.reads += io.offloaded.take_reads();
+            pressure.tick(shared.clock.now(), SchedTimes::of_this_thread);
+            io.batches_responses = pressure.is_starved;
+            io.offloaded.recall(recalls_reads && pressure.is_starved);
         }
         if let Some(observe) = &mut observer {
             observe(&shared.state.borrow().protocol);
@@ -40,8 +41,8 @@ pub(super) async fn tick<P: Protocol + 'static>(
     }
 }
 
-/// Once a second: closes connections whose frame does not become whole.
-pub(super) async fn look_after_connections<P: Protocol + 'static>(shared: Rc<Shared<P>>) {
+/// Closes connections with a stalled frame or unread responses. Runs once a second.
+pub(super) async fn expire_connections<P: Protocol + 'static>(shared: Rc<Shared<P>>) {
     let mut timer = tokio::time::interval(Duration::from_secs(1));
     loop {
         timer.tick().await;
@@ -52,7 +53,10 @@ pub(super) async fn look_after_connections<P: Protocol + 'static>(shared: Rc<Sha
                 let Some(connection) = io.get(id).filter(|connection| connection.partial_bytes > 0) else { continue };
                 connection.partial_age_s += 1;
                 if connection.partial_age_s > age_max_s {
-                    info!("closing a connection that began a frame and did not end it within {age_max_s} s");
+                    info!(
+                        "closing a connection: a frame stayed incomplete for {age_max_s} s ([limits] \
+                         partial_age_ms_max)"
+                    );
                     io.close(id);
                 }
             }

@@ -4,7 +4,7 @@ use std::{rc::Rc, time::Duration};
 
 use tokio::task::spawn_local;
 
-use super::{Shared, State, io::Io, yielding::Yielding};
+use super::{Shared, State, io::Io, yield_budget::YieldBudget};
 use crate::protocol::{Effects, Protocol};
 
 /// So long waits what may wait (see [`Effects::broadcast_later`]), if nothing else goes the same way: long beside what an
@@ -13,7 +13,7 @@ const SENT_LATER_AFTER: Duration = Duration::from_millis(1);
 
 /// Ends each turn: once all tasks that were ready have run, the protocol says its last, and all is written.
 pub(super) async fn end_turns<P: Protocol + 'static>(shared: Rc<Shared<P>>) {
-    let mut yielding = Yielding::default();
+    let mut yield_budget = YieldBudget::default();
     loop {
         shared.turn.notified().await;
         let lingers = {
@@ -25,8 +25,8 @@ pub(super) async fn end_turns<P: Protocol + 'static>(shared: Rc<Shared<P>>) {
         } else {
             end_turn(&shared);
         }
-        if shared.state.borrow().pressure.is_crowded {
-            yielding.try_yield(shared.clock.now(), || {
+        if shared.state.borrow().pressure.is_starved {
+            yield_budget.try_yield(shared.clock.now(), || {
                 std::thread::yield_now();
                 shared.clock.now()
             });
@@ -52,13 +52,13 @@ fn flush<P: Protocol + 'static>(shared: &Rc<Shared<P>>, lingers: bool) {
     let mut state = shared.state.borrow_mut();
     let State { io, turn_is_due, later_is_due, .. } = &mut *state;
     *turn_is_due = false;
-    if (lingers || io.has_waiting()) && !std::mem::replace(later_is_due, true) {
+    if (lingers || io.has_deferred()) && !std::mem::replace(later_is_due, true) {
         let shared = Rc::downgrade(shared);
         spawn_local(async move {
             tokio::time::sleep(SENT_LATER_AFTER).await;
             if let Some(shared) = shared.upgrade() {
                 shared.state.borrow_mut().later_is_due = false;
-                shared.with_io(Io::send_what_waits);
+                shared.with_io(Io::schedule_deferred);
             }
         });
     }

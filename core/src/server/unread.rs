@@ -74,8 +74,8 @@ impl Io {
         let (waiting, bytes_max) = (self.unread_bytes, self.limits.unread_bytes_max);
         (bytes > SMALL_ANSWER_BYTES && waiting > 0 && waiting + bytes > bytes_max).then(|| {
             let text = format!(
-                "the server holds {waiting} bytes of answers that clients have not read, and may hold {bytes_max} ([limits] \
-                 unread_bytes_max); try again a little later, or at another server"
+                "the server has {waiting} bytes of responses that clients have not read; the limit is {bytes_max} \
+                 ([limits] unread_bytes_max). Retry later"
             );
             ResponseBody::error(ErrorCode::Overloaded, text)
         })
@@ -104,8 +104,8 @@ impl Io {
             warn!(
                 connections = closed.0,
                 bytes = closed.1,
-                "closed clients that have read nothing for {STALLED_S} s: others need the room for their answers ([limits] \
-                 unread_bytes_max)"
+                "closed clients that have read nothing for {STALLED_S} s: unread responses exceed half of [limits] \
+                 unread_bytes_max"
             );
         }
     }

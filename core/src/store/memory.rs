@@ -1,4 +1,4 @@
-//! A store in plain memory.
+//! [`MemoryStore`]: a [`Store`] on the heap, with a simulated journal and injectable disk faults.
 
 use std::{
     cell::RefCell,
@@ -14,7 +14,7 @@ use crate::{
     time::Time,
 };
 
-/// A store in plain memory: for the simulator, for tests, and as the reference that other stores are compared with.
+/// A store on the heap, for the simulator, for tests, and as the reference that other stores are compared with.
 #[derive(Debug)]
 pub struct MemoryStore {
     stars: u16,
@@ -25,43 +25,43 @@ pub struct MemoryStore {
     places: Map<u64, Placed>,
     next_place: u64,
     entries: BTreeMap<Key, Slot>,
-    /// What the last [`Store::set_lease`] said.
+    /// The argument of the last [`Store::set_lease`].
     pub lease_until: Time,
-    /// The stars that readers may answer for.
+    /// The stars for which readers may serve reads.
     pub serving: BTreeSet<StarId>,
     notes: BTreeMap<StarId, Note>,
-    /// The batches for its journal that nobody has taken yet, and the last of them that is on disk.
+    /// Journal batches not yet collected by [`Self::take_written`], and the number of the last synced batch.
     written: Vec<(u64, Vec<u8>)>,
     synced: u64,
     is_settled: bool,
-    /// Of which star a snapshot is wanted, and those that nobody has taken yet.
+    /// The star to snapshot next, and the snapshots not yet collected by [`Self::take_snapshots`].
     wanted: Option<StarId>,
     snapshots: Vec<Snapshot>,
-    /// If values are only on disk: what has been read from there.
-    on_disk: Option<RefCell<OnDisk>>,
+    /// Set if the store simulates evicted values.
+    on_disk: Option<RefCell<DiskReads>>,
     damage: Damage,
 }
 
-/// What is damaged in a store and its journal.
+/// Injected faults of a store and its journal, and the state of their repair.
 #[derive(Debug, Default)]
 struct Damage {
     is_disk_full: bool,
     /// The objects whose bytes cannot be read.
     values: BTreeMap<Key, Summary>,
-    /// The keys that were repaired, until they are taken as fetched.
+    /// Repaired keys that [`Store::take_fetched`] has not returned yet.
     repaired: Vec<Key>,
     /// The stars whose requested snapshots have not begun, and those whose snapshots are not on disk.
     requested: BTreeSet<StarId>,
     unfinished: BTreeSet<StarId>,
-    /// The latest checkpoint that nobody has taken yet, with the number of its batch.
+    /// The latest checkpoint not yet collected, with the number of its batch.
     checkpoint: Option<(u64, Vec<u8>)>,
 }
 
-/// Values that are not at hand until they are read from the disk.
+/// The simulated reads of evicted values from disk.
 #[derive(Debug, Default)]
-struct OnDisk {
-    at_hand: BTreeSet<Key>,
-    coming: BTreeSet<Key>,
+struct DiskReads {
+    resident: BTreeSet<Key>,
+    requested: BTreeSet<Key>,
 }
 
 /// A star as it was at the end of a turn.
@@ -69,7 +69,7 @@ struct OnDisk {
 pub struct Snapshot {
     /// The star.
     pub star: StarId,
-    /// What the server knew of it.
+    /// The protocol's encoded state for the star.
     pub state: Vec<u8>,
     /// Its objects.
     pub objects: Vec<(Key, Encoding, Version, Vec<u8>)>,
@@ -90,7 +90,7 @@ struct Slot {
 }
 
 impl MemoryStore {
-    /// A store for a cluster of `stars` stars that holds at most `capacity_bytes` bytes of keys and values.
+    /// Creates a store for a cluster of `stars` stars that holds at most `capacity_bytes` bytes of values.
     pub fn new(stars: u16, capacity_bytes: u64) -> Self {
         Self {
             stars,
@@ -114,39 +114,39 @@ impl MemoryStore {
         }
     }
 
-    /// The same, but nothing of a value is at hand that was not asked for before: [`Store::get`] panics then.
+    /// Treats every value as evicted. [`Store::get`] panics unless the value was requested and fetched first.
     #[must_use]
     pub fn with_values_on_disk(mut self) -> Self {
         self.on_disk = Some(RefCell::default());
         self
     }
 
-    /// Takes what is to be written to the journal, by the numbers of the batches.
+    /// Removes and returns the journal batches written so far, with their numbers.
     pub fn take_written(&mut self) -> Vec<(u64, Vec<u8>)> {
         std::mem::take(&mut self.written)
     }
 
-    /// Everything up to this batch is on disk.
+    /// Marks all batches up to `batch` as synced to disk.
     pub fn now_synced(&mut self, batch: u64) {
         self.synced = batch;
     }
 
-    /// Whether the server has decided what comes of a journal that lacked its end, since this was asked last.
+    /// Returns whether the server has called [`Store::settle_journal`] since the last call.
     pub fn take_settled(&mut self) -> bool {
         std::mem::take(&mut self.is_settled)
     }
 
-    /// Has a snapshot taken of a star at the end of the next turn.
+    /// Requests a snapshot of a star at the end of the next turn.
     pub fn want_snapshot(&mut self, star: StarId) {
         self.wanted = Some(star);
     }
 
-    /// Takes the snapshots that were taken.
+    /// Removes and returns the snapshots taken so far.
     pub fn take_snapshots(&mut self) -> Vec<Snapshot> {
         std::mem::take(&mut self.snapshots)
     }
 
-    /// The snapshot of a star that was requested is on disk.
+    /// Marks the requested snapshot of a star as written to disk.
     pub fn finish_requested_snapshot(&mut self, star: StarId) {
         self.damage.unfinished.remove(&star);
     }
@@ -171,16 +171,16 @@ impl MemoryStore {
         }
     }
 
-    /// Puts the objects of a snapshot into this store, which has none of that star.
+    /// Loads the objects of a snapshot. The store must have no objects of that star.
     pub fn restore(&mut self, snapshot: &Snapshot) {
         for (key, encoding, version, value) in &snapshot.objects {
-            let place = self.place(key, *encoding, value.len()).expect("it had room for them before");
+            let place = self.place(key, *encoding, value.len()).expect("the snapshot fits into the store");
             self.fill(place, 0, value);
             self.publish(key, place, *version, false);
         }
     }
 
-    /// What a crash leaves of it: the published objects, clean, for nobody to read by himself, and what is noted.
+    /// Returns what survives a process crash: the published objects, all clean, and the progress records. The lease is gone.
     #[must_use]
     pub fn after_crash(mut self) -> Self {
         self.entries.retain(|_, slot| slot.object.is_some());
@@ -193,7 +193,7 @@ impl MemoryStore {
         self
     }
 
-    /// All committed objects in the order of their keys: what two servers must agree on.
+    /// Iterates over all committed objects in key order. Replicas must agree on these.
     pub fn objects(&self) -> impl Iterator<Item = (&Key, Version, &[u8])> {
         self.entries.iter().filter_map(|(key, slot)| {
             let (place, version) = slot.object?;
@@ -201,23 +201,23 @@ impl MemoryStore {
         })
     }
 
-    /// Grows with every change of an object or of a dirty mark: what was looked at is the same while it stands.
+    /// Returns a counter that grows with every change of an object or a dirty mark.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// The version of a key's object and whether the key is dirty, without its bytes.
+    /// Returns a key's version and whether the key is dirty, without reading its value.
     pub fn look_up(&self, key: &Key) -> (Option<Version>, bool) {
         let slot = self.entries.get(key);
         slot.map_or((None, false), |slot| (slot.object.map(|(_, version)| version), slot.dirty))
     }
 
-    /// The keys that are marked dirty.
+    /// Iterates over the keys that are marked dirty.
     pub fn dirty_keys(&self) -> impl Iterator<Item = &Key> {
         self.entries.iter().filter(|(_, slot)| slot.dirty).map(|(key, _)| key)
     }
 
-    /// How many values are placed but not published.
+    /// Returns the number of values that are placed but not published.
     pub fn unpublished(&self) -> usize {
         self.places.len() - self.entries.values().filter(|slot| slot.object.is_some()).count()
     }
@@ -261,7 +261,7 @@ impl Store for MemoryStore {
     }
 
     fn discard(&mut self, place: Place) {
-        let placed = self.places.remove(&place.0).expect("a place is given back once");
+        let placed = self.places.remove(&place.0).expect("a place is discarded only once");
         self.used_bytes -= placed.value.len() as u64;
     }
 
@@ -292,9 +292,9 @@ impl Store for MemoryStore {
     fn get(&self, key: &Key) -> Entry<'_> {
         let Some(slot) = self.entries.get(key) else { return Entry { object: None, dirty: false } };
         assert!(!self.damage.values.contains_key(key), "{key:?} is damaged");
-        let is_at_hand = |on_disk: &RefCell<OnDisk>| on_disk.borrow().at_hand.contains(key);
+        let is_resident = |on_disk: &RefCell<DiskReads>| on_disk.borrow().resident.contains(key);
         let has_bytes = slot.object.is_some_and(|(place, _)| !self.places[&place].value.is_empty());
-        assert!(!has_bytes || self.on_disk.as_ref().is_none_or(is_at_hand), "{key:?} is only on disk");
+        assert!(!has_bytes || self.on_disk.as_ref().is_none_or(is_resident), "{key:?} is only on disk");
         let object = slot.object.map(|(place, version)| {
             let placed = &self.places[&place];
             Object { value: &placed.value, encoding: placed.encoding, version }
@@ -312,17 +312,17 @@ impl Store for MemoryStore {
         };
         let mut on_disk = on_disk.borrow_mut();
         let value_bytes = self.places[&place].value.len();
-        // What is at hand stays so: other values may be waited for together with it.
-        on_disk.coming.insert(key.clone());
-        if on_disk.at_hand.contains(key) { 0 } else { value_bytes }
+        // Request a resident value again, so that it stays resident while the caller waits for other values.
+        on_disk.requested.insert(key.clone());
+        if on_disk.resident.contains(key) { 0 } else { value_bytes }
     }
 
     fn take_fetched(&mut self) -> Vec<Key> {
         let repaired = std::mem::take(&mut self.damage.repaired);
         let Some(on_disk) = &mut self.on_disk else { return repaired };
         let on_disk = on_disk.get_mut();
-        on_disk.at_hand = std::mem::take(&mut on_disk.coming);
-        on_disk.at_hand.iter().cloned().chain(repaired).collect()
+        on_disk.resident = std::mem::take(&mut on_disk.requested);
+        on_disk.resident.iter().cloned().chain(repaired).collect()
     }
 
     fn look_up(&self, key: &Key) -> (Option<Version>, bool) {

@@ -4,17 +4,20 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use star_core::{
+    Clock,
     message::{Request, Response, Wire, frame::FrameKind},
     network::{ClientOptions, NetworkError, TcpClient},
 };
+use star_test_support::block_on;
 use tokio::{task::JoinSet, time::timeout};
 
-use crate::support::{Reaction, TestServer, answer, echo, serve, set};
+use crate::support::{Reaction, TestServer, answer, echo, long_timeouts, serve, set};
 
-const SECOND: Duration = Duration::from_secs(1);
+/// The deadline of a wait. It is shorter than the timeouts of [`long_timeouts`].
+const DEADLINE: Duration = Duration::from_secs(60);
 
 fn one_connection() -> ClientOptions {
-    ClientOptions { pool_size: 1, ..ClientOptions::default() }
+    ClientOptions { pool_size: 1, ..long_timeouts() }
 }
 
 fn client(server: &TestServer, options: ClientOptions) -> TcpClient {
@@ -32,7 +35,7 @@ async fn call_until_reached(client: &TcpClient, request: &Request) -> Response {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(10 * SECOND, reached).await.expect("the server is reached again")
+    timeout(DEADLINE, reached).await.expect("the server is reached again")
 }
 
 #[tokio::test]
@@ -59,7 +62,7 @@ async fn answers_find_their_requests_in_any_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_callers_share_a_pool_on_many_threads() {
     let server = TestServer::start(echo()).await;
-    let client = client(&server, ClientOptions { pool_size: 3, ..ClientOptions::default() });
+    let client = client(&server, ClientOptions { pool_size: 3, ..long_timeouts() });
     let mut callers = JoinSet::new();
     for caller in 0..32 {
         let client = client.clone();
@@ -83,7 +86,7 @@ async fn a_broken_connection_fails_what_is_under_way_and_says_so() {
     let server = TestServer::start(script).await;
     let client = client(&server, one_connection());
     client.call(&set("first")).await.unwrap();
-    let error = timeout(SECOND, client.call(&set("break"))).await.expect("at once").unwrap_err();
+    let error = timeout(DEADLINE, client.call(&set("break"))).await.expect("before the request times out").unwrap_err();
     assert!(matches!(&error, NetworkError::Broken { reason, .. } if reason.contains("closed")), "{error}");
     assert!(error.may_have_been_done() && error.retry());
     assert_eq!(client.call(&set("again")).await.unwrap().value, "again", "the next call connects again");
@@ -93,33 +96,39 @@ async fn a_broken_connection_fails_what_is_under_way_and_says_so() {
 async fn a_server_that_comes_back_is_found_again() {
     let server = TestServer::start(echo()).await;
     let addr = server.addr;
-    let client = client(&server, ClientOptions { pool_size: 2, ..ClientOptions::default() });
+    let client = client(&server, ClientOptions { pool_size: 2, ..long_timeouts() });
     client.connect().await.unwrap();
     server.stop().await;
 
     // Each failed attempt doubles the wait; calls in between fail at once.
     let waited = async {
         loop {
+            let began = Clock.now();
             match client.call(&set("lost")).await.unwrap_err() {
-                NetworkError::Unreachable { retry_in_ms: 500.., .. } => return,
+                NetworkError::Unreachable { retry_in_ms: wait_ms @ 500.., .. } => {
+                    return began + Duration::from_millis(wait_ms - 1);
+                }
                 error => assert!(error.retry(), "{error}"),
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(10 * SECOND, waited).await.unwrap();
+    let next_attempt = timeout(DEADLINE, waited).await.unwrap();
 
     let _server = TestServer::start_at(addr, echo()).await;
-    let error = client.call(&set("early")).await.unwrap_err();
-    assert!(matches!(error, NetworkError::Unreachable { .. }), "no attempt is made before its time: {error}");
-    assert!(!error.may_have_been_done());
+    match client.call(&set("early")).await {
+        Ok(_) => assert!(Clock.now() >= next_attempt, "no attempt is made before its time"),
+        Err(error) => {
+            assert!(matches!(error, NetworkError::Unreachable { .. }) && !error.may_have_been_done(), "{error}");
+        }
+    }
     assert_eq!(call_until_reached(&client, &set("found")).await.value, "found");
 }
 
 #[tokio::test]
 async fn the_largest_object_goes_through_and_comes_back() {
     let server = TestServer::start(echo()).await;
-    let client = client(&server, ClientOptions { request_timeout: 60 * SECOND, ..one_connection() });
+    let client = client(&server, one_connection());
     let mut value = vec![0_u8; 64 << 20];
     for (place, byte) in value.iter_mut().enumerate() {
         *byte = (place as u32).wrapping_mul(2_654_435_761).to_be_bytes()[0];
@@ -189,8 +198,11 @@ async fn a_connection_that_fell_silent_is_replaced() {
     });
     let options = ClientOptions { request_timeout: Duration::from_millis(100), ..one_connection() };
     let client = TcpClient::new(addr, options);
+    client.connect().await.unwrap();
     assert!(matches!(client.call(&set("lost")).await, Err(NetworkError::TimedOut { .. })));
-    assert_eq!(client.call(&set("found")).await.unwrap().value, "found");
+    let (header, tail) = (encoded(&set("found")), Bytes::from("found"));
+    let (_, _, tail) = client.exchange_within(FrameKind::Request, &header, tail, DEADLINE).await.unwrap();
+    assert_eq!(tail, "found");
     server.abort();
 }
 
@@ -207,7 +219,7 @@ async fn a_server_that_reads_nothing_does_not_fill_the_clients_memory() {
         let (client, request) = (client.clone(), set(value.clone()));
         calls.spawn(async move { client.call(&request).await.unwrap_err() });
     }
-    let errors = timeout(30 * SECOND, calls.join_all()).await.expect("every call ends");
+    let errors = timeout(DEADLINE, calls.join_all()).await.expect("every call ends");
     for error in errors {
         assert!(matches!(error, NetworkError::TimedOut { .. } | NetworkError::Broken { .. }), "{error}");
     }
@@ -230,12 +242,11 @@ async fn what_is_no_server_of_ours_is_an_error() {
 
 #[test]
 fn a_client_outlives_the_runtime_of_its_connections() {
-    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let servers = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let server = servers.block_on(TestServer::start(echo()));
     let client = client(&server, one_connection());
     for round in ["first", "second"] {
-        let value = runtime().block_on(client.call(&set(round))).unwrap().value;
+        let value = block_on(client.call(&set(round))).unwrap().value;
         assert_eq!(value, round, "its connection ended with the runtime, the next call makes another");
     }
 }

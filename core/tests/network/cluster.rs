@@ -6,10 +6,10 @@ use star_core::{
     Key,
     cluster::{ClusterError, ClusterManager, Running, ServerInfo, Topology, TopologyError},
     message::{Request, RequestBody, ResponseBody},
-    network::{ClientOptions, NetworkError},
+    network::NetworkError,
 };
 
-use crate::support::{TestServer, echo};
+use crate::support::{TestServer, echo, long_timeouts};
 
 /// A server that notes its end.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ async fn servers(names: &[&str]) -> Vec<ServerInfo> {
 
 fn manager(topology: Topology) -> ClusterManager<Noted> {
     let leader = topology.servers().next().unwrap().name.clone();
-    ClusterManager::new(topology, &leader, &ClientOptions::default()).unwrap()
+    ClusterManager::new(topology, &leader, &long_timeouts()).unwrap()
 }
 
 async fn start(manager: &mut ClusterManager<Noted>, ends: &Rc<RefCell<Vec<String>>>) -> Result<(), ClusterError> {
@@ -107,6 +107,6 @@ async fn all_servers_are_stopped_even_if_one_does_not_end_well() {
 #[tokio::test]
 async fn the_leader_is_one_of_the_servers() {
     let topology = Topology::full_mesh(&servers(&["a", "b"]).await).unwrap();
-    let error = ClusterManager::<Noted>::new(topology, "c", &ClientOptions::default()).unwrap_err();
+    let error = ClusterManager::<Noted>::new(topology, "c", &long_timeouts()).unwrap_err();
     assert_eq!(error, TopologyError::UnknownLeader { leader: "c".to_owned(), servers: "a, b".to_owned() });
 }

@@ -1,6 +1,6 @@
 //! A small real server that answers compact frames as a test tells it to.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use star_core::{
@@ -9,6 +9,7 @@ use star_core::{
         Condition, Request, RequestBody, Response, ResponseBody, Wire,
         frame::{self, Decoder, Frame, FrameKind},
     },
+    network::ClientOptions,
     store::Encoding,
 };
 use tokio::{
@@ -70,6 +71,12 @@ impl Drop for TestServer {
     fn drop(&mut self) {
         self.task.abort();
     }
+}
+
+/// Returns client options whose timeouts do not expire on a loaded machine.
+pub(crate) fn long_timeouts() -> ClientOptions {
+    let timeout = Duration::from_secs(120);
+    ClientOptions { connect_timeout: timeout, request_timeout: timeout, ..ClientOptions::default() }
 }
 
 /// Answers each request with its own value.

@@ -39,14 +39,14 @@ impl<P: Hosted> Follow<P> {
                 ControlEvent::Cluster(cluster) => self.cluster(cluster),
                 ControlEvent::Lease { until } => self.tell(P::lease(until)),
                 ControlEvent::LeaseLost => {
-                    warn!("the lease is lost: no reads until there is another");
+                    warn!("the lease is lost; this server serves no reads until it has a new one");
                     self.tell(P::lease(Time::ZERO));
                 }
                 ControlEvent::Waiting(why) => info!(%why, "waiting"),
-                ControlEvent::Unreachable(why) => warn!(%why, "trouble with the control plane"),
+                ControlEvent::Unreachable(why) => warn!(%why, "the control plane is unavailable"),
                 ControlEvent::Awaited(Some(why)) => warn!(%why, "waiting"),
-                ControlEvent::Awaited(None) => info!("no star waits for servers that have ended any more"),
-                ControlEvent::Answers => info!("the control plane can be used again"),
+                ControlEvent::Awaited(None) => info!("no star is waiting for stopped servers any more"),
+                ControlEvent::Answers => info!("the control plane is available again"),
                 ControlEvent::Left { others_hold_all } => {
                     self.ending.others_hold_all.set(others_hold_all);
                     self.handle.stop();

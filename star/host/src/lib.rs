@@ -131,7 +131,7 @@ pub enum HostError {
     #[error(transparent)]
     Member(#[from] star_raft::StartError),
     /// The system gives no thread, no runtime, or no room for a directory.
-    #[error("the system gives no room for the server's threads or files: {0}")]
+    #[error("cannot create the server's threads or files: {0}")]
     System(#[from] std::io::Error),
 }
 
@@ -232,7 +232,7 @@ impl Drop for SuddenEnd {
         if !*stops.borrow() {
             report.send_if_modified(|why| {
                 let is_news = why.is_none();
-                why.get_or_insert_with(|| "its thread ended".to_owned());
+                why.get_or_insert_with(|| "its thread exited unexpectedly".to_owned());
                 is_news
             });
         }
@@ -265,9 +265,10 @@ pub fn spawn_server<P: Protocol<Message: Send, Control: Send> + 'static>(
         };
         // In a task of its own it is looked at only when it has something to do, and not whenever any task has.
         let ended = LocalSet::new().block_on(&runtime, async { spawn_local(work.instrument(span)).await });
-        ended.expect("a server whose thread panics ends");
+        ended.expect("the server's main task panicked");
     })?;
-    let handle = is_started.recv().map_err(|_| std::io::Error::other("the server's thread ended at once"))??;
+    let handle =
+        is_started.recv().map_err(|_| std::io::Error::other("the server's thread exited during startup"))??;
     Ok((handle, thread))
 }
 
@@ -344,7 +345,7 @@ impl Run {
             remove_store(&store_path, file);
         } else {
             let path = store_path.display();
-            info!(%path, "kept: this server may have the last copy of some objects, so its store stays, and a start goes on with it");
+            info!(%path, "keeping the store file for the next start: this server may have the last copy of some objects");
         }
         if let Some(journal) = journal_directory.filter(|_| company.retires && ending.others_hold_all.get()) {
             remove_journal(&journal);
@@ -401,7 +402,8 @@ impl Run {
                 if let Some(directory) = journal.filter(|_| error.gives_journal_up())
                     && let Err(error) = star_objstore::journal::give_up(&directory, &error.to_string())
                 {
-                    error!(%error, directory = %directory.display(), "the journal cannot be given up: move it away");
+                    let directory = directory.display();
+                    error!(%error, %directory, "cannot mark the journal as abandoned; move it away before the next start");
                 }
                 report_failure.send_replace(Some(error.to_string()));
             }
@@ -443,24 +445,24 @@ fn remove_store(path: &Path, ours: Option<FileId>) {
         return;
     }
     if let Err(error) = std::fs::remove_file(path) {
-        warn!(path = %path.display(), %error, "the store's file was not removed");
+        warn!(path = %path.display(), %error, "cannot remove the store file");
     }
 }
 
 /// Removes the journal of a server that does not come back.
 fn remove_journal(directory: &Path) {
     if let Err(error) = std::fs::remove_dir_all(directory) {
-        warn!(directory = %directory.display(), %error, "the journal was not removed");
+        warn!(directory = %directory.display(), %error, "cannot remove the journal");
     }
 }
 
 /// Says once that a link has become slow, and once that it is used again.
 fn tell_of_slow_links(known: &mut Vec<ServerId>, now: Vec<ServerId>) {
     for server in now.iter().filter(|server| !known.contains(server)) {
-        info!(%server, "values come late over the link from this server: they go around it for a while");
+        info!(%server, "the link from this server is slow; routing values around it for a while");
     }
     for server in known.iter().filter(|server| !now.contains(server)) {
-        info!(%server, "values come over the link from this server again");
+        info!(%server, "the link from this server is in use again");
     }
     *known = now;
 }

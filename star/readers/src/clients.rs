@@ -1,48 +1,48 @@
-//! The clients of a reader thread.
+//! The client connections of one reader thread: their buffers, and when they return to the server's thread.
 
 use std::net::TcpStream;
 
 use bytes::{Buf, BytesMut};
-use star_core::server::{Moving, Pass};
+use star_core::server::{OffloadState, OffloadedConnection};
 
 use crate::{
-    Back,
-    answer::{AHEAD, Answers, Progress},
+    ReturnConnection,
+    responder::{BATCH_READS, Responder, Served},
     sockets::{Event, KEPT_BYTES_MAX, Sockets},
 };
 
-/// All clients of a thread, each at its socket's place.
+/// All clients of a thread, indexed by socket slot.
 pub(crate) struct Clients {
-    answers: Answers,
-    back: Back,
-    places: Vec<Option<Client>>,
+    responder: Responder,
+    return_connection: ReturnConnection,
+    slots: Vec<Option<Client>>,
     free: Vec<usize>,
-    /// Those with new input, or that leave.
+    /// The slots of clients that have new input or must return to the server's thread.
     due: Vec<usize>,
 }
 
 struct Client {
-    /// What has come in and is not handled. After [`Clients::serve`] that is the beginning of a frame, unless the client leaves.
+    /// Bytes received but not processed. After [`Clients::serve`] this is a partial frame, unless the client is returning.
     input: BytesMut,
-    /// Answers that were not handed to the system yet.
+    /// Responses not yet handed to the kernel.
     output: Vec<u8>,
-    pass: Pass,
-    /// Whether the server's thread is to go on with it.
-    leaves: bool,
+    pass: OffloadState,
+    /// Whether the connection must return to the server's thread.
+    is_returning: bool,
     /// Whether it is in [`Clients::due`].
     is_due: bool,
-    /// Whether the beginning of a frame was there at the last look, and nothing has come since.
-    is_stuck: bool,
+    /// Whether a partial frame was buffered at the last check, and nothing has arrived since.
+    is_stalled: bool,
 }
 
 impl Client {
-    /// Answers its whole requests, up to the first one that needs the server's thread.
-    fn answer(&mut self, answers: &mut Answers) {
-        self.leaves |= self.pass.is_recalled();
-        if self.leaves {
+    /// Serves the complete requests, up to the first one that needs the server's thread.
+    fn answer(&mut self, responder: &mut Responder) {
+        self.is_returning |= self.pass.is_recalled();
+        if self.is_returning {
             return;
         }
-        let Progress { used, answered, wants_more } = answers.answer(&self.input, &mut self.output);
+        let Served { used, answered, needs_server } = responder.answer(&self.input, &mut self.output);
         if used > KEPT_BYTES_MAX {
             self.input = BytesMut::from(&self.input[used..]);
         } else if used == self.input.len() {
@@ -50,82 +50,82 @@ impl Client {
         } else {
             self.input.advance(used);
         }
-        self.pass.note_reads(answered);
-        self.leaves = wants_more;
+        self.pass.count_reads(answered);
+        self.is_returning = needs_server;
     }
 }
 
 impl Clients {
-    pub(crate) fn new(answers: Answers, back: Back) -> Self {
-        Self { answers, back, places: Vec::new(), free: Vec::new(), due: Vec::new() }
+    pub(crate) fn new(responder: Responder, return_connection: ReturnConnection) -> Self {
+        Self { responder, return_connection, slots: Vec::new(), free: Vec::new(), due: Vec::new() }
     }
 
-    /// A client comes from the server's thread.
-    pub(crate) fn adopt(&mut self, sockets: &mut impl Sockets, connection: Moving) {
-        let place = self.free.pop().unwrap_or_else(|| {
-            self.places.push(None);
-            self.places.len() - 1
+    /// Takes over a connection from the server's thread.
+    pub(crate) fn adopt(&mut self, sockets: &mut impl Sockets, connection: OffloadedConnection) {
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() - 1
         });
-        let Moving { stream, input, output, pass } = connection;
-        if let Err(stream) = sockets.add(place, stream) {
-            self.free.push(place);
-            return (self.back)(Moving { stream, input, output, pass });
+        let OffloadedConnection { stream, input, output, pass } = connection;
+        if let Err(stream) = sockets.add(slot, stream) {
+            self.free.push(slot);
+            return (self.return_connection)(OffloadedConnection { stream, input, output, pass });
         }
-        let (leaves, is_due, is_stuck) = (false, false, false);
-        self.places[place] = Some(Client { input: BytesMut::new(), output, pass, leaves, is_due, is_stuck });
-        self.came(place, &input);
+        let (is_returning, is_due, is_stalled) = (false, false, false);
+        self.slots[slot] = Some(Client { input: BytesMut::new(), output, pass, is_returning, is_due, is_stalled });
+        self.on_received(slot, &input);
     }
 
     pub(crate) fn on(&mut self, event: Event<'_>) {
         match event {
-            Event::Came(place, bytes) => self.came(place, bytes),
-            Event::Unsent(place, bytes) => {
-                if let Some(client) = &mut self.places[place] {
+            Event::Came(slot, bytes) => self.on_received(slot, bytes),
+            Event::Unsent(slot, bytes) => {
+                if let Some(client) = &mut self.slots[slot] {
                     client.output.splice(..0, bytes.iter().copied());
-                    client.leaves = true;
-                    self.note_due(place);
+                    client.is_returning = true;
+                    self.mark_due(slot);
                 }
             }
-            Event::Over(place, stream, has_gone) => self.over(place, stream, has_gone),
+            Event::Over(slot, stream, is_closed) => self.on_released(slot, stream, is_closed),
         }
     }
 
-    fn came(&mut self, place: usize, bytes: &[u8]) {
-        let Some(client) = &mut self.places[place] else { return };
-        client.is_stuck = false;
+    fn on_received(&mut self, slot: usize, bytes: &[u8]) {
+        let Some(client) = &mut self.slots[slot] else { return };
+        client.is_stalled = false;
         client.input.extend_from_slice(bytes);
-        if !client.leaves {
-            self.note_due(place);
+        if !client.is_returning {
+            self.mark_due(slot);
         }
     }
 
-    fn note_due(&mut self, place: usize) {
-        if let Some(client) = &mut self.places[place]
+    fn mark_due(&mut self, slot: usize) {
+        if let Some(client) = &mut self.slots[slot]
             && !std::mem::replace(&mut client.is_due, true)
         {
-            self.due.push(place);
+            self.due.push(slot);
         }
     }
 
-    /// Answers what has come in, sends the answers, and has those leave who are to.
+    /// Serves the received reads, sends the responses, and releases the sockets of returning clients.
     pub(crate) fn serve(&mut self, sockets: &mut impl Sockets) {
-        for group in self.due.chunks(AHEAD) {
+        for group in self.due.chunks(BATCH_READS) {
             if group.len() > 1 {
-                self.answers.expect(group.iter().filter_map(|place| Some(&*self.places[*place].as_ref()?.input)));
+                self.responder.prefetch(group.iter().filter_map(|slot| Some(&*self.slots[*slot].as_ref()?.input)));
             }
-            for place in group {
-                if let Some(client) = &mut self.places[*place] {
-                    client.answer(&mut self.answers);
+            for slot in group {
+                if let Some(client) = &mut self.slots[*slot] {
+                    client.answer(&mut self.responder);
                 }
             }
         }
-        for place in self.due.drain(..) {
-            let Some(client) = &mut self.places[place] else { continue };
+        for slot in self.due.drain(..) {
+            let Some(client) = &mut self.slots[slot] else { continue };
             client.is_due = false;
-            if client.leaves {
-                sockets.leave(place);
+            if client.is_returning {
+                sockets.leave(slot);
             } else if !client.output.is_empty() {
-                sockets.send(place, &mut client.output);
+                sockets.send(slot, &mut client.output);
                 if client.output.capacity() > KEPT_BYTES_MAX {
                     client.output = Vec::new();
                 }
@@ -133,25 +133,25 @@ impl Clients {
         }
     }
 
-    fn over(&mut self, place: usize, stream: TcpStream, has_gone: bool) {
-        let Some(mut client) = self.places[place].take() else { return };
-        client.answer(&mut self.answers);
+    fn on_released(&mut self, slot: usize, stream: TcpStream, is_closed: bool) {
+        let Some(mut client) = self.slots[slot].take() else { return };
+        client.answer(&mut self.responder);
         let Client { input, output, pass, .. } = client;
-        self.free.push(place);
-        // Who only says that no more requests come still waits for answers.
-        if !has_gone || !output.is_empty() || !input.is_empty() {
-            (self.back)(Moving { stream, input, output, pass });
+        self.free.push(slot);
+        // A client that has only closed its sending side still waits for responses.
+        if !is_closed || !output.is_empty() || !input.is_empty() {
+            (self.return_connection)(OffloadedConnection { stream, input, output, pass });
         }
     }
 
-    /// Has those leave whose next request does not become whole: the server's thread knows how long that may take.
-    pub(crate) fn look(&mut self) {
-        for place in 0..self.places.len() {
-            let Some(client) = &mut self.places[place] else { continue };
-            let is_partial = !client.input.is_empty() && !client.leaves;
-            if is_partial && std::mem::replace(&mut client.is_stuck, true) {
-                client.leaves = true;
-                self.note_due(place);
+    /// Returns clients with a stalled partial frame to the server's thread, which enforces the timeout.
+    pub(crate) fn return_stalled(&mut self) {
+        for slot in 0..self.slots.len() {
+            let Some(client) = &mut self.slots[slot] else { continue };
+            let is_partial = !client.input.is_empty() && !client.is_returning;
+            if is_partial && std::mem::replace(&mut client.is_stalled, true) {
+                client.is_returning = true;
+                self.mark_due(slot);
             }
         }
     }

@@ -1,16 +1,15 @@
-//! Reader threads: they have the connections of clients that only read, and answer from the server's mapped store, which takes no
-//! lock. So reads use more than one core, and do not wait for writes.
+//! Reader threads: they own the connections of read-only clients, and serve them from the server's mapped store without locks. So reads
+//! use more than one core, and do not wait for writes.
 //!
-//! A thread answers what it finds at once. A client that wants anything else goes back to the server's own thread, with its
-//! connection: writes, keys that are being written, large objects, and clients that do not take their answers. So all limits and
-//! all waiting are there, in one place.
+//! A reader thread serves only what it can answer at once. For anything else it returns the connection to the server's thread: writes,
+//! dirty keys, large objects, and clients that do not read their responses. So all limits and all waiting are in one place.
 
-mod answer;
 mod clients;
 mod epoll;
-mod slice;
+mod responder;
 pub mod sockets;
 mod thread;
+mod time_slice;
 pub mod uring;
 
 use std::{
@@ -26,92 +25,108 @@ use rustix::{
     fd::OwnedFd,
 };
 use star_core::{
-    server::Moving,
+    server::OffloadedConnection,
     store::{ReaderIo, ReadersUsage},
 };
 use star_objstore::{Reader, Reads};
 use tracing::warn;
 
-use self::{answer::Answers, clients::Clients};
+use self::{clients::Clients, responder::Responder};
 
-/// The most threads that are started where nobody says how many.
+/// The maximum number of threads if the configuration gives no number.
 const THREADS_MAX: usize = 8;
 
-/// How a server's readers are set up.
+/// The settings of a server's reader threads.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How many threads; 0 for one for every two processors.
+    /// The number of threads; 0 means one per two CPUs.
     pub threads: usize,
-    /// How they wait for their sockets.
+    /// The kernel interface for socket I/O.
     pub io: ReaderIo,
-    /// The longest key that the server takes.
+    /// The longest key that the server accepts.
     pub key_bytes_max: usize,
-    /// The most connections that the server has.
+    /// The server's connection limit.
     pub connections_max: usize,
 }
 
-/// How many threads there are where so many are asked for; 0 for one for every two processors.
-pub fn count(threads: usize) -> usize {
+/// Returns the number of threads for the setting `threads`, where 0 means one per two CPUs.
+pub fn thread_count(threads: usize) -> usize {
     match threads {
         0 => (available_parallelism().map_or(1, NonZero::get) / 2).clamp(1, THREADS_MAX),
         count => count,
     }
 }
 
-/// Takes back a connection on which a client wants more than to read.
-pub type Back = Arc<dyn Fn(Moving) + Send + Sync>;
+/// A callback that returns a connection to the server's thread.
+pub type ReturnConnection = Arc<dyn Fn(OffloadedConnection) + Send + Sync>;
 
-/// The running threads. When this is dropped, they end, and so do the connections that they have.
+/// The running reader threads. Dropping this stops them and closes their connections.
 pub struct Readers {
     threads: Vec<Thread>,
-    /// Whose turn it is to get a connection.
-    turn: Cell<usize>,
-    back: Back,
+    /// The round-robin counter that picks the thread for the next connection.
+    next: Cell<usize>,
+    return_connection: ReturnConnection,
 }
 
 struct Thread {
-    connections: Option<mpsc::Sender<Moving>>,
-    bell: Arc<OwnedFd>,
+    connections: Option<mpsc::Sender<OffloadedConnection>>,
+    wakeup: Arc<OwnedFd>,
     running: Option<JoinHandle<()>>,
 }
 
 impl Readers {
-    /// Starts the threads of a server. `reads` counts what they answer.
-    pub fn start(options: &Options, reader: Reader, reads: &Arc<Reads>, back: Back) -> io::Result<Self> {
+    /// Starts the reader threads of a server. `reads` counts the reads that they serve.
+    pub fn start(
+        options: &Options,
+        reader: Reader,
+        reads: &Arc<Reads>,
+        return_connection: ReturnConnection,
+    ) -> io::Result<Self> {
         let (reader, mut threads) = (Arc::new(reader), Vec::new());
-        let count = count(options.threads);
+        let count = thread_count(options.threads);
         for number in 0..count {
-            let bell = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
+            let wakeup = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
             let (connections, arrivals) = mpsc::channel();
-            let answers = Answers::new(Arc::clone(&reader), Arc::clone(reads), options.key_bytes_max);
-            let clients = Clients::new(answers, Arc::clone(&back));
-            let (begun, begins) = mpsc::sync_channel(1);
-            let (options, its_bell) = (options.clone(), Arc::clone(&bell));
-            let work = move || thread::begin(&options, its_bell, clients, &arrivals, &begun);
+            let responder = Responder::new(Arc::clone(&reader), Arc::clone(reads), options.key_bytes_max);
+            let clients = Clients::new(responder, Arc::clone(&return_connection));
+            let (started, is_started) = mpsc::sync_channel(1);
+            let (options, thread_wakeup) = (options.clone(), Arc::clone(&wakeup));
+            let work = move || thread::start(&options, thread_wakeup, clients, &arrivals, &started);
             let running = Some(std::thread::Builder::new().name(format!("reader-{number}")).spawn(work)?);
-            threads.push(Thread { connections: Some(connections), bell, running });
-            let io = begins.recv().map_err(|_| io::Error::other("a reader thread ended at once"))??;
+            threads.push(Thread { connections: Some(connections), wakeup, running });
+            let io = is_started.recv().map_err(|_| io::Error::other("a reader thread exited during startup"))??;
             reads.begin(ReadersUsage { threads: count, io, ..ReadersUsage::default() });
         }
-        Ok(Self { threads, turn: Cell::new(0), back })
+        Ok(Self { threads, next: Cell::new(0), return_connection })
     }
 
-    /// Has one of the threads serve a client.
-    pub fn take(&self, connection: Moving) {
-        let turn = self.turn.replace(self.turn.get().wrapping_add(1));
-        let thread = &self.threads[turn % self.threads.len()];
+    /// Hands a connection to one of the threads.
+    pub fn adopt(&self, connection: OffloadedConnection) {
+        let next = self.next.replace(self.next.get().wrapping_add(1));
+        let thread = &self.threads[next % self.threads.len()];
         let sent = thread.connections.as_ref().map(|connections| connections.send(connection));
         match sent {
-            Some(Err(refused)) => (self.back)(refused.0),
-            _ => thread.ring(),
+            Some(Err(refused)) => (self.return_connection)(refused.0),
+            _ => thread.wake(),
         }
     }
 }
 
+// Released names.
+#[doc(hidden)]
+pub use self::{ReturnConnection as Back, thread_count as count};
+
+#[doc(hidden)]
+impl Readers {
+    pub fn take(&self, connection: OffloadedConnection) {
+        self.adopt(connection);
+    }
+}
+
 impl Thread {
-    fn ring(&self) {
-        // It can only fail where the bell has not been heard 2^64 times.
-        let _ = rustix::io::write(&self.bell, &1_u64.to_ne_bytes());
+    fn wake(&self) {
+        // This fails only if the eventfd's counter would overflow.
+        let _ = rustix::io::write(&self.wakeup, &1_u64.to_ne_bytes());
     }
 }
 
@@ -119,11 +134,11 @@ impl Drop for Readers {
     fn drop(&mut self) {
         for thread in &mut self.threads {
             thread.connections = None;
-            thread.ring();
+            thread.wake();
         }
         for running in self.threads.iter_mut().filter_map(|thread| thread.running.take()) {
             if running.join().is_err() {
-                warn!("a reader thread had panicked");
+                warn!("a reader thread panicked");
             }
         }
     }

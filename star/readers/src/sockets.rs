@@ -1,33 +1,33 @@
-//! What a reader thread needs of the system: many sockets that are read from and written to. `uring.rs` and `epoll.rs` have it.
+//! The interface through which a reader thread does I/O on many sockets. `uring.rs` and `epoll.rs` implement it.
 
 use std::{io, net::TcpStream, time::Duration};
 
-/// A buffer that has grown beyond this is given back once it was sent.
+/// A buffer that has grown beyond this size is freed after use.
 pub(crate) const KEPT_BYTES_MAX: usize = 64 << 10;
 
-/// Sockets, each at a place of its own.
+/// A set of sockets, each in a numbered slot.
 pub trait Sockets {
-    /// From now on what comes in on a socket is told of. Gives it back where there is no room for it.
-    fn add(&mut self, place: usize, stream: TcpStream) -> Result<(), TcpStream>;
+    /// Registers a socket and starts receiving from it. Returns the socket if it cannot be registered.
+    fn add(&mut self, slot: usize, stream: TcpStream) -> Result<(), TcpStream>;
 
-    /// Sends `bytes`, all or as much as the socket takes now, and leaves `bytes` empty. At most once for a socket between two
-    /// calls of [`Self::wait`].
-    fn send(&mut self, place: usize, bytes: &mut Vec<u8>);
+    /// Sends as much of `bytes` as the socket accepts without blocking, and leaves `bytes` empty. Call this at most once per socket
+    /// between two calls of [`Self::wait`].
+    fn send(&mut self, slot: usize, bytes: &mut Vec<u8>);
 
-    /// No more is to be read: soon [`Event::Over`] gives the socket back.
-    fn leave(&mut self, place: usize);
+    /// Stops receiving from a socket. A later [`Event::Over`] returns it.
+    fn leave(&mut self, slot: usize);
 
-    /// Waits until there is news, or until the time is over.
-    fn wait(&mut self, limit: Duration, tell: &mut dyn FnMut(Event<'_>)) -> io::Result<()>;
+    /// Waits up to `limit` for events, and passes each to `on_event`.
+    fn wait(&mut self, limit: Duration, on_event: &mut dyn FnMut(Event<'_>)) -> io::Result<()>;
 }
 
-/// News of a socket.
+/// An event on the socket in a slot.
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// These bytes have come in.
+    /// These bytes were received.
     Came(usize, &'a [u8]),
-    /// The socket did not take these bytes, the last ones of what was to be sent. Comes before anything else of the socket.
+    /// The socket did not accept these bytes, the tail of the last send. Precedes any other event of the socket.
     Unsent(usize, &'a [u8]),
-    /// Nothing more comes, because the client has gone (true) or because of [`Sockets::leave`]. The place is free.
+    /// Receiving has ended, because the client closed the connection (true) or after [`Sockets::leave`] (false). The slot is free.
     Over(usize, TcpStream, bool),
 }

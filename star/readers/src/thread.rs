@@ -1,4 +1,4 @@
-//! The loop of a reader thread.
+//! The event loop of a reader thread.
 
 use std::{
     io,
@@ -7,48 +7,48 @@ use std::{
 };
 
 use rustix::fd::OwnedFd;
-use star_core::{Clock, server::Moving, store::ReaderIo};
+use star_core::{Clock, server::OffloadedConnection, store::ReaderIo};
 use tracing::{error, info};
 
-use crate::{Options, clients::Clients, epoll::Epoll, slice, sockets::Sockets, uring::Uring};
+use crate::{Options, clients::Clients, epoll::Epoll, sockets::Sockets, time_slice, uring::Uring};
 
-/// How often it is looked for requests that do not become whole.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The interval between checks for stalled partial frames.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Chooses how to wait for sockets, says so, and works until no more connections can come.
-pub(crate) fn begin(
+/// Sets up `io_uring` or `epoll`, reports the result on `started`, and serves clients until `arrivals` is closed.
+pub(crate) fn start(
     options: &Options,
-    bell: Arc<OwnedFd>,
+    wakeup: Arc<OwnedFd>,
     clients: Clients,
-    arrivals: &mpsc::Receiver<Moving>,
-    begun: &mpsc::SyncSender<io::Result<ReaderIo>>,
+    arrivals: &mpsc::Receiver<OffloadedConnection>,
+    started: &mpsc::SyncSender<io::Result<ReaderIo>>,
 ) {
-    slice::shorten();
-    let tell = |begins| drop(begun.send(begins));
+    time_slice::shorten();
+    let report = |result| drop(started.send(result));
     if options.io != ReaderIo::Epoll {
-        match Uring::new(options.connections_max, Arc::clone(&bell)) {
+        match Uring::new(options.connections_max, Arc::clone(&wakeup)) {
             Ok(sockets) => {
-                tell(Ok(ReaderIo::IoUring));
+                report(Ok(ReaderIo::IoUring));
                 return run(sockets, clients, arrivals);
             }
-            Err(error) if options.io == ReaderIo::IoUring => return tell(Err(error)),
-            Err(error) => info!(%error, "the system does not allow io_uring here: reads go through epoll"),
+            Err(error) if options.io == ReaderIo::IoUring => return report(Err(error)),
+            Err(error) => info!(%error, "io_uring is unavailable; reader threads use epoll"),
         }
     }
-    match Epoll::new(bell) {
+    match Epoll::new(wakeup) {
         Ok(sockets) => {
-            tell(Ok(ReaderIo::Epoll));
+            report(Ok(ReaderIo::Epoll));
             run(sockets, clients, arrivals);
         }
-        Err(error) => tell(Err(error)),
+        Err(error) => report(Err(error)),
     }
 }
 
-fn run(mut sockets: impl Sockets, mut clients: Clients, arrivals: &mpsc::Receiver<Moving>) {
-    let mut looked = Clock.now();
+fn run(mut sockets: impl Sockets, mut clients: Clients, arrivals: &mpsc::Receiver<OffloadedConnection>) {
+    let mut checked = Clock.now();
     loop {
-        if let Err(error) = sockets.wait(LOOK_EVERY, &mut |event| clients.on(event)) {
-            return error!(%error, "a reader thread ends, with its connections: the system does not tell it of its sockets");
+        if let Err(error) = sockets.wait(STALL_CHECK_INTERVAL, &mut |event| clients.on(event)) {
+            return error!(%error, "cannot wait for socket events; this reader thread exits and closes its connections");
         }
         loop {
             match arrivals.try_recv() {
@@ -58,9 +58,9 @@ fn run(mut sockets: impl Sockets, mut clients: Clients, arrivals: &mpsc::Receive
             }
         }
         let now = Clock.now();
-        if now.since(looked) >= LOOK_EVERY {
-            looked = now;
-            clients.look();
+        if now.since(checked) >= STALL_CHECK_INTERVAL {
+            checked = now;
+            clients.return_stalled();
         }
         clients.serve(&mut sockets);
     }

@@ -1,8 +1,7 @@
-//! Sockets by `io_uring`: what is to be sent and what has come in goes through memory that is shared with the system, and one call
-//! serves many sockets.
+//! [`Sockets`] on `io_uring`: one system call sends and receives for many sockets.
 //!
-//! A socket is read from until somebody says otherwise: the system puts what comes into the next free buffer. Whatever is sent is sent,
-//! or not, before the call that hands it over returns. The system tells only of what was not.
+//! Each socket has a multishot receive, which fills buffers from a ring of provided buffers until it is cancelled. Sends do not block, so
+//! each has ended when the call that submits it returns. Only failed or short sends produce a completion.
 
 use std::{fmt, io, net::TcpStream, os::fd::AsRawFd, rc::Rc, sync::Arc, time::Duration};
 
@@ -18,81 +17,84 @@ use tracing::error;
 
 use crate::sockets::{Event, KEPT_BYTES_MAX, Sockets};
 
-/// Buffers for what comes in, a power of two. With few of them, they stay in the processor's cache.
+/// The number of receive buffers, a power of two. It is small so that they stay in the CPU cache.
 const BUFFERS: u16 = 256;
 const BUFFER_BYTES: usize = 4 << 10;
-/// From one buffer to the next: at multiples of 4 KiB they would push each other out of the cache.
+/// The distance between buffers. At multiples of 4 KiB they would evict each other from the cache.
 const STRIDE: usize = BUFFER_BYTES + 64;
-/// The name of these buffers.
+/// The id of the buffer group.
 const GROUP: u16 = 0;
 
-/// More connections than this stay with the server's thread.
+/// Connections beyond this number stay with the server's thread.
 const CONNECTIONS_MAX: usize = 1 << 16;
-const REQUESTS: u32 = 1024;
-const COMPLETIONS: u32 = 4096;
+const SUBMISSION_ENTRIES: u32 = 1024;
+const COMPLETION_ENTRIES: u32 = 4096;
 
-/// What a completion is about, beside the place: nothing for what has come in.
+/// Tags in a request's `user_data`, above the slot number. A receive has no tag.
 const SEND: u64 = 1 << 32;
 const CANCEL: u64 = 1 << 33;
-const BELL: u64 = 1 << 34;
+const WAKEUP: u64 = 1 << 34;
 
 /// Sockets that one thread serves through a ring.
 pub struct Uring {
     ring: IoUring,
     buffers: Buffers,
-    places: Vec<Place>,
+    slots: Vec<Slot>,
     connections_max: usize,
-    bell: Arc<OwnedFd>,
-    done: Vec<(u64, i32, u32)>,
-    /// Places whose receiving begins again once the buffers are given back. Earlier, the same ones would find none each time.
-    again: Vec<usize>,
-    /// Places from which much was sent: there may be thousands, so that memory is given back.
+    wakeup: Arc<OwnedFd>,
+    completions: Vec<(u64, i32, u32)>,
+    /// Slots whose receive is restarted after the buffers are recycled. Restarting earlier would starve the same slots each time.
+    to_restart: Vec<usize>,
+    /// Slots with a large send buffer, which is freed after the send because there may be thousands of connections.
     large: Vec<usize>,
-    /// Requests that wait for something to happen: the bell's, and one for each socket.
-    waiting: usize,
-    /// Nothing more is to be waited for.
-    is_over: bool,
+    /// Pending long-lived requests: the poll of the eventfd, and one receive per socket.
+    pending: usize,
+    /// Set on drop: no request is restarted.
+    is_closing: bool,
 }
 
 #[derive(Default)]
-struct Place {
+struct Slot {
     stream: Option<TcpStream>,
-    /// What the system was last given to send. It has read that when [`Uring::submit_all`] returns.
+    /// The bytes of the last send. The kernel has read them when [`Uring::submit_all`] returns.
     sending: Vec<u8>,
-    leaves: bool,
+    is_leaving: bool,
 }
 
 impl Uring {
-    /// A ring for the current thread. A write to the event file `bell` ends a wait. Fails where the system forbids `io_uring`.
-    pub fn new(connections_max: usize, bell: Arc<OwnedFd>) -> io::Result<Self> {
+    /// Creates a ring for the current thread. A write to the eventfd `wakeup` ends a wait. Fails if the kernel forbids `io_uring`.
+    pub fn new(connections_max: usize, wakeup: Arc<OwnedFd>) -> io::Result<Self> {
         let connections_max = connections_max.min(CONNECTIONS_MAX);
-        let ring =
-            IoUring::builder().setup_cqsize(COMPLETIONS).setup_single_issuer().setup_defer_taskrun().build(REQUESTS)?;
+        let ring = IoUring::builder()
+            .setup_cqsize(COMPLETION_ENTRIES)
+            .setup_single_issuer()
+            .setup_defer_taskrun()
+            .build(SUBMISSION_ENTRIES)?;
         ring.submitter().register_files_sparse(connections_max as u32)?;
         let buffers = Buffers::new(&ring)?;
         let mut new = Self {
             ring,
             buffers,
-            places: Vec::new(),
+            slots: Vec::new(),
             connections_max,
-            bell,
-            done: Vec::new(),
-            again: Vec::new(),
+            wakeup,
+            completions: Vec::new(),
+            to_restart: Vec::new(),
             large: Vec::new(),
-            waiting: 0,
-            is_over: false,
+            pending: 0,
+            is_closing: false,
         };
-        new.hear_the_bell();
+        new.poll_wakeup();
         new.submit()?;
         Ok(new)
     }
 
-    #[allow(unsafe_code, reason = "the system reads and writes memory that the requests name")]
+    #[allow(unsafe_code, reason = "the kernel reads and writes memory that the requests point to")]
     fn push(&mut self, request: &squeue::Entry) {
-        // SAFETY: requests to receive name the buffers, which stay until all requests have ended (see `drop`). Requests to send
-        // name `Place::sending`, which is not touched before they have ended, in the next call of `submit_all`.
+        // SAFETY: receives point to the provided buffers, which live until all requests have ended (see `drop`). Sends point to
+        // `Slot::sending`, which is not touched before they have ended, in the next call of `submit_all`.
         while unsafe { self.ring.submission().push(request).is_err() } {
-            // There is room once the system has taken what waits. If that fails, so does the next wait, and the thread ends.
+            // Submitting frees queue entries. If it fails, so does the next wait, and the thread ends.
             if self.submit().is_err() {
                 return;
             }
@@ -101,7 +103,7 @@ impl Uring {
 
     fn submit(&self) -> io::Result<()> {
         match self.ring.submit() {
-            Err(error) if !is_passing(&error) => Err(error),
+            Err(error) if !is_transient(&error) => Err(error),
             _ => Ok(()),
         }
     }
@@ -110,17 +112,17 @@ impl Uring {
     ///
     /// A call that fails with `EAGAIN` or `EBUSY` leaves requests in the queue. They point into send buffers, which the caller frees
     /// or reuses next. So this returns only when the queue is empty.
-    fn submit_all(&mut self, limit: Duration, done: &mut Vec<(u64, i32, u32)>) -> io::Result<()> {
+    fn submit_all(&mut self, limit: Duration, completions: &mut Vec<(u64, i32, u32)>) -> io::Result<()> {
         let limit = Timespec::from(limit);
         let args = SubmitArgs::new().timespec(&limit);
         // Without the flag the kernel counts an idle reader thread as iowait.
         let flags = if self.ring.params().is_feature_no_iowait() { EnterFlags::NO_IOWAIT } else { EnterFlags::empty() };
         loop {
-            match self.ring.submitter().submit_with_args_and_flags(usize::from(done.is_empty()), &args, flags) {
-                Err(error) if !is_passing(&error) => return Err(error),
+            match self.ring.submitter().submit_with_args_and_flags(usize::from(completions.is_empty()), &args, flags) {
+                Err(error) if !is_transient(&error) => return Err(error),
                 _ => {}
             }
-            done.extend(self.ring.completion().map(|one| (one.user_data(), one.result(), one.flags())));
+            completions.extend(self.ring.completion().map(|one| (one.user_data(), one.result(), one.flags())));
             if self.ring.submission().is_empty() {
                 return Ok(());
             }
@@ -128,107 +130,107 @@ impl Uring {
         }
     }
 
-    fn hear_the_bell(&mut self) {
-        let poll = opcode::PollAdd::new(types::Fd(self.bell.as_raw_fd()), libc::POLLIN as u32);
-        self.push(&poll.build().user_data(BELL));
-        self.waiting += 1;
+    fn poll_wakeup(&mut self) {
+        let poll = opcode::PollAdd::new(types::Fd(self.wakeup.as_raw_fd()), libc::POLLIN as u32);
+        self.push(&poll.build().user_data(WAKEUP));
+        self.pending += 1;
     }
 
-    fn receive(&mut self, place: usize) {
-        self.push(&opcode::RecvMulti::new(Fixed(place as u32), GROUP).build().user_data(place as u64));
-        self.waiting += 1;
+    fn receive(&mut self, slot: usize) {
+        self.push(&opcode::RecvMulti::new(Fixed(slot as u32), GROUP).build().user_data(slot as u64));
+        self.pending += 1;
     }
 
-    /// Takes a socket out whose receiving has ended.
-    fn take(&mut self, place: usize) -> Option<TcpStream> {
-        // The system keeps a socket open as long as it is in this table.
-        let _ = self.ring.submitter().register_files_update(place as u32, &[-1]);
-        std::mem::take(&mut self.places[place]).stream
+    /// Unregisters a socket whose receive has ended, and returns it.
+    fn take(&mut self, slot: usize) -> Option<TcpStream> {
+        // The kernel keeps a socket open while it is a registered file.
+        let _ = self.ring.submitter().register_files_update(slot as u32, &[-1]);
+        std::mem::take(&mut self.slots[slot]).stream
     }
 
-    fn received(&mut self, place: usize, result: i32, flags: u32, tell: &mut dyn FnMut(Event<'_>)) {
+    fn received(&mut self, slot: usize, result: i32, flags: u32, on_event: &mut dyn FnMut(Event<'_>)) {
         if let Some(buffer) = cqueue::buffer_select(flags) {
-            tell(Event::Came(place, self.buffers.bytes(buffer, usize::try_from(result).unwrap_or(0))));
-            self.buffers.give(buffer);
+            on_event(Event::Came(slot, self.buffers.bytes(buffer, usize::try_from(result).unwrap_or(0))));
+            self.buffers.recycle(buffer);
         }
         if cqueue::more(flags) {
             return;
         }
-        self.waiting -= 1;
+        self.pending -= 1;
         let is_short_of_buffers = result == -Errno::NOBUFS.raw_os_error();
-        let was_asked_to = result == -Errno::CANCELED.raw_os_error();
-        let leaves = self.places[place].leaves;
-        if result > 0 || is_short_of_buffers || was_asked_to {
-            if !leaves && !self.is_over {
-                return self.again.push(place);
+        let was_cancelled = result == -Errno::CANCELED.raw_os_error();
+        let is_leaving = self.slots[slot].is_leaving;
+        if result > 0 || is_short_of_buffers || was_cancelled {
+            if !is_leaving && !self.is_closing {
+                return self.to_restart.push(slot);
             }
-            if let Some(stream) = self.take(place) {
-                tell(Event::Over(place, stream, false));
+            if let Some(stream) = self.take(slot) {
+                on_event(Event::Over(slot, stream, false));
             }
-        } else if let Some(stream) = self.take(place) {
-            tell(Event::Over(place, stream, true));
+        } else if let Some(stream) = self.take(slot) {
+            on_event(Event::Over(slot, stream, true));
         }
     }
 }
 
 impl Sockets for Uring {
-    fn add(&mut self, place: usize, stream: TcpStream) -> Result<(), TcpStream> {
-        let is_added = place < self.connections_max
-            && self.ring.submitter().register_files_update(place as u32, &[stream.as_raw_fd()]).is_ok();
+    fn add(&mut self, slot: usize, stream: TcpStream) -> Result<(), TcpStream> {
+        let is_added = slot < self.connections_max
+            && self.ring.submitter().register_files_update(slot as u32, &[stream.as_raw_fd()]).is_ok();
         if !is_added {
             return Err(stream);
         }
-        if place >= self.places.len() {
-            self.places.resize_with(place + 1, Place::default);
+        if slot >= self.slots.len() {
+            self.slots.resize_with(slot + 1, Slot::default);
         }
-        self.places[place].stream = Some(stream);
-        self.receive(place);
+        self.slots[slot].stream = Some(stream);
+        self.receive(slot);
         Ok(())
     }
 
-    fn send(&mut self, place: usize, bytes: &mut Vec<u8>) {
-        let sending = &mut self.places[place].sending;
+    fn send(&mut self, slot: usize, bytes: &mut Vec<u8>) {
+        let sending = &mut self.slots[slot].sending;
         std::mem::swap(sending, bytes);
         bytes.clear();
         if sending.capacity() > KEPT_BYTES_MAX {
-            self.large.push(place);
+            self.large.push(slot);
         }
-        // Without waiting: so it ends at once. All of it: else the system would not tell of the rest.
+        // MSG_DONTWAIT makes the send end at once. MSG_WAITALL makes a short send fail, so that it produces a completion.
         let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT | libc::MSG_WAITALL;
-        let send = opcode::Send::new(Fixed(place as u32), sending.as_ptr(), sending.len() as u32).flags(flags);
-        self.push(&send.build().user_data(SEND | place as u64).flags(Flags::SKIP_SUCCESS));
+        let send = opcode::Send::new(Fixed(slot as u32), sending.as_ptr(), sending.len() as u32).flags(flags);
+        self.push(&send.build().user_data(SEND | slot as u64).flags(Flags::SKIP_SUCCESS));
     }
 
-    fn leave(&mut self, place: usize) {
-        self.places[place].leaves = true;
-        self.push(&opcode::AsyncCancel::new(place as u64).build().user_data(CANCEL).flags(Flags::SKIP_SUCCESS));
+    fn leave(&mut self, slot: usize) {
+        self.slots[slot].is_leaving = true;
+        self.push(&opcode::AsyncCancel::new(slot as u64).build().user_data(CANCEL).flags(Flags::SKIP_SUCCESS));
     }
 
-    fn wait(&mut self, limit: Duration, tell: &mut dyn FnMut(Event<'_>)) -> io::Result<()> {
-        let mut done = std::mem::take(&mut self.done);
-        self.submit_all(limit, &mut done)?;
-        for (about, result, flags) in done.drain(..) {
-            let place = about as u32 as usize;
-            if about & SEND != 0 {
+    fn wait(&mut self, limit: Duration, on_event: &mut dyn FnMut(Event<'_>)) -> io::Result<()> {
+        let mut completions = std::mem::take(&mut self.completions);
+        self.submit_all(limit, &mut completions)?;
+        for (user_data, result, flags) in completions.drain(..) {
+            let slot = user_data as u32 as usize;
+            if user_data & SEND != 0 {
                 let sent = usize::try_from(result).unwrap_or(0);
-                tell(Event::Unsent(place, &self.places[place].sending[sent..]));
-            } else if about & BELL != 0 {
-                self.waiting -= 1;
-                if !self.is_over {
-                    let _ = rustix::io::read(&self.bell, &mut [0; 8]);
-                    self.hear_the_bell();
+                on_event(Event::Unsent(slot, &self.slots[slot].sending[sent..]));
+            } else if user_data & WAKEUP != 0 {
+                self.pending -= 1;
+                if !self.is_closing {
+                    let _ = rustix::io::read(&self.wakeup, &mut [0; 8]);
+                    self.poll_wakeup();
                 }
-            } else if about & CANCEL == 0 {
-                self.received(place, result, flags, tell);
+            } else if user_data & CANCEL == 0 {
+                self.received(slot, result, flags, on_event);
             }
         }
-        self.done = done;
-        for place in self.large.drain(..) {
-            self.places[place].sending = Vec::new();
+        self.completions = completions;
+        for slot in self.large.drain(..) {
+            self.slots[slot].sending = Vec::new();
         }
         self.buffers.publish();
-        for place in std::mem::take(&mut self.again) {
-            self.receive(place);
+        for slot in std::mem::take(&mut self.to_restart) {
+            self.receive(slot);
         }
         Ok(())
     }
@@ -236,48 +238,48 @@ impl Sockets for Uring {
 
 impl fmt::Debug for Uring {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Uring").field("waiting", &self.waiting).finish_non_exhaustive()
+        f.debug_struct("Uring").field("pending", &self.pending).finish_non_exhaustive()
     }
 }
 
 impl Drop for Uring {
     fn drop(&mut self) {
-        // The buffers may go only when nothing is received any more.
-        self.is_over = true;
-        while self.waiting > 0 {
+        // The buffers may be freed only after all receives have ended.
+        self.is_closing = true;
+        while self.pending > 0 {
             let _ = self.ring.submitter().register_sync_cancel(None, CancelBuilder::any());
             if let Err(error) = self.wait(Duration::from_millis(100), &mut |_| {}) {
-                error!(%error, "io_uring does not end what it receives");
+                error!(%error, "cannot cancel io_uring receives; leaking their buffers");
                 return self.buffers.leak();
             }
         }
     }
 }
 
-/// Whether a call has to be made again: the time is over, a signal has come, or completions are to be taken first.
-fn is_passing(error: &io::Error) -> bool {
-    let passing = [Errno::TIME, Errno::INTR, Errno::BUSY, Errno::AGAIN].map(Errno::raw_os_error);
-    error.raw_os_error().is_some_and(|code| passing.contains(&code))
+/// Whether a call can be repeated: it timed out, was interrupted by a signal, or completions must be reaped first.
+fn is_transient(error: &io::Error) -> bool {
+    let transient = [Errno::TIME, Errno::INTR, Errno::BUSY, Errno::AGAIN].map(Errno::raw_os_error);
+    error.raw_os_error().is_some_and(|code| transient.contains(&code))
 }
 
-/// Buffers that the system fills by itself, and that are given back to it.
+/// A ring of provided buffers, which the kernel fills with received bytes.
 struct Buffers {
-    /// First the free ones, as a ring of entries for the system, which begins with a page. Then the buffers.
+    /// The page-aligned ring of entries that lists the free buffers, followed by the buffers.
     memory: Rc<MmapMut>,
-    /// How many were given to the system, ever.
-    given: u16,
+    /// The ring's tail: the number of buffers provided so far, wrapping.
+    tail: u16,
 }
 
 impl Buffers {
     const ENTRIES_BYTES: usize = BUFFERS as usize * size_of::<types::BufRingEntry>();
 
-    #[allow(unsafe_code, reason = "the system fills the memory by itself")]
+    #[allow(unsafe_code, reason = "the kernel writes to the memory")]
     fn new(ring: &IoUring) -> io::Result<Self> {
         let memory = MmapMut::map_anon(Self::ENTRIES_BYTES + usize::from(BUFFERS) * STRIDE)?;
-        // SAFETY: the memory stays until nothing is received any more (see `Uring::drop`).
+        // SAFETY: the memory lives until all receives have ended (see `Uring::drop`).
         unsafe { ring.submitter().register_buf_ring_with_flags(memory.as_ptr() as u64, BUFFERS, GROUP, 0)? };
-        let mut new = Self { memory: Rc::new(memory), given: 0 };
-        (0..BUFFERS).for_each(|buffer| new.give(buffer));
+        let mut new = Self { memory: Rc::new(memory), tail: 0 };
+        (0..BUFFERS).for_each(|buffer| new.recycle(buffer));
         new.publish();
         Ok(new)
     }
@@ -286,28 +288,28 @@ impl Buffers {
         &self.memory[Self::ENTRIES_BYTES + usize::from(buffer) * STRIDE..][..count]
     }
 
-    /// The system may fill a buffer again, once that is published.
-    #[allow(unsafe_code, reason = "the entries are read by the system")]
-    fn give(&mut self, buffer: u16) {
-        #[allow(clippy::cast_ptr_alignment, reason = "the memory begins with a page")]
+    /// Provides a buffer to the kernel again. Takes effect at the next [`Self::publish`].
+    #[allow(unsafe_code, reason = "the kernel reads the entries")]
+    fn recycle(&mut self, buffer: u16) {
+        #[allow(clippy::cast_ptr_alignment, reason = "the memory is page-aligned")]
         let entries = self.memory.as_ptr().cast_mut().cast::<types::BufRingEntry>();
-        let place = usize::from(self.given % BUFFERS);
-        // SAFETY: the memory begins with so many entries, and any bytes are one. Nobody has a reference to them, and the system does
-        // not read this one before it is published.
-        let entry = unsafe { &mut *entries.add(place) };
+        let slot = usize::from(self.tail % BUFFERS);
+        // SAFETY: the memory begins with `BUFFERS` entries, and any bytes are a valid entry. No reference to them exists, and the kernel
+        // does not read this one before it is published.
+        let entry = unsafe { &mut *entries.add(slot) };
         entry.set_addr(self.bytes(buffer, 0).as_ptr() as u64);
         entry.set_len(BUFFER_BYTES as u32);
         entry.set_bid(buffer);
-        self.given = self.given.wrapping_add(1);
+        self.tail = self.tail.wrapping_add(1);
     }
 
-    #[allow(unsafe_code, reason = "the entries are read by the system")]
+    #[allow(unsafe_code, reason = "the kernel reads the entries")]
     fn publish(&self) {
-        // SAFETY: the pointer is that of the first entry, and all up to this one are filled in.
-        unsafe { types::BufRingEntry::publish_tail(self.memory.as_ptr().cast(), self.given) };
+        // SAFETY: the pointer is that of the first entry, and all entries up to the tail are filled in.
+        unsafe { types::BufRingEntry::publish_tail(self.memory.as_ptr().cast(), self.tail) };
     }
 
-    /// The memory is never given back.
+    /// Leaks the memory, because the kernel may still write to it.
     fn leak(&self) {
         std::mem::forget(Rc::clone(&self.memory));
     }

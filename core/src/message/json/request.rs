@@ -187,8 +187,9 @@ impl Fields<'_> {
             let in_entry = |failure: Failure| bad(format!("entry {index}: {}", failure.message));
             let key = key_field("key", part.key).map_err(in_entry)?;
             let (encoding, value) = value_field(part.value, part.value_b64).map_err(in_entry)?;
-            let value_bytes = u32::try_from(value.len())
-                .map_err(|_| Failure::new(ErrorCode::TooLarge, format!("entry {index}: a value of 4 GiB or more")))?;
+            let value_bytes = u32::try_from(value.len()).map_err(|_| {
+                Failure::new(ErrorCode::TooLarge, format!("entry {index}: the value must be smaller than 4 GiB"))
+            })?;
             values.extend_from_slice(&value);
             entries.push(SetEntry { key, encoding, value_bytes });
         }
@@ -271,7 +272,7 @@ impl Fields<'_> {
             0 => Err(bad(r#"field "request_id" must not be empty; leave it out if the write is sent only once"#)),
             bytes if bytes > RequestId::TEXT_BYTES_MAX => Err(Failure::new(
                 ErrorCode::TooLarge,
-                format!(r#"field "request_id" has {bytes} bytes, and at most {} are taken"#, RequestId::TEXT_BYTES_MAX),
+                format!(r#"field "request_id" has {bytes} bytes; the limit is {}"#, RequestId::TEXT_BYTES_MAX),
             )),
             _ => Ok(RequestId::Text(text.into())),
         }
@@ -345,12 +346,12 @@ fn missing(name: &str) -> Failure {
 }
 
 fn wrong(name: &str, wanted: &str, raw: &RawValue) -> Failure {
-    bad(format!("field {name:?} must be {wanted}, and is {}", shortened(raw.get())))
+    bad(format!("field {name:?} must be {wanted}, but is {}", shortened(raw.get())))
 }
 
 fn unknown_type(kind: &str) -> Failure {
     let message = if TYPES_BETWEEN_SERVERS.contains(&kind) {
-        format!("messages of type {kind} travel between servers only, in compact frames; a client may send {TYPES}")
+        format!("type {kind} is only valid between servers, in compact frames; a client may send {TYPES}")
     } else {
         format!("type {} is unknown; a client may send {TYPES}", shortened(&format!("{kind:?}")))
     };

@@ -1,4 +1,4 @@
-//! What the frames of a connection mean, and what is wrong with some.
+//! Dispatches the frames that a connection receives, and rejects invalid ones.
 
 use bytes::Bytes;
 use tracing::{debug, info, warn};
@@ -18,7 +18,7 @@ use crate::{
 impl<P: Protocol + 'static> Connection<'_, P> {
     pub(super) fn on_frame(&mut self, frame: Frame) -> Next {
         let is_read = frame.is_read();
-        self.habit.note(is_read);
+        self.streak.record(is_read);
         match frame {
             Frame::Compact { kind: FrameKind::Peer, header, tail, .. } => self.on_peer(&header, tail),
             Frame::Compact { kind: FrameKind::Request, id, header, tail } => {
@@ -49,10 +49,10 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             },
             Frame::Compact { kind: FrameKind::Local, id, header, tail } => self.on_local(id, &header, tail),
             Frame::Compact { kind: FrameKind::Response, header, .. } if self.is_link() => {
-                warn!(from = ?self.from, why = ?from_postcard::<ResponseBody>(&header), "a server has refused a message");
+                warn!(from = ?self.from, why = ?from_postcard::<ResponseBody>(&header), "a peer rejected a message");
             }
             Frame::Compact { kind, .. } => {
-                self.refuse(ErrorCode::BadRequest, &format!("a server takes no frames of kind {kind:?}"));
+                self.refuse(ErrorCode::BadRequest, &format!("a server does not accept frames of kind {kind:?}"));
                 return Next::End;
             }
             Frame::TooLarge { id, frame_bytes } => self.on_too_large(id, frame_bytes),
@@ -80,7 +80,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
 
     fn on_request(&mut self, frame_id: u64, header: &[u8], tail: Bytes) {
         if frame_id == JSON_REQUEST {
-            return self.refuse(ErrorCode::BadRequest, "the id 2^64 - 1 is reserved: take another");
+            return self.refuse(ErrorCode::BadRequest, "frame id 2^64 - 1 is reserved; use another");
         }
         self.begin_request();
         match Request::decode(header, tail) {
@@ -91,7 +91,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
 
     fn on_local(&self, frame_id: u64, header: &[u8], tail: Bytes) {
         if frame_id == JSON_REQUEST {
-            return self.refuse(ErrorCode::BadRequest, "the id 2^64 - 1 is reserved: take another");
+            return self.refuse(ErrorCode::BadRequest, "frame id 2^64 - 1 is reserved; use another");
         }
         self.begin_request();
         match Local::decode(header, tail) {
@@ -114,12 +114,12 @@ impl<P: Protocol + 'static> Connection<'_, P> {
 
     fn on_hello(&self, ticket: u64, header: &[u8]) -> Next {
         let Some(ours) = self.shared.hello.get() else {
-            self.refuse(ErrorCode::BadRequest, "a server's connection begins with its hello");
+            self.refuse(ErrorCode::BadRequest, "a hello must be the first frame of a connection");
             return Next::End;
         };
         match from_postcard::<Hello>(header) {
             Ok(hello) if hello.cluster == ours.cluster && hello.to == ours.server && hello.server != ours.server => {
-                debug!(server = %hello.server, incarnation = %hello.incarnation, "a server greets");
+                debug!(server = %hello.server, incarnation = %hello.incarnation, "received a peer's hello");
                 let mut state = self.shared.state.borrow_mut();
                 if let Some(connection) = state.io.get(self.id) {
                     connection.peer = Some(hello.server);
@@ -131,7 +131,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
                 Next::Read
             }
             Ok(hello) => {
-                debug!(?hello, ?ours, "refusing a server of another cluster, or one that means another server");
+                debug!(?hello, ?ours, "rejecting a hello for another cluster or server");
                 Next::End
             }
             Err(why) => {
@@ -144,7 +144,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     fn on_peer(&mut self, header: &[u8], tail: Bytes) -> Next {
         let peer = self.shared.state.borrow_mut().io.get(self.id).and_then(|connection| connection.peer);
         let Some(from) = peer else {
-            self.refuse(ErrorCode::BadRequest, "a message between servers, from one that has not said hello");
+            self.refuse(ErrorCode::BadRequest, "received a peer message before the peer's hello");
             return Next::End;
         };
         if self.shared.state.borrow().io.is_failed(from) {
@@ -156,26 +156,26 @@ impl<P: Protocol + 'static> Connection<'_, P> {
                 Next::Read
             }
             Err(why) => {
-                warn!(%from, %why, "closing a link whose messages cannot be read: does the server run another version?");
+                warn!(%from, %why, "closing a link: cannot decode a peer's message; check that both servers run compatible versions");
                 Next::End
             }
         }
     }
 
-    /// A connection to the control plane never comes as far as here (see [`Self::enter`]).
+    /// Rejects a control frame. A valid control-plane connection is handed off before it gets here (see [`Self::enter`]).
     fn on_control(&self, frame_id: u64) -> Next {
         if self.shared.control_door.is_none() {
-            let text = "this server does not keep the control plane; ask one that does";
+            let text = "this server has no control-plane replica; connect to one that has";
             self.answer(frame_id, &ResponseBody::error(ErrorCode::Disabled, text));
             return Next::Read;
         }
-        self.refuse(ErrorCode::BadRequest, "a connection to the control plane begins with a frame to it");
+        self.refuse(ErrorCode::BadRequest, "a control frame must be the first frame of a connection");
         Next::End
     }
 
     fn on_too_large(&self, frame_id: Option<u64>, frame_bytes: u64) {
         let max = self.shared.limits.frame_bytes_max;
-        let text = format!("the message has {frame_bytes} bytes, and at most {max} are taken");
+        let text = format!("the message has {frame_bytes} bytes; the limit is {max}");
         let body = ResponseBody::error(ErrorCode::TooLarge, text);
         match frame_id {
             Some(frame_id) => self.answer(frame_id, &body),
@@ -184,7 +184,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     }
 
     pub(super) fn on_broken_stream(&self, error: FrameError) -> Next {
-        info!(from = ?self.from, %error, "closing a connection whose bytes make no sense");
+        info!(from = ?self.from, %error, "closing a connection after an invalid frame");
         let code = match error {
             FrameError::Absurd { .. } => ErrorCode::TooLarge,
             _ => ErrorCode::BadRequest,

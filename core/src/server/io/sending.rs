@@ -1,4 +1,4 @@
-//! What goes out: a protocol's effects become bytes, and these go to the sockets at the end of a turn.
+//! The server's output path: encodes a protocol's messages and responses, and writes them to the sockets at the end of a turn.
 
 use std::{io::IoSlice, rc::Rc};
 
@@ -18,25 +18,26 @@ use crate::{
     protocol::{Effects, Token},
 };
 
-/// With fewer other requests in flight, one slow request would hold up the answers of a client that writes one by one.
-const GATHER_FROM: usize = 8;
-/// So many answers are worth a send of their own.
-const GATHERED_MAX: usize = 64;
+/// Responses are batched only with this many other requests in flight. With fewer, one slow request would delay the responses of a client
+/// that writes one at a time.
+const BATCH_FROM: usize = 8;
+/// A batch of this many responses is sent at once.
+const BATCH_MAX: usize = 64;
 
 impl Connection {
-    /// Counts an answer that was just queued, and returns whether it should wait for the next ones. A client that gets its
-    /// answers together sends its next writes together, which keeps the batches of all servers large.
-    fn gather(&mut self) -> bool {
-        let others_min = if self.gathered == 0 { GATHER_FROM } else { 1 };
-        let waits = self.under_way >= others_min && self.gathered + 1 < GATHERED_MAX && !self.is_paused;
-        self.gathered += usize::from(waits);
+    /// Counts a queued response, and returns whether it should wait for the next ones. A client that receives its responses in a batch
+    /// sends its next writes in a batch, which keeps the batches of all servers large.
+    fn batch_response(&mut self) -> bool {
+        let others_min = if self.batched == 0 { BATCH_FROM } else { 1 };
+        let waits = self.under_way >= others_min && self.batched + 1 < BATCH_MAX && !self.is_paused;
+        self.batched += usize::from(waits);
         waits
     }
 }
 
 impl Io {
-    /// Puts a message into the outboxes of servers; `note` sees to it that it is sent.
-    fn queue_message<M: Wire>(&mut self, to: &[ServerId], message: &M, note: impl Fn(&mut Self, ConnectionId)) {
+    /// Appends a message to the outbox of each server in `to`. `schedule` decides when a connection is flushed.
+    fn queue_message<M: Wire>(&mut self, to: &[ServerId], message: &M, schedule: impl Fn(&mut Self, ConnectionId)) {
         let tail = message.tail();
         let mut head = std::mem::take(&mut self.scratch);
         head.clear();
@@ -46,7 +47,7 @@ impl Io {
             let Some(connection) = self.get(id).filter(|connection| !connection.is_closing) else { continue };
             connection.outbox.open().extend_from_slice(&head);
             connection.outbox.push(tail);
-            note(self, id);
+            schedule(self, id);
             self.check_link(*to, id);
         }
         self.scratch = head;
@@ -61,14 +62,14 @@ impl Io {
         }
     }
 
-    /// Has a connection written to with its next urgent bytes, or by [`Self::send_what_waits`].
-    fn mark_later(&mut self, id: ConnectionId) {
+    /// Defers a connection's flush until it has urgent output, or until [`Self::schedule_deferred`].
+    fn defer_flush(&mut self, id: ConnectionId) {
         if self.get(id).is_some_and(|connection| !std::mem::replace(&mut connection.is_later, true)) {
             self.later.push(id);
         }
     }
 
-    /// Queues a frame that needs no answer of the protocol.
+    /// Queues a frame that does not come from the protocol.
     pub(crate) fn send_frame(&mut self, id: ConnectionId, kind: FrameKind, frame_id: u64, header: &[u8]) {
         if let Some(connection) = self.get(id) {
             frame::encode_with(kind, frame_id, 0, connection.outbox.open(), |out| out.extend_from_slice(header));
@@ -77,7 +78,7 @@ impl Io {
         }
     }
 
-    /// Queues a refusal of something that is not a request with an id.
+    /// Queues an error response that belongs to no request id.
     pub(crate) fn refuse(&mut self, id: ConnectionId, as_json: bool, body: &ResponseBody) {
         if let Some(connection) = self.get(id) {
             if as_json {
@@ -90,7 +91,7 @@ impl Io {
         }
     }
 
-    /// Writes what waits, as far as the sockets take it. Returns the connections whose socket took no more.
+    /// Writes queued output without blocking. Returns the connections whose socket buffer is full.
     pub(crate) fn flush(&mut self) -> Vec<(ConnectionId, Rc<OwnedWriteHalf>)> {
         for id in std::mem::take(&mut self.dirty) {
             self.flush_one(id);
@@ -99,13 +100,13 @@ impl Io {
         std::mem::take(&mut self.blocked)
     }
 
-    /// Whether something waits for [`Io::send_what_waits`].
-    pub(crate) fn has_waiting(&self) -> bool {
+    /// Whether any output waits for [`Io::schedule_deferred`].
+    pub(crate) fn has_deferred(&self) -> bool {
         !self.later.is_empty()
     }
 
-    /// Has what may wait a little go out with the next flush.
-    pub(crate) fn send_what_waits(&mut self) {
+    /// Includes all deferred output in the next flush.
+    pub(crate) fn schedule_deferred(&mut self) {
         for id in std::mem::take(&mut self.later) {
             if let Some(connection) = self.get(id) {
                 connection.is_later = false;
@@ -114,14 +115,14 @@ impl Io {
         }
     }
 
-    /// Nothing is written to a connection until [`Io::unblock`].
+    /// Suspends writes to a connection until [`Io::unblock`].
     pub(crate) fn block(&mut self, id: ConnectionId) {
         if let Some(connection) = self.get(id) {
             connection.is_blocked = true;
         }
     }
 
-    /// A blocked connection is written to again.
+    /// Resumes writes to a blocked connection.
     pub(crate) fn unblock(&mut self, id: ConnectionId) {
         if let Some(connection) = self.get(id) {
             connection.is_blocked = false;
@@ -131,7 +132,7 @@ impl Io {
 
     fn flush_one(&mut self, id: ConnectionId) {
         let Some(connection) = self.get(id) else { return };
-        (connection.is_dirty, connection.gathered) = (false, 0);
+        (connection.is_dirty, connection.batched) = (false, 0);
         if connection.is_blocked {
             return;
         }
@@ -156,11 +157,11 @@ impl Io {
                     return;
                 }
                 Err(error) => {
-                    debug!(%error, "a connection broke while it was written to");
+                    debug!(%error, "cannot write to a connection");
                     if connection.link.is_none() {
                         return self.close(id);
                     }
-                    // The reading side still takes the other server's last messages, and then finds the end.
+                    // The reading side still receives the peer's last messages, and then sees the end of the stream.
                     connection.outbox = Outbox::default();
                     let _ = shutdown(connection.socket(), Shutdown::Both);
                 }
@@ -171,14 +172,14 @@ impl Io {
         }
     }
 
-    /// Drops a link that takes no more although much is waiting: what is lost is said again on a new one.
+    /// Closes a link whose outbox exceeds its limit. Lost messages are retransmitted on the next connection.
     fn check_link(&mut self, to: ServerId, id: ConnectionId) {
         let bytes_max = self.limits.outbox_bytes_max;
         if let Some(connection) = self.get(id)
             && connection.outbox.len() > bytes_max
             && !connection.is_closing
         {
-            debug!(server = %to, bytes = connection.outbox.len(), "the link is too slow: starting it anew");
+            debug!(server = %to, bytes = connection.outbox.len(), "the link's outbox is full; reconnecting");
             self.close(id);
         }
     }
@@ -194,14 +195,14 @@ impl<M: Wire> Effects<M> for Io {
     }
 
     fn broadcast_later(&mut self, to: &[ServerId], message: &M) {
-        self.queue_message(to, message, Self::mark_later);
+        self.queue_message(to, message, Self::defer_flush);
     }
 
     fn reply(&mut self, token: Token, body: &ResponseBody, value: &[u8]) {
         let id = ConnectionId::from_token(token);
         let refusal = self.refuse_answer(body, value.len());
         let (body, value) = refusal.as_ref().map_or((body, value), |refusal| (refusal, &[]));
-        let may_wait = self.gathers_answers && matches!(body, ResponseBody::Written { .. });
+        let may_wait = self.batches_responses && matches!(body, ResponseBody::Written { .. });
         let Some(connection) = self.get(id) else { return };
         let under_way = connection.under_way.min(1);
         connection.under_way -= under_way;
@@ -212,10 +213,10 @@ impl<M: Wire> Effects<M> for Io {
             frame::encode_with(FrameKind::Response, token.request, value.len(), out, |out| to_postcard(body, out));
             out.extend_from_slice(value);
         }
-        let waits = may_wait && connection.gather();
+        let waits = may_wait && connection.batch_response();
         self.under_way -= under_way;
         self.count_unread(id);
-        if waits { self.mark_later(id) } else { self.mark_dirty(id) }
+        if waits { self.defer_flush(id) } else { self.mark_dirty(id) }
     }
 }
 
@@ -229,31 +230,31 @@ mod tests {
     const WRITTEN: ResponseBody = ResponseBody::Written { version: Version(1) };
 
     /// A server's connection to a client with requests in flight.
-    struct Scene {
+    struct Fixture {
         io: Io,
         id: ConnectionId,
         _client: TcpStream,
     }
 
-    impl Scene {
-        async fn new(is_crowded: bool, in_flight: usize) -> Self {
+    impl Fixture {
+        async fn new(is_starved: bool, in_flight: usize) -> Self {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-            let client = TcpStream::connect(listener.local_addr().expect("an address")).await.expect("it listens");
+            let client = TcpStream::connect(listener.local_addr().expect("an address")).await.expect("a connection");
             let (stream, _) = listener.accept().await.expect("a client");
             stream.writable().await.expect("a new socket");
             let mut io = Io::new(Limits::default());
             let id = io.add(stream.into_split().1);
-            io.gathers_answers = is_crowded;
+            io.batches_responses = is_starved;
             (0..in_flight).for_each(|_| io.begin_request(id));
             Self { io, id, _client: client }
         }
 
-        /// Ends a turn, and returns whether all answers have left.
+        /// Ends a turn, and returns whether all responses were sent.
         fn flush(&mut self) -> bool {
-            assert!(self.io.flush().is_empty(), "the socket has room");
-            let has_left = self.io.get(self.id).expect("it is open").outbox.len() == 0;
-            assert!(has_left || self.io.has_waiting(), "no timer would send the answers");
-            has_left
+            assert!(self.io.flush().is_empty(), "the socket buffer is not full");
+            let is_sent = self.io.get(self.id).expect("an open connection").outbox.len() == 0;
+            assert!(is_sent || self.io.has_deferred(), "no timer would send the answers");
+            is_sent
         }
 
         fn answer(&mut self, body: &ResponseBody) -> bool {
@@ -263,33 +264,33 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_crowded_server_gathers_answers_and_only_for_many_writes_in_flight() {
-        for (is_crowded, in_flight, sent_after) in [
+    async fn only_a_starved_server_batches_responses_and_only_with_many_writes_in_flight() {
+        for (is_starved, in_flight, sent_after) in [
             (false, 10, (1..=10).collect()),
             (true, 8, (1..=8).collect()),
             (true, 9, vec![9]),
             (true, 150, vec![64, 128, 150]),
         ] {
-            let mut scene = Scene::new(is_crowded, in_flight).await;
-            let sends: Vec<usize> = (1..=in_flight).filter(|_| scene.answer(&WRITTEN)).collect();
-            assert_eq!(sends, sent_after, "{is_crowded} {in_flight}");
+            let mut fixture = Fixture::new(is_starved, in_flight).await;
+            let sends: Vec<usize> = (1..=in_flight).filter(|_| fixture.answer(&WRITTEN)).collect();
+            assert_eq!(sends, sent_after, "{is_starved} {in_flight}");
         }
     }
 
     #[tokio::test]
-    async fn gathered_answers_leave_with_any_other_answer_and_with_each_timer() {
-        let mut scene = Scene::new(true, 100).await;
-        assert!(!scene.answer(&WRITTEN) && scene.answer(&ResponseBody::NotFound));
+    async fn batched_responses_are_sent_with_any_other_response_and_by_the_timer() {
+        let mut fixture = Fixture::new(true, 100).await;
+        assert!(!fixture.answer(&WRITTEN) && fixture.answer(&ResponseBody::NotFound));
         for _ in 0..2 {
-            assert!(!scene.answer(&WRITTEN));
-            scene.io.send_what_waits();
-            assert!(scene.flush());
+            assert!(!fixture.answer(&WRITTEN));
+            fixture.io.schedule_deferred();
+            assert!(fixture.flush());
         }
     }
 
     #[tokio::test]
     async fn a_client_that_is_not_read_from_gets_each_answer_at_once() {
-        let mut scene = Scene::new(true, Limits::default().requests_under_way_max).await;
-        assert!(scene.io.must_pause(scene.id) && scene.answer(&WRITTEN));
+        let mut fixture = Fixture::new(true, Limits::default().requests_under_way_max).await;
+        assert!(fixture.io.must_pause(fixture.id) && fixture.answer(&WRITTEN));
     }
 }

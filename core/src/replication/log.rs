@@ -1,13 +1,13 @@
-//! The part of a star's order that a server has not committed yet: what comes after `base`, without a gap.
+//! The in-memory log of a star's uncommitted writes: consecutive entries after the last committed seq.
 
 use std::collections::VecDeque;
 
 use crate::ids::Seq;
 
-/// Entries in the order of their seqs.
+/// Log entries, indexed by seq.
 #[derive(Debug)]
 pub struct Log<T> {
-    /// The seq before the first entry held: all up to it are committed.
+    /// The seq before the first entry. All writes up to it are committed.
     base: Seq,
     entries: VecDeque<T>,
 }
@@ -19,17 +19,17 @@ impl<T> Default for Log<T> {
 }
 
 impl<T> Log<T> {
-    /// An empty log after `base`.
+    /// Creates an empty log whose first entry will follow `base`.
     pub fn after(base: Seq) -> Self {
         Self { base, entries: VecDeque::new() }
     }
 
-    /// The seq of the last entry; of the last one taken out, if none is held.
+    /// Returns the seq of the last entry, or the base if the log is empty.
     pub fn last(&self) -> Seq {
         Seq(self.base.0 + self.entries.len() as u64)
     }
 
-    /// The seq before the first entry held.
+    /// Returns the seq before the first entry.
     pub fn base(&self) -> Seq {
         self.base
     }
@@ -38,51 +38,51 @@ impl<T> Log<T> {
         usize::try_from(seq.0.checked_sub(self.base.0 + 1)?).ok()
     }
 
-    /// The entry at `seq`.
+    /// Returns the entry at `seq`.
     pub fn get(&self, seq: Seq) -> Option<&T> {
         self.entries.get(self.index(seq)?)
     }
 
-    /// The entry at `seq`, to be changed.
+    /// Returns the entry at `seq` mutably.
     pub fn get_mut(&mut self, seq: Seq) -> Option<&mut T> {
         let index = self.index(seq)?;
         self.entries.get_mut(index)
     }
 
-    /// Adds the next entry.
+    /// Appends an entry.
     pub fn push(&mut self, entry: T) {
         self.entries.push_back(entry);
     }
 
-    /// Takes the first entry out.
+    /// Removes the first entry and advances the base.
     pub fn pop(&mut self) -> Option<T> {
         let first = self.entries.pop_front()?;
         self.base = self.base.next();
         Some(first)
     }
 
-    /// Takes the entries after `seq` out and returns them in order.
+    /// Truncates the log after `seq`, and returns the removed entries in order.
     pub fn cut_after(&mut self, seq: Seq) -> Vec<T> {
         let keep = usize::try_from(seq.0.saturating_sub(self.base.0)).unwrap_or(usize::MAX);
         if keep >= self.entries.len() { Vec::new() } else { self.entries.split_off(keep).into() }
     }
 
-    /// How many entries are held.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether none is held.
+    /// Whether the log has no entries.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// All entries, with their seqs.
+    /// Iterates over all entries, with their seqs.
     pub fn iter(&self) -> impl Iterator<Item = (Seq, &T)> {
         self.iter_after(self.base)
     }
 
-    /// The entries after `seq`, with their seqs.
+    /// Iterates over the entries after `seq`, with their seqs.
     pub fn iter_after(&self, seq: Seq) -> impl Iterator<Item = (Seq, &T)> {
         let skip = usize::try_from(seq.0.saturating_sub(self.base.0)).unwrap_or(usize::MAX);
         let first = self.base.0 + 1;
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seqs_stay_with_their_entries_when_the_front_and_the_end_go() {
+    fn entries_keep_their_seqs_after_pop_and_truncation() {
         let mut log = Log::after(Seq(10));
         (11..=15).for_each(|number| log.push(number));
         assert_eq!((log.last(), log.base()), (Seq(15), Seq(10)));

@@ -7,12 +7,11 @@ use serde::{Deserialize, Serialize};
 use crate::{
     admission::{refuse_key, refuse_parts, refuse_request_id, refuse_request_number, refuse_value},
     error::ErrorCode,
-    gather::Gathers,
     ids::RequestId,
     key::Key,
-    lists::List,
     message::{Condition, Request, RequestBody, ResponseBody, SetEntry},
     protocol::{Effects, Token},
+    replication::{gather::Gathers, lists::List},
     store::Encoding,
 };
 
@@ -218,7 +217,8 @@ fn refuse_set_many(entries: &[SetEntry], request_id: &RequestId, values: &Bytes)
     let refusal = refuse_parts(entries.len()).or_else(|| refuse_request_id(request_id));
     refusal.or_else(|| refuse_request_number(&last_id)).or_else(|| {
         (value_bytes != values.len() as u64).then(|| {
-            let text = format!("the entries name {value_bytes} bytes of values, and {} came", values.len());
+            let text =
+                format!("the entries declare {value_bytes} bytes of values, but the request carries {}", values.len());
             ResponseBody::error(ErrorCode::BadRequest, text)
         })
     })

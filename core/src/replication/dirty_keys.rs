@@ -1,4 +1,4 @@
-//! The keys of a star that writes under way change: what is committed of them may not be the latest.
+//! Tracks the dirty keys of a star: keys with a write in flight, whose committed value may be stale.
 
 use std::collections::BTreeMap;
 
@@ -6,30 +6,30 @@ use crate::{
     collections::Map,
     ids::{Seq, StarId, Version},
     key::Key,
-    requests::Operation,
+    replication::requests::Operation,
     store::{Hint, Place, Store},
 };
 
-/// The dirty keys of a star at one server. The store's dirty marks are the same set.
+/// The dirty keys of a star at one server. The store marks the same keys as dirty.
 pub type DirtyKeys = Map<Key, Dirty>;
 
-/// What is known of a dirty key.
+/// The latest write in flight to a dirty key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dirty {
-    /// The last write under way that changes it.
+    /// The write's seq.
     pub last: Seq,
     /// The key's version after that write; 0 if it is a delete.
     pub version: Version,
 }
 
-/// The write at `seq`, which makes `version`, is the latest to its key.
-pub fn note(dirty: &mut DirtyKeys, seq: Seq, key: &Key, operation: Operation, version: Version) {
+/// Records the write at `seq`, which creates `version`, as the latest write to `key`.
+pub fn record(dirty: &mut DirtyKeys, seq: Seq, key: &Key, operation: Operation, version: Version) {
     let version = if operation == Operation::Delete { Version(0) } else { version };
     dirty.insert(key.clone(), Dirty { last: seq, version });
 }
 
-/// Applies the committed write at `seq`: its value, at `place`, becomes the key's object, or the key has none if there is no
-/// value. The key stays dirty while a later write to it is under way. `hint`: where the store has the key, if that is known.
+/// Applies the committed write at `seq`: publishes the value at `place`, or removes the key if there is none. The key stays dirty while a
+/// later write to it is in flight. `hint` is the key's position in the store, if known.
 pub fn apply(
     store: &mut impl Store,
     dirty: &mut DirtyKeys,
@@ -38,7 +38,7 @@ pub fn apply(
     place: Option<Place>,
     version: Version,
 ) {
-    // It is seldom that a key has several writes under way.
+    // A key rarely has several writes in flight, so removing first saves a lookup.
     let later = dirty.remove(key).filter(|dirty| dirty.last > seq);
     match place {
         Some(place) => store.publish_at(key, hint, place, version, later.is_some()),
@@ -49,11 +49,11 @@ pub fn apply(
     }
 }
 
-/// What is wrong with the dirty keys of a star, if anything. `changed` has the last write under way to each key that one changes.
+/// Checks that `dirty` and the store's dirty marks agree with `changed`, which has the last write in flight to each key.
 pub fn check(star: StarId, dirty: &DirtyKeys, changed: &BTreeMap<&Key, Seq>, store: &impl Store) -> Result<(), String> {
     for (key, seq) in changed {
         if dirty.get(*key).map(|dirty| dirty.last) != Some(*seq) {
-            return Err(format!("star {star}: key {key:?} is changed by seq {seq}, but not noted as dirty"));
+            return Err(format!("star {star}: key {key:?} is changed by seq {seq}, but not recorded as dirty"));
         }
         if !store.look_up(key).1 {
             return Err(format!("star {star}: key {key:?} is changed by seq {seq}, but clean in the store"));
@@ -64,3 +64,6 @@ pub fn check(star: StarId, dirty: &DirtyKeys, changed: &BTreeMap<&Key, Seq>, sto
     }
     Ok(())
 }
+
+#[doc(hidden)]
+pub use self::record as note;

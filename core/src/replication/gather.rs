@@ -49,8 +49,8 @@ impl Gathers {
     pub fn refuse(&self, parts: usize) -> Option<ResponseBody> {
         (self.parts > 0 && self.parts + parts > PARTS_UNDER_WAY_MAX).then(|| {
             let text = format!(
-                "the server works on {} keys of requests with many keys, and at most {PARTS_UNDER_WAY_MAX} are taken; try \
-                 again a little later, or at another server",
+                "the server has {} keys of multi-key requests in flight; the limit is {PARTS_UNDER_WAY_MAX}. Retry \
+                 later",
                 self.parts
             );
             ResponseBody::error(ErrorCode::Overloaded, text)
@@ -102,8 +102,8 @@ impl Gathers {
 
 fn refuse_part(value_bytes_max: usize) -> ResponseBody {
     let text = format!(
-        "an answer to a request with many keys has room for {value_bytes_max} bytes of values ([limits] value_bytes_max and a \
-         half), and others have taken it: ask for this key again, with fewer others"
+        "the server's buffer for multi-key responses is full ({value_bytes_max} bytes of values per response, derived \
+         from [limits] value_bytes_max); ask for this key again, with fewer others"
     );
     ResponseBody::error(ErrorCode::Overloaded, text)
 }

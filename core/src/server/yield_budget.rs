@@ -1,33 +1,33 @@
-//! A crowded server yields its processor after each turn.
+//! Rate-limits the `sched_yield` that a CPU-starved server calls after each turn.
 //!
-//! Without that, it serves the few requests that have arrived meanwhile in small turns, while the servers that it waits for
-//! cannot run. A program that never sleeps would take a whole time slice at each yield, so slow yields have a budget.
+//! Without the yield, the server handles the few requests that have arrived in small turns, while the servers that it waits for cannot
+//! run. A CPU-bound process would take a whole time slice at each yield, so slow yields have a budget.
 
 use std::time::Duration;
 
 use crate::time::Time;
 
-/// Other servers take a turn each in less time. A time slice is longer.
+/// A yield this long is slow: other servers finish their turns sooner, and a time slice lasts longer.
 const SLOW: Duration = Duration::from_millis(1);
-/// Slow yields may take one part in so many of all time.
+/// Slow yields may take 1/`SHARE` of the elapsed time.
 const SHARE: u32 = 50;
-/// Slow yields may take this long in a row, so that rare work of the system does not stop the yielding.
+/// The burst allowance for slow yields, so that occasional background work does not stop the yielding.
 const BURST: Duration = Duration::from_millis(20);
 
 /// The budget for slow yields.
 #[derive(Debug, Default)]
-pub(super) struct Yielding {
+pub(super) struct YieldBudget {
     /// When the whole budget is available again.
     repaid: Time,
 }
 
-impl Yielding {
-    /// Calls `give_way` unless the budget is used up. `give_way` yields, and returns the time afterwards.
-    pub(super) fn try_yield(&mut self, now: Time, give_way: impl FnOnce() -> Time) {
+impl YieldBudget {
+    /// Calls `yield_cpu` unless the budget is used up. `yield_cpu` yields, and returns the time afterwards.
+    pub(super) fn try_yield(&mut self, now: Time, yield_cpu: impl FnOnce() -> Time) {
         if self.repaid.since(now) >= BURST * SHARE {
             return;
         }
-        let took = give_way().since(now);
+        let took = yield_cpu().since(now);
         if took >= SLOW {
             // A process that was stopped for minutes must not pay for hours.
             self.repaid = self.repaid.max(now) + took.min(BURST) * SHARE;
@@ -41,13 +41,13 @@ mod tests {
 
     const TURN: Duration = Duration::from_micros(100);
 
-    /// Runs turns; the yield after turn `n` would take `takes(n)`. Returns how many yields there were, their time, and all time.
+    /// Runs turns; the yield after turn `n` would take `takes(n)`. Returns the number of yields, their total time, and the elapsed time.
     fn run(turns: u32, takes: impl Fn(u32) -> Duration) -> (u32, Duration, Duration) {
-        let (mut yielding, mut now) = (Yielding::default(), Time::ZERO);
+        let (mut yield_budget, mut now) = (YieldBudget::default(), Time::ZERO);
         let (mut yields, mut lost) = (0, Duration::ZERO);
         for turn in 0..turns {
             now = now + TURN;
-            yielding.try_yield(now, || {
+            yield_budget.try_yield(now, || {
                 (yields, lost, now) = (yields + 1, lost + takes(turn), now + takes(turn));
                 now
             });

@@ -1,4 +1,4 @@
-//! What a reader thread answers: reads of one key that the mapped store answers at once.
+//! Serves single-key reads from the mapped store on a reader thread.
 
 use std::sync::Arc;
 
@@ -12,43 +12,43 @@ use star_core::{
 };
 use star_objstore::{Answer, Batch, Reader, Reads};
 
-/// So many reads are looked at together: the store can fetch what they need at the same time.
-pub(crate) const AHEAD: usize = star_objstore::AHEAD;
+/// The number of reads that are prefetched and served as one batch.
+pub(crate) const BATCH_READS: usize = star_objstore::AHEAD;
 
-/// The server's thread sends longer values from where they are, without a copy.
+/// Longer values are left to the server's thread, which sends them without a copy.
 const VALUE_BYTES_MAX: usize = 16 << 10;
 
-/// So much is answered before it is known that the client takes it.
+/// The limit on a connection's unsent responses. Further reads are left to the server's thread.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
-/// Answers reads from a mapped store.
-pub(crate) struct Answers {
+/// A reader thread's access to the mapped store, which turns read requests into responses.
+pub(crate) struct Responder {
     reader: Arc<Reader>,
     reads: Arc<Reads>,
     key_bytes_max: usize,
     value: Vec<u8>,
 }
 
-/// How far answers went.
+/// The outcome of [`Responder::answer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Progress {
-    /// Bytes of the input that are done with.
+pub(crate) struct Served {
+    /// Bytes of the input that were consumed.
     pub(crate) used: usize,
     /// Reads that were answered.
     pub(crate) answered: u32,
-    /// Whether the server's thread must go on with the rest.
-    pub(crate) wants_more: bool,
+    /// Whether the server's thread must handle the rest of the input.
+    pub(crate) needs_server: bool,
 }
 
-impl Answers {
+impl Responder {
     pub(crate) fn new(reader: Arc<Reader>, reads: Arc<Reads>, key_bytes_max: usize) -> Self {
         Self { reader, reads, key_bytes_max, value: Vec::new() }
     }
 
-    /// Prefetches the first read of each of these inputs, so that clients with one request each wait for memory together.
-    pub(crate) fn expect<'a>(&self, inputs: impl Iterator<Item = &'a [u8]>) {
-        let (mut keys, mut count) = ([KeyRef::new(""); AHEAD], 0);
-        for input in inputs.take(AHEAD) {
+    /// Prefetches the first read of each input, so that the cache misses of clients with one request each overlap.
+    pub(crate) fn prefetch<'a>(&self, inputs: impl Iterator<Item = &'a [u8]>) {
+        let (mut keys, mut count) = ([KeyRef::new(""); BATCH_READS], 0);
+        for input in inputs.take(BATCH_READS) {
             if let NextRead::Whole(read) = next_read(input) {
                 keys[count] = KeyRef::new(read.key);
                 count += 1;
@@ -57,16 +57,16 @@ impl Answers {
         self.reader.prefetch(&keys[..count]);
     }
 
-    /// Answers the reads at the front of `input`, which begins with a frame, into `output`.
-    pub(crate) fn answer(&mut self, input: &[u8], output: &mut Vec<u8>) -> Progress {
+    /// Serves the reads at the front of `input`, which begins at a frame boundary, and appends the responses to `output`.
+    pub(crate) fn answer(&mut self, input: &[u8], output: &mut Vec<u8>) -> Served {
         let (mut used, mut answered) = (0, 0);
-        let wants_more = loop {
-            let mut reads = [ReadFrame { id: 0, key: "", frame_bytes: 0 }; AHEAD];
-            let mut keys = [KeyRef::new(""); AHEAD];
+        let needs_server = loop {
+            let mut reads = [ReadFrame { id: 0, key: "", frame_bytes: 0 }; BATCH_READS];
+            let mut keys = [KeyRef::new(""); BATCH_READS];
             let (mut count, mut at) = (0, used);
             let next = loop {
                 match next_read(&input[at..]) {
-                    NextRead::Whole(read) if count < AHEAD => {
+                    NextRead::Whole(read) if count < BATCH_READS => {
                         (reads[count], keys[count]) = (read, KeyRef::new(read.key));
                         (count, at) = (count + 1, at + read.frame_bytes);
                     }
@@ -87,10 +87,10 @@ impl Answers {
             }
         };
         self.reads.note(u64::from(answered));
-        Progress { used, answered, wants_more }
+        Served { used, answered, needs_server }
     }
 
-    /// Answers reads up to the first one that needs the server's thread, and returns how many that were.
+    /// Serves reads up to the first one that needs the server's thread, and returns their number.
     #[inline]
     fn answer_batch(&mut self, reads: &[ReadFrame<'_>], keys: &[KeyRef<'_>], output: &mut Vec<u8>) -> usize {
         let Self { reader, key_bytes_max, value, .. } = self;
@@ -98,7 +98,7 @@ impl Answers {
         let answered = reader.batch(|batch| {
             let mut answered = 0;
             for (read, key) in reads.iter().zip(keys) {
-                // What the server refuses, it refuses with a reason.
+                // Invalid keys are left to the server's thread, which sends the error.
                 if output.len() > OUTPUT_BYTES_MAX || read.key.is_empty() || read.key.len() > *key_bytes_max {
                     break;
                 }
@@ -110,14 +110,14 @@ impl Answers {
             answered
         });
         answered.unwrap_or_else(|| {
-            // The lease has ended, so these answers may be stale.
+            // The lease has expired, so these responses may be stale.
             output.truncate(before);
             0
         })
     }
 }
 
-/// The answer to a read, with its bytes in `value`; `None` where it takes more than a look at the store.
+/// Returns the response to a read, with its bytes in `value`. Returns `None` if the server's thread must serve it.
 #[inline]
 fn look_up(reader: &Reader, batch: &mut Batch<'_>, key: KeyRef<'_>, value: &mut Vec<u8>) -> Option<ResponseBody> {
     let mut is_long = false;
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_answer_leaves_after_the_lease_has_ended() {
+    fn no_response_is_sent_after_the_lease_has_expired() {
         let directory = tempfile::tempdir().expect("a directory");
         let options = Options {
             path: directory.path().join("store"),
@@ -161,22 +161,23 @@ mod tests {
             huge_pages: false,
         };
         let (mut store, key) = (MappedStore::create(&options).expect("a store"), Key::new("k"));
-        let place = store.place(&key, Encoding::Raw, 1).expect("room");
+        let place = store.place(&key, Encoding::Raw, 1).expect("free space");
         store.fill(place, 0, b"v");
-        store.mark_dirty(&key).expect("room");
+        store.mark_dirty(&key).expect("free space");
         store.publish(&key, place, Version(1), false);
         store.set_serving(StarId(0), true);
-        let mut answers = Answers::new(Arc::new(Reader::open(&options.path).expect("it opens")), Arc::default(), 10);
+        let mut responder =
+            Responder::new(Arc::new(Reader::open(&options.path).expect("a readable store")), Arc::default(), 10);
         let (get, mut input, mut output) = (Request::from(RequestBody::Get { key }), Vec::new(), Vec::new());
         (0..40).for_each(|id| encode(FrameKind::Request, id, &get, &[], &mut input));
 
         store.set_lease(Time(u64::MAX));
-        let all = Progress { used: input.len(), answered: 40, wants_more: false };
-        assert_eq!(answers.answer(&input, &mut output), all);
+        let all = Served { used: input.len(), answered: 40, needs_server: false };
+        assert_eq!(responder.answer(&input, &mut output), all);
 
         let earlier = output.clone();
         store.set_lease(Time(1));
-        assert_eq!(answers.answer(&input, &mut output), Progress { used: 0, answered: 0, wants_more: true });
+        assert_eq!(responder.answer(&input, &mut output), Served { used: 0, answered: 0, needs_server: true });
         assert_eq!(output, earlier);
     }
 }
