@@ -166,7 +166,7 @@ pub enum Readiness {
 impl fmt::Display for Readiness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Starting { stars: 0, .. } => f.write_str("knows no cluster yet"),
+            Self::Starting { stars: 0, .. } => f.write_str("has not joined a cluster yet"),
             Self::Starting { without, stars } => write!(f, "{without} of {stars} stars have no view yet"),
             Self::NoLease => f.write_str("holds no lease"),
             Self::Joining { serving, wanted } => write!(f, "serves {serving} of its {wanted} stars"),
@@ -175,7 +175,37 @@ impl fmt::Display for Readiness {
     }
 }
 
+/// Returns the server's `version` from the JSON of a STATUS response. Older servers, and other systems, send none.
+///
+/// ```
+/// use star_core::status::{ServerStatus, server_version};
+///
+/// assert_eq!(server_version(&ServerStatus::default().to_json()).as_deref(), Some(star_core::VERSION));
+/// assert_eq!(server_version(r#"{"name":"a"}"#), None);
+/// ```
+pub fn server_version(status_json: &str) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Versioned {
+        version: Option<String>,
+    }
+    serde_json::from_str::<Versioned>(status_json).ok()?.version
+}
+
 impl ServerStatus {
+    /// Encodes this server's own status for a STATUS response: all fields, and this build's [`crate::VERSION`] as `version`.
+    ///
+    /// The version is not a field, because programs may construct or destructure this type with all its fields. Read it with
+    /// [`server_version`].
+    pub fn to_json(&self) -> String {
+        #[derive(Serialize)]
+        struct Versioned<'a> {
+            #[serde(flatten)]
+            status: &'a ServerStatus,
+            version: &'a str,
+        }
+        serde_json::to_string(&Versioned { status: self, version: crate::VERSION }).expect("a status has a JSON form")
+    }
+
     /// This server in the cluster's list.
     pub fn record(&self) -> Option<&ServerRecord> {
         self.cluster.as_ref()?.server_named(&self.name)
@@ -287,6 +317,17 @@ mod tests {
         assert_eq!(status.readiness(), Readiness::Joining { serving: 1, wanted: 2 });
         status.cluster.as_mut().expect("a cluster").servers[1].machine = "s0".to_owned();
         assert_eq!(status.readiness(), Readiness::Ready { serving: 1, leading: 1 });
+    }
+
+    #[test]
+    fn the_version_is_added_to_the_json_and_changes_nothing_else() {
+        let mut status = status(500, &[true], vec![view(0, &[1, 2], 1)]);
+        // A map with numeric keys, which serde's flattening can write but not read.
+        status.cluster.as_mut().expect("a cluster").servers[1].held.insert(StarId(0), crate::view::Held::default());
+        let (old, new) = (serde_json::to_string(&status).unwrap(), status.to_json());
+        assert_eq!(new, format!(r#"{},"version":"{}"}}"#, old.strip_suffix('}').unwrap(), crate::VERSION));
+        assert_eq!(serde_json::from_str::<ServerStatus>(&new).unwrap(), status);
+        assert_eq!((server_version(&old), server_version(&new)), (None, Some(crate::VERSION.to_owned())));
     }
 
     #[test]
