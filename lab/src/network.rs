@@ -1,86 +1,183 @@
-//! A network namespace for each server of a run, joined by a bridge, which this program is at too.
+//! The test network of `star compare --apart`: a network namespace for each server, with optional rate limits.
+//!
+//! A bridge joins the namespaces and the load generator.
 
 use std::{
+    fmt,
     io::Write,
     process::{Command, Stdio},
+    str::FromStr,
 };
 
 use star_cli::{error::CliError, output, processes::Host};
 
-/// Addresses for measurements, which no other network has (RFC 2544).
+/// The address range that RFC 2544 reserves for benchmarks.
 const NETWORK: &str = "198.18";
+/// The token bucket's size, in bytes. It holds one segment of 64 KiB with its headers.
+const BURST_BYTES: u64 = 72 << 10;
+/// The length of the queue before a rate limit, in bytes. It holds all that a load has in flight, so no packet is dropped.
+const QUEUE_BYTES: u64 = 16 << 20;
 
-/// See the module. Dropping it removes everything.
+/// A data rate, written like `200mbit` or `1gbit`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Rate {
+    megabits: u32,
+}
+
+impl FromStr for Rate {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let text = text.to_ascii_lowercase();
+        let in_unit = |unit: &str, megabits: f64| Some(text.strip_suffix(unit)?.trim().parse::<f64>().ok()? * megabits);
+        in_unit("mbit", 1.0)
+            .or_else(|| in_unit("gbit", 1000.0))
+            .filter(|megabits| (10.0..=100_000.0).contains(megabits))
+            .map(|megabits| Self { megabits: megabits.round() as u32 })
+            .ok_or_else(|| "expected a rate from 10mbit to 100gbit, such as 200mbit".to_owned())
+    }
+}
+
+impl fmt::Display for Rate {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}mbit", self.megabits)
+    }
+}
+
+/// Where the network limits the rate. Each direction has the full rate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RateLimit {
+    /// Each pair of servers has a link of its own with this rate. The load generator's traffic is not limited.
+    Link(Rate),
+    /// Each server has one interface with this rate, for the other servers and the load generator together.
+    Interface(Rate),
+}
+
+/// The namespaces and the bridge of one run. Dropping it removes them.
 #[derive(Debug)]
 pub(crate) struct Network {
     bridge: String,
     namespaces: Vec<String>,
-    /// The bridge's end of the way to each namespace.
-    links: Vec<String>,
+    /// The bridge's port for each namespace.
+    ports: Vec<String>,
     hosts: Vec<Host>,
 }
 
 impl Network {
-    /// Room for so many servers, one in each namespace.
-    pub(crate) fn make(servers: usize) -> Result<Self, CliError> {
-        let run = std::process::id();
-        // As a rule, runs at the same time have addresses of their own.
-        let net = format!("{NETWORK}.{}", run % 256);
-        let bridge = format!("star{run}");
-        ip(&format!("link add {bridge} type bridge\naddr add {net}.1/24 dev {bridge}\nlink set {bridge} up\n"))?;
-        let mut network = Self { bridge, namespaces: Vec::new(), links: Vec::new(), hosts: Vec::new() };
+    /// Creates a namespace for each of `servers` servers.
+    pub(crate) fn create(servers: usize, limit: Option<RateLimit>) -> Result<Self, CliError> {
+        let pid = std::process::id();
+        // Concurrent runs usually get different subnets.
+        let subnet = format!("{NETWORK}.{}", pid % 256);
+        let bridge = format!("star{pid}");
+        ip(None, &format!("link add {bridge} type bridge"))?;
+        let mut network = Self { bridge: bridge.clone(), namespaces: Vec::new(), ports: Vec::new(), hosts: Vec::new() };
+        ip(None, &format!("addr add {subnet}.1/24 dev {bridge}\nlink set {bridge} up"))?;
         for number in 0..servers {
-            let (space, own) = (format!("star{run}-{number}"), format!("{net}.{}", number + 2));
-            network.namespaces.push(space.clone());
-            let (bridge, link) = (&network.bridge, format!("s{run}-{number}"));
-            ip(&format!(
-                "netns add {space}\nlink add {link} type veth peer name eth0 netns {space}\nlink set {link} master {bridge} up\n"
-            ))?;
-            let within = format!("-netns {space}");
-            for change in [format!("addr add {own}/24 dev eth0"), "link set eth0 up".into(), "link set lo up".into()] {
-                run_ip(&format!("{within} {change}"), "")?;
-            }
-            network.links.push(link);
-            let launcher = ["ip", "netns", "exec", &space].map(str::to_owned).to_vec();
-            network.hosts.push(Host { ip: own, launcher });
+            let (namespace, port) = (format!("star{pid}-{number}"), format!("s{pid}-{number}"));
+            let address = format!("{subnet}.{}", number + 2);
+            ip(None, &format!("netns add {namespace}"))?;
+            network.namespaces.push(namespace.clone());
+            ip(None, &format!("link add {port} type veth peer name eth0 netns {namespace}"))?;
+            network.ports.push(port.clone());
+            ip(None, &format!("link set {port} master {bridge} up"))?;
+            ip(Some(&namespace), &format!("addr add {address}/24 dev eth0\nlink set eth0 up\nlink set lo up"))?;
+            let launcher = ["ip", "netns", "exec", &namespace].map(str::to_owned).to_vec();
+            network.hosts.push(Host { ip: address, launcher });
+        }
+        match limit {
+            Some(RateLimit::Link(rate)) => network.limit_links(rate)?,
+            Some(RateLimit::Interface(rate)) => network.limit_interfaces(rate)?,
+            None => {}
         }
         Ok(network)
     }
 
-    /// Where servers can run.
+    /// Returns a host for each server.
     pub(crate) fn hosts(&self) -> &[Host] {
         &self.hosts
+    }
+
+    /// Limits what each server sends at its interface, and what it receives at its port of the bridge.
+    fn limit_interfaces(&self, rate: Rate) -> Result<(), CliError> {
+        for (namespace, port) in self.namespaces.iter().zip(&self.ports) {
+            limit_egress(Some(namespace), "eth0", rate)?;
+            limit_egress(None, port, rate)?;
+        }
+        Ok(())
+    }
+
+    /// Connects each pair of servers directly, and routes their traffic over that link instead of the bridge.
+    fn limit_links(&self, rate: Rate) -> Result<(), CliError> {
+        for (from, namespace) in self.namespaces.iter().enumerate() {
+            for to in (0..self.hosts.len()).filter(|to| *to != from) {
+                if from < to {
+                    let other = &self.namespaces[to];
+                    ip(Some(namespace), &format!("link add to{to} type veth peer name to{from} netns {other}"))?;
+                }
+                let (source, destination) = (&self.hosts[from].ip, &self.hosts[to].ip);
+                ip(Some(namespace), &format!("link set to{to} up\naddr add {source} peer {destination} dev to{to}"))?;
+                limit_egress(Some(namespace), &format!("to{to}"), rate)?;
+            }
+        }
+        Ok(())
     }
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // With its namespace a link goes some time later, and the next round needs its name.
-        let links = self.links.iter().chain([&self.bridge]).map(|link| format!("link del {link}\n"));
-        let spaces = self.namespaces.iter().map(|space| format!("netns del {space}\n"));
-        if let Err(error) = ip(&links.chain(spaces).collect::<Vec<_>>().concat()) {
+        // The kernel removes a deleted namespace's links only later, and the next round needs their names.
+        let links = self.ports.iter().chain([&self.bridge]).map(|link| format!("link del {link}\n"));
+        let namespaces = self.namespaces.iter().map(|namespace| format!("netns del {namespace}\n"));
+        if let Err(error) = ip(None, &links.chain(namespaces).collect::<String>()) {
             output::note(error.message());
         }
     }
 }
 
-/// Makes some changes, one in each line.
-fn ip(changes: &str) -> Result<(), CliError> {
-    run_ip("-batch -", changes)
+fn limit_egress(namespace: Option<&str>, device: &str, rate: Rate) -> Result<(), CliError> {
+    // The bucket must also hold a millisecond of the rate, or timer resolution lowers the rate.
+    let burst = BURST_BYTES.max(u64::from(rate.megabits) * 125);
+    run_batch(
+        "tc",
+        namespace,
+        &format!("qdisc add dev {device} root tbf rate {rate} burst {burst} limit {QUEUE_BYTES}"),
+    )
 }
 
-fn run_ip(args: &str, input: &str) -> Result<(), CliError> {
-    let mut command = Command::new("ip");
-    command.args(args.split(' ')).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let failed = |why: &dyn std::fmt::Display| {
-        CliError::new(format!("no network namespaces can be made: {why}"))
-            .hint("--apart needs root, and the package iproute2; leave it out to measure on one network")
+fn ip(namespace: Option<&str>, commands: &str) -> Result<(), CliError> {
+    run_batch("ip", namespace, commands)
+}
+
+/// Runs `ip` or `tc` with one command per line.
+fn run_batch(program: &str, namespace: Option<&str>, commands: &str) -> Result<(), CliError> {
+    let mut command = Command::new(program);
+    command.args(namespace.into_iter().flat_map(|namespace| ["-netns", namespace])).args(["-batch", "-"]);
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let failed = |cause: &dyn fmt::Display| {
+        CliError::new(format!("cannot set up the network namespaces: {program}: {cause}"))
+            .hint("--apart needs root and the package iproute2")
     };
-    let mut running = command.spawn().map_err(|error| failed(&error))?;
-    if let Some(mut stdin) = running.stdin.take() {
-        // What it does not read, its own error explains.
-        let _ = stdin.write_all(input.as_bytes());
+    let mut child = command.spawn().map_err(|error| failed(&error))?;
+    if let Some(mut stdin) = child.stdin.take() {
+        // If the program exits without reading, its own error says why.
+        let _ = writeln!(stdin, "{commands}");
     }
-    let done = running.wait_with_output().map_err(|error| failed(&error))?;
-    if done.status.success() { Ok(()) } else { Err(failed(&String::from_utf8_lossy(&done.stderr).trim())) }
+    let output = child.wait_with_output().map_err(|error| failed(&error))?;
+    if output.status.success() { Ok(()) } else { Err(failed(&String::from_utf8_lossy(&output.stderr).trim())) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_need_a_unit_and_a_plausible_size() {
+        for (text, shown) in [("200mbit", "200mbit"), ("1Gbit", "1000mbit"), ("2.5 gbit", "2500mbit")] {
+            assert_eq!(text.parse::<Rate>().map(|rate| rate.to_string()).as_deref(), Ok(shown));
+        }
+        for text in ["200", "mbit", "1mbit", "-1gbit", "nangbit", "101gbit", "200mbps"] {
+            assert!(text.parse::<Rate>().is_err(), "{text}");
+        }
+    }
 }

@@ -35,7 +35,8 @@ fn star_stands_beside_others_on_redis_too_and_nothing_is_left() {
         assert!(report["bytes_per_op"].as_f64() > Some(300.0), "{cell}");
     }
     let table = report(&place, "table.md");
-    assert_eq!(table.matches("| SET, 16 clients |").count(), 3, "how fast, what it takes, and the ratio: {table}");
+    assert_eq!(table.matches("| SET, 16 clients |").count(), 4, "throughput, cost, and the ratio of each: {table}");
+    assert!(table.contains(&format!("Versions: star {}, redis ", star_core::VERSION)), "{table}");
     assert!(table.lines().next().is_some_and(|command| command.contains(" --rows 'SET, 1'")), "{table}");
     let plot = report(&place, "throughput.svg");
     assert!(plot.contains("SET, 16 clients") && plot.contains("redis") && plot.ends_with("</svg>\n"), "{plot}");
@@ -57,7 +58,7 @@ fn reads_at_one_server_have_rows_of_their_own_on_redis_too() {
         assert!(report["read"]["ops"].as_u64() > Some(0), "{cell}");
     }
     let (table, plot) = (report(&place, "table.md"), report(&place, "throughput.svg"));
-    for row in ["GET at one server, 64 clients", "GET at one server, 256 under way on 16 connections"] {
+    for row in ["GET at one server, 64 clients", "GET at one server, 256 in flight on 16 connections"] {
         assert!(table.contains(&format!("| {row} |")) && plot.contains(row), "{row}: {table}");
     }
 }
@@ -75,20 +76,71 @@ fn writes_to_disk_have_a_row_where_a_system_has_a_disk_on_redis_too() {
     assert_eq!(cells[0]["system"], "star", "{cells:?}");
 }
 
+/// Measures 16 KiB writes on Star and on CRAQ in network namespaces, and returns each run's writes per second.
+fn rate_limited_writes(limit: &str) -> Vec<f64> {
+    let place = Place::new(1);
+    let systems = ["--systems", "star,craq", "--craq-layouts", "single,mesh", "--set", "journal.sync=off"];
+    let load = [
+        "compare",
+        "--seconds",
+        "1",
+        "--rounds",
+        "1",
+        "--rows",
+        "SET of 16 KiB",
+        "--json",
+        "--apart",
+        limit,
+        "200mbit",
+    ];
+    let cells = place.run(&[&load[..], &systems].concat()).expect(0).json();
+    assert_eq!(place.left_behind(), Vec::<std::path::PathBuf>::new());
+    let cells = cells.as_array().expect("cells");
+    let runs: Vec<_> = cells.iter().map(|cell| (cell["system"].as_str(), cell["layout"].as_str())).collect();
+    assert_eq!(runs, [(Some("star"), None), (Some("craq"), Some("single")), (Some("craq"), Some("mesh"))]);
+    cells.iter().map(|cell| cell["reports"][0]["write"]["ops_per_s"].as_f64().expect("a rate")).collect()
+}
+
+/// How many values of 16 KiB fit through 200 Mbit/s in a second, plus the 128 that were in flight when counting began.
+const ONE_LINK: f64 = 200e6 / 8.0 / 16_384.0 + 128.0;
+
+// A slow machine only lowers the throughput, so these tests check upper bounds, which an unlimited network exceeds.
 #[test]
-fn each_server_can_have_a_network_of_its_own_where_that_is_allowed() {
+fn link_rates_bound_the_throughput_in_network_namespaces() {
+    let writes = rate_limited_writes("--link-rate");
+    // A value crosses two of the six links. A single chain uses the same two for every value.
+    for (writes, links) in writes.iter().zip([3.0, 1.0, 3.0]) {
+        assert!(*writes > 0.0 && *writes < 1.2 * links * ONE_LINK, "{writes} writes a second");
+    }
+}
+
+#[test]
+fn interface_rates_bound_the_throughput_in_network_namespaces() {
+    // Every server receives every value.
+    for writes in rate_limited_writes("--interface-rate") {
+        assert!(writes > 0.0 && writes < 1.2 * ONE_LINK, "{writes} writes a second");
+    }
+}
+
+#[test]
+fn each_round_removes_its_network_in_network_namespaces() {
+    let place = Place::new(1);
+    let run = place
+        .run(&["compare", "--seconds", "0.3", "--rows", "SET, 64", "--systems", "star", "--apart", "--json"])
+        .expect(0);
+    let reports = run.json()[0]["reports"].take();
+    assert!(reports[2]["errors"] == 0 && reports[2]["cpu_us_per_op"].as_f64() > Some(0.0), "{reports}");
+    assert_eq!(place.left_behind(), Vec::<std::path::PathBuf>::new());
+}
+
+#[test]
+fn apart_names_what_it_needs() {
     let place = Place::new(1);
     let run =
-        place.run(&["compare", "--seconds", "0.3", "--rows", "SET, 64", "--systems", "star", "--apart", "--json"]);
-    if run.code == Some(0) {
-        let report = &run.json()[0]["reports"][0];
-        assert!(report["errors"] == 0 && report["cpu_us_per_op"].as_f64() > Some(0.0), "{report}");
-    } else {
-        // Not because a round before has left something.
-        let is_refused = run.stderr.contains("--apart needs root") && !run.stderr.contains("File exists");
-        assert!(run.code == Some(1) && is_refused, "{run:#?}");
-    }
-    assert_eq!(place.left_behind(), Vec::<std::path::PathBuf>::new());
+        support::star(place.path(), &["compare", "--systems", "star", "--apart"]).env("PATH", place.path()).output();
+    let run = support::Run::of(&run.expect("the program runs")).expect(1);
+    assert!(run.stderr.contains("--apart needs root and the package iproute2"), "{run:#?}");
+    assert!(place.run(&["compare", "--link-rate", "200mbit"]).expect(2).stderr.contains("--apart"));
 }
 
 #[test]
@@ -101,7 +153,7 @@ fn numbers_of_servers_shares_of_writes_and_fixed_rates_are_drawn() {
     let rated = cells.as_array().expect("cells").iter().find(at_a_rate).expect("a row at a fixed rate");
     assert_eq!(rated["reports"][0]["open_loop"]["wanted_per_s"], 2000.0, "{rated}");
     for (plot, says) in [
-        ("by_servers.svg", "GET, 256 under way on 16 connections"),
+        ("by_servers.svg", "GET, 256 in flight on 16 connections"),
         ("by_write_share.svg", "writes, in per cent"),
         ("by_percentile.svg", "per cent that took no longer"),
         ("throughput_1.svg", "operations per second, 1 server"),

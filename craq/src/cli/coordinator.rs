@@ -1,6 +1,9 @@
 //! `craq coordinator`.
 
-use std::path::PathBuf;
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+};
 
 use crate::{Coordinator, CoordinatorOptions};
 use clap::Args;
@@ -13,7 +16,10 @@ pub struct CoordinatorArgs {
     /// Port to run the coordinator on; 0 for any that is free
     #[arg(long, default_value_t = 5200)]
     pub(crate) port: u16,
-    /// Where it keeps what it knows; one for each port
+    /// The IP address to listen on
+    #[arg(long, default_value = "127.0.0.1")]
+    ip: IpAddr,
+    /// The directory for its state; each port gets a subdirectory
     #[arg(long, value_name = "DIRECTORY", default_value = "/dev/shm/craq")]
     directory: PathBuf,
 }
@@ -21,7 +27,7 @@ pub struct CoordinatorArgs {
 pub(crate) fn run(args: &CoordinatorArgs) -> anyhow::Result<()> {
     super::log("coordinator")?;
     let runtime = super::runtime()?;
-    let listener = bind(&format!("127.0.0.1:{}", args.port))?;
+    let listener = bind(&SocketAddr::new(args.ip, args.port).to_string())?;
     let options = CoordinatorOptions {
         limits: Limits::default(),
         lease_ttl: LeaseConfig::default().ttl,

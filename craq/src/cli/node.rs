@@ -1,6 +1,9 @@
 //! `craq node`.
 
-use std::path::PathBuf;
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+};
 
 use crate::{
     Coordinator, CraqOptions, CraqServer,
@@ -20,6 +23,9 @@ pub struct NodeArgs {
     /// Port to run the node on; 0 for any that is free
     #[arg(long, default_value_t = 5201)]
     pub(crate) port: u16,
+    /// The IP address to listen on; the other nodes connect to it. Nodes need different ports even on different addresses
+    #[arg(long, default_value = "127.0.0.1")]
+    ip: IpAddr,
     /// The coordinator: a port of this machine, or host:port
     #[arg(long, default_value = ":1235", value_parser = address)]
     pub(crate) coordinator: String,
@@ -29,6 +35,10 @@ pub struct NodeArgs {
     /// How many nodes have to be there before the chains begin; later ones join at the tail
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     begin_with: u16,
+    /// Order the chains along different rings, so that they use all links between the first --begin-with nodes. Give it to all
+    /// nodes or to none
+    #[arg(long)]
+    mesh: bool,
     /// How reads are answered
     #[arg(long, default_value = "apportioned")]
     reads: ReadsArg,
@@ -64,7 +74,7 @@ impl From<ReadsArg> for Reads {
 }
 
 pub(crate) fn run(args: &NodeArgs) -> anyhow::Result<()> {
-    let listener = bind(&format!("127.0.0.1:{}", args.port))?;
+    let listener = bind(&SocketAddr::new(args.ip, args.port).to_string())?;
     let port = listener.local_addr()?.port();
     let name = format!("node-{port}");
     super::log(&name)?;
@@ -73,6 +83,7 @@ pub(crate) fn run(args: &NodeArgs) -> anyhow::Result<()> {
         node: NodeConfig {
             reads: args.reads.into(),
             acks: Acks::Chain,
+            mesh_nodes: if args.mesh { args.begin_with } else { 0 },
             ..NodeConfig::new(ServerId::default(), &name, Incarnation::default(), args.chains)
         },
         cluster: super::CLUSTER.to_owned(),

@@ -1,7 +1,7 @@
 //! The order of a chain, as it follows from a view: every server finds the same one by itself.
 
 use star_control::View;
-use star_core::ids::ServerId;
+use star_core::ids::{ServerId, StarId};
 
 /// The members of a view from the head to the tail.
 ///
@@ -16,8 +16,25 @@ pub struct Chain {
 impl Chain {
     /// The chain of a view; empty if the view has no members.
     pub fn of(view: &View) -> Self {
+        Self::on_ring(view, |_| 0)
+    }
+
+    /// Returns the chain of `star` in a layout that uses all links between `nodes` nodes.
+    ///
+    /// Each group of `nodes` consecutive stars has a ring of its own, which orders the servers by a multiple of their number,
+    /// modulo `nodes`. For a prime number of nodes, no two rings share a link. A star's ring does not depend on its view, so
+    /// members keep their order when one leaves.
+    pub fn in_mesh(view: &View, star: StarId, nodes: u16) -> Self {
+        if nodes < 3 {
+            return Self::of(view);
+        }
+        let multiplier = u32::from(1 + star.0 / nodes % (nodes - 1));
+        Self::on_ring(view, |server| u32::from(server.0) * multiplier % u32::from(nodes))
+    }
+
+    fn on_ring(view: &View, position: impl Fn(ServerId) -> u32) -> Self {
         let mut order: Vec<ServerId> = view.holders().collect();
-        order.sort_unstable();
+        order.sort_unstable_by_key(|server| (position(*server), *server));
         if let Some(head) = order.iter().position(|member| *member == view.leader) {
             order.rotate_left(head);
         }
@@ -61,6 +78,21 @@ impl Chain {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_mesh_loads_every_link_equally() {
+        for nodes in [3, 5, 7] {
+            let mut uses = std::collections::BTreeMap::new();
+            for star in 0..nodes * (nodes - 1) {
+                let members = (0..nodes).map(ServerId).collect();
+                let view = View { members, leader: ServerId(star % nodes), ..View::default() };
+                let chain = Chain::in_mesh(&view, StarId(star), nodes);
+                assert_eq!(chain.head(), Some(view.leader));
+                chain.order().windows(2).for_each(|link| *uses.entry((link[0], link[1])).or_insert(0) += 1);
+            }
+            assert_eq!(uses.into_values().collect::<Vec<u16>>(), vec![nodes - 1; usize::from(nodes * (nodes - 1))]);
+        }
+    }
 
     #[test]
     fn the_leader_is_first_the_ring_follows_and_joining_members_are_last() {

@@ -63,6 +63,9 @@ pub struct NodeConfig {
     pub reads: Reads,
     /// The way of acknowledgements.
     pub acks: Acks,
+    /// The number of nodes over whose links the chains are spread, see [`super::Chain::in_mesh`]. With 0 all chains follow one ring.
+    /// It must be the same at all nodes.
+    pub mesh_nodes: u16,
     /// Values longer than this go down the chain in pieces of this size, in bytes, each passed on when it comes.
     pub piece_bytes: usize,
     /// Results remembered per star, so that a repeated request takes effect once.
@@ -92,6 +95,7 @@ impl NodeConfig {
             buffer_bytes_max: 256 << 20,
             reads: Reads::default(),
             acks: Acks::default(),
+            mesh_nodes: 0,
             piece_bytes: 256 << 10,
             requests_max: 1 << 16,
             changes_max: 1 << 16,

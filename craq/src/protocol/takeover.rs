@@ -38,7 +38,7 @@ impl Replica {
         }
         self.end_as_head(cx);
         self.view = view.clone();
-        self.chain = Chain::of(view);
+        self.chain = Chain::in_mesh(view, self.star, cx.config.mesh_nodes);
         self.peers = view.members.iter().copied().filter(|other| *other != me && view.is_member(me)).collect();
         self.installed = false;
         self.down = Down { next: self.down.next, ..Down::default() };

@@ -22,7 +22,7 @@ use star_cli::{
 use star_core::status::ServerStatus;
 use star_objstore::Reader;
 
-use crate::peers::{Group, Peer, Wanted};
+use crate::peers::{CraqLayout, Group, Peer, Wanted};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -87,6 +87,9 @@ pub(crate) struct BenchArgs {
     /// Servers of the running cluster [default: those of the configuration, if one answers]
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
     connect: Vec<String>,
+    /// Start temporary servers even if a cluster is running, so that the load overwrites none of its keys
+    #[arg(long, conflicts_with = "connect")]
+    temporary: bool,
 }
 
 /// The systems that can be measured.
@@ -228,6 +231,7 @@ async fn run_peer(global: &GlobalArgs, args: &BenchArgs, peer: Peer) -> CliResul
             capacity_bytes: capacity(global, args)?,
             store_directory: settings::load(global)?.store.directory,
             is_synced: false,
+            craq_layout: CraqLayout::default(),
         };
         let group = Group::start(peer, &wanted).await?;
         let targets = match args.transport {
@@ -249,6 +253,9 @@ async fn run_peer(global: &GlobalArgs, args: &BenchArgs, peer: Peer) -> CliResul
 
 /// The cluster that runs already, if one does.
 async fn running(global: &GlobalArgs, args: &BenchArgs) -> Result<Option<ClusterStatus>, CliError> {
+    if args.temporary {
+        return Ok(None);
+    }
     let known = connection::servers(&args.connect, &settings::load(global)?);
     let cluster = status::gather(&known, LOOK_WITHIN).await;
     let asks_all = args.read_share > 0.0 || args.writes_to != WritesTo::Leader;

@@ -4,13 +4,16 @@ use serde::Serialize;
 use star_bench::{Part, Report};
 
 use super::Row;
-use crate::bench::SystemArg;
+use crate::{bench::SystemArg, peers::CraqLayout};
 
 /// All figures of one row on one system, a report a round.
 #[derive(Debug, Serialize)]
 pub(super) struct Cell {
-    pub(super) row: &'static str,
+    pub(super) row: String,
     pub(super) system: &'static str,
+    /// The layout of CRAQ's chains; absent for other systems.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) layout: Option<&'static str>,
     pub(super) servers: u16,
     pub(super) reports: Vec<Report>,
 }
@@ -21,11 +24,25 @@ pub(super) struct Cell {
 pub(super) struct Cells(Vec<Cell>);
 
 impl Cells {
-    /// Adds what one round said of a row and a system.
-    pub(super) fn add(&mut self, servers: u16, row: &Row, system: SystemArg, report: Report) {
-        match self.0.iter_mut().find(|cell| cell.is_of(servers, row, system)) {
+    /// Adds one round's report of a row and a system. Each layout of CRAQ has a cell of its own.
+    pub(super) fn add(
+        &mut self,
+        servers: u16,
+        row: &Row,
+        system: SystemArg,
+        layout: Option<CraqLayout>,
+        report: Report,
+    ) {
+        let layout = layout.map(CraqLayout::name);
+        match self.0.iter_mut().find(|cell| cell.is_of(servers, row, system) && cell.layout == layout) {
             Some(cell) => cell.reports.push(report),
-            None => self.0.push(Cell { row: row.name, system: system.name(), servers, reports: vec![report] }),
+            None => self.0.push(Cell {
+                row: row.json_name(),
+                system: system.name(),
+                layout,
+                servers,
+                reports: vec![report],
+            }),
         }
     }
 
@@ -38,14 +55,25 @@ impl Cells {
         self.0.is_empty()
     }
 
+    /// Returns the cell of a row and a system. Of several layouts, it returns the one with the best result in that row.
     pub(super) fn find(&self, servers: u16, row: &Row, system: SystemArg) -> Option<&Cell> {
-        self.0.iter().find(|cell| cell.is_of(servers, row, system))
+        let cells = self.0.iter().filter(|cell| cell.is_of(servers, row, system));
+        cells.max_by(|one, other| one.score().total_cmp(&other.score()))
     }
 }
 
 impl Cell {
     fn is_of(&self, servers: u16, row: &Row, system: SystemArg) -> bool {
-        (self.servers, self.row, self.system) == (servers, row.name, system.name())
+        (self.servers, self.system) == (servers, system.name()) && self.row == row.json_name()
+    }
+
+    /// Ranks the layouts of one row: by throughput, or at a fixed rate by the 99th percentile. Higher is better.
+    fn score(&self) -> f64 {
+        match self.kept_up() {
+            None => self.per_second(),
+            Some(true) => -self.latency_us(|part| part.p99_us),
+            Some(false) => f64::NEG_INFINITY,
+        }
     }
 
     /// The median over the rounds.

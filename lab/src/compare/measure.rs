@@ -15,7 +15,7 @@ use super::{Row, rows::SET_256};
 use crate::{
     bench::{self, SystemArg, targets},
     cores::Cores,
-    peers::{Group, Wanted},
+    peers::{CraqLayout, Group, Wanted},
 };
 
 /// Room for the largest load of all rows, with the versions before.
@@ -67,7 +67,8 @@ async fn with_servers(
     if let Some(peer) = system.peer() {
         let store_directory = settings::load(global)?.store.directory;
         let (hosts, is_synced) = (load.hosts.to_vec(), load.is_synced);
-        let wanted = Wanted { hosts, capacity_bytes: CAPACITY_BYTES, store_directory, is_synced };
+        let craq_layout = load.craq_layout.unwrap_or_default();
+        let wanted = Wanted { hosts, capacity_bytes: CAPACITY_BYTES, store_directory, is_synced, craq_layout };
         let group = Group::start(peer, &wanted).await?;
         let (tcp, mapped) = (group.tcp_targets(), group.mapped_targets());
         let leaders = leaders(&group.system, &tcp).await;
@@ -104,6 +105,10 @@ pub(super) struct Load<'a> {
     pub(super) rows: &'a [Row],
     /// Whether all writes are on disk before they are answered, in each row.
     pub(super) is_synced: bool,
+    /// The layout of the chains, if the system is CRAQ.
+    pub(super) craq_layout: Option<CraqLayout>,
+    /// Whether the network has a rate limit. Servers then get only the shortest warm-up.
+    pub(super) is_rate_limited: bool,
 }
 
 /// Where the loads go.
@@ -176,7 +181,7 @@ async fn warm_up(load: &Load<'_>, place: &Place<'_>) -> Result<(), CliError> {
         let options = Options { seconds: load.seconds.min(1.0), warm_up_seconds: 0.0, fill: runs == 1, ..options };
         writes += star_bench::run(options, |_| {}).await?.write.ops;
         let is_too_slow = writes / runs * WARM_UP_RUNS.end() < WARM_UP_WRITES;
-        if runs >= *WARM_UP_RUNS.start() && (writes >= WARM_UP_WRITES || is_too_slow) {
+        if runs >= *WARM_UP_RUNS.start() && (writes >= WARM_UP_WRITES || is_too_slow || load.is_rate_limited) {
             break;
         }
     }
@@ -184,10 +189,12 @@ async fn warm_up(load: &Load<'_>, place: &Place<'_>) -> Result<(), CliError> {
 }
 
 fn options(load: &Load<'_>, row: &Row, place: &Place<'_>, targets: &[Target]) -> Options {
+    let to_head =
+        row.read_share < 1.0 && !row.at_one_server && load.craq_layout.is_some_and(CraqLayout::writes_to_head);
     Options {
         system: place.system.clone(),
         targets: targets.to_vec(),
-        leaders: if row.writes_to_leader() { place.leaders.clone() } else { Vec::new() },
+        leaders: if row.writes_to_leader() || to_head { place.leaders.clone() } else { Vec::new() },
         servers: load.hosts.len(),
         pids: place.pids.clone(),
         clients: row.clients,
@@ -222,7 +229,15 @@ mod tests {
     fn clients_are_at_one_server_or_at_all() {
         let tcp = ["a:1", "b:2", "c:3"].map(|addr| Target { addr: addr.to_owned(), store: None });
         let place = Place { system: System::Star, pids: Vec::new(), tcp: &tcp, mapped: &[], leaders: vec![2, 1, 0] };
-        let load = Load { hosts: &vec![Host::default(); 3], cores: None, seconds: 1.0, rows: &ROWS, is_synced: false };
+        let load = Load {
+            hosts: &vec![Host::default(); 3],
+            cores: None,
+            seconds: 1.0,
+            rows: &ROWS,
+            is_synced: false,
+            craq_layout: None,
+            is_rate_limited: false,
+        };
         for row in ROWS {
             let options = options(&load, &row, &place, place.targets(&row));
             let wanted: &[Target] = match (row.mapped, row.at_one_server) {

@@ -6,6 +6,7 @@ mod plot;
 mod report;
 mod rows;
 mod table;
+mod versions;
 
 use std::path::PathBuf;
 
@@ -26,7 +27,12 @@ use self::{
     report::Comparison,
     rows::{ROWS, Row},
 };
-use crate::{bench::SystemArg, cores::Cores, network::Network};
+use crate::{
+    bench::SystemArg,
+    cores::Cores,
+    network::{Network, Rate, RateLimit},
+    peers::CraqLayout,
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -34,6 +40,8 @@ Examples:
   star compare --systems star,redis --rows SET     the rows that begin with SET
   star compare --systems star,redis,etcd --synced  with writes on disk before they are answered
   star compare --servers 3,5 --out report          tables, all figures as JSON and plots in a directory
+  star compare --systems star,craq --set journal.sync=off --craq-layouts single,ring,mesh --apart --link-rate 200mbit
+                                                   Star and CRAQ with equal durability, on rate-limited links
 Every system gets servers of its own, which run one system at a time; the rounds take the systems in turn, and the tables
 show medians. The load has a processor of its own where there are several. Systems whose program is not installed are left
 out, and a note says so. Messages and bytes are of the whole machine, so nothing else should use its network meanwhile; with
@@ -65,6 +73,15 @@ pub(crate) struct CompareArgs {
     /// machines. Needs root
     #[arg(long)]
     apart: bool,
+    /// With --apart: connect each pair of servers by a link with this rate in each direction, such as 200mbit. Clients are not limited
+    #[arg(long, value_name = "RATE", requires = "apart", conflicts_with = "interface_rate")]
+    link_rate: Option<Rate>,
+    /// With --apart: limit each server's interface to this rate in each direction, for servers and clients together
+    #[arg(long, value_name = "RATE", requires = "apart")]
+    interface_rate: Option<Rate>,
+    /// The chain layouts in which CRAQ is measured. Each row shows the best of them
+    #[arg(long, value_name = "LAYOUT,…", value_delimiter = ',', default_value = "ring")]
+    craq_layouts: Vec<CraqLayout>,
     /// Only the rows whose name begins so; may be given several times
     #[arg(long, value_name = "PREFIX")]
     rows: Vec<String>,
@@ -73,13 +90,24 @@ pub(crate) struct CompareArgs {
     out: Option<PathBuf>,
 }
 
+impl CompareArgs {
+    fn rate_limit(&self) -> Option<RateLimit> {
+        self.link_rate.map(RateLimit::Link).or(self.interface_rate.map(RateLimit::Interface))
+    }
+
+    /// Returns the runs that a system has in each round: one per layout for CRAQ, one for any other.
+    fn layouts(&self, system: SystemArg) -> Vec<Option<CraqLayout>> {
+        if system == SystemArg::Craq { self.craq_layouts.iter().copied().map(Some).collect() } else { vec![None] }
+    }
+}
+
 fn seconds(text: &str) -> Result<f64, String> {
     let seconds = text.parse().ok().filter(|seconds| *seconds >= 0.1 && *seconds <= 3600.0);
     seconds.ok_or_else(|| "it must be from 0.1 to 3600".to_owned())
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &CompareArgs) -> CliResult {
-    let is_wanted = |row: &Row| args.rows.is_empty() || args.rows.iter().any(|prefix| row.name.starts_with(prefix));
+    let is_wanted = |row: &Row| args.rows.is_empty() || args.rows.iter().any(|prefix| row.matches(prefix));
     let rows: Vec<Row> = ROWS.into_iter().filter(is_wanted).collect();
     if rows.is_empty() {
         let names: Vec<&str> = ROWS.iter().map(|row| row.name).collect();
@@ -130,7 +158,11 @@ fn planned(global: &GlobalArgs, args: &CompareArgs, rows: Vec<Row>) -> Compariso
     let flags = [(args.synced, " --synced"), (args.apart, " --apart")];
     let flags = flags.into_iter().filter(|(is_given, _)| *is_given).map(|(_, flag)| flag.to_owned());
     let quoted = |flag: &str, value: &str| format!(" {flag} '{}'", value.replace('\'', r"'\''"));
+    let layouts: Vec<&str> = args.craq_layouts.iter().map(|layout| layout.name()).collect();
     let flags = flags
+        .chain(args.link_rate.map(|rate| format!(" --link-rate {rate}")))
+        .chain(args.interface_rate.map(|rate| format!(" --interface-rate {rate}")))
+        .chain(systems.contains(&SystemArg::Craq).then(|| format!(" --craq-layouts {}", layouts.join(","))))
         .chain(args.rows.iter().map(|prefix| quoted("--rows", prefix)))
         // Reports get published, and a URL may hold a password.
         .chain(
@@ -141,7 +173,8 @@ fn planned(global: &GlobalArgs, args: &CompareArgs, rows: Vec<Row>) -> Compariso
                 .map(|(key, value)| quoted("--set", &format!("{key}={value}"))),
         )
         .collect();
-    Comparison { rows, systems, servers, rounds, seconds, flags, cells: Cells::default(), is_finished: false }
+    let versions = versions::describe(&systems);
+    Comparison { rows, systems, servers, rounds, seconds, flags, versions, cells: Cells::default(), is_finished: false }
 }
 
 /// All rounds. A system that is another's, and cannot be started or measured, is left out from then on. What is there is
@@ -150,16 +183,29 @@ async fn measure(global: &GlobalArgs, args: &CompareArgs, comparison: &mut Compa
     let out = args.out.as_deref();
     let (rounds, servers, mut systems) = (comparison.rounds, comparison.servers.clone(), comparison.systems.clone());
     let cores = Cores::share_out();
-    let bar = progress((systems.len() * servers.len() * comparison.rows.len() * usize::from(rounds)) as u64);
+    let runs: Vec<_> =
+        systems.iter().flat_map(|system| args.layouts(*system).into_iter().map(|layout| (*system, layout))).collect();
+    let bar = progress((runs.len() * servers.len() * comparison.rows.len() * usize::from(rounds)) as u64);
     for _ in 0..rounds {
         for count in &servers {
-            let network = args.apart.then(|| Network::make(usize::from(*count))).transpose()?;
+            let network = args.apart.then(|| Network::create(usize::from(*count), args.rate_limit())).transpose()?;
             let here = vec![Host::default(); usize::from(*count)];
             let hosts = network.as_ref().map_or(&here[..], Network::hosts);
-            for system in systems.clone() {
+            for &(system, craq_layout) in &runs {
+                if !systems.contains(&system) {
+                    continue;
+                }
                 let Comparison { rows, seconds, cells, .. } = comparison;
-                let load = Load { hosts, cores: cores.as_ref(), seconds: *seconds, rows, is_synced: args.synced };
-                let measured = |row: &Row, report| cells.add(*count, row, system, report);
+                let load = Load {
+                    hosts,
+                    cores: cores.as_ref(),
+                    seconds: *seconds,
+                    rows,
+                    is_synced: args.synced,
+                    craq_layout,
+                    is_rate_limited: args.rate_limit().is_some(),
+                };
+                let measured = |row: &Row, report| cells.add(*count, row, system, craq_layout, report);
                 match measure::one_round(global, &load, system, (&bar, measured)).await {
                     Ok(()) => {}
                     Err(error) if system.peer().is_some() => {

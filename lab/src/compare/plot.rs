@@ -37,7 +37,7 @@ const COLORS: [RGBColor; 6] = [
 ];
 
 /// The rows whose throughput is drawn by the number of servers.
-const BY_SERVERS: [&str; 2] = ["SET, 256 under way on 4 connections", "GET, 256 under way on 16 connections"];
+const BY_SERVERS: [&str; 2] = ["SET, 256 in flight on 4 connections", "GET, 256 in flight on 16 connections"];
 
 /// All plots that the figures are enough for: the name of a file, and what it holds.
 pub(super) fn all(comparison: &Comparison) -> Vec<(String, String)> {

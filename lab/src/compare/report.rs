@@ -24,6 +24,8 @@ pub(super) struct Comparison {
     pub(super) seconds: f64,
     /// The flags that choose rows or change how servers run, each behind a space.
     pub(super) flags: String,
+    /// The versions of the programs.
+    pub(super) versions: String,
     pub(super) cells: Cells,
     /// Whether all rounds were measured to their end.
     pub(super) is_finished: bool,
@@ -34,6 +36,9 @@ fn title(figure: Figure) -> String {
     match figure {
         Figure::Speed => "operations per second and median latency; at a fixed rate p50, p99, p99.9".to_owned(),
         Figure::Cost => "an operation: processor time of the servers, messages, bytes sent".to_owned(),
+        Figure::Speedup(first) => {
+            format!("throughput of {} divided by the other's; median and middle half of the rounds", first.name())
+        }
         Figure::Beside(first) => format!(
             "processor time of {} divided by the other's; at a fixed rate p99. Median and middle half of the rounds",
             first.name()
@@ -52,6 +57,7 @@ impl Comparison {
     fn tables(&self, show: impl Fn(&str, u16, &[SystemArg], Figure) -> String) -> String {
         let mut tables = vec![(Figure::Speed, &self.systems[..]), (Figure::Cost, &self.systems[..])];
         if let [first, _, ..] = self.systems[..] {
+            tables.push((Figure::Speedup(first), &self.systems[1..]));
             tables.push((Figure::Beside(first), &self.systems[1..]));
         }
         let mut shown = Vec::new();
@@ -83,7 +89,7 @@ impl Comparison {
         let systems: Vec<&str> = self.systems.iter().map(|system| system.name()).collect();
         let servers: Vec<String> = self.servers.iter().map(u16::to_string).collect();
         let mut text = format!(
-            "`star compare --systems {} --servers {} --rounds {} --seconds {}{}` on {}; medians{}.\n\n",
+            "`star compare --systems {} --servers {} --rounds {} --seconds {}{}` on {}; medians{}.\n\nVersions: {}.\n\n",
             systems.join(","),
             servers.join(","),
             self.rounds,
@@ -91,6 +97,7 @@ impl Comparison {
             self.flags,
             machine(),
             if self.is_finished { "" } else { " of what was measured until it was ended" },
+            self.versions,
         );
         text.push_str(&self.tables(|title, servers, systems, figure| {
             format!("## {title}\n\n{}", table::markdown(servers, &self.rows, systems, &self.cells, figure).trim_end())

@@ -39,26 +39,28 @@ const SET: Row = Row {
     rate: None,
     synced: false,
 };
-pub(super) const SET_256: Row = Row { name: "SET, 256 under way on 4 connections", clients: 4, pipeline: 64, ..SET };
+pub(super) const SET_256: Row = Row { name: "SET, 256 in flight on 4 connections", clients: 4, pipeline: 64, ..SET };
 const GET: Row = Row { name: "GET, 1 client", read_share: 1.0, ..SET };
 const SET_64: Row = Row { name: "SET, 64 clients", clients: 64, ..SET };
 const GET_64: Row = Row { name: "GET, 64 clients", clients: 64, ..GET };
-const GET_256: Row = Row { name: "GET, 256 under way on 16 connections", clients: 16, pipeline: 16, ..GET };
+const GET_256: Row = Row { name: "GET, 256 in flight on 16 connections", clients: 16, pipeline: 16, ..GET };
 const AT_A_RATE: Row = Row { name: "95 % GET, 20,000 a second", read_share: 0.95, rate: Some(20_000.0), ..SET_64 };
 
 /// The loads, in the order of the table.
-pub(super) const ROWS: [Row; 23] = [
+pub(super) const ROWS: [Row; 25] = [
     SET,
     Row { name: "SET, 16 clients", clients: 16, ..SET },
     SET_64,
     SET_256,
+    Row { name: "SET of 16 KiB, 128 clients", clients: 128, keys: 1000, value_bytes: 16 << 10, ..SET },
     Row { name: "SET of 64 KiB, 16 clients", clients: 16, keys: 200, value_bytes: 64 << 10, ..SET },
     Row { name: "SET of 1 MiB, 4 clients", clients: 4, keys: 16, value_bytes: MIB, ..SET },
     GET,
     GET_64,
     GET_256,
     Row { name: "GET at one server, 64 clients", at_one_server: true, ..GET_64 },
-    Row { name: "GET at one server, 256 under way on 16 connections", at_one_server: true, ..GET_256 },
+    Row { name: "GET at one server, 256 in flight on 16 connections", at_one_server: true, ..GET_256 },
+    Row { name: "GET of 16 KiB, 128 clients", clients: 128, keys: 1000, value_bytes: 16 << 10, ..GET },
     Row { name: "GET of 64 KiB, 16 clients", clients: 16, keys: 200, value_bytes: 64 << 10, ..GET },
     Row { name: "GET of 1 MiB, 4 clients", clients: 4, keys: 16, value_bytes: MIB, ..GET },
     Row { name: "GET from the mapped store", keys: 100_000, mapped: true, ..GET },
@@ -74,6 +76,16 @@ pub(super) const ROWS: [Row; 23] = [
 ];
 
 impl Row {
+    /// Returns the name that identifies the row in JSON output. It keeps the wording of earlier releases.
+    pub(super) fn json_name(&self) -> String {
+        self.name.replace("in flight", "under way")
+    }
+
+    /// Returns whether `--rows PREFIX` selects the row, under either name.
+    pub(super) fn matches(&self, prefix: &str) -> bool {
+        self.name.starts_with(prefix) || self.json_name().starts_with(prefix)
+    }
+
     /// Whether writes go to who leads their key, as those of Star's clients do while they have few under way.
     pub(super) fn writes_to_leader(&self) -> bool {
         let under_way = self.clients * self.pipeline;
@@ -105,6 +117,13 @@ mod tests {
             let spread = ROWS.into_iter().find(|other| other.name == name).expect("the row at all servers");
             assert_eq!(Row { name: spread.name, at_one_server: false, ..row }, spread);
         }
+    }
+
+    #[test]
+    fn released_row_names_still_select_their_rows() {
+        assert_eq!(SET_256.json_name(), "SET, 256 under way on 4 connections");
+        assert!(SET_256.matches("SET, 256 under way") && SET_256.matches("SET, 256 in flight"));
+        assert!(!SET_64.matches("SET, 256"));
     }
 
     #[test]

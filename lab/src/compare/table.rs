@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use comfy_table::Table;
+use star_bench::Report;
 use star_cli::output;
 
 use super::{
@@ -18,6 +19,8 @@ pub(super) enum Figure {
     Cost,
     /// This system's figures divided by the cell's.
     Beside(SystemArg),
+    /// This system's throughput divided by the cell's.
+    Speedup(SystemArg),
 }
 
 /// What was not measured.
@@ -52,6 +55,7 @@ fn line(servers: u16, row: &Row, systems: &[SystemArg], cells: &Cells, figure: F
             Figure::Speed => Some(speed(cell)),
             Figure::Cost => Some(cost(cell)),
             Figure::Beside(first) => ratio(cells.find(servers, row, first)?, cell),
+            Figure::Speedup(first) => speedup(cells.find(servers, row, first)?, cell),
         }
     };
     let figures = systems.iter().map(|system| cell(system).unwrap_or_else(|| NONE.to_owned()));
@@ -72,6 +76,9 @@ fn speed(cell: &Cell) -> String {
         Some(true) => format!("{p50}, {p99}, {p999}"),
         Some(false) => format!("only {rate}/s"),
     };
+    if let Some(layout) = cell.layout {
+        let _ = write!(text, ", {layout}");
+    }
     if cell.errors() > 0 {
         let _ = write!(text, ", {} errors ({})", output::count(cell.errors()), cell.error_codes().join(", "));
     }
@@ -89,20 +96,31 @@ fn cost(cell: &Cell) -> String {
 
 /// The ratio of CPU times, or at a fixed rate that of the 99th percentiles. What did not keep up has none.
 fn ratio(first: &Cell, other: &Cell) -> Option<String> {
-    let [low, median, high] = match first.kept_up().zip(other.kept_up()) {
+    let quartiles = match first.kept_up().zip(other.kept_up()) {
         None => first.ratios(other, |report| report.cpu_us_per_op)?,
         Some((true, true)) => first.ratios(other, |report| Some(more_frequent(report).p99_us))?,
         Some(_) => return None,
     };
-    Some(format!("{median:.2} ({low:.2} to {high:.2})"))
+    Some(with_range(quartiles))
+}
+
+/// Formats the ratio of throughputs. Rows at a fixed rate have none.
+fn speedup(first: &Cell, other: &Cell) -> Option<String> {
+    let throughput =
+        |report: &Report| report.open_loop.is_none().then_some(report.read.ops_per_s + report.write.ops_per_s);
+    first.ratios(other, throughput).map(with_range)
+}
+
+fn with_range([low, median, high]: [f64; 3]) -> String {
+    format!("{median:.2} ({low:.2} to {high:.2})")
 }
 
 #[cfg(test)]
 mod tests {
-    use star_bench::{Part, Report};
+    use star_bench::Part;
 
     use super::*;
-    use crate::compare::rows::ROWS;
+    use crate::{compare::rows::ROWS, peers::CraqLayout};
 
     fn report(ops_per_s: f64) -> Report {
         let write = Part { ops: 10, ops_per_s, p50_us: 12.0, ..Part::default() };
@@ -118,7 +136,7 @@ mod tests {
             (SystemArg::Redis, &[2.0, 10.0, 3.0, 5.0, 100.0]),
         ] {
             for time in times {
-                cells.add(3, &ROWS[0], system, Report { cpu_us_per_op: Some(*time), ..report(1.0) });
+                cells.add(3, &ROWS[0], system, None, Report { cpu_us_per_op: Some(*time), ..report(1.0) });
             }
         }
         let line = line(3, &ROWS[0], &[SystemArg::Redis, SystemArg::Etcd], &cells, Figure::Beside(SystemArg::Star));
@@ -126,11 +144,23 @@ mod tests {
     }
 
     #[test]
+    fn craq_is_shown_in_its_best_layout() {
+        let mut cells = Cells::default();
+        cells.add(3, &ROWS[0], SystemArg::Star, None, report(600.0));
+        for (layout, ops_per_s) in [(CraqLayout::Single, 100.0), (CraqLayout::Mesh, 400.0), (CraqLayout::Ring, 200.0)] {
+            cells.add(3, &ROWS[0], SystemArg::Craq, Some(layout), report(ops_per_s));
+        }
+        let shown = |figure| line(3, &ROWS[0], &[SystemArg::Craq], &cells, figure).remove(1);
+        assert_eq!(shown(Figure::Speed), "400/s, 12 µs, mesh");
+        assert_eq!(shown(Figure::Speedup(SystemArg::Star)), "1.50 (1.50 to 1.50)");
+    }
+
+    #[test]
     fn errors_of_all_rounds_are_counted_and_named() {
         let mut cells = Cells::default();
         for code in ["UNFINISHED", "NO_LEASE", "UNFINISHED"] {
             let error_codes = [(code.to_owned(), 2)].into();
-            cells.add(3, &ROWS[0], SystemArg::Star, Report { errors: 2, error_codes, ..report(1.0) });
+            cells.add(3, &ROWS[0], SystemArg::Star, None, Report { errors: 2, error_codes, ..report(1.0) });
         }
         let line = line(3, &ROWS[0], &[SystemArg::Star], &cells, Figure::Speed);
         assert_eq!(line[1], "1/s, 12 µs, 6 errors (NO_LEASE, UNFINISHED)");
@@ -140,7 +170,7 @@ mod tests {
     fn cells_hold_medians_and_what_was_not_measured_a_dash() {
         let mut cells = Cells::default();
         for ops_per_s in [9000.0, 1000.0, 2000.4] {
-            cells.add(3, &ROWS[0], SystemArg::Star, report(ops_per_s));
+            cells.add(3, &ROWS[0], SystemArg::Star, None, report(ops_per_s));
         }
         let last = |servers, figure| {
             let text = markdown(servers, &ROWS[..1], &[SystemArg::Star, SystemArg::Redis], &cells, figure);

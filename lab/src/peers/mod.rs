@@ -16,6 +16,7 @@ use tokio::{
     net::TcpStream,
 };
 
+pub(crate) use self::craq::CraqLayout;
 use crate::daemon::Daemon;
 
 /// The systems that can stand beside Star.
@@ -70,6 +71,8 @@ pub(crate) struct Wanted {
     pub(crate) store_directory: PathBuf,
     /// Whether writes are on disk before they are answered, where that can be chosen.
     pub(crate) is_synced: bool,
+    /// The layout of the chains, if the system is CRAQ.
+    pub(crate) craq_layout: CraqLayout,
 }
 
 impl Group {
