@@ -1,4 +1,4 @@
-# Everything that people do here, as one word each. `make` alone shows the list.
+# The entry points for building, running and testing Star. `make` alone lists them.
 
 CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)/release
@@ -8,6 +8,8 @@ TEST_TRITON := $(or $(CARGO_TARGET_DIR),target)/triton
 DIR ?= .
 # The seeds of `make sim`, the last one not included; a number alone is so many.
 SEEDS ?= 0..10000
+# Where `make dist` puts the programs.
+DIST_DIR ?= dist
 # Where `make python` puts the wheel.
 PYTHON_DIR ?= dist
 # How long each measurement of `make bench` takes, in seconds.
@@ -25,19 +27,28 @@ SEED ?= 1
 JOBS ?= 4
 
 .DEFAULT_GOAL := help
-.PHONY: help build run test check python fmt redis objstore triton stop status bench profile sim chaos damage sanitize clean tools built-tools
+.PHONY: help build dist run quick test check python fmt redis objstore triton stop status bench profile sim chaos damage sanitize clean tools built-tools
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 build: ## Build everything, optimized
 	scripts/need.sh cc
-	$(CARGO) build --release --workspace --exclude star-python
+	$(CARGO) build --release
+	$(CARGO) build --release --package star-sim
 
-run: ## Start five servers, store the files of DIR=. in them, prove every object at every server, also after killing all; ends by itself
+dist: ## Build the fastest programs into DIST_DIR=dist, with a profile that it records first (a quarter of an hour on two cores)
+	scripts/need.sh cc
+	scripts/dist.sh build $(DIST_DIR)
+
+run: ## Run a demo: store the files of DIR=. in five servers, kill and restart them, verify every object, and exit
 	scripts/need.sh cc
 	$(CARGO) build --release --package star-cli
 	$(TARGET)/star demo $(DIR)
+
+quick: ## Run the tests that take little time; about five minutes once they are built
+	scripts/need.sh cc
+	scripts/test.sh --quick
 
 test: ## Run all tests; installs what they need (redis-server, python3, valgrind, Triton) where it is missing
 	scripts/need.sh cc
@@ -46,7 +57,7 @@ test: ## Run all tests; installs what they need (redis-server, python3, valgrind
 	-scripts/triton.sh $(TEST_TRITON) # Not every system can run it.
 	scripts/test.sh
 
-check: ## The gate, also in CI: format, lints, docs, tests
+check: ## Run what CI runs: format check, lints, API docs, all tests
 	$(CARGO) fmt --all --check
 	scripts/check-python.sh
 	scripts/need.sh cc
@@ -84,19 +95,18 @@ stop: built-tools ## Stop the star servers, Redis and Triton
 status: built-tools ## Show what runs, and whether it is healthy
 	$(TARGET)/service_manager status all
 
-bench: ## Measure Star beside CRAQ, Raft, etcd, Redis, NATS and memcached (those whose Debian packages are installed)
-	$(CARGO) build --release --package star-cli --package star-lab
-	$(TARGET)/star compare --servers 3,5 --seconds $(SECONDS) --out bench-report
+bench: dist ## Measure Star beside CRAQ, Raft, etcd, Redis, NATS and memcached (those whose Debian packages are installed)
+	$(DIST_DIR)/star compare --servers 3,5 --seconds $(SECONDS) --out bench-report
 
-profile: ## Record what servers do under load, for release builds; after changes of hot code, and with a new compiler
+profile: ## Record the profile for `make dist` again
 	scripts/need.sh cc
-	scripts/profile.sh
+	scripts/dist.sh profile
 
-sim: ## Run the simulator over SEEDS=0..10000 with MODE=churn on all cores; again after a stop, it goes on where it was
+sim: ## Run the simulator over SEEDS=0..10000 with MODE=churn on all cores; resumes an interrupted run
 	$(CARGO) build --release --package star-sim --bin sim
 	$(TARGET)/sim --seeds $(SEEDS) --mode $(MODE) --resume $(TARGET)/sim-$(MODE).json
 
-chaos: ## Break clusters under load for MINUTES=5 on each control plane; prove that nothing was lost or stale
+chaos: ## Inject faults under load for MINUTES=5 on each control plane; check that no write is lost and no read is stale
 	scripts/need.sh redis-server
 	$(CARGO) build --release --package star-cli --package star-lab
 	for control in embedded redis; do \
@@ -113,7 +123,7 @@ damage: ## Damage the files of real servers in every way of the damage matrix; C
 sanitize: ## Run the tests of the mapped store under the address sanitizer (needs a nightly compiler)
 	scripts/sanitize.sh address
 
-clean: ## Stop what runs, and remove all that was built and stored, logs and the data of Redis
+clean: ## Stop the services, and delete the build output and all stored objects, logs and Redis data in .star
 	if [ -x $(TARGET)/service_manager ]; then $(TARGET)/service_manager stop all --lose-objects; fi
 	$(CARGO) clean
 	rm -rf .star

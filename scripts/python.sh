@@ -55,7 +55,7 @@ build() {
 python="$(find_python)" || exit 3
 case "${1:-}" in
     wheel)
-        build release "${2:?a directory}"
+        build dist "${2:?a directory}"
         echo "$wheel"
         ;;
     test)
