@@ -143,7 +143,7 @@ fn a_server_does_not_take_the_name_of_one_elsewhere_on_redis() {
     fs::write(other.config(), text).expect("a file");
     Server::start(&other, "a", &redis).fails();
     let said = fs::read_to_string(log(&other, "a")).expect("a log");
-    assert!(said.contains("runs already") && said.contains(&place.addr(0)), "{said}");
+    assert!(said.contains("is already running") && said.contains(&place.addr(0)), "{said}");
     server.stop();
     Server::start(&other, "a", &redis).fails();
     let said = fs::read_to_string(log(&other, "a")).expect("a log");

@@ -1,4 +1,4 @@
-//! A Redis that lost what it knew, by FLUSHALL or by data of an earlier day, under servers that run: they answer right or
+//! A Redis that lost its state, by FLUSHALL or by data of an earlier day, under servers that run: they answer right or
 //! not at all, say what happened and what to do, and that helps.
 
 mod support;
@@ -18,7 +18,7 @@ use star_objstore::{Answer, Reader};
 use support::{Place, Signal, eventually, files, is_running, kill, wire::Wire};
 
 /// What every message must name: what happened, and both ways out.
-const SAID: [&str; 3] = ["lost what it knew", "until its latest data are restored", "stop all servers, empty it"];
+const SAID: [&str; 3] = ["lost its state", "until its latest data are restored", "stop all servers, empty it"];
 
 /// How many keys there are: of most of the stars.
 const KEYS: usize = 9;

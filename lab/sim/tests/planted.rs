@@ -9,7 +9,7 @@ use star_sim::{
 
 /// A bug, where it shows, the words of a check that finds it, and how many seeds are enough.
 const STATED: [(Bug, Mode, &str, u64); 41] = [
-    (Bug::Star(Star::AckBeforeDirty), Mode::Turnover, "not noted as dirty", 5),
+    (Bug::Star(Star::AckBeforeDirty), Mode::Turnover, "not recorded as dirty", 5),
     (Bug::Star(Star::DirtyReadAtOnce), Mode::Turnover, "not linearizable", 10),
     (Bug::Star(Star::VersionReused), Mode::Turnover, "version monotone", 5),
     (Bug::Star(Star::VersionReused), Mode::Turnover, "clean means latest", 60),
@@ -64,7 +64,7 @@ const WITH_JOURNALS: [(Bug, Mode, &str, u64); 22] = [
     (Bug::Journal(Journal::FloorNotInJournal), Mode::Churn, "version monotone", 40),
     (Bug::Journal(Journal::ReadyNotInJournal), Mode::Links, "committed on all members", 10),
     (Bug::Journal(Journal::ReadyTakenForCommitted), Mode::Churn, "committed on all members", 20),
-    (Bug::Journal(Journal::OwnWritesStayOwn), Mode::Churn, "the buffer's room", 20),
+    (Bug::Journal(Journal::OwnWritesStayOwn), Mode::Churn, "buffer accounting", 20),
     (Bug::Journal(Journal::CopiesNotInJournal), Mode::Churn, "clean means latest", 20),
     (Bug::Journal(Journal::SnapshotLacksResults), Mode::Churn, "remembers other results", 20),
     (Bug::Control(Control::SameEpochAgain), Mode::Churn, "agreement", 10),

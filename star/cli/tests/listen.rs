@@ -52,7 +52,10 @@ fn a_server_that_is_configured_by_its_machines_own_name_is_reached_by_others_in_
     let said = || std::fs::read_to_string(&log).expect("a log");
     wait_until("the server serves", || said().contains("serving"));
     let text = said();
-    assert!(text.contains("whoever reaches port") && text.contains("overwrite and delete every object"), "{text}");
+    assert!(
+        text.contains("any client that reaches port") && text.contains("overwrite and delete every object"),
+        "{text}"
+    );
     assert!(text.contains("WARN") && text.contains("127.0.1.1") && text.contains("[cluster] listen"), "{text}");
     // The sockets of the server's own namespace: it listens on all addresses.
     let pid = running.0[0].id();

@@ -118,7 +118,7 @@ fn the_examples_answer_on_triton() {
     // What does not fit is explained.
     for (args, code, wanted) in [
         (&["infer", "xor", "x=[[1,2,3]]"][..], 1, "has the shape [-1,2], and the value has [1,3]"),
-        (&["infer", "xor", "x=[[\"a\",2]]"], 1, "\"a\" is no FP32"),
+        (&["infer", "xor", "x=[[\"a\",2]]"], 1, "\"a\" is not a valid FP32"),
         (&["infer", "xor", "z=[[1,2]]"], 1, "it takes x (FP32 [-1,2])"),
         (&["infer", "xor", "x=[[1,"], 2, "not valid JSON"),
         (&["infer", "xor"], 1, "which takes x (FP32 [-1,2])"),

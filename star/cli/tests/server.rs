@@ -112,8 +112,8 @@ fn status_says_how_far_a_new_server_is() {
 }
 
 /// What `star status` says of stars whose objects nobody has who is there.
-const AWAITED: &str = "are with servers that have not come back: d; start them, or give up what only they have: star server \
-                       remove NAME --lose-objects";
+const AWAITED: &str = "are waiting for servers that are down: d. Start them, or discard the objects that only they have \
+                       with `star server remove NAME --lose-objects`";
 
 fn get(place: &Place, key: &str) -> Run {
     place.run(&["get", key, "--timeout", "1min"])
@@ -135,9 +135,7 @@ fn a_server_that_alone_had_the_objects_is_given_up() {
     }
     wait_until("it is said whom the stars wait for", || {
         let status = place.run(&["status"]).expect(0).stdout;
-        ["a", "b", "c"]
-            .iter()
-            .all(|name| status.contains(&format!("{name}: the objects of stars 0 1 2 3 4 5 6 7 {AWAITED}")))
+        ["a", "b", "c"].iter().all(|name| status.contains(&format!("{name}: stars 0 1 2 3 4 5 6 7 {AWAITED}")))
     });
     let waits = place.run(&["get", "early", "--timeout", "500ms"]).expect(1);
     assert_eq!(waits.stdout, "", "{waits:?}");
@@ -154,6 +152,6 @@ fn a_server_that_alone_had_the_objects_is_given_up() {
     assert_eq!(get(&place, "late").expect(3).stdout, "", "it is lost");
     wait_until("nothing is waited for any more", || {
         let status = place.run(&["status"]).expect(0).stdout;
-        !status.contains("have not come back") && ["a", "b", "c"].iter().all(|name| serves_all(&place, name))
+        !status.contains("servers that are down") && ["a", "b", "c"].iter().all(|name| serves_all(&place, name))
     });
 }

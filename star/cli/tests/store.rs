@@ -102,7 +102,7 @@ fn damage_is_named_and_other_files_are_refused() {
     newer[8] = 9;
     for (name, contents, wanted) in [
         ("foreign", &vec![b'x'; 9000][..], "is not an object store file"),
-        ("cut", &bytes[..bytes.len() / 2], "is cut short"),
+        ("cut", &bytes[..bytes.len() / 2], "is truncated"),
         ("newer", &newer, "has format 9"),
     ] {
         fs::write(directory.path().join(name), contents).expect("written");

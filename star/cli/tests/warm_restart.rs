@@ -107,7 +107,7 @@ fn what_all_servers_left_when_they_were_killed_is_gone_on_with() {
     assert!(sum("resumed") > 0 && sum("objects_dropped") == 0 && sum("not_resumed") == 0, "{counters:?}");
     for name in &place.names {
         let log = std::fs::read_to_string(place.path().join(format!("{name}.again.log"))).expect("a log");
-        assert!(log.contains("a star goes on with the store that has committed most"), "{log}");
+        assert!(log.contains("recovers from the most up-to-date store"), "{log}");
     }
     let after = client(&place.addrs, false);
     for number in 0..OBJECTS {
