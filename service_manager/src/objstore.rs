@@ -9,7 +9,7 @@ use std::{
 };
 
 use star_core::{
-    cluster::{neighbour_name, neighbours_beside},
+    cluster::{write_thread_name, write_thread_paths},
     message::{RequestBody, ResponseBody},
     network::{ClientOptions, TcpClient},
     status::{Readiness, ServerStatus},
@@ -38,7 +38,7 @@ pub(crate) fn launches(settings: &Settings, control: Control, lose_objects: bool
         if lose_objects || consent(settings).exists() {
             args.push("--lose-objects".into());
         }
-        let others = (1..settings.config.server.writers).map(|number| neighbour_name(&server.name, number));
+        let others = (1..settings.config.server.writers).map(|number| write_thread_name(&server.name, number));
         let others = others.map(|name| server.store.with_file_name(name));
         let leaves = std::iter::once(server.store.clone()).chain(others).collect();
         let program = program.clone();
@@ -76,7 +76,7 @@ pub(crate) fn remove_stores(settings: &Settings) -> Result<(), ServiceError> {
         fs::write(&path, "").map_err(ServiceError::io("write", path))?;
     }
     for server in settings.local_servers()? {
-        let beside = |path: &Path| neighbours_beside(path).map_err(ServiceError::io("list the directory of", path));
+        let beside = |path: &Path| write_thread_paths(path).map_err(ServiceError::io("list the directory of", path));
         // Before the first is removed, and its directory with it.
         let (stores, journals) = (beside(&server.store)?, beside(&server.journal)?);
         stores.values().chain([&server.store]).try_for_each(|path| launch::remove_unused(path))?;
@@ -89,7 +89,7 @@ pub(crate) fn remove_stores(settings: &Settings) -> Result<(), ServiceError> {
 pub(crate) fn has_journals(settings: &Settings) -> bool {
     settings
         .local_servers()
-        .is_ok_and(|servers| servers.iter().any(|server| star_objstore::journal::counts(&server.journal)))
+        .is_ok_and(|servers| servers.iter().any(|server| star_objstore::journal::has_recoverable_data(&server.journal)))
 }
 
 /// Whether a server is ready with all its threads that write, which are at least so many; the error says what it lacks.

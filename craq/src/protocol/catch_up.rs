@@ -11,12 +11,14 @@
 
 use bytes::Bytes;
 use star_core::{
-    catch_up::{Since, take_object},
     collections::Set,
     ids::{Seq, ServerId},
     key::Key,
-    log::Log,
     protocol::Effects,
+    replication::{
+        catch_up::{Since, store_object},
+        log::Log,
+    },
     store::Store,
 };
 
@@ -89,7 +91,7 @@ impl Replica {
     }
 
     fn ask_for_changes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        let (ask, since) = self.catch_up.question(cx.now, self.committed);
+        let (ask, since) = self.catch_up.next_request(cx.now, self.committed);
         if let Some(source) = self.source(cx.me()) {
             self.send(cx, source, Body::CatchUp { ask, since });
         }
@@ -103,7 +105,7 @@ impl Replica {
             let serves = |one: &&ServerId| **one != me && self.serves(**one);
             return self.chain.order().iter().rev().find(serves).copied();
         }
-        self.catch_up.choose(me, &others)
+        self.catch_up.choose_source(me, &others)
     }
 
     pub(crate) fn on_catch_up<S: Store, E: Effects<Message>>(
@@ -216,10 +218,10 @@ impl Replica {
         done.into_iter().for_each(|one| self.requests.insert(one, cx.config.requests_max));
         self.requests.forget_up_to(forgotten);
         self.version_floor = self.version_floor.max(version_floor);
-        let is_whole = self.catch_up.is_whole(&next, committed);
+        let is_whole = self.catch_up.is_complete(&next, committed);
         if is_whole {
             self.now_exact(cx, committed);
-        } else if self.catch_up.go_on(next) || !is_last {
+        } else if self.catch_up.advance(next) || !is_last {
             self.ask_for_changes(cx);
         }
     }
@@ -229,7 +231,7 @@ impl Replica {
         self.cut_after(cx, self.committed);
         self.committed = seq;
         self.log = Log::after(seq);
-        if self.catch_up.arrive(seq) {
+        if self.catch_up.finish(seq) {
             self.send_position(cx);
         }
     }
@@ -241,7 +243,7 @@ impl Replica {
         self.committed = Seq(0);
         self.log = Log::default();
         self.requests = Requests::default();
-        self.catch_up.forget();
+        self.catch_up.reset();
     }
 }
 
@@ -259,7 +261,7 @@ fn take_objects<S: Store, E: Effects<Message>>(
             }
             continue;
         };
-        if !take_object(cx.store, key, (object.version, object.encoding), object.value_bytes, &mut values) {
+        if !store_object(cx.store, key, (object.version, object.encoding), object.value_bytes, &mut values) {
             return false;
         }
     }

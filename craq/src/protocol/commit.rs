@@ -2,11 +2,11 @@
 //! others, which apply it then and answer its client where they are its origin.
 
 use star_core::{
-    dirty,
     error::ErrorCode,
     ids::{Seq, ServerId},
     message::ResponseBody,
     protocol::Effects,
+    replication::dirty_keys,
     store::{Hint, Store},
 };
 
@@ -63,7 +63,7 @@ impl Replica {
         cx.shared.counters.committed += 1;
         let Pending { entry, place, .. } = pending;
         if let Some(version) = entry.effect() {
-            dirty::apply(cx.store, &mut self.dirty, seq, (&entry.key, Hint::default()), place, version);
+            dirty_keys::apply(cx.store, &mut self.dirty, seq, (&entry.key, Hint::default()), place, version);
         }
         self.note_settled(cx, &entry);
         if entry.write.origin == cx.me() {

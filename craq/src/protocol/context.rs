@@ -1,8 +1,14 @@
 //! What a replica borrows from its server for one step.
 
 use star_core::{
-    admission::refuse_overload, gather::Gathers, ids::ServerId, key::Key, lists::Lists, message::ResponseBody,
-    protocol::Effects, requests::Asker, store::Store, time::Time,
+    admission::refuse_overload,
+    ids::ServerId,
+    key::Key,
+    message::ResponseBody,
+    protocol::Effects,
+    replication::{gather::Gathers, lists::Lists, requests::Asker},
+    store::Store,
+    time::Time,
 };
 
 use super::{

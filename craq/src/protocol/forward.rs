@@ -8,7 +8,7 @@ use star_core::{
     ids::{Seq, ServerId},
     message::ResponseBody,
     protocol::Effects,
-    requests::{Asker, NewWrite, charged_bytes},
+    replication::requests::{Asker, NewWrite, charged_bytes},
     store::Store,
     time::Time,
 };

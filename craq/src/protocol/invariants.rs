@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use star_core::{
-    dirty,
     ids::{Epoch, Seq, ServerId, StarId},
+    replication::dirty_keys,
     store::Store,
 };
 
@@ -85,7 +85,7 @@ impl Replica {
                 ));
             }
         }
-        dirty::check(star, &self.dirty, &changed, store)?;
+        dirty_keys::check(star, &self.dirty, &changed, store)?;
         if self.installed && self.is_tail(me) && self.committed != self.ready() {
             return Err(format!("star {star}: the tail has {} and has applied {}", self.ready(), self.committed));
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use star_core::{lists::List, protocol::Effects, store::Store};
+use star_core::{protocol::Effects, replication::lists::List, store::Store};
 
 use super::{message::Message, node::CraqNode, read::Waiter};
 

@@ -4,9 +4,9 @@
 //! All messages may be lost or come twice: each is idempotent, and `repair` says again what may be missing.
 
 use serde::{Deserialize, Serialize};
-pub use star_core::catch_up::Since;
 pub use star_core::ids::WriteId;
-pub use star_core::requests::Operation;
+pub use star_core::replication::catch_up::Since;
+pub use star_core::replication::requests::Operation;
 use star_core::{
     ids::{Epoch, RequestId, Seq, Version},
     key::Key,

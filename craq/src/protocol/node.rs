@@ -4,13 +4,15 @@ use std::sync::Arc;
 
 use star_control::ClusterState;
 use star_core::{
-    gather::Gathers,
     ids::{Epoch, Incarnation, ServerId, StarId},
     key::Key,
-    lists::List,
     message::ResponseBody,
     protocol::{Effects, Hosted, Input, Protocol},
-    requests::{Asker, NewWrite, RequestLimits, Requests},
+    replication::{
+        gather::Gathers,
+        lists::List,
+        requests::{Asker, NewWrite, RequestLimits, Requests},
+    },
     store::Store,
     time::Time,
 };

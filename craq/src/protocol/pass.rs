@@ -6,9 +6,9 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 use star_core::{
-    dirty,
     ids::{Seq, ServerId},
     protocol::Effects,
+    replication::dirty_keys,
     store::Store,
 };
 
@@ -157,7 +157,7 @@ impl Replica {
         if entry.operation == Operation::Delete {
             self.version_floor = self.version_floor.max(version);
         }
-        dirty::note(&mut self.dirty, seq, &entry.key, entry.operation, version);
+        dirty_keys::record(&mut self.dirty, seq, &entry.key, entry.operation, version);
     }
 
     /// Finds the dirty keys again from the log, after its end was taken back.

@@ -1,7 +1,7 @@
 //! What heals lost messages: when nothing has moved for a while although something is unfinished, or when a link is new,
 //! a server says again what may have been lost. All of it is idempotent.
 
-use star_core::{ids::ServerId, protocol::Effects, repair::patience, store::Store};
+use star_core::{ids::ServerId, protocol::Effects, replication::retransmit::retransmit_timeout, store::Store};
 
 use super::{
     config::Bug,
@@ -51,7 +51,7 @@ impl Replica {
         let repair_after = cx.config.repair_after;
         let homeless = self.own.values_mut().filter(|own| own.seq.is_none()).take(WRITES_AT_A_TIME);
         for own in homeless {
-            if cx.now.since(own.said_at) >= patience(repair_after, own.repeats, own.head.value_bytes) {
+            if cx.now.since(own.said_at) >= retransmit_timeout(repair_after, own.repeats, own.head.value_bytes) {
                 own.repeats += 1;
                 self.forward_due.push(own.head.number);
             }

@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 
 use star_control::View;
 use star_core::{
-    catch_up::CatchUp,
-    dirty::DirtyKeys,
-    early::Early,
     ids::{Epoch, Seq, ServerId, StarId, Version},
-    leaving::Leaving,
-    log::Log,
     protocol::Effects,
-    repair::Progress,
+    replication::{
+        catch_up::CatchUp, dirty_keys::DirtyKeys, early_messages::EarlyMessages, graceful_leave::GracefulLeave,
+        log::Log, retransmit::RetransmitTimer,
+    },
     store::Store,
 };
 
@@ -80,11 +78,11 @@ pub struct Replica {
     /// At a tail that does not have all yet that was committed before its time: what it was asked.
     pub(crate) questions: Vec<Question>,
 
-    pub(crate) early: Early<Message>,
+    pub(crate) early: EarlyMessages<Message>,
     /// What is applied, and how much has come of a value that is not here as a whole.
-    pub(crate) progress: Progress<(Seq, u32)>,
+    pub(crate) progress: RetransmitTimer<(Seq, u32)>,
     pub(crate) catch_up: CatchUp,
-    pub(crate) leaving: Leaving,
+    pub(crate) leaving: GracefulLeave,
 }
 
 impl Replica {
@@ -115,10 +113,10 @@ impl Replica {
             asked: BTreeMap::new(),
             last_asked: 0,
             questions: Vec::new(),
-            early: Early::default(),
-            progress: Progress::default(),
+            early: EarlyMessages::default(),
+            progress: RetransmitTimer::default(),
             catch_up: CatchUp::default(),
-            leaving: Leaving::default(),
+            leaving: GracefulLeave::default(),
         }
     }
 
@@ -159,7 +157,7 @@ impl Replica {
         message: Message,
     ) {
         if message.epoch > self.view.epoch {
-            return self.early.keep(from, message);
+            return self.early.push(from, message);
         }
         if message.epoch < self.view.epoch {
             cx.shared.counters.ignored_old_epoch += 1;
@@ -235,6 +233,6 @@ impl Replica {
     pub(crate) fn on_tick<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.repair(cx);
         self.tend_catch_up(cx);
-        self.leaving.tend(cx.now, cx.config.repair_after, || !self.own.is_empty());
+        self.leaving.on_tick(cx.now, cx.config.repair_after, || !self.own.is_empty());
     }
 }

@@ -7,7 +7,7 @@ use std::hash::BuildHasher;
 use rustc_hash::FxBuildHasher;
 use star_core::{
     ids::{ClientId, RequestId, Seq},
-    results::{Done, Results},
+    replication::result_cache::{CachedResult, ResultCache},
 };
 
 use super::message::{DoneRequest, Outcome};
@@ -15,7 +15,7 @@ use super::message::{DoneRequest, Outcome};
 /// The results of the latest writes of one star.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
-    results: Results<DoneRequest>,
+    results: ResultCache<DoneRequest>,
     /// Every request after this seq is remembered.
     forgotten: Seq,
 }
@@ -30,7 +30,7 @@ fn name(request: &RequestId) -> Option<(ClientId, u64, &str)> {
     }
 }
 
-impl Done for DoneRequest {
+impl CachedResult for DoneRequest {
     type Id = RequestId;
 
     fn seq(&self) -> Seq {

@@ -49,7 +49,7 @@ impl Replica {
         // A value that has come in part: the rest may be at nobody who is still in the chain.
         self.cut_after(cx, self.ready());
         self.progress.touch(cx.now);
-        self.leaving.begin(cx.now, view.leaving.contains(&me));
+        self.leaving.on_view(cx.now, view.leaving.contains(&me));
         let is_readable = self.serves(me) && (self.is_tail(me) || cx.config.reads != Reads::Tail);
         cx.store.set_serving(self.star, is_readable);
         if !view.is_member(me) {

@@ -171,7 +171,7 @@ impl Subject for StarNode<MemoryStore> {
     }
 
     fn shown(message: &Self::Message) -> String {
-        star_protocol::shown(message)
+        star_protocol::format_message(message)
     }
 
     fn want_snapshot(&mut self, star: StarId) {

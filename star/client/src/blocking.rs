@@ -11,7 +11,7 @@ use star_core::{
     KeyRef, Version,
     message::{Capacity, Condition},
 };
-use star_objstore::Birthplace;
+use star_objstore::OwnerProcess;
 use tokio::{runtime::Runtime, time::timeout};
 
 use super::{
@@ -29,7 +29,7 @@ pub struct BlockingClient {
     runtime: Arc<Runtime>,
     client: StarClient,
     /// The process that has the connections.
-    home: Birthplace,
+    home: OwnerProcess,
     addrs: Vec<String>,
     /// What a process that was forked from `home` uses instead.
     successor: OnceLock<Box<Self>>,
@@ -37,7 +37,7 @@ pub struct BlockingClient {
 
 impl Drop for BlockingClient {
     fn drop(&mut self) {
-        if !self.home.is_here() {
+        if !self.home.is_current() {
             // To end a runtime or a connection here would do so in the parent as well. These are never dropped.
             mem::forget((Arc::clone(&self.runtime), self.client.clone()));
         }
@@ -52,14 +52,14 @@ impl BlockingClient {
             .build()
             .map_err(|error| ClientError::NoCluster { tried: addrs.join(", "), last: error.to_string() })?;
         let client = runtime.block_on(StarClient::connect(addrs, options))?;
-        let (home, addrs, successor) = (Birthplace::here(), addrs.to_vec(), OnceLock::new());
+        let (home, addrs, successor) = (OwnerProcess::current(), addrs.to_vec(), OnceLock::new());
         Ok(Self { runtime: Arc::new(runtime), client, home, addrs, successor })
     }
 
     /// The client of this very process.
     #[inline]
     fn here(&self) -> Result<&Self, ClientError> {
-        if self.home.is_here() { Ok(self) } else { self.after_fork() }
+        if self.home.is_current() { Ok(self) } else { self.after_fork() }
     }
 
     #[cold]
@@ -126,7 +126,7 @@ impl BlockingClient {
     #[inline]
     pub fn try_get_ref(&self, key: &str) -> Option<Option<ObjectRef>> {
         // A process that was forked has to connect first.
-        if self.home.is_here() { self.client.try_get_ref(key) } else { self.successor.get()?.try_get_ref(key) }
+        if self.home.is_current() { self.client.try_get_ref(key) } else { self.successor.get()?.try_get_ref(key) }
     }
 
     #[cold]

@@ -21,8 +21,8 @@ use std::{
 use follow::{Ending, Follow};
 pub use plane::{ControlOptions, ControlPlane};
 use star_control::{
-    AgentConfig, AgentTask, Claim, ControlEvent, LeaseConfig, PlanConfig, PlaneError, ServerRecord, Standing,
-    StoreFacts, WordFrom, agent::JournalFacts,
+    AgentConfig, AgentTask, Claim, ControlEvent, LeaseConfig, PlanConfig, PlaneError, ReportChannels, ServerRecord,
+    Standing, StoreFacts, agent::JournalFacts,
 };
 pub use star_core::protocol::Hosted;
 use star_core::{
@@ -284,7 +284,7 @@ struct Run {
 /// What ties the agent to the server.
 struct Agency {
     events: mpsc::UnboundedSender<ControlEvent>,
-    word: WordFrom,
+    word: ReportChannels,
     stops: oneshot::Receiver<()>,
 }
 
@@ -300,7 +300,7 @@ impl Run {
         let (report_disk, disk_trouble) = watch::channel(None);
         let settled = (!store.is_temporary).then_some(settled);
         let (offer, offers) = watch::channel(protocol.offers());
-        let word = WordFrom { ready, cut, disk_trouble, settled, leave: self.stops.clone(), offers };
+        let word = ReportChannels { ready, cut, disk_trouble, settled, leave: self.stops.clone(), offers };
         let agent = self.start_agent(handle.clone(), Agency { events, word, stops: agent_stops });
         server.report_cut(report);
         let mut slow = Vec::new();

@@ -12,12 +12,14 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use star_core::{
-    catch_up::{Since, take_object},
     collections::{Map, Set},
     ids::{Seq, ServerId},
     key::Key,
-    log::Log,
     protocol::Effects,
+    replication::{
+        catch_up::{Since, store_object},
+        log::Log,
+    },
     store::{Encoding, Store, Summary, ValueFault},
 };
 
@@ -184,7 +186,7 @@ impl Replica {
     }
 
     pub(crate) fn ask_for_changes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        let (ask, since) = self.catch_up.question(cx.now, self.committed);
+        let (ask, since) = self.catch_up.next_request(cx.now, self.committed);
         if let Some(source) = self.source(cx.me()) {
             let kept = match &since {
                 Since::Objects { after, .. } if !self.offers_nothing => {
@@ -204,7 +206,7 @@ impl Replica {
         if self.catch_up.is_behind || others.is_empty() {
             return (leader != me).then_some(leader);
         }
-        self.catch_up.choose(me, &others)
+        self.catch_up.choose_source(me, &others)
     }
 
     pub(crate) fn on_catch_up<S: Store, E: Effects<Message>>(
@@ -348,10 +350,10 @@ impl Replica {
         }
         self.record_source_early(cx, committed);
         cx.shared.copy_pace.took(cx.now, values.len(), cx.config.copy_bytes_per_second);
-        let is_whole = cx.config.has_bug(Bug::EarlyPromotion) || self.catch_up.is_whole(&next, committed);
+        let is_whole = cx.config.has_bug(Bug::EarlyPromotion) || self.catch_up.is_complete(&next, committed);
         if is_whole {
             self.now_exact(cx, committed);
-        } else if (self.catch_up.go_on(next) || !is_last) && !self.is_ahead_of_pace(cx) {
+        } else if (self.catch_up.advance(next) || !is_last) && !self.is_ahead_of_pace(cx) {
             self.ask_for_changes(cx);
         }
     }
@@ -411,7 +413,7 @@ impl Replica {
             // A member that started again with writes under way may have been asked for a list meanwhile.
             self.release_waiters(cx);
         }
-        if self.catch_up.arrive(seq) {
+        if self.catch_up.finish(seq) {
             self.report(cx);
         }
     }
@@ -451,7 +453,7 @@ impl Replica {
         self.log = Log::default();
         self.sessions = Sessions::default();
         self.recent = RecentChanges::default();
-        self.catch_up.forget();
+        self.catch_up.reset();
         self.skipped = Skipped::Nothing;
     }
 }
@@ -481,7 +483,7 @@ fn take_objects<S: Store, E: Effects<Message>>(
             continue;
         }
         cx.shared.counters.objects_taken += 1;
-        if !take_object(cx.store, key, (object.version, object.encoding), object.value_bytes, &mut values) {
+        if !store_object(cx.store, key, (object.version, object.encoding), object.value_bytes, &mut values) {
             return false;
         }
     }

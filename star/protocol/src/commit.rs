@@ -2,12 +2,11 @@
 //! applied and answered.
 
 use star_core::{
-    dirty,
     error::ErrorCode,
     ids::{Seq, ServerId},
     message::ResponseBody,
     protocol::Effects,
-    requests::charged_bytes,
+    replication::{dirty_keys, requests::charged_bytes},
     store::Store,
 };
 
@@ -144,7 +143,7 @@ impl Replica {
                     return false;
                 };
                 write.hint = hint;
-                dirty::note(&mut self.dirty, seq, &head.key, head.operation, version);
+                dirty_keys::record(&mut self.dirty, seq, &head.key, head.operation, version);
             }
             if head.operation == Operation::Delete {
                 self.version_floor = self.version_floor.max(version);
@@ -160,7 +159,7 @@ impl Replica {
         self.dirty.clear();
         for (seq, stamp) in self.log.iter_after(self.committed).take_while(|(seq, _)| *seq <= self.ready) {
             if let (Some(version), Some(write)) = (stamp.effect(), self.buffer.get(&stamp.write)) {
-                dirty::note(&mut self.dirty, seq, &write.head.key, write.head.operation, version);
+                dirty_keys::record(&mut self.dirty, seq, &write.head.key, write.head.operation, version);
             }
         }
     }
@@ -226,7 +225,7 @@ impl Replica {
         if let Some(version) = stamp.effect() {
             let after = (head.operation != Operation::Delete).then_some(version);
             cx.store.note_applying(self.star, seq, key, after);
-            dirty::apply(cx.store, &mut self.dirty, seq, (key, write.hint), write.place, version);
+            dirty_keys::apply(cx.store, &mut self.dirty, seq, (key, write.hint), write.place, version);
             self.recent.push(seq, key, cx.config.sessions_max);
         } else if let Some(place) = write.place {
             cx.store.discard(place);

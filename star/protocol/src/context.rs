@@ -5,13 +5,11 @@ use std::sync::Arc;
 use star_core::{
     ClusterState,
     admission::refuse_overload,
-    gather::Gathers,
     ids::{ServerId, StarId},
     key::Key,
-    lists::Lists,
     message::ResponseBody,
     protocol::Effects,
-    requests::Asker,
+    replication::{gather::Gathers, lists::Lists, requests::Asker},
     store::{Entry, Store},
     time::Time,
 };

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use star_core::{ServerId, catch_up::Since, protocol::Effects, store::Store, time::Time};
+use star_core::{ServerId, protocol::Effects, replication::catch_up::Since, store::Store, time::Time};
 
 use super::{
     context::Context,
@@ -86,7 +86,7 @@ impl Replica {
         cx.shared.copy_pace.took(cx.now, values.len(), cx.config.copy_bytes_per_second);
         if matches!(next, Since::Objects { .. }) {
             self.skipped = Skipped::InThisPass;
-            self.catch_up.go_on(next);
+            self.catch_up.advance(next);
         } else {
             self.forget_order(cx);
             self.skipped = Skipped::InLastPass;

@@ -3,10 +3,9 @@
 //! What must hold between servers is checked by the simulator, which sees them all.
 
 use star_core::{
-    dirty,
     ids::{Epoch, Seq, ServerId, StarId},
     key::Key,
-    requests::charged_bytes,
+    replication::{dirty_keys, requests::charged_bytes},
     store::Store,
 };
 
@@ -95,7 +94,7 @@ impl Replica {
                 changed.insert(&write.head.key, seq);
             }
         }
-        dirty::check(star, &self.dirty, &changed, store)?;
+        dirty_keys::check(star, &self.dirty, &changed, store)?;
         for (id, write) in self.buffer.iter() {
             if let Some(seq) = write.seq
                 && self.log.get(seq).map(|stamp| stamp.write) != Some(id)

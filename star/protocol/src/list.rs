@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use star_core::{error::ErrorCode, lists::List, message::ResponseBody, protocol::Effects, store::Store};
+use star_core::{error::ErrorCode, message::ResponseBody, protocol::Effects, replication::lists::List, store::Store};
 
 use super::{
     message::Message,

@@ -7,10 +7,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use star_core::{
-    catch_up::take_object,
     ids::{Epoch, Incarnation, Seq, ServerId},
     protocol::Effects,
-    repair::patience,
+    replication::{catch_up::store_object, retransmit::retransmit_timeout},
     store::Store,
     time::Time,
     view::{Claim, LogEnd, RecoveryGoal},
@@ -101,7 +100,7 @@ impl Replica {
     /// Asks a server for its next fragments, unless a reply is still expected.
     fn ask_for_fragments<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, to: ServerId) {
         let Some(source) = self.log_repair.as_mut().and_then(|repair| repair.sources.get_mut(&to)) else { return };
-        let timeout = patience(cx.config.repair_after, source.repeats, 0);
+        let timeout = retransmit_timeout(cx.config.repair_after, source.repeats, 0);
         let is_due = source.asked_at.is_none_or(|at| cx.now.since(at) >= timeout);
         if let Some(after) = source.after.filter(|_| is_due) {
             source.repeats += u32::from(source.asked_at.replace(cx.now).is_some());
@@ -218,7 +217,8 @@ impl Replica {
         }
         (self.tally.order, self.journaled.taken_over) = (goal.epoch, taken_over.max(goal.epoch));
         if cx.config.has_bug(JournalBug::MissingFragmentSkipped) {
-            (self.committed, self.ready, self.log) = (goal.ready, goal.ready, star_core::log::Log::after(goal.ready));
+            (self.committed, self.ready, self.log) =
+                (goal.ready, goal.ready, star_core::replication::log::Log::after(goal.ready));
         }
         self.record_journal_progress(cx, cx.shared.cluster_mark);
         if self.log_end().covers(goal) {
@@ -249,7 +249,7 @@ impl Replica {
             self.version_floor = self.version_floor.max(version);
             if let Operation::Set(encoding) = head.operation {
                 let is_stored =
-                    take_object(cx.store, &head.key, (version, encoding), head.value_bytes, &mut value.clone());
+                    store_object(cx.store, &head.key, (version, encoding), head.value_bytes, &mut value.clone());
                 cx.shared.counters.no_space += u64::from(!is_stored);
             } else {
                 cx.store.remove(&head.key, false);

@@ -5,9 +5,9 @@
 
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
-pub use star_core::catch_up::Since;
 pub use star_core::ids::WriteId;
-pub use star_core::requests::Operation;
+pub use star_core::replication::catch_up::Since;
+pub use star_core::replication::requests::Operation;
 use star_core::{
     ids::{ClientId, Epoch, RequestId, Seq, ServerId, Version},
     key::Key,

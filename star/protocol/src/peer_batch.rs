@@ -217,7 +217,7 @@ impl Replica {
         if section.epoch > self.view.epoch {
             let section =
                 Message { epoch: section.epoch, tail: section_bytes(batch, section), ..self.message(Body::Letter) };
-            return self.early.keep(from, section);
+            return self.early.push(from, section);
         }
         if !self.listens_to(cx, from, section.epoch) {
             if let Some((ready, hurry)) = section.ack.filter(|_| cx.config.has_bug(Bug::EpochMissingFromAcks)) {

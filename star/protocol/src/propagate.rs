@@ -8,7 +8,7 @@ use star_core::{
     key::Key,
     message::ResponseBody,
     protocol::Effects,
-    requests::{Asker, NewWrite, Operation, charged_bytes},
+    replication::requests::{Asker, NewWrite, Operation, charged_bytes},
     store::{Encoding, Hint, Place, Store},
 };
 

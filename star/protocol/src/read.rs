@@ -11,7 +11,7 @@ use star_core::{
     key::Key,
     message::ResponseBody,
     protocol::Effects,
-    requests::Asker,
+    replication::requests::Asker,
     store::{Store, ValueFault},
 };
 

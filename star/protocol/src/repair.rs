@@ -4,7 +4,7 @@
 use star_core::{
     ids::{Seq, ServerId},
     protocol::Effects,
-    repair::patience,
+    replication::retransmit::retransmit_timeout,
     store::Store,
 };
 
@@ -73,8 +73,8 @@ impl Replica {
         let own: Vec<WriteId> = own.take(WRITES_AT_A_TIME).collect();
         for id in own {
             let Some(write) = self.buffer.get_mut(&id) else { continue };
-            let patience = patience(cx.config.repair_after, write.repeats, write.head.value_bytes);
-            if cx.now.since(write.said_at) >= patience {
+            let timeout = retransmit_timeout(cx.config.repair_after, write.repeats, write.head.value_bytes);
+            if cx.now.since(write.said_at) >= timeout {
                 write.said_at = cx.now;
                 write.repeats += 1;
                 self.send_again(cx, &[leader], id);

@@ -5,17 +5,14 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::BytesMut;
 use star_core::{
     View,
-    catch_up::CatchUp,
     collections::Map,
-    dirty::DirtyKeys,
-    early::Early,
     ids::{Epoch, Seq, ServerId, StarId, Version},
     key::Key,
-    leaving::Leaving,
-    log::Log,
     protocol::Effects,
-    repair::Progress,
-    requests::Asker,
+    replication::{
+        catch_up::CatchUp, dirty_keys::DirtyKeys, early_messages::EarlyMessages, graceful_leave::GracefulLeave,
+        log::Log, requests::Asker, retransmit::RetransmitTimer,
+    },
     store::{Hint, Place, Store},
     time::Time,
 };
@@ -103,8 +100,8 @@ pub struct Replica {
     pub(crate) urgent_ack_peers: Vec<ServerId>,
     /// Until when this server requests immediate acks, because reads wait here.
     pub(crate) urgent_acks_until: Time,
-    pub(crate) early: Early<Message>,
-    pub(crate) progress: Progress<Obstacle>,
+    pub(crate) early: EarlyMessages<Message>,
+    pub(crate) progress: RetransmitTimer<Obstacle>,
     /// The last seq of the order with which this server installed its view.
     pub(crate) base: Seq,
     pub(crate) catch_up: CatchUp,
@@ -121,7 +118,7 @@ pub struct Replica {
     pub(crate) has_old_tail: bool,
     /// The progress record in this server's store.
     pub(crate) recorded: RecordedProgress,
-    pub(crate) leaving: Leaving,
+    pub(crate) leaving: GracefulLeave,
     /// Whether this turn had to do with this star: then the end of the turn looks at it.
     pub(crate) is_touched: bool,
 }
@@ -205,8 +202,8 @@ impl Replica {
             ack_awaited_by: Vec::new(),
             urgent_ack_peers: Vec::new(),
             urgent_acks_until: Time::ZERO,
-            early: Early::default(),
-            progress: Progress::default(),
+            early: EarlyMessages::default(),
+            progress: RetransmitTimer::default(),
             base: Seq(0),
             catch_up: CatchUp::default(),
             offers_nothing: false,
@@ -218,7 +215,7 @@ impl Replica {
             value_repairs: ValueRepairs::default(),
             has_old_tail: false,
             recorded: RecordedProgress::default(),
-            leaving: Leaving::default(),
+            leaving: GracefulLeave::default(),
             is_touched: false,
         }
     }
@@ -258,7 +255,7 @@ impl Replica {
             return self.dispatch(cx, from, message);
         }
         if message.epoch > self.view.epoch {
-            return self.early.keep(from, message);
+            return self.early.push(from, message);
         }
         let counted_anyway = match message.body {
             Body::Ack { .. } => cx.config.has_bug(Bug::EpochMissingFromAcks),
@@ -371,6 +368,6 @@ impl Replica {
         self.repair_log(cx);
         self.update_attachment(cx);
         self.expire_value_repairs(cx);
-        self.leaving.tend(cx.now, cx.config.repair_after, || self.buffer.values().any(|write| write.is_own));
+        self.leaving.on_tick(cx.now, cx.config.repair_after, || self.buffer.values().any(|write| write.is_own));
     }
 }

@@ -9,9 +9,9 @@
 use star_core::{
     ClusterState, View,
     ids::{ClientId, Epoch, Incarnation, Seq, ServerId, Version},
-    log::Log,
     note::Note,
     protocol::Effects,
+    replication::log::Log,
     store::Store,
     view::{Claim, Offer},
 };

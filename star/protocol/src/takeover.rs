@@ -11,9 +11,9 @@ use star_core::{
     error::ErrorCode,
     ids::{Epoch, Seq, ServerId},
     key::Key,
-    log::Log,
     message::ResponseBody,
     protocol::Effects,
+    replication::log::Log,
     store::Store,
 };
 
@@ -103,7 +103,7 @@ impl Replica {
         }
         self.finished_below.retain(|origin, _| view.is_member(*origin));
         self.progress.touch(cx.now);
-        self.leaving.begin(cx.now, view.leaving.contains(&me));
+        self.leaving.on_view(cx.now, view.leaving.contains(&me));
         cx.store.set_serving(self.star, self.serves(me));
         if view.is_member(me) {
             self.report(cx);

@@ -16,7 +16,7 @@ use star_core::{
     key::Key,
     message::ResponseBody,
     protocol::Effects,
-    repair::patience,
+    replication::retransmit::retransmit_timeout,
     store::{Object, Store, ValueFault},
     time::Time,
 };
@@ -200,7 +200,7 @@ impl Replica {
         repairs.retain(|_, repair| !repair.sources.is_empty() || cx.now.since(repair.at) < FAILURE_KEPT);
         let mut late = Vec::new();
         for (key, repair) in repairs {
-            let is_late = cx.now.since(repair.at) >= patience(cx.config.repair_after, 3, repair.value_bytes);
+            let is_late = cx.now.since(repair.at) >= retransmit_timeout(cx.config.repair_after, 3, repair.value_bytes);
             if let Some(source) = repair.sources.front().filter(|_| is_late) {
                 repair.unanswered.push(*source);
                 late.push(key.clone());

@@ -15,7 +15,7 @@ use pyo3::{
 };
 use star_client::{Object as CopiedObject, ObjectRef};
 use star_core::{Version, store::Encoding};
-use star_objstore::{Birthplace, let_go};
+use star_objstore::{OwnerProcess, let_go};
 
 use crate::{draft::Draft, value::bytes_of};
 
@@ -23,13 +23,13 @@ use crate::{draft::Draft, value::bytes_of};
 #[pyclass(frozen, module = "starstore")]
 pub(crate) struct Object {
     object: Option<ObjectRef>,
-    process: Birthplace,
+    process: OwnerProcess,
 }
 
 impl From<ObjectRef> for Object {
     #[inline]
     fn from(object: ObjectRef) -> Self {
-        Self { object: Some(object), process: Birthplace::here() }
+        Self { object: Some(object), process: OwnerProcess::current() }
     }
 }
 
@@ -41,7 +41,7 @@ impl Object {
 
 impl Drop for Object {
     fn drop(&mut self) {
-        if !self.process.is_here() {
+        if !self.process.is_current() {
             // A forked child releases its inherited pins only on request.
             self.object = None;
             let_go();

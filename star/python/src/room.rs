@@ -16,7 +16,7 @@ use pyo3::{
     prelude::*,
 };
 use star_client::BlockingClient;
-use star_objstore::Birthplace;
+use star_objstore::OwnerProcess;
 
 use crate::{
     client::{condition, wait, written_version},
@@ -34,7 +34,7 @@ pub(crate) struct Room {
     open: Mutex<Option<star_client::Room>>,
     /// The number of exported buffer views.
     views: AtomicUsize,
-    process: Birthplace,
+    process: OwnerProcess,
 }
 
 // SAFETY: the pointer is valid on every thread, and only Python accesses the memory, through buffer views.
@@ -46,12 +46,12 @@ impl Room {
     pub(crate) fn new(client: Arc<BlockingClient>, key: &str, mut room: star_client::Room) -> Self {
         let (start, bytes) = (room.as_mut_ptr(), room.len());
         let (open, views) = (Mutex::new(Some(room)), AtomicUsize::new(0));
-        Self { client, key: key.to_owned(), start, bytes, open, views, process: Birthplace::here() }
+        Self { client, key: key.to_owned(), start, bytes, open, views, process: OwnerProcess::current() }
     }
 
     /// Takes the room for sealing or aborting. Fails while a buffer view of it exists.
     fn take(&self) -> PyResult<star_client::Room> {
-        if !self.process.is_here() {
+        if !self.process.is_current() {
             return Err(used_after_fork("this room"));
         }
         // The lock prevents new views.
@@ -71,7 +71,7 @@ fn closed_error() -> PyErr {
 
 impl Drop for Room {
     fn drop(&mut self) {
-        if !self.process.is_here() {
+        if !self.process.is_current() {
             // Dropping the room in a forked child could close the parent's connections.
             mem::forget(lock(&self.open).take());
         }

@@ -9,7 +9,7 @@ use std::{
 use pyo3::prelude::*;
 use star_client::{BlockingClient, Subscription};
 use star_core::Clock;
-use star_objstore::Birthplace;
+use star_objstore::OwnerProcess;
 
 use crate::{
     client::{SIGNAL_CHECK_INTERVAL, duration},
@@ -66,18 +66,18 @@ pub(crate) struct Watch {
     client: Arc<BlockingClient>,
     /// `Some` until the watch is dropped.
     subscription: Mutex<Option<Subscription>>,
-    process: Birthplace,
+    process: OwnerProcess,
 }
 
 impl Watch {
     pub(crate) fn new(client: Arc<BlockingClient>, subscription: Subscription) -> Self {
-        Self { client, subscription: Mutex::new(Some(subscription)), process: Birthplace::here() }
+        Self { client, subscription: Mutex::new(Some(subscription)), process: OwnerProcess::current() }
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        if !self.process.is_here() {
+        if !self.process.is_current() {
             // The in-flight requests belong to the parent, so a forked child must not cancel them.
             mem::forget(lock(&self.subscription).take());
         }
@@ -89,7 +89,7 @@ impl Watch {
     /// Returns the next event, or `None` if none arrives within `timeout` seconds.
     #[pyo3(signature = (timeout=None))]
     fn next(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<Option<Event>> {
-        if !self.process.is_here() {
+        if !self.process.is_current() {
             return Err(used_after_fork("this watch"));
         }
         let deadline = timeout.map(duration).transpose()?.map(|timeout| Clock.now() + timeout);

@@ -28,7 +28,7 @@ use star_core::{
     server::OffloadedConnection,
     store::{ReaderIo, ReadersUsage},
 };
-use star_objstore::{Reader, Reads};
+use star_objstore::{ReadStats, Reader};
 use tracing::warn;
 
 use self::{clients::Clients, responder::Responder};
@@ -79,7 +79,7 @@ impl Readers {
     pub fn start(
         options: &Options,
         reader: Reader,
-        reads: &Arc<Reads>,
+        reads: &Arc<ReadStats>,
         return_connection: ReturnConnection,
     ) -> io::Result<Self> {
         let (reader, mut threads) = (Arc::new(reader), Vec::new());
@@ -95,7 +95,7 @@ impl Readers {
             let running = Some(std::thread::Builder::new().name(format!("reader-{number}")).spawn(work)?);
             threads.push(Thread { connections: Some(connections), wakeup, running });
             let io = is_started.recv().map_err(|_| io::Error::other("a reader thread exited during startup"))??;
-            reads.begin(ReadersUsage { threads: count, io, ..ReadersUsage::default() });
+            reads.set_usage(ReadersUsage { threads: count, io, ..ReadersUsage::default() });
         }
         Ok(Self { threads, next: Cell::new(0), return_connection })
     }

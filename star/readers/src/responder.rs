@@ -10,7 +10,7 @@ use star_core::{
         to_postcard,
     },
 };
-use star_objstore::{Answer, Batch, Reader, Reads};
+use star_objstore::{Answer, Batch, ReadStats, Reader};
 
 /// The number of reads that are prefetched and served as one batch.
 pub(crate) const BATCH_READS: usize = star_objstore::AHEAD;
@@ -24,7 +24,7 @@ const OUTPUT_BYTES_MAX: usize = 1 << 20;
 /// A reader thread's access to the mapped store, which turns read requests into responses.
 pub(crate) struct Responder {
     reader: Arc<Reader>,
-    reads: Arc<Reads>,
+    reads: Arc<ReadStats>,
     key_bytes_max: usize,
     value: Vec<u8>,
 }
@@ -41,7 +41,7 @@ pub(crate) struct Served {
 }
 
 impl Responder {
-    pub(crate) fn new(reader: Arc<Reader>, reads: Arc<Reads>, key_bytes_max: usize) -> Self {
+    pub(crate) fn new(reader: Arc<Reader>, reads: Arc<ReadStats>, key_bytes_max: usize) -> Self {
         Self { reader, reads, key_bytes_max, value: Vec::new() }
     }
 
@@ -86,7 +86,7 @@ impl Responder {
                 NextRead::Other => break true,
             }
         };
-        self.reads.note(u64::from(answered));
+        self.reads.add_answered(u64::from(answered));
         Served { used, answered, needs_server }
     }
 

@@ -10,7 +10,7 @@ use star_control::agent::JournalFacts;
 use star_core::{Clock, server::Handle, store::Store};
 use star_objstore::{
     MappedStore, Options,
-    journal::{Event, Journal, JournalError, JournalOptions, counts, is_given_up, put_aside},
+    journal::{Event, Journal, JournalError, JournalOptions, has_recoverable_data, is_given_up, put_aside},
 };
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -45,7 +45,7 @@ pub(super) type Waker = Arc<OnceLock<Handle<Node>>>;
 
 /// Fails if journaling is off although an existing journal holds the server's objects.
 pub(super) fn check_unused(journal: Option<PathBuf>) -> Result<(), StartError> {
-    match journal.filter(|path| counts(path)) {
+    match journal.filter(|path| has_recoverable_data(path)) {
         Some(path) => Err(StartError::UnusedJournal { path }),
         None => Ok(()),
     }
@@ -100,7 +100,7 @@ pub(super) fn open_with_journal(
             info!("importing the objects of the existing store into the new journal");
             journal.import()?;
         }
-        mapped.keep_journal(journal, on_event)?;
+        mapped.start_journal(journal, on_event)?;
         let node = StarNode::new(config, mapped);
         return sync_incarnation(OpenedNode { node, found, facts, is_durable, failing: Some(failing) });
     }
@@ -120,13 +120,13 @@ pub(super) fn open_with_journal(
     let Recovered { runs, cluster, lineage, logs } = recovered;
     let facts = JournalFacts { runs, cluster, lacks_end, lineage, logs };
     report_damage(&journal, &options.directory, &facts, lose_objects)?;
-    node.store_mut().keep_journal(journal, on_event)?;
+    node.store_mut().start_journal(journal, on_event)?;
     sync_incarnation(OpenedNode { node, found: None, facts: Some(facts), is_durable, failing: Some(failing) })
 }
 
 /// Records this incarnation in the journal and waits for the sync, before the server registers with the cluster.
 fn sync_incarnation(mut opened: OpenedNode) -> Result<OpenedNode, StartError> {
-    opened.node.write_down(Clock.now());
+    opened.node.flush_journal(Clock.now());
     if opened.node.store().wait_for_journal(FIRST_SYNC_TIMEOUT) {
         return Ok(opened);
     }

@@ -112,7 +112,7 @@ impl PreparedServer {
             // This is the only place that sets it, so it cannot fail.
             let _ = waker.set(server.handle());
             if let Some(readers) = readers {
-                server.hand_reads_to(Box::new(move |connection| readers.take(connection)));
+                server.hand_reads_to(Box::new(move |connection| readers.adopt(connection)));
             }
             if has_auto_readers {
                 server.recall_reads_when_crowded();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use star_core::{server::Moving, store::ReaderIo};
+use star_core::{server::OffloadedConnection, store::ReaderIo};
 use star_objstore::{MappedStore, Reader};
 use star_readers::{Options, Readers};
 use tracing::info;
@@ -22,7 +22,7 @@ pub(super) fn start(options: &Options, store: &MappedStore, waker: &Waker) -> Re
         }
     };
     let waker = Arc::clone(waker);
-    let hand_back = move |connection: Moving| {
+    let hand_back = move |connection: OffloadedConnection| {
         if let Some(server) = waker.get() {
             server.take_back(connection);
         }

@@ -10,11 +10,11 @@ use std::{
 };
 
 use star_core::{
-    cluster::{neighbour_name, neighbours_beside},
+    cluster::{write_thread_name, write_thread_paths},
     server::{bind, make_room},
 };
 use star_host::HostError;
-use star_objstore::journal::counts;
+use star_objstore::journal::has_recoverable_data;
 
 use super::options::{ServerOptions, StartError};
 
@@ -59,7 +59,7 @@ fn divide_resources(options: &ServerOptions, threads: usize) -> ServerOptions {
     let count = threads as u64;
     options.store_capacity_bytes /= count;
     options.store_entries_max = options.store_entries_max.map(|entries| (entries / count).max(1));
-    options.readers = (star_readers::count(options.readers) / threads).max(1);
+    options.readers = (star_readers::thread_count(options.readers) / threads).max(1);
     let (node, limits) = (&mut options.node, &mut options.limits);
     let frame_bytes = limits.frame_bytes_max as usize;
     node.buffer_bytes_max = (node.buffer_bytes_max / count).max(node.value_bytes_max as u64);
@@ -76,7 +76,7 @@ fn divide_resources(options: &ServerOptions, threads: usize) -> ServerOptions {
 impl ServerOptions {
     /// Changes the name and the paths to those of the write thread with this number.
     fn for_sibling(mut self, number: usize) -> Self {
-        let name = neighbour_name(&self.name, number);
+        let name = write_thread_name(&self.name, number);
         for path in
             [Some(&mut self.store_path), self.journal.as_mut(), self.unused_journal.as_mut()].into_iter().flatten()
         {
@@ -101,10 +101,12 @@ impl ServerOptions {
 
 /// Returns the numbers of the additional write threads that have a store or a journal.
 fn threads_with_data(options: &ServerOptions) -> Result<BTreeSet<usize>, StartError> {
-    let siblings = |path: &Path| neighbours_beside(path).map_err(HostError::from);
+    let siblings = |path: &Path| write_thread_paths(path).map_err(HostError::from);
     let mut numbers: BTreeSet<usize> = siblings(&options.store_path)?.into_keys().collect();
     for journal in [&options.journal, &options.unused_journal].into_iter().flatten() {
-        numbers.extend(siblings(journal)?.into_iter().filter(|(_, path)| counts(path)).map(|(number, _)| number));
+        numbers.extend(
+            siblings(journal)?.into_iter().filter(|(_, path)| has_recoverable_data(path)).map(|(number, _)| number),
+        );
     }
     Ok(numbers)
 }

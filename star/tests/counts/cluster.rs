@@ -223,7 +223,7 @@ fn server(id: usize, path: std::path::PathBuf, now: Time, (stars, keeps_journal)
     if keeps_journal {
         let mut journal = Journal::open(JournalOptions::new(directory)).expect("a journal");
         journal.begin().expect("it is new");
-        store.keep_journal(journal, |_| {}).expect("threads for it");
+        store.start_journal(journal, |_| {}).expect("threads for it");
     }
     let config = NodeConfig::new(ServerId(id as u16), format!("n{id}"), Incarnation(1), stars);
     let config = NodeConfig { is_durable: keeps_journal, ..config };

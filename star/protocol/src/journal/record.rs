@@ -4,9 +4,9 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 use star_core::{
-    catch_up::Since,
     ids::{Epoch, Incarnation, RequestId, Seq, StarId},
     message::{Condition, to_postcard},
+    replication::catch_up::Since,
     store::Encoding,
     view::Resumed,
 };

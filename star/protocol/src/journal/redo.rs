@@ -110,7 +110,7 @@ impl Replica {
             self.buffer.values_mut().filter(|write| write.head.id.origin == me).for_each(|write| write.is_own = true);
         }
         if cx.config.has_bug(JournalBug::GoalNotInJournal) {
-            self.catch_up.forget();
+            self.catch_up.reset();
         }
         self.catch_up = self.catch_up.after_restart();
         let View { star, mut epoch, founded, resumed, .. } = self.view;

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use star_core::{
     View,
     ids::{Epoch, Incarnation, Seq, Version},
-    log::Log,
     protocol::Effects,
+    replication::log::Log,
     store::Store,
     view::Resumed,
 };

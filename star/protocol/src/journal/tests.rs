@@ -4,12 +4,12 @@ mod repair;
 
 use bytes::Bytes;
 use star_core::{
-    catch_up::Since,
     collections::Map,
     ids::{RequestId, Version},
     key::Key,
     message::Condition,
     protocol::{Effect, Input, Protocol},
+    replication::catch_up::Since,
     store::{Encoding, MemoryStore, Snapshot},
     view::{Resumed, ServerRecord},
 };

@@ -8,7 +8,7 @@ use std::{hash::BuildHasher, time::Duration};
 use rustc_hash::FxBuildHasher;
 use star_core::{
     ids::Seq,
-    results::{Done, Results},
+    replication::result_cache::{CachedResult, ResultCache},
     time::Time,
 };
 
@@ -16,7 +16,7 @@ use crate::message::{DoneText, Outcome};
 
 /// The results of the latest requests with a text.
 #[derive(Debug, Default)]
-pub(super) struct Texts(Results<Timed>);
+pub(super) struct Texts(ResultCache<Timed>);
 
 /// A request, with the time when it came in here.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ struct Timed {
     done: DoneText,
 }
 
-impl Done for Timed {
+impl CachedResult for Timed {
     type Id = str;
 
     fn seq(&self) -> Seq {

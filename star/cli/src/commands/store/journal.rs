@@ -60,7 +60,7 @@ impl OfflineJournal {
 
     /// Reads the cluster state and the incarnations from the intact records, without a replay.
     pub(super) fn metadata(&self) -> Result<Recovered, JournalError> {
-        Recovered::look(self.journal.states().chain(self.journal.batches())).map_err(|what| self.damaged(what))
+        Recovered::inspect(self.journal.states().chain(self.journal.batches())).map_err(|what| self.damaged(what))
     }
 
     /// Replays the journal as a server does. Values in value files stay there: the store has only their digests, as for damaged values.
