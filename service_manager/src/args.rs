@@ -37,7 +37,7 @@ Exit codes:
 
 /// Starts, stops and monitors Star's services on this machine.
 #[derive(Debug, Parser)]
-#[command(name = "service_manager", version, about, after_help = EXAMPLES, arg_required_else_help = true)]
+#[command(name = "service_manager", version = star_core::VERSION, about, after_help = EXAMPLES, arg_required_else_help = true)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: GlobalArgs,

@@ -20,7 +20,7 @@ Examples, each in a terminal of its own:
 
 /// A key-value store on Raft
 #[derive(Debug, Parser)]
-#[command(name = "raft", version, about, after_help = EXAMPLES, arg_required_else_help = true)]
+#[command(name = "raft", version = star_core::VERSION, about, after_help = EXAMPLES, arg_required_else_help = true)]
 pub struct Cli {
     /// Which process.
     #[command(subcommand)]

@@ -35,7 +35,7 @@ Exit codes:
 
 /// A replicated, linearizable object store. Every server accepts writes and serves reads locally.
 #[derive(Debug, Parser)]
-#[command(name = "star", version, about, after_help = EXAMPLES, arg_required_else_help = true)]
+#[command(name = "star", version = star_core::VERSION, about, after_help = EXAMPLES, arg_required_else_help = true)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: GlobalArgs,

@@ -4,6 +4,7 @@ mod support;
 
 use rustix::process::Signal;
 use serde_json::json;
+use star_core::VERSION;
 use support::{Place, Running, run_with_input};
 
 #[test]
@@ -105,7 +106,7 @@ fn status_has_the_form_that_programs_read() {
     let rows = status["servers"].as_array().expect("servers");
     assert_eq!(rows.len(), 3);
     for ((row, name), (addr, child)) in rows.iter().zip(&place.names).zip(place.addrs.iter().zip(&servers.0)) {
-        assert_eq!(*row, json!({"name": name, "addr": addr, "pid": child.id(), "state": "up"}));
+        assert_eq!(*row, json!({"name": name, "addr": addr, "pid": child.id(), "state": "up", "version": VERSION}));
     }
     let stars = status["stars"].as_array().expect("stars");
     assert_eq!(stars.len(), 8);
@@ -119,13 +120,17 @@ fn status_has_the_form_that_programs_read() {
     // Also through a server that is asked alone, and for people.
     let one = place.run(&["status", "--json", "--connect", &place.addrs[2]]).expect(0).json();
     assert_eq!(one["servers"].as_array().expect("servers").len(), 3);
-    assert!(place.run(&["status"]).expect(0).stdout.contains("leads stars"));
+    let table = place.run(&["status"]).expect(0).stdout;
+    assert!(table.contains("leads stars"), "{table}");
+    assert_eq!(table.matches(&format!(" {VERSION}")).count(), 3, "{table}");
+    assert_eq!(place.run(&["--version"]).expect(0).stdout, format!("star {VERSION}\n"));
 
     // A server that is gone is down.
     servers.0.remove(2).kill().expect("it runs");
     let status = place.run(&["status", "--json"]).expect(0).json();
     let row = &status["servers"][2];
     assert_eq!((&row["name"], &row["state"], &row["pid"]), (&json!("c"), &json!("down"), &json!(null)));
+    assert_eq!(row.get("version"), Some(&json!(null)));
 }
 
 #[test]

@@ -16,10 +16,8 @@ use star_core::{
     ids::{Seq, ServerId},
     key::Key,
     protocol::Effects,
-    replication::{
-        catch_up::{Since, store_object},
-        log::Log,
-    },
+    replication::catch_up::{Since, store_object},
+    replication::log::Log,
     store::{Encoding, Store, Summary, ValueFault},
 };
 

@@ -284,7 +284,7 @@ impl<S: Store> Requests<Message> for StarNode<S> {
     }
 
     fn status(&self) -> String {
-        serde_json::to_string(&self.status()).expect("numbers, names and lists have a JSON form")
+        self.status().to_json()
     }
 }
 

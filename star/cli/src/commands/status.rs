@@ -31,6 +31,9 @@ Server states:
 Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, and why a star is not served.
 Exit code 1: no server answers, or a star has lost all its members.";
 
+/// Shown for a server that responds without a version. Later releases report theirs.
+const UNREPORTED_VERSION: &str = "<= 0.1.1";
+
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct StatusArgs {
@@ -147,7 +150,9 @@ pub(super) fn server_table(cluster: &ClusterStatus) -> comfy_table::Table {
     if keep_journals {
         header.extend(["on disk", "sync"]);
     }
-    let mut table = output::table(&header, &[2, 5, 6, 7, 8, 9, 10][..header.len() - 4]);
+    let numeric_columns = &[2, 5, 6, 7, 8, 9, 10][..header.len() - 4];
+    header.push("version");
+    let mut table = output::table(&header, numeric_columns);
     for server in &cluster.servers {
         let own = server.own.as_ref();
         let of = |show: fn(&ServerStatus) -> String| own.map_or_else(|| "-".to_owned(), show);
@@ -167,6 +172,7 @@ pub(super) fn server_table(cluster: &ClusterStatus) -> comfy_table::Table {
             row.push(of(|journal| output::bytes(journal.log_bytes + journal.snapshot_bytes + journal.value_bytes)));
             row.push(of(|journal| format!("{:.1} ms", journal.sync_us as f64 / 1e3)));
         }
+        row.push(server.version.clone().unwrap_or_else(|| of(|_| UNREPORTED_VERSION.to_owned())));
         table.add_row(row);
     }
     table

@@ -11,7 +11,7 @@ use star_core::{
     ServerId, machine,
     message::{RequestBody, Response, ResponseBody},
     network::{ClientOptions, NetworkError, TcpClient},
-    status::{Readiness, ServerStatus},
+    status::{Readiness, ServerStatus, server_version},
 };
 use tokio::task::JoinSet;
 
@@ -93,6 +93,8 @@ pub struct ServerLine {
     pub pid: Option<u32>,
     /// How it is, in one or two words; [`UP`] if it is ready.
     pub state: &'static str,
+    /// The version of its program; `None` if it did not answer, or is 0.1.1 or older and reports none.
+    pub version: Option<String>,
     /// Whether it listens beyond the loopback interface: whoever reaches its port has all objects.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_exposed: bool,
@@ -150,18 +152,27 @@ fn state(own: &ServerStatus) -> &'static str {
 
 /// Asks one server for its status.
 pub async fn ask(addr: &str, timeout: Duration) -> Result<ServerStatus, NetworkError> {
+    ask_through(&status_client(addr, timeout)).await
+}
+
+fn status_client(addr: &str, timeout: Duration) -> TcpClient {
     let options =
         ClientOptions { pool_size: 1, connect_timeout: timeout, request_timeout: timeout, ..ClientOptions::default() };
-    let client = TcpClient::new(addr.to_owned(), options);
-    ask_through(&client).await
+    TcpClient::new(addr.to_owned(), options)
 }
 
 /// Asks the server of this client for its status.
 pub async fn ask_through(client: &TcpClient) -> Result<ServerStatus, NetworkError> {
+    Ok(status_and_version(client).await?.0)
+}
+
+/// Requests a server's status, and returns it with the server's version if it reports one.
+async fn status_and_version(client: &TcpClient) -> Result<(ServerStatus, Option<String>), NetworkError> {
     let unexpected = |reason: String| NetworkError::Unexpected { addr: client.addr().to_owned(), reason };
     match client.call(&RequestBody::Status.into()).await? {
         Response { body: ResponseBody::Status(text), .. } => {
-            serde_json::from_str(&text).map_err(|error| unexpected(error.to_string()))
+            let status = serde_json::from_str(&text).map_err(|error| unexpected(error.to_string()))?;
+            Ok((status, server_version(&text)))
         }
         other => Err(unexpected(format!("{:?}", other.body))),
     }
@@ -202,8 +213,8 @@ async fn ask_all(servers: Vec<(String, String)>, timeout: Duration) -> Vec<Serve
     let mut asked = JoinSet::new();
     for (place, (name, addr)) in servers.into_iter().enumerate() {
         asked.spawn(async move {
-            let line = match ask(&addr, timeout).await {
-                Ok(own) => {
+            let line = match status_and_version(&status_client(&addr, timeout)).await {
+                Ok((own, version)) => {
                     let record = own.cluster.as_ref().and_then(|cluster| cluster.server_named(&own.name));
                     let pid = record.map(|record| record.pid);
                     let note = note(&own, pid);
@@ -213,6 +224,7 @@ async fn ask_all(servers: Vec<(String, String)>, timeout: Duration) -> Vec<Serve
                         addr,
                         pid,
                         state: state(&own),
+                        version,
                         is_exposed,
                         note,
                         own: Some(own),
@@ -220,7 +232,7 @@ async fn ask_all(servers: Vec<(String, String)>, timeout: Duration) -> Vec<Serve
                 }
                 Err(error) => {
                     let state = if matches!(error, NetworkError::TimedOut { .. }) { SILENT } else { DOWN };
-                    ServerLine { name, addr, pid: None, state, is_exposed: false, note: None, own: None }
+                    ServerLine { name, addr, pid: None, state, version: None, is_exposed: false, note: None, own: None }
                 }
             };
             (place, line)
@@ -321,6 +333,7 @@ mod tests {
             addr: String::new(),
             pid: None,
             state,
+            version: None,
             is_exposed: false,
             note: None,
             own: None,
