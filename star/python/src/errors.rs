@@ -17,7 +17,7 @@ pub(crate) fn raise(error: &ClientError) -> PyErr {
     match error {
         ClientError::Refused(failure) => match failure.code {
             // Some server messages already include a hint.
-            ErrorCode::NoSpace if text.contains("delete") => StoreFullError::new_err(text),
+            ErrorCode::NoSpace if text.to_lowercase().contains("delete objects") => StoreFullError::new_err(text),
             ErrorCode::NoSpace => {
                 let hint = "delete objects, or raise [store] capacity_bytes on the servers";
                 StoreFullError::new_err(format!("{text}; {hint}"))

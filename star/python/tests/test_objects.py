@@ -141,9 +141,10 @@ def test_errors_include_a_hint(cluster: Cluster, store: starstore.Client) -> Non
 def test_a_full_store_and_a_stopped_cluster() -> None:
     with running(1, "store.capacity_bytes=16 MiB", "limits.value_bytes_max=8 MiB") as cluster:
         store, short_timeout = cluster.connect(), cluster.connect(timeout=5)
-        with pytest.raises(starstore.StoreFullError, match="delete objects.*capacity"):
+        with pytest.raises(starstore.StoreFullError, match="[Dd]elete objects.*capacity") as full:
             for number in range(100):
                 store[f"{number}"] = bytes(1 << 20)
+        assert str(full.value).lower().count("delete objects") == 1
         held = store["0"]
         store["0"] = b"there is space for what is short"
         cluster.stop()
