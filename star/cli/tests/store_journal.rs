@@ -9,7 +9,7 @@ use std::{
 };
 
 use rustix::process::Signal;
-use support::{Place, Running};
+use support::{Place, Running, wait_until};
 
 /// Reads every file of a directory.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -71,4 +71,26 @@ fn a_journal_is_shown_checked_and_dumped_and_not_changed() {
 
     let no_journal = place.run(&["store", "stat", "."]).expect(1);
     assert!(no_journal.stderr.contains("a journal is a directory"), "{no_journal:#?}");
+}
+
+#[test]
+fn stat_and_verify_include_the_journals_of_all_write_threads_but_no_archives() {
+    let place = Place::new(1).with("[server]\nwriters = 2\n\n[limits]\nvalue_bytes_max = \"1 MiB\"");
+    let mut servers = Running::serve(&place);
+    wait_until("both write threads are up", || {
+        place.run(&["status", "--json"]).stdout.matches(r#""state":"up""#).count() == 2
+    });
+    place.run(&["set", "key", "value"]).expect(0);
+    servers.end_first(Signal::TERM);
+    for archive in ["a.damaged-1", "a.1.damaged-1"] {
+        fs::create_dir(place.path().join(".star/journal/test").join(archive)).expect("a directory");
+    }
+
+    for verb in ["stat", "verify"] {
+        let output = place.run(&["store", verb, "--json"]).expect(0).stdout;
+        let reports = output.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"));
+        let journals: Vec<String> =
+            reports.filter_map(|report| Some(report["journal"].as_str()?.rsplit('/').next()?.to_owned())).collect();
+        assert_eq!(journals, ["a", "a.1"], "{verb}: {output}");
+    }
 }

@@ -5,6 +5,7 @@ mod mapped;
 mod salvage;
 
 use std::{
+    ffi::OsStr,
     fs, io,
     path::{Path, PathBuf},
 };
@@ -124,8 +125,10 @@ fn files_of_cluster(global: &GlobalArgs) -> Result<Vec<PathBuf>, CliError> {
     files.retain(|path| path.is_file() && path.extension().is_none_or(|extension| extension != "tmp"));
     files.sort_unstable();
     let journals = config.journal_directory().join(&config.cluster.name);
-    // Skips names with an extension: archived journals, and also those of additional write threads (`a.1`).
-    files.extend(entries(&journals).into_iter().filter(|path| path.is_dir() && path.extension().is_none()));
+    // Includes the journals of additional write threads (`a.1`), and skips archived ones (`a.damaged-1`, `a.1.damaged-1`).
+    let is_thread_number = |extension: &OsStr| extension.to_str().is_some_and(|text| text.parse::<usize>().is_ok());
+    let is_journal = |path: &PathBuf| path.is_dir() && path.extension().is_none_or(is_thread_number);
+    files.extend(entries(&journals).into_iter().filter(is_journal));
     if files.is_empty() {
         let stores = config.store.directory.join(&config.cluster.name);
         let message = format!("there is no store in {}, and no journal in {}", stores.display(), journals.display());
