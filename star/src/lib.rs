@@ -24,8 +24,8 @@ pub use cluster::{LocalError, StarCluster};
 pub use server::{ServerOptions, StarServer, StartError, control_plane};
 pub use star_client as client;
 pub use star_client::{
-    BlockingClient, CasOutcome, ClientError, Event, Object, ObjectRef, Options, Page, Room, StarClient, Subscription,
-    Transport, Value,
+    BlockingClient, Capacity, CasOutcome, ClientError, ClientOptions, Condition, Encoding, ErrorCode, Event, Failure,
+    NetworkError, Notice, Object, ObjectRef, Options, Page, Room, StarClient, Subscription, Transport, Value, Version,
 };
 pub use star_host::ControlOptions;
 pub use star_protocol as protocol;

@@ -1,7 +1,8 @@
 //! The client library of Star, a replicated, linearizable object store.
 //!
 //! [`StarClient`] is for programs on tokio, and [`BlockingClient`] for programs without an async runtime. The library `star`
-//! re-exports both. Conditions, versions and error codes are types of [`star_core`].
+//! re-exports both. [`Condition`], [`Version`], [`ErrorCode`] and the other types that common calls need are re-exported from
+//! [`star_core`], so a program needs no dependency on it.
 //!
 //! If a server runs on the same machine, a client reads from that server's *mapped store*, a file in shared memory, without a system
 //! call. Writes and all other reads use TCP.
@@ -52,9 +53,13 @@ use names::{Names, Ticket};
 pub use room::Room;
 use servers::Servers;
 use star_core::{
-    Clock, ErrorCode, Key, KeyRef, RequestId, Time, Version,
-    message::{Condition, Request, RequestBody, Response, ResponseBody},
-    network::ClientOptions,
+    Clock, Key, KeyRef, RequestId, Time,
+    message::{Request, RequestBody, Response, ResponseBody},
+};
+pub use star_core::{
+    ErrorCode, Failure, Version,
+    message::{Capacity, Condition, Notice},
+    network::{ClientOptions, NetworkError},
     store::Encoding,
 };
 pub use subscribe::{Event, Subscription};
@@ -243,8 +248,7 @@ impl StarClient {
     /// Append to a value without losing a concurrent update:
     ///
     /// ```no_run
-    /// use star_client::CasOutcome;
-    /// use star_core::message::Condition;
+    /// use star_client::{CasOutcome, Condition};
     ///
     /// # async fn example(client: star_client::StarClient) -> Result<(), star_client::ClientError> {
     /// loop {
@@ -352,8 +356,7 @@ impl StarClient {
     /// # Examples
     ///
     /// ```no_run
-    /// use star_client::CasOutcome;
-    /// use star_core::message::Condition;
+    /// use star_client::{CasOutcome, Condition};
     ///
     /// # async fn example(client: star_client::StarClient) -> Result<(), star_client::ClientError> {
     /// match client.delete("greeting", Condition::Always).await? {
