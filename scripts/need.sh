@@ -39,7 +39,7 @@ done
 
 cannot() {
     echo "error: ${missing[*]} must be installed, and $1" >&2
-    echo "hint: install it by hand, on Debian and Ubuntu with: apt-get install ${packages[*]/redis-tools/redis-server}" >&2
+    echo "hint: install it manually; on Debian and Ubuntu: apt-get install ${packages[*]/redis-tools/redis-server}" >&2
     exit 1
 }
 
@@ -49,14 +49,14 @@ may_not() {
     exit 0
 }
 
-command -v apt-get > /dev/null || may_not "there is no apt-get here"
+command -v apt-get > /dev/null || may_not "apt-get is not available"
 as_root=()
 if [ "$(id -u)" -ne 0 ]; then
-    command -v sudo > /dev/null || may_not "this user is not root and there is no sudo"
+    command -v sudo > /dev/null || may_not "this user is not root and sudo is not installed"
     as_root=(sudo)
     # Without a terminal nobody can type a password.
     [ -t 0 ] || as_root=(sudo --non-interactive)
-    "${as_root[@]}" true || may_not "sudo does not let this user do it"
+    "${as_root[@]}" true || may_not "sudo failed for this user"
 fi
 
 echo "installing ${packages[*]}" >&2
@@ -64,12 +64,12 @@ apt_get() { "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -q "$@" <
 # The lists of packages may be there and current, or not there at all.
 apt_get install --yes --no-install-recommends "${packages[@]}" \
     || { apt_get update && apt_get install --yes --no-install-recommends "${packages[@]}"; } \
-    || cannot "apt-get could not do it (see above)"
+    || cannot "apt-get failed (see above)"
 
 # The program of redis-tools is the server if it is called so.
 if ! command -v redis-server > /dev/null && [[ " ${missing[*]} " = *" redis-server "* ]]; then
-    program="$(command -v redis-check-rdb)" || cannot "the package redis-tools does not have it"
+    program="$(command -v redis-check-rdb)" || cannot "the package redis-tools does not provide it"
     "${as_root[@]}" ln -sf "$program" /usr/local/bin/redis-server
-    echo "made /usr/local/bin/redis-server, a link to $program" >&2
+    echo "created /usr/local/bin/redis-server, a link to $program" >&2
     redis-server --version > /dev/null || cannot "$program does not run as redis-server"
 fi

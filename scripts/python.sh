@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
 # Builds the Python package and tests it:
-#   python.sh wheel DIRECTORY    builds the wheel, optimized, into this directory
-#   python.sh test STAR          builds a wheel quickly, installs it into a new environment, and tests it with this program `star`
-#   python.sh into ENVIRONMENT   builds the wheel, optimized, and installs it into this virtual environment
-# Exit code 3: there is no Python that is new enough. 4: pip could not install what is needed, as without a network.
+#   python.sh wheel DIRECTORY    builds an optimized wheel into DIRECTORY
+#   python.sh test STAR          builds a debug wheel, installs it into a new environment, and tests it against the program STAR
+#   python.sh into ENVIRONMENT   builds an optimized wheel and installs it into this virtual environment
+# Exit code 3: Python is missing or too old. 4: pip could not install a package, for example without a network.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-oldest=11 # Python 3.11 is the first that lends buffers through its stable interface.
+oldest=11 # Python 3.11 is the first with the buffer protocol in its stable ABI.
 target="${CARGO_TARGET_DIR:-$PWD/target}"
 tools="$target/python-wheel"
-# What the tests read and write with. `pyproject.toml` of the package names none that it cannot do without.
+# Libraries that the tests use. The package itself requires none of them.
 libraries=(pytest numpy pandas pyarrow fsspec safetensors)
 
 find_python() {
@@ -26,20 +26,20 @@ find_python() {
     return 1
 }
 
-# Calls pip of an environment.
+# Runs `pip install` in the environment $1.
 pip() {
     "$1/bin/pip" --disable-pip-version-check install --quiet "${@:2}" && return
     echo "error: pip could not install ${*:2} (see above)" >&2
     exit 4
 }
 
-# Whether the Python of an environment is new enough.
-fits() { "$1/bin/python3" -c "import sys; sys.exit(sys.version_info < (3, $oldest))" 2> /dev/null; }
+# Succeeds if the Python of the environment $1 is new enough.
+is_supported() { "$1/bin/python3" -c "import sys; sys.exit(sys.version_info < (3, $oldest))" 2> /dev/null; }
 
-# Installs the wheel that was built, in place of another one.
+# Installs the built wheel into the environment $1, replacing any installed version.
 install_wheel() { pip "$1" --no-index --no-deps --force-reinstall "$wheel"; }
 
-# Builds the wheel with this profile of cargo into a directory, which then has no other.
+# Builds the wheel with the cargo profile $1 into the directory $2, and removes older wheels there.
 build() {
     if [ ! -x "$tools/bin/maturin" ]; then
         "$python" -m venv --clear "$tools"
@@ -67,7 +67,7 @@ case "${1:-}" in
         install_wheel "$environment"
         # The tests on Triton need the package there, too. `make test` installs Triton.
         triton="${STAR_TEST_TRITON:-$target/triton}"
-        if [ -e "$triton/server" ] && fits "$triton"; then
+        if [ -e "$triton/server" ] && is_supported "$triton"; then
             install_wheel "$triton"
             export STAR_TEST_TRITON="$triton"
         else
@@ -82,7 +82,7 @@ case "${1:-}" in
         ;;
     into)
         environment="$(realpath "${2:?an environment}")"
-        fits "$environment" || { echo "error: $environment has a Python older than 3.$oldest" >&2; exit 3; }
+        is_supported "$environment" || { echo "error: $environment has a Python older than 3.$oldest" >&2; exit 3; }
         build release "$target/python-into"
         install_wheel "$environment"
         ;;

@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 sanitizer=${1:-address}
 [ $# -eq 0 ] || shift
 if ! cargo +nightly --version >/dev/null 2>&1; then
-    echo "there is no nightly compiler; get one with: rustup toolchain install nightly --profile minimal" >&2
+    echo "the nightly compiler is not installed; install it with: rustup toolchain install nightly --profile minimal" >&2
     exit 1
 fi
 host=$(rustc +nightly -vV | sed -n 's/^host: //p')
@@ -24,7 +24,7 @@ thread)
     fi
     ;;
 *)
-    echo "unknown sanitizer $sanitizer; there are: address, thread" >&2
+    echo "unknown sanitizer $sanitizer; use address or thread" >&2
     exit 1
     ;;
 esac

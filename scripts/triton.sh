@@ -29,7 +29,7 @@ exec 9< "$directory"
 flock --nonblock 9 || { say "waiting for another installation into $directory"; flock 9; }
 ! is_whole || exit 0
 
-[ "$(uname -sm)" = "Linux x86_64" ] || cannot "there is a Triton for Linux on x86-64 alone, and this is $(uname -sm)"
+[ "$(uname -sm)" = "Linux x86_64" ] || cannot "it needs Linux on x86-64, and this is $(uname -sm)"
 libc="$(getconf GNU_LIBC_VERSION 2> /dev/null || echo "another C library")"
 [ "$(printf '%s\n' "glibc 2.35" "$libc" | sort --version-sort | head -n 1)" = "glibc 2.35" ] && [[ $libc = glibc* ]] \
     || cannot "it needs glibc 2.35 or newer, and this system has $libc"
@@ -73,18 +73,18 @@ fi
 
 # Nothing but an installation of this script is replaced.
 if [ -n "$(ls -A "$directory")" ] && [ ! -e "$directory/installing" ] && [ ! -L "$directory/server" ]; then
-    echo "error: $directory has other files: Triton is not installed there" >&2
+    echo "error: cannot install Triton into $directory: it contains other files" >&2
     exit 1
 fi
 touch "$directory/installing"
 find "$directory" -mindepth 1 ! -name installing -delete
 
-say "installing into $directory (some 100 MB to load, 330 MB on disk)"
+say "installing into $directory (about 100 MB to download, 330 MB on disk)"
 "$python" -m venv "$directory"
 pip() {
     "$directory/bin/python3" -m pip --disable-pip-version-check install "$@" >&2 || {
         echo "error: pip could not install Triton (see above)" >&2
-        echo "hint: call this again when the cause is gone; it begins anew" >&2
+        echo "hint: fix the cause and run this script again; it restarts the installation" >&2
         exit 1
     }
 }

@@ -12,22 +12,22 @@ use star_core::{
 };
 
 const HELP: &str = "\
-write KEY VALUE        make VALUE the key's object; prints its version
-cas KEY VERSION VALUE  the same, but only if the key has this version (0: no object)
+write KEY VALUE        set KEY to VALUE, and print the new version
+cas KEY VERSION VALUE  set KEY only if it has this version (0: it does not exist)
 read KEY               read from the chosen node
-delete KEY             remove the key's object
-list [PREFIX]          keys at the chosen node
-chain                  the nodes as the coordinator knows them
+delete KEY             delete KEY
+list [PREFIX]          list the keys on the chosen node
+chain                  list the nodes from head to tail
 node PORT              read from another node from now on
 quit";
 
 /// What the client is started with.
 #[derive(Debug, Args)]
 pub struct ClientArgs {
-    /// The coordinator: a port of this machine, or host:port
+    /// The coordinator: a local port, or host:port
     #[arg(long, default_value = ":1234", value_parser = address)]
     pub(crate) coordinator: String,
-    /// The node to read from: a port of this machine, or host:port
+    /// The node to read from: a local port, or host:port
     #[arg(long, default_value = ":1235", value_parser = address)]
     pub(crate) read: String,
 }
@@ -46,7 +46,7 @@ pub(crate) fn run(args: &ClientArgs) -> anyhow::Result<()> {
         Shell { coordinator: args.coordinator.clone(), writer: None, read: args.read.clone(), reader: None };
     let is_terminal = std::io::stdin().is_terminal();
     if is_terminal {
-        println!("writes go to {}, reads to {}; `help` says what can be done", shell.coordinator, shell.read);
+        println!("writes go to {}, reads to {}; type `help` for a list of commands", shell.coordinator, shell.read);
     }
     let mut editor = is_terminal.then(DefaultEditor::new).transpose()?;
     loop {
@@ -117,7 +117,7 @@ impl Shell {
                 format!("reads go to {}", self.read)
             }
             ("help", _) => HELP.to_owned(),
-            _ => anyhow::bail!("{line:?} is nothing that can be done; `help` says what can"),
+            _ => anyhow::bail!("{line:?} is not a command; type `help` for a list"),
         })
     }
 
@@ -132,10 +132,10 @@ impl Shell {
     /// The nodes from the head to the tail.
     async fn chain(&mut self) -> anyhow::Result<String> {
         let status = self.writer().await?.status().await.into_iter().next();
-        let (_, status) = status.ok_or_else(|| anyhow::anyhow!("the coordinator says nothing"))?;
+        let (_, status) = status.ok_or_else(|| anyhow::anyhow!("the coordinator returned no status"))?;
         let status: serde_json::Value = serde_json::from_str(&status?)?;
         let cluster: Option<star_control::ClusterState> = serde_json::from_value(status["cluster"].clone())?;
-        let Some(cluster) = cluster else { return Ok("no node has announced itself".to_owned()) };
+        let Some(cluster) = cluster else { return Ok("no node has registered".to_owned()) };
         let chain = crate::protocol::Chain::of(&cluster.stars[0]);
         let line = |(place, id): (usize, &star_core::ServerId)| {
             let node = cluster.server(*id).map_or("", |server| server.addr.as_str());

@@ -13,7 +13,7 @@ use star_core::server::{Limits, bind};
 /// What the coordinator is started with.
 #[derive(Debug, Args)]
 pub struct CoordinatorArgs {
-    /// Port to run the coordinator on; 0 for any that is free
+    /// The port to listen on; 0 picks a free one
     #[arg(long, default_value_t = 5200)]
     pub(crate) port: u16,
     /// The IP address to listen on

@@ -14,15 +14,15 @@ use tokio::runtime::{Builder, Runtime};
 const CLUSTER: &str = "craq";
 
 const EXAMPLES: &str = "\
-Examples, each in a terminal of its own:
+Examples (run each in a separate terminal):
   craq coordinator                                        listens on port 5200
   craq node --coordinator 5200                            listens on port 5201
   craq node --coordinator 5200 --port 5202                joins the chain at its tail
-  craq client --coordinator 5200 --read 5202              write and read; `help` says how";
+  craq client --coordinator 5200 --read 5202              opens a shell; type `help` for its commands";
 
 /// CRAQ: chain replication with apportioned queries
 #[derive(Debug, Parser)]
-#[command(name = "craq", version, about, after_help = EXAMPLES, arg_required_else_help = true)]
+#[command(name = "craq", version = star_core::VERSION, about, after_help = EXAMPLES, arg_required_else_help = true)]
 pub struct Cli {
     /// Which process.
     #[command(subcommand)]
@@ -32,11 +32,11 @@ pub struct Cli {
 /// The processes.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Keeps the order of the chain, takes announcements of nodes, and passes writes on to the head
+    /// Run the coordinator, which registers nodes, orders the chain and forwards writes to its head
     Coordinator(coordinator::CoordinatorArgs),
-    /// One node of the chain
+    /// Run one node of the chain
     Node(node::NodeArgs),
-    /// Writes through the coordinator and reads from a chosen node
+    /// Open a shell that writes through the coordinator and reads from a chosen node
     Client(client::ClientArgs),
 }
 
@@ -52,11 +52,11 @@ impl Command {
 }
 
 fn runtime() -> anyhow::Result<Runtime> {
-    Builder::new_current_thread().enable_all().build().context("the system gives no runtime")
+    Builder::new_current_thread().enable_all().build().context("cannot create the async runtime")
 }
 
 fn log(name: &str) -> anyhow::Result<()> {
-    star_core::logger::init(&LogConfig::default(), name).context("the log cannot be set up")
+    star_core::logger::init(&LogConfig::default(), name).context("cannot initialize logging")
 }
 
 /// Waits until the process is asked to end.

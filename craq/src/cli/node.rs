@@ -20,46 +20,46 @@ use star_core::{
 /// What the node is started with.
 #[derive(Debug, Args)]
 pub struct NodeArgs {
-    /// Port to run the node on; 0 for any that is free
+    /// The port to listen on; 0 picks a free one
     #[arg(long, default_value_t = 5201)]
     pub(crate) port: u16,
     /// The IP address to listen on; the other nodes connect to it. Nodes need different ports even on different addresses
     #[arg(long, default_value = "127.0.0.1")]
     ip: IpAddr,
-    /// The coordinator: a port of this machine, or host:port
+    /// The coordinator: a local port, or host:port
     #[arg(long, default_value = ":1235", value_parser = address)]
     pub(crate) coordinator: String,
-    /// How many chains the keys are spread over, each with a head and a tail of its own; the same at all nodes
+    /// The number of chains (shards), each with its own head and tail. Must be the same on all nodes
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
     chains: u16,
-    /// How many nodes have to be there before the chains begin; later ones join at the tail
+    /// The number of nodes that must register before the chains are created. Later nodes join at the tail
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     begin_with: u16,
     /// Order the chains along different rings, so that they use all links between the first --begin-with nodes. Give it to all
     /// nodes or to none
     #[arg(long)]
     mesh: bool,
-    /// How reads are answered
+    /// How reads are served
     #[arg(long, default_value = "apportioned")]
     reads: ReadsArg,
-    /// The most bytes of objects
+    /// The capacity of the store, in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 256 << 20)]
     capacity: u64,
-    /// Where the mapped store of objects is kept
+    /// The directory of the shared-memory store
     #[arg(long, value_name = "DIRECTORY", default_value = "/dev/shm/craq")]
     directory: PathBuf,
-    /// Let clients break this node's links, for tests
+    /// Let any client inject faults, such as cut links. For tests only
     #[arg(long)]
     faults: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum ReadsArg {
-    /// Any node; for a key with a write under way it asks the tail
+    /// Any node serves reads, and asks the tail if the key has a write in flight
     Apportioned,
-    /// The tail alone: chain replication without apportioned queries
+    /// Only the tail serves reads: chain replication without apportioned queries
     Tail,
-    /// Any node at once, with what it knows to be committed; may be old
+    /// Any node returns its latest committed value, which may be stale
     Eventual,
 }
 
@@ -108,8 +108,8 @@ pub(crate) fn run(args: &NodeArgs) -> anyhow::Result<()> {
         tokio::select! {
             stopped = super::stop_signal() => stopped.map_err(anyhow::Error::from),
             failed = failure.wait_for(Option::is_some) => {
-                let why = failed.ok().and_then(|why| why.clone()).unwrap_or_else(|| "its thread ended".to_owned());
-                Err(anyhow::anyhow!("the node had to stop: {why}"))
+                let why = failed.ok().and_then(|why| why.clone()).unwrap_or_else(|| "its thread exited unexpectedly".to_owned());
+                Err(anyhow::anyhow!("the node failed: {why}"))
             }
         }
     });
