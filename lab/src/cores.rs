@@ -1,35 +1,39 @@
-//! The load has a processor of its own, so that it neither takes time from the servers nor runs where their data is.
+//! Pins the load generator to one core and the servers to the others, so that they share neither CPU time nor a core's caches.
 //!
-//! Where the scheduler puts them changes what an operation costs by half, for all systems.
+//! Without pinning, the scheduler's placement changes the cost of an operation by half, for all systems.
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// The processors of a run. Nothing changes where there is only one, or where the system does not allow it.
+/// A partition of the available cores. Pinning has no effect where the kernel refuses it.
 #[derive(Clone, Debug)]
 pub(crate) struct Cores {
-    of_servers: CpuSet,
-    of_load: CpuSet,
+    servers: CpuSet,
+    load: CpuSet,
 }
 
 impl Cores {
-    /// The last one that this program may use is the load's.
-    pub(crate) fn share_out() -> Option<Self> {
-        let all = sched_getaffinity(None).ok()?;
-        let (mut of_servers, mut of_load) = (all, CpuSet::new());
+    /// Partitions the cores that this thread may use. Returns `None` if there is only one.
+    pub(crate) fn partition() -> Option<Self> {
+        Self::split(sched_getaffinity(None).ok()?)
+    }
+
+    /// Gives the last core of `all` to the load generator, and the rest to the servers.
+    fn split(all: CpuSet) -> Option<Self> {
+        let (mut servers, mut load) = (all, CpuSet::new());
         let last = (0..CpuSet::MAX_CPU).rev().find(|core| all.is_set(*core))?;
-        of_servers.unset(last);
-        of_load.set(last);
-        (of_servers.count() > 0).then_some(Self { of_servers, of_load })
+        servers.unset(last);
+        load.set(last);
+        (servers.count() > 0).then_some(Self { servers, load })
     }
 
-    /// What this thread starts from now on is a server.
-    pub(crate) fn begin_servers(&self) {
-        let _ = sched_setaffinity(None, &self.of_servers);
+    /// Pins this thread to the servers' cores. Processes that it starts inherit them.
+    pub(crate) fn pin_to_server_cores(&self) {
+        let _ = sched_setaffinity(None, &self.servers);
     }
 
-    /// This thread is the load from now on.
-    pub(crate) fn begin_load(&self) {
-        let _ = sched_setaffinity(None, &self.of_load);
+    /// Pins this thread to the load generator's core.
+    pub(crate) fn pin_to_load_core(&self) {
+        let _ = sched_setaffinity(None, &self.load);
     }
 }
 
@@ -37,15 +41,34 @@ impl Cores {
 mod tests {
     use super::*;
 
+    fn set_of(cores: &[usize]) -> CpuSet {
+        let mut set = CpuSet::new();
+        for core in cores {
+            set.set(*core);
+        }
+        set
+    }
+
+    fn members(set: &CpuSet) -> Vec<usize> {
+        (0..CpuSet::MAX_CPU).filter(|core| set.is_set(*core)).collect()
+    }
+
     #[test]
-    fn load_and_servers_share_no_processor() {
-        let Some(cores) = Cores::share_out() else { return };
-        let all = sched_getaffinity(None).expect("it is known");
-        cores.begin_servers();
-        let servers = sched_getaffinity(None).expect("it is known");
-        cores.begin_load();
-        let load = sched_getaffinity(None).expect("it is known");
-        assert_eq!((load.count(), servers.count() + 1), (1, all.count()));
-        assert!((0..CpuSet::MAX_CPU).all(|core| !(load.is_set(core) && servers.is_set(core))));
+    fn load_and_servers_share_no_core() {
+        let cores = Cores::split(set_of(&[0, 2, 5])).expect("three cores can be split");
+        assert_eq!((members(&cores.servers), members(&cores.load)), (vec![0, 2], vec![5]));
+        assert!(Cores::split(set_of(&[3])).is_none());
+    }
+
+    #[test]
+    fn pinning_sets_the_affinity_of_this_thread() {
+        let affinity = || members(&sched_getaffinity(None).expect("the affinity of this thread"));
+        let all = affinity();
+        // The sets overlap, so that the test also runs on one core.
+        let cores = Cores { servers: set_of(&all), load: set_of(&all[..1]) };
+        cores.pin_to_load_core();
+        assert_eq!(affinity(), all[..1]);
+        cores.pin_to_server_cores();
+        assert_eq!(affinity(), all);
     }
 }

@@ -33,9 +33,7 @@ impl Daemon {
         (host, number): (&Host, usize),
     ) -> Result<Self, CliError> {
         Self::spawn(program, host.command(program), args, directory, number).map_err(|error| {
-            error
-                .context(format!("cannot start {program}"))
-                .hint(format!("install the package {}, or leave it out", package(program)))
+            error.context(format!("cannot start {program}")).hint(format!("install the package {}", package(program)))
         })
     }
 
@@ -68,14 +66,14 @@ impl Daemon {
         while !answers().await {
             if let Some(status) = self.program.ended() {
                 return Err(CliError::new(format!(
-                    "{} ended with {status}:\n{}",
+                    "{} exited with {status}:\n{}",
                     self.name,
                     self.program.log_tail(TAIL_LINES)
                 )));
             }
             if Clock.now() > deadline {
                 return Err(CliError::new(format!(
-                    "{} does not answer:\n{}",
+                    "{} did not become ready in time; the end of its log:\n{}",
                     self.name,
                     self.program.log_tail(TAIL_LINES)
                 )));

@@ -20,9 +20,9 @@ use star_cli::{
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Measures and breaks clusters
+/// Benchmarks and fault injection for Star
 #[derive(Debug, Parser)]
-#[command(name = "star-lab", bin_name = "star", version, about, arg_required_else_help = true)]
+#[command(name = "star-lab", bin_name = "star", version = star_core::VERSION, about, arg_required_else_help = true)]
 struct Cli {
     #[command(flatten)]
     global: GlobalArgs,
@@ -33,13 +33,13 @@ struct Cli {
 /// What to do.
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Put a load on a cluster and measure it
+    /// Measure a cluster's throughput and latency
     Bench(bench::BenchArgs),
-    /// Measure the same loads on Star and on other systems, side by side
+    /// Run the same benchmarks on Star and on other systems
     Compare(compare::CompareArgs),
-    /// Break a cluster again and again under load, and prove that no write is lost and no read stale
+    /// Inject random faults under load, and check that no write is lost and no read is stale
     Chaos(chaos::ChaosArgs),
-    /// Print a script that completes the command line of `star` in a shell
+    /// Print a shell completion script for `star`
     #[command(hide = true)]
     Completions(CompletionsArgs),
     /// Run one of CRAQ's processes, as the program `craq` does; for `bench` and `compare`

@@ -94,30 +94,23 @@ fn nothing_is_lost_with_two_write_threads_in_each_process() {
     }
 }
 
-/// Whether this user can mount the disk that loses power. Another one is told so before anything begins.
-fn can_mount() -> bool {
-    if rustix::process::geteuid().is_root() {
-        return true;
-    }
-    let refused = Place::new(1).run(&["chaos", "--servers", "3", "--faults", "power"]).expect(1);
+#[test]
+fn the_power_fault_names_its_requirements() {
+    let place = Place::new(1);
+    // Without `unshare` on the path, no user can mount the disk.
+    let run = star(place.path(), &["chaos", "--servers", "3", "--faults", "power"]).env("PATH", place.path()).output();
+    let refused = Run::of(&run.expect("the program runs")).expect(1);
     assert!(refused.stderr.contains("it needs root"), "{}", refused.stderr);
-    false
 }
 
 #[test]
 fn nothing_is_lost_when_power_fails() {
-    if !can_mount() {
-        return;
-    }
     let report = chaos(&["--failures", "6", "--servers", "5", "--faults", "power"]);
     assert!(report["power_failures"].as_u64() >= Some(6), "{report:#}");
 }
 
 #[test]
 fn nothing_is_lost_on_redis_when_power_fails() {
-    if !can_mount() {
-        return;
-    }
     let report = chaos(&["--failures", "6", "--servers", "3", "--faults", "power", "--control", "redis"]);
     assert!(report["power_failures"].as_u64() >= Some(6), "{report:#}");
 }
@@ -125,9 +118,6 @@ fn nothing_is_lost_on_redis_when_power_fails() {
 /// Shows that the tests above find a server that acknowledges before its disk has the write.
 #[test]
 fn writes_are_lost_on_redis_without_syncs_when_power_fails() {
-    if !can_mount() {
-        return;
-    }
     let place = Place::new(1);
     let library = place.path().join("no_sync.so");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/no_sync.c");
@@ -147,9 +137,6 @@ fn writes_are_lost_on_redis_without_syncs_when_power_fails() {
 
 #[test]
 fn ctrl_c_leaves_no_disk_when_power_fails() {
-    if !can_mount() {
-        return;
-    }
     let path = leaves_nothing_after_ctrl_c(&["chaos", "--servers", "3", "--faults", "power"]);
     let is_detached = || {
         let devices = Command::new("losetup").arg("--all").output().expect("it lists loop devices").stdout;

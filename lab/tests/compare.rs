@@ -154,8 +154,8 @@ fn numbers_of_servers_shares_of_writes_and_fixed_rates_are_drawn() {
     assert_eq!(rated["reports"][0]["open_loop"]["wanted_per_s"], 2000.0, "{rated}");
     for (plot, says) in [
         ("by_servers.svg", "GET, 256 in flight on 16 connections"),
-        ("by_write_share.svg", "writes, in per cent"),
-        ("by_percentile.svg", "per cent that took no longer"),
+        ("by_write_share.svg", "writes (%)"),
+        ("by_percentile.svg", "percentile"),
         ("throughput_1.svg", "operations per second, 1 server"),
         ("throughput_3.svg", "operations per second, 3 servers"),
     ] {
@@ -180,7 +180,7 @@ fn what_was_measured_by_then_is_kept_when_it_is_interrupted() {
     let run = support::Run::of(&compare.wait_with_output().expect("it ends")).expect(130);
     assert!(run.stdout.contains("SET, 16 clients"), "{run:#?}");
     let table = std::fs::read_to_string(&report).expect("a table");
-    assert!(table.contains("medians of what was measured until it was ended"), "{table}");
+    assert!(table.contains("medians of an incomplete run"), "{table}");
     let left = place.left_behind();
     assert!(left.iter().all(|path| path.starts_with(place.path().join("report"))), "{left:?}");
 }
@@ -192,11 +192,11 @@ fn what_is_not_there_is_left_out_and_what_makes_no_sense_is_refused() {
     assert!(unknown.stderr.contains("SET, 1 client"), "{unknown:#?}");
     std::fs::write(place.path().join("file"), "").expect("a file");
     let no_directory = place.run(&["compare", "--out", "file/report"]).expect(1);
-    assert!(no_directory.stderr.contains("cannot make file/report"), "{no_directory:#?}");
+    assert!(no_directory.stderr.contains("cannot create file/report"), "{no_directory:#?}");
     let nowhere = support::star(place.path(), &["compare", "--systems", "nats", "--rows", "SET, 1 client"])
         .env("PATH", place.path())
         .output()
         .expect("the program runs");
     let nowhere = support::Run::of(&nowhere).expect(0);
-    assert!(nowhere.stderr.contains("nats is left out: cannot start nats-server"), "{nowhere:#?}");
+    assert!(nowhere.stderr.contains("skipping nats: cannot start nats-server"), "{nowhere:#?}");
 }

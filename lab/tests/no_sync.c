@@ -1,4 +1,4 @@
-// Takes the place of the system's calls that bring data to the disk, and does nothing.
+// An LD_PRELOAD library that turns fsync and related calls into no-ops. Tests use it to show that `star chaos` detects lost writes.
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <sys/mman.h>

@@ -6,7 +6,7 @@ use std::{
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicU16, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
@@ -18,6 +18,7 @@ use star_history::{
     History, Op, Record,
     linearizable::{self, Verdict, wgl},
 };
+use star_test_support::{block_on, free_ports};
 use tempfile::TempDir;
 
 /// Far longer than anything here takes, even on a machine that has much else to do.
@@ -53,15 +54,6 @@ impl Server {
     }
 }
 
-/// Below the ports of outgoing connections, so that a server that starts again finds its own free.
-fn free_addrs() -> Vec<String> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let own = (std::process::id() % 150) as u16 * 50;
-    let port = || 12_000 + (own + NEXT.fetch_add(1, Ordering::Relaxed)) % 7_900;
-    let free = std::iter::repeat_with(port).filter(|port| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok());
-    free.take(SERVERS).map(|port| format!("127.0.0.1:{port}")).collect()
-}
-
 struct Group {
     addrs: Vec<String>,
     directory: TempDir,
@@ -70,7 +62,7 @@ struct Group {
 
 impl Group {
     fn start() -> Self {
-        let addrs = free_addrs();
+        let addrs = free_ports(SERVERS).iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let directory = tempfile::tempdir().expect("a directory");
         let mut group = Self { addrs, directory, running: (0..SERVERS).map(|_| None).collect() };
         (0..SERVERS).for_each(|place| group.restart(place));
@@ -118,10 +110,6 @@ impl Group {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
-}
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
 }
 
 /// Puts and gets on a few keys until `stop`, every one recorded.
@@ -216,7 +204,7 @@ fn without_a_majority_everything_is_refused_and_says_so_and_goes_on_when_links_a
             is_said = [&read, &written].map(|refused| refused.contains("majority of the 3 servers"));
             assert!(Clock.now() < ends, "{read}; {written}");
         }
-        assert!(group.server(leader).says(&format!("fixLink {}", others[0] + 1)).ends_with("is mended"));
+        assert!(group.server(leader).says(&format!("fixLink {}", others[0] + 1)).ends_with("is restored"));
         let (text, _) = group.client(1, PATIENCE).get(&key).await.expect("a majority").expect("a value");
         // The refused put may have been done: it said that it does not know.
         assert!(*text == *value.to_string() || text == "2", "{text}");

@@ -113,7 +113,7 @@ impl Filling {
             connection.receive(stream, take).await?;
             if let Some(refusal) = refusal {
                 if Clock.now().since(self.moved) >= PATIENCE {
-                    let why = format!("the keys cannot be written before the load: {refusal:?}");
+                    let why = format!("cannot write the initial keys: {refusal:?}");
                     return Err(BenchError::Options(why));
                 }
                 tokio::time::sleep(PAUSE).await;

@@ -12,9 +12,9 @@ mod network;
 mod pace;
 mod record;
 mod report;
-mod ring;
 mod run;
 mod tally;
+mod uring_driver;
 mod usage;
 mod workload;
 
@@ -28,7 +28,7 @@ pub use workload::{Distribution, Options, Target};
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
     /// A server cannot be reached, or broke the connection.
-    #[error("the connection to {addr} failed: {source}; is the server running? `star status` shows it")]
+    #[error("the connection to {addr} failed: {source}; check that the server is running")]
     Connection {
         /// The server.
         addr: String,
@@ -36,7 +36,7 @@ pub enum BenchError {
         source: std::io::Error,
     },
     /// What came back is not an answer.
-    #[error("{addr} sent something that is not an answer: {why}")]
+    #[error("{addr} sent an invalid response: {why}")]
     Answer {
         /// The server.
         addr: String,
@@ -44,10 +44,10 @@ pub enum BenchError {
         why: String,
     },
     /// The system has no timer for the open loop.
-    #[error("operations cannot be timed: {0}")]
+    #[error("the timer for --rate failed: {0}")]
     Timer(std::io::Error),
     /// The system does not tell the load of its sockets.
-    #[error("the load cannot wait for its connections by io_uring: {0}")]
+    #[error("io_uring failed in the load generator: {0}")]
     Ring(std::io::Error),
     /// The options make no sense.
     #[error("{0}")]

@@ -11,8 +11,8 @@ use crate::{
     connection::Connections,
     fill::fill,
     report::Report,
-    ring,
     tally::Tally,
+    uring_driver,
     usage::{PerOperation, Usage},
     workload::{Keys, Options, key_text},
 };
@@ -89,9 +89,9 @@ async fn run_local(options: Options, watch: impl FnMut(Progress) + 'static) -> R
 async fn run_clients(shared: &Rc<Shared>, connections: Vec<Connections>) -> Result<(), BenchError> {
     let clients = connections.into_iter().enumerate().map(|(number, all)| Client::new(Rc::clone(shared), number, all));
     let clients: Vec<Client> = clients.collect::<Result<_, _>>()?;
-    if let Some(sockets) = ring::open(&shared.options, &clients) {
+    if let Some(sockets) = uring_driver::open(&shared.options, &clients) {
         shared.tally.borrow_mut().by_io_uring = true;
-        return ring::run(shared, sockets, clients).await;
+        return uring_driver::run(shared, sockets, clients).await;
     }
     let tasks: Vec<_> = clients.into_iter().map(|client| spawn_local(client.run())).collect();
     let mut outcome = Ok(());

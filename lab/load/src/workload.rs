@@ -70,13 +70,13 @@ impl Options {
     pub(crate) fn validate(&self) -> Result<(), BenchError> {
         let wrong = |text: &str| Err(BenchError::Options(text.to_owned()));
         if self.targets.is_empty() {
-            return wrong("there is no server to put a load on");
+            return wrong("there is no server to benchmark");
         }
         if self.clients == 0 || self.pipeline == 0 || self.keys == 0 {
             return wrong("--clients, --pipeline and --keys must be at least 1");
         }
         if self.pipeline > 65_536 || self.clients > 10_000 {
-            return wrong("at most 10000 clients with 65536 requests under way each");
+            return wrong("--clients must be at most 10000, and --pipeline at most 65536");
         }
         if !(0.0..=1.0).contains(&self.read_share) {
             return wrong("--read-share must be between 0 and 1");
@@ -88,10 +88,10 @@ impl Options {
             return wrong("--rate must be more than 0 and at most 10000000 operations a second");
         }
         if self.rate.is_some_and(|rate| rate * self.seconds < 1.0) {
-            return wrong("with this --rate nothing is due within --seconds");
+            return wrong("this --rate schedules no operation within --seconds");
         }
         if self.record && self.value_bytes < 24 {
-            return wrong("a recorded load needs values of at least 24 bytes, so that they differ");
+            return wrong("--history needs values of at least 24 bytes, so that each is unique");
         }
         Ok(())
     }

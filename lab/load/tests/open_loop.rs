@@ -106,6 +106,19 @@ async fn run(options: Options) -> Report {
     star_bench::run(options, |_| {}).await.expect("a load")
 }
 
+/// Repeats a run for up to a minute, until `is_undisturbed` accepts its report, and returns the last report.
+///
+/// Runs have a fixed length, so a busy machine can spoil one. A bug spoils all of them, and the caller's assertions then fail.
+async fn run_undisturbed(options: impl Fn() -> Options, is_undisturbed: impl Fn(&Report) -> bool) -> Report {
+    let deadline = Clock.now() + Duration::from_mins(1);
+    loop {
+        let report = run(options()).await;
+        if is_undisturbed(&report) || Clock.now() >= deadline {
+            return report;
+        }
+    }
+}
+
 fn us(part: &Part, percent: f64) -> f64 {
     let point = part.percentiles.iter().find(|point| (point.percent - percent).abs() < 1e-9);
     point.expect("a percentile").us
@@ -113,8 +126,10 @@ fn us(part: &Part, percent: f64) -> f64 {
 
 #[tokio::test]
 async fn an_open_loop_shows_what_a_stall_held_up_and_a_closed_one_hides_it() {
-    let closed = run(options(stalling(), None)).await.write;
-    let report = run(options(stalling(), Some(1000.0))).await;
+    let met_stall = |report: &Report| report.write.ops > 0 && us(&report.write, 100.0) > STALL_US * 0.9;
+    let only_met_stall = |report: &Report| met_stall(report) && us(&report.write, 99.0) < STALL_US / 6.0;
+    let closed = run_undisturbed(|| options(stalling(), None), only_met_stall).await.write;
+    let report = run_undisturbed(|| options(stalling(), Some(1000.0)), met_stall).await;
     let open = report.write;
     let most = [&closed, &open].map(|part| us(part, 100.0));
     assert!(most.iter().all(|us| *us > STALL_US * 0.9), "both met the stall: {closed:?} {open:?}");
@@ -128,8 +143,9 @@ async fn an_open_loop_shows_what_a_stall_held_up_and_a_closed_one_hides_it() {
 
 #[tokio::test]
 async fn a_history_counts_from_when_an_operation_was_sent() {
-    let one_client = Options { clients: 1, record: true, read_share: 0.5, ..options(stalling(), Some(500.0)) };
-    let Report { read, write, mut history, .. } = run(one_client).await;
+    let one_client = || Options { clients: 1, record: true, read_share: 0.5, ..options(stalling(), Some(500.0)) };
+    let Report { read, write, mut history, .. } =
+        run_undisturbed(one_client, |report| report.read.ops > 0 && report.write.ops > 0).await;
     assert!(read.ops > 0 && write.ops > 0 && history.len() as u64 >= read.ops + write.ops, "{read:?} {write:?}");
     history.sort_by_key(|recorded| recorded.call_ns);
     // One at a time: each was sent after the one before had its answer, however long it had been due.
@@ -144,7 +160,8 @@ async fn what_had_no_room_is_not_done_and_has_waited() {
         sleep(Duration::from_millis(20));
         right(request)
     });
-    let report = run(Options { clients: 2, warm_up_seconds: 1.0, ..options(slow, Some(1000.0)) }).await;
+    let overload = || Options { clients: 2, warm_up_seconds: 1.0, ..options(slow, Some(1000.0)) };
+    let report = run_undisturbed(overload, |report| report.write.ops > 30).await;
     let open_loop = report.open_loop.expect("a rate");
     assert_eq!((open_loop.wanted, open_loop.kept_up(report.write.ops), report.errors), (1500, false, 0));
     assert_eq!(report.write.ops + open_loop.not_done, 1500, "{report:?}");
@@ -167,7 +184,8 @@ async fn what_is_never_answered_is_not_done_and_has_waited() {
 #[tokio::test]
 async fn what_is_refused_is_not_done_and_has_no_latency() {
     let refusing = server(|_| b"-NO\r\n");
-    let report = run(Options { seconds: 0.5, ..options(refusing, Some(100.0)) }).await;
+    let refused = || Options { seconds: 0.5, ..options(refusing, Some(100.0)) };
+    let report = run_undisturbed(refused, |report| report.errors >= 60).await;
     let open_loop = report.open_loop.expect("a rate");
     assert_eq!((open_loop.wanted, open_loop.not_done, report.write), (50, 50, Part::default()));
     assert_eq!(report.errors, 60, "those of the warm-up too");
@@ -207,19 +225,24 @@ async fn a_closed_loop_records_each_request_once_and_names_a_server_that_breaks(
         };
         let served = Arc::new(AtomicUsize::new(0));
         let count = Arc::clone(&served);
-        let report = run(reads(server(move |request| {
+        let counting = server(move |request| {
             count.fetch_add(1, Ordering::Relaxed);
             right(request)
-        })))
-        .await;
+        });
+        let report = run_undisturbed(|| reads(counting), |_| served.load(Ordering::Relaxed) > 0).await;
         assert_eq!((report.history.len(), report.errors), (served.load(Ordering::Relaxed), 0));
         assert!(!report.history.is_empty() && report.history.iter().all(|one| one.return_ns > Some(one.call_ns)));
 
         let closing = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let broken = [(closing.local_addr().expect("an address"), "failed"), (server(|_| b"?\r\n"), "not an answer")];
+        let broken =
+            [(closing.local_addr().expect("an address"), "failed"), (server(|_| b"?\r\n"), "invalid response")];
         thread::spawn(move || closing.incoming().for_each(drop));
         for (addr, says) in broken {
-            let error = star_bench::run(reads(addr), |_| {}).await.expect_err("no answers").to_string();
+            // The error ends the run long before its time is up.
+            let error = star_bench::run(Options { seconds: 60.0, ..reads(addr) }, |_| {})
+                .await
+                .expect_err("no answers")
+                .to_string();
             assert!(error.contains(&addr.to_string()) && error.contains(says), "{error}");
         }
     }

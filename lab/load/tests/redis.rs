@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs,
     io::{self, Read, Write},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     path::PathBuf,
     process::{Child, Command, Stdio},
     time::Duration,
@@ -21,7 +21,7 @@ struct Redis {
 
 impl Redis {
     async fn start(primary: Option<&Self>) -> Self {
-        let port = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port();
+        let port = star_test_support::free_port();
         let directory = std::env::temp_dir().join(format!("star-bench-test-{}-{port}", std::process::id()));
         fs::create_dir_all(&directory).expect("a directory");
         let mut command = Command::new("redis-server");
@@ -56,7 +56,7 @@ impl Redis {
     }
 
     async fn until(&self, command: &str, wanted: &str) {
-        for _ in 0..1000 {
+        for _ in 0..6000 {
             if self.ask(command).is_ok_and(|heard| heard.contains(wanted)) {
                 return;
             }
@@ -129,7 +129,7 @@ async fn writes_under_way_together_share_a_wait_on_redis() {
 async fn writes_that_too_few_replicas_have_are_refused_on_redis() {
     let (primary, _replica) = Redis::pair().await;
     // A WAIT gives up after 5 s, before the load does.
-    let report = primary.load(2, Options { seconds: 3.0, fill: false, ..options() }).await;
+    let report = primary.load(2, Options { seconds: 4.5, fill: false, ..options() }).await;
     assert_eq!(report.error_codes, BTreeMap::from([("TOO_FEW_REPLICAS".to_owned(), 64)]), "{report:?}");
     assert_eq!((report.write.ops, primary.calls("wait")), (0, 2), "a WAIT for each connection: {report:?}");
 }

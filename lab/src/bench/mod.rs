@@ -27,12 +27,12 @@ use crate::peers::{CraqLayout, Group, Peer, Wanted};
 const EXAMPLES: &str = "\
 Examples:
   star bench                                            95 % reads, 64 clients, 10 s
-  star bench --read-share 0 --clients 8 --pipeline 32   writes only, 256 under way
-  star bench --rate 20000 --transport tcp               20,000 a second are due, also while a server stalls
+  star bench --read-share 0 --clients 8 --pipeline 32   writes only, 256 in flight
+  star bench --rate 20000 --transport tcp               open loop: 20,000 a second, even if a server stalls
   star bench --transport tcp --keys 1000 --distribution zipf
   star bench --seconds 5 --history run.jsonl && star check run.jsonl
-  star bench --system redis --read-share 0              the same load on another system
-With auto and shm, clients read from the mapped stores of servers on this machine where those can answer.
+  star bench --system redis --read-share 0              the same workload on another system
+With auto and shm, clients read from the shared memory of local servers when possible.
 The keys key-00000000, key-00000001 … are written once before the load.";
 
 /// The shortest values of a load that is recorded.
@@ -46,27 +46,27 @@ pub(crate) struct BenchArgs {
     /// The system to measure
     #[arg(long, default_value = "star")]
     system: SystemArg,
-    /// Servers of the cluster that is started where none runs
+    /// The size of the temporary cluster that is started if none is running
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     servers: u16,
-    /// How long the load is measured
+    /// How long to measure
     #[arg(long, default_value_t = 10.0, value_parser = seconds)]
     seconds: f64,
-    /// Clients, each with a connection of its own
+    /// The number of clients, each with its own connection
     #[arg(long, value_name = "COUNT", default_value_t = 64)]
     clients: usize,
-    /// Requests that each client has under way
+    /// Requests in flight per client
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     pipeline: usize,
-    /// So many operations are due each second, of all clients together, whether earlier ones were answered or not. Latencies
-    /// count from when each was due; --clients times --pipeline are under way at most, and what has no room waits [default:
-    /// each operation is due when one before it is answered]
+    /// Run an open loop: schedule this many operations per second in total, regardless of responses. Latency counts from the
+    /// scheduled time. At most --clients times --pipeline operations are in flight; the rest wait [default: a closed loop,
+    /// in which each response triggers the next request]
     #[arg(long, value_name = "OPS_PER_SECOND", value_parser = rate, allow_negative_numbers = true)]
     rate: Option<f64>,
     /// The share of reads, 0 to 1
     #[arg(long, value_name = "SHARE", default_value_t = 0.95, value_parser = share)]
     read_share: f64,
-    /// Different keys
+    /// The number of distinct keys
     #[arg(long, value_name = "COUNT", default_value_t = 10_000)]
     keys: u64,
     /// How keys are chosen
@@ -75,7 +75,7 @@ pub(crate) struct BenchArgs {
     /// The length of each value, in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 100)]
     value_size: usize,
-    /// Which way reads go
+    /// The transport for reads
     #[arg(long, value_name = "WAY", default_value = "auto")]
     transport: TransportArg,
     /// Which server a write goes to
@@ -84,7 +84,7 @@ pub(crate) struct BenchArgs {
     /// Write every operation to this file, for `star check`
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
-    /// Servers of the running cluster [default: those of the configuration, if one answers]
+    /// Servers of the running cluster [default: the configured servers, if one responds]
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
     connect: Vec<String>,
     /// Start temporary servers even if a cluster is running, so that the load overwrites none of its keys
@@ -97,17 +97,17 @@ pub(crate) struct BenchArgs {
 pub(crate) enum SystemArg {
     /// Star replication
     Star,
-    /// CRAQ, on the core that Star stands on
+    /// CRAQ, with the same network and storage code as Star
     Craq,
-    /// A key-value store on Raft (openraft), its log on disk
+    /// A key-value store on Raft (openraft), with its log on disk
     Raft,
     /// Redis: each write waits for all replicas; needs the Debian package redis-server
     Redis,
-    /// etcd through its JSON gateway, its log on disk; needs the Debian package etcd-server
+    /// etcd through its JSON gateway, with its log on disk; needs the Debian package etcd-server
     Etcd,
     /// A key-value bucket of NATS; needs the Debian package nats-server
     Nats,
-    /// One memcached server, which keeps no copies; needs the Debian package memcached
+    /// One memcached server, without replication; needs the Debian package memcached
     Memcached,
 }
 
@@ -141,20 +141,20 @@ impl SystemArg {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum DistributionArg {
-    /// Every key as often as any other
+    /// All keys are equally likely
     Uniform,
-    /// Few keys often: the k-th in proportion to 1/k^0.99
+    /// A few hot keys: the k-th key's frequency is proportional to 1/k^0.99
     Zipf,
 }
 
 /// Which server the load sends a write to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum WritesTo {
-    /// As Star's own clients choose: the leader while few requests are under way (up to 16, with values over 4 KiB up to 4), else any
+    /// Like Star's clients: the leader with up to 16 requests in flight (4 for values over 4 KiB), otherwise any server
     Auto,
-    /// The one that leads the key; each client has a connection to every server
+    /// The key's leader; each client connects to every server
     Leader,
-    /// The client's one server, whoever leads
+    /// The server that the client is connected to, leader or not
     Any,
 }
 
@@ -175,12 +175,12 @@ fn share(text: &str) -> Result<f64, String> {
 
 pub(crate) fn run(global: &GlobalArgs, args: &BenchArgs) -> CliResult {
     if args.history.is_some() && args.value_size < RECORDED_BYTES_MIN {
-        let text = format!("a recorded load needs values of at least {RECORDED_BYTES_MIN} bytes, so that they differ");
-        return Err(CliError::usage(text).hint(format!("--value-size {RECORDED_BYTES_MIN} or more")));
+        let text = format!("--history needs values of at least {RECORDED_BYTES_MIN} bytes, so that each is unique");
+        return Err(CliError::usage(text).hint(format!("use --value-size {RECORDED_BYTES_MIN} or more")));
     }
     if args.rate.is_some_and(|rate| rate * args.seconds < 1.0) {
         return Err(
-            CliError::usage("with this --rate nothing is due within --seconds").hint("a higher rate, or more time")
+            CliError::usage("this --rate schedules no operation within --seconds").hint("increase --rate or --seconds")
         );
     }
     if let Some(peer) = args.system.peer() {
@@ -217,12 +217,12 @@ pub(crate) fn run(global: &GlobalArgs, args: &BenchArgs) -> CliResult {
 /// Measures another system, on servers of its own.
 async fn run_peer(global: &GlobalArgs, args: &BenchArgs, peer: Peer) -> CliResult {
     if !args.connect.is_empty() {
-        return Err(CliError::usage("--connect is for --system star")
-            .hint("other systems are measured on servers that are started for it"));
+        return Err(CliError::usage("--connect works only with --system star")
+            .hint("omit --connect: other systems always run on temporary servers"));
     }
     if args.history.is_some() && !peer.is_checkable() {
-        return Err(CliError::usage("--history is for systems that speak to Star's clients, and are linearizable")
-            .hint("--system star, craq or raft"));
+        return Err(CliError::usage("--history needs a linearizable system that uses Star's client protocol")
+            .hint("use --system star, craq or raft"));
     }
     let mut signals = Signals::new()?;
     let work = async {
@@ -261,7 +261,7 @@ async fn running(global: &GlobalArgs, args: &BenchArgs) -> Result<Option<Cluster
     let asks_all = args.read_share > 0.0 || args.writes_to != WritesTo::Leader;
     if let Some(star) = cluster.unserved_somewhere().filter(|_| asks_all) {
         return Err(CliError::new(format!(
-            "not every server serves star {star}, and the load asks every server for every key"
+            "not every server serves star {star}, but this workload sends every key to every server"
         ))
         .hint("measure a cluster with [cluster] replicas = 0 and [server] writers = 1, or --read-share 0 --writes-to leader"));
     }
@@ -273,8 +273,8 @@ async fn running(global: &GlobalArgs, args: &BenchArgs) -> Result<Option<Cluster
     }
     let states: Vec<String> =
         cluster.servers.iter().map(|server| format!("{} is {}", server.name, server.state)).collect();
-    Err(CliError::new(format!("the cluster does not serve: {}", states.join(", ")))
-        .hint("start it with `star up`, or leave --connect out to measure a cluster of its own"))
+    Err(CliError::new(format!("the cluster is not serving: {}", states.join(", ")))
+        .hint("start it with `star up`, or measure a temporary cluster with --temporary instead of --connect"))
 }
 
 /// A cluster of its own, with room for all keys.
@@ -299,7 +299,7 @@ async fn measure(global: &GlobalArgs, args: &BenchArgs, cluster: &ClusterStatus,
         options.leaders = leaders(cluster, &options.targets);
     }
     if output::stderr_is_terminal() {
-        let whose = if own { "a cluster of its own" } else { "the running cluster" };
+        let whose = if own { "a temporary cluster" } else { "the running cluster" };
         output::note(format!("{} servers of {whose}", options.targets.len()));
     }
     let report = load(args, options).await?;
@@ -375,8 +375,8 @@ pub(crate) fn targets(transport: TransportArg, cluster: &ClusterStatus) -> Resul
         })
         .collect();
     if transport == TransportArg::Shm && targets.iter().any(|target| target.store.is_none()) {
-        return Err(CliError::new("not every server has a mapped store that can be opened from here")
-            .hint("--transport auto takes those that can be, tcp takes none"));
+        return Err(CliError::new("cannot open the shared-memory store of every server")
+            .hint("use --transport auto, which falls back to TCP"));
     }
     Ok(targets)
 }
@@ -403,7 +403,7 @@ fn print(global: &GlobalArgs, args: &BenchArgs, report: &Report) -> Result<(), C
         output::line(report::table(report).to_string())?;
         output::line(report::summary(report))?;
         if let Some(path) = &args.history {
-            output::line(format!("history: {} (judge it with `star check {0}`)", path.display()))?;
+            output::line(format!("history: {} (check it with `star check {0}`)", path.display()))?;
         }
     }
     Ok(())

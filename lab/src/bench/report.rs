@@ -30,7 +30,7 @@ fn row(name: &str, part: &Part) -> [String; 7] {
 /// What the table leaves out.
 pub(super) fn summary(report: &Report) -> String {
     let text = format!(
-        "{}, {} servers, {} s; {} of the reads from mapped stores; {} errors",
+        "{}, {} servers, {} s; {} reads from shared memory; {} errors",
         report.system,
         report.servers,
         report.seconds,
@@ -38,10 +38,9 @@ pub(super) fn summary(report: &Report) -> String {
         output::count(report.errors)
     );
     let rate = report.open_loop.as_ref().map(|open_loop| rate(report, open_loop));
-    let cpu =
-        report.cpu_us_per_op.map(|us| format!("processor time of the servers: {} an operation", output::micros(us)));
+    let cpu = report.cpu_us_per_op.map(|us| format!("server CPU time: {} per operation", output::micros(us)));
     let sent = report.messages_per_op.zip(report.bytes_per_op).map(|(messages, bytes)| {
-        format!("sent on this machine, the load with it: {messages:.2} messages and {bytes:.0} bytes an operation")
+        format!("network traffic of this machine, including clients: {messages:.2} messages and {bytes:.0} bytes per operation")
     });
     let codes = report.error_codes.iter().map(|(code, count)| format!("  {code}: {}", output::count(*count)));
     std::iter::once(text).chain(rate).chain(cpu).chain(sent).chain(codes).collect::<Vec<_>>().join("\n")
@@ -54,20 +53,20 @@ fn rate(report: &Report, open_loop: &OpenLoop) -> String {
         many => output::count(many.round() as u64),
     };
     let due = format!(
-        "{wanted_per_s} operations a second were due, {} in all, and {} of them were not done; latencies count from when \
-         each was due",
+        "{wanted_per_s} operations a second were scheduled, {} in total, and {} did not complete; latency counts from \
+         the scheduled time",
         output::count(open_loop.wanted),
         output::count(open_loop.not_done)
     );
     // Zero only where nothing found room, and nothing could be late by itself.
     let late = (open_loop.late_p99_us > 0.0).then(|| {
         format!(
-            "the load itself began them {} late in the median, 99 % at most {}",
+            "scheduling delay of the load generator: p50 {}, p99 {}",
             output::micros(open_loop.late_p50_us),
             output::micros(open_loop.late_p99_us)
         )
     });
-    let behind = "it did NOT keep up with the rate: latencies grow for as long as the load lasts, and say little else";
+    let behind = "the system did NOT keep up with the rate, so these latencies mostly reflect the length of the run";
     let behind = (!open_loop.kept_up(report.read.ops + report.write.ops)).then(|| behind.to_owned());
     [Some(due), late, behind].into_iter().flatten().collect::<Vec<_>>().join("\n")
 }
@@ -84,9 +83,12 @@ mod tests {
             summary(&Report { open_loop: Some(open_loop), write, ..Report::default() })
         };
         let kept = summary_of(150);
-        assert!(kept.contains("5,000 operations a second were due, 15,000 in all, and 150 of them"), "{kept}");
+        assert!(
+            kept.contains("5,000 operations a second were scheduled, 15,000 in total, and 150 did not complete"),
+            "{kept}"
+        );
         assert!(!kept.contains("NOT keep up"), "99 % were done: {kept}");
         assert!(summary_of(151).contains("NOT keep up"));
-        assert!(!summary(&Report::default()).contains("were due"), "a closed loop has no rate");
+        assert!(!summary(&Report::default()).contains("were scheduled"), "a closed loop has no rate");
     }
 }

@@ -68,7 +68,7 @@ impl Clients {
     }
 }
 
-/// Reads every object at every server. The error says how many reads were not answered, and how many objects that nobody
+/// Reads every object at every server. The error says how many reads failed or timed out, and how many objects that nobody
 /// changes were missing or wrong; the verdict on the history judges the others.
 pub(super) async fn read_everything(shared: &Rc<Shared>, first_client: u32) -> Result<(), CliError> {
     let mut readers = JoinSet::new();
@@ -85,8 +85,8 @@ pub(super) async fn read_everything(shared: &Rc<Shared>, first_client: u32) -> R
     }
     let Missing { objects, answers } = sum;
     let all = shared.still.len() * shared.servers.len();
-    let objects = (objects > 0).then(|| format!("{objects} of {all} copies of unchanged objects are missing or wrong"));
-    let answers = (answers > 0).then(|| format!("{answers} reads were not answered"));
+    let objects = (objects > 0).then(|| format!("{objects} of {all} copies of constant objects are missing or wrong"));
+    let answers = (answers > 0).then(|| format!("{answers} reads failed or timed out"));
     let faults: Vec<String> = objects.into_iter().chain(answers).collect();
     if faults.is_empty() { Ok(()) } else { Err(CliError::new(faults.join(", "))) }
 }

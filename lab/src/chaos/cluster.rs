@@ -13,7 +13,7 @@ use star_cli::{
 };
 use star_core::{
     Clock,
-    cluster::{ServerInfo, neighbour_name},
+    cluster::{ServerInfo, write_thread_name},
     config::{Backend, Config, SyncMode},
 };
 
@@ -34,17 +34,17 @@ const LITTLE_STORE: [(&str, &str); 2] =
 /// The disk of the first server's part of the embedded control plane. Says why there is none.
 fn small_disk(config: &Config) -> Option<FullDisk> {
     if config.control.backend != Backend::Embedded {
-        output::note("no fault `disk`: the control plane is in Redis");
+        output::note("skipping the fault `disk`: the control plane is in Redis");
         return None;
     }
     let directory = config.control_directory().join(&config.cluster.name).join(&config.cluster.servers[0].name);
     let mounted = FullDisk::mount(directory);
-    mounted.map_err(|why| output::note(format!("no fault `disk`: no file system can be mounted here ({why})"))).ok()
+    mounted.map_err(|why| output::note(format!("skipping the fault `disk`: cannot mount a file system: {why}"))).ok()
 }
 
 /// The names of a process's servers: one for each thread that writes.
 pub(super) fn server_names(first: &str, writers: usize) -> Vec<String> {
-    std::iter::once(first.to_owned()).chain((1..writers).map(|number| neighbour_name(first, number))).collect()
+    std::iter::once(first.to_owned()).chain((1..writers).map(|number| write_thread_name(first, number))).collect()
 }
 
 /// What is known of a server.
@@ -76,7 +76,7 @@ impl Cluster {
     /// Starts all servers, and Redis before them; also gives the configuration that they run with.
     pub(super) async fn start(global: &GlobalArgs, args: &ChaosArgs) -> Result<(Self, Config), CliError> {
         let faults = &args.faults;
-        let power_disk = if faults.contains(&Kind::Power) { Some(PowerDisk::make()?) } else { None };
+        let power_disk = if faults.contains(&Kind::Power) { Some(PowerDisk::create()?) } else { None };
         let redis = match args.control {
             ControlArg::Embedded => None,
             ControlArg::Redis => Some(Redis::start(power_disk.as_ref().map(PowerDisk::path)).await?),
@@ -116,7 +116,9 @@ impl Cluster {
 
     /// The disk of the fault `power`.
     pub(super) fn power_disk(&self) -> Result<&PowerDisk, CliError> {
-        self.power_disk.as_ref().ok_or_else(|| CliError::new("there is no disk that can lose power".to_owned()))
+        self.power_disk
+            .as_ref()
+            .ok_or_else(|| CliError::new("the file system for the fault `power` is not mounted".to_owned()))
     }
 
     /// All servers of a process, and where they are now.
@@ -184,8 +186,7 @@ impl Cluster {
             if let Some(dead) = self.processes.states().into_iter().find(|state| state.ended.is_some()) {
                 let (name, how) = (&dead.info.name, dead.ended.as_deref().unwrap_or_default());
                 let tail = self.processes.log_tail(name);
-                let text =
-                    format!("server {name} ended ({how}) and nobody had asked for it; the end of its log:\n{tail}");
+                let text = format!("server {name} exited unexpectedly ({how}); the end of its log:\n{tail}");
                 return Err(CliError::new(text));
             }
             if Clock.now() >= deadline {
@@ -217,7 +218,7 @@ impl Cluster {
             .collect();
         let seconds = WHOLE_WITHIN.as_secs();
         CliError::new(format!(
-            "the cluster is not whole {seconds} s after it was healed: {}; {}",
+            "the cluster has not recovered {seconds} s after the fault ended: {}; {}",
             servers.join(", "),
             stars.join("; ")
         ))

@@ -31,8 +31,10 @@ impl FullDisk {
     pub(super) fn fill(&self) -> Result<(), CliError> {
         match fs::write(self.filling(), vec![0; FILL_BYTES]) {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(()),
-            Err(error) => Err(CliError::from(error).context("the small disk cannot be filled".to_owned())),
-            Ok(()) => Err(CliError::new("the small disk is larger than it should be".to_owned())),
+            Err(error) => {
+                Err(CliError::from(error).context("cannot fill the file system of the fault `disk`".to_owned()))
+            }
+            Ok(()) => Err(CliError::new("the file system of the fault `disk` did not fill up".to_owned())),
         }
     }
 

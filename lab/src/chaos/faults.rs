@@ -29,35 +29,34 @@ const PROGRESS_WITHIN: Duration = Duration::from_secs(20);
 /// What is broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Kind {
-    /// kill -9 of one server, or now and then of two, and their start
+    /// Kill (-9) and restart one server, or occasionally two
     Kill,
-    /// SIGSTOP of a server beyond its lease, then SIGCONT
+    /// Pause a server (SIGSTOP) until its lease has expired, then resume it
     Stop,
-    /// The link between two servers cut, at one side or both, and mended; with several write threads, all links between two processes
+    /// Cut the link between two servers at one end or both, then restore it. With several write threads: all links between two processes
     Link,
-    /// Every server stopped by SIGTERM and started again, one after another
+    /// Restart the servers one at a time, with SIGTERM
     Rolling,
-    /// The control plane away for a while: Redis killed and started again; of the embedded one the server that leads it,
-    /// by kill -9 or SIGSTOP
+    /// Interrupt the control plane: kill and restart Redis, or kill or pause the leader of the embedded control plane
     Control,
-    /// kill -9 of all servers at once, and their start
+    /// Kill all servers at once, then restart them
     All,
-    /// The same, and all killed again within 0.2 s after the first one has registered
+    /// Kill and restart all servers, and do so again within 0.2 s after the first one has registered
     Again,
-    /// kill -9 of one server after another until none is left, and their start in another order
+    /// Kill all servers one by one, then restart them in random order
     Staggered,
-    /// SIGSTOP of some servers while all others are killed and started
+    /// Pause some servers while all others are killed and restarted
     Paused,
-    /// Every server stopped by SIGTERM and started at once, and that again before it has joined
+    /// Restart each server with SIGTERM several times, without waiting for it to rejoin
     Restart,
-    /// The disk of one server's part of the embedded control plane full for some seconds. Only when asked for: it mounts a
+    /// Fill the disk of one replica of the embedded control plane for a few seconds. Not a default: it mounts a
     /// small file system
     Disk,
-    /// All servers at once without power: only what was synced to disk is left. Only when asked for: the journals
-    /// are then on a file system that is mounted for the run, which needs root
+    /// Simulate a power failure of all servers: only synced data survives. Not a default: it mounts a file system
+    /// for the journals, which needs root
     Power,
-    /// A server saturated for --busy-seconds: by requests without end, and by a thread that spins on every core. Only
-    /// when asked for; nobody should be taken out of a view
+    /// Overload a server for --busy-seconds, with continuous requests and a spinning thread on every core. Not a
+    /// default. No server should be removed from a view
     Busy,
 }
 
@@ -238,7 +237,9 @@ impl Chaos<'_> {
         while let Some(what) = silent() {
             if self.shared.now().since(whole) > PROGRESS_WITHIN {
                 let seconds = PROGRESS_WITHIN.as_secs();
-                return Err(CliError::new(format!("{what} was answered for {seconds} s in a whole cluster")));
+                return Err(CliError::new(format!(
+                    "{what} succeeded for {seconds} s, although the cluster reports that it has recovered"
+                )));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

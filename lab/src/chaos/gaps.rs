@@ -36,21 +36,35 @@ pub(super) enum Phase {
 }
 
 impl Phase {
-    /// For people.
-    pub(super) fn name(self) -> &'static str {
+    /// Returns the phase's key in the JSON report. Released keys do not follow changes of the labels.
+    pub(super) fn json_name(self) -> &'static str {
         match self {
             Self::Quiet => "nothing, to compare",
             Self::Killed => "kill -9: a server away",
             Self::KilledTwo => "kill -9: two servers away",
+            Self::Returning => "coming back from kill -9",
+            Self::LinkMended => "after mending it",
+            Self::ControlAway => "control plane away",
+            Self::DiskBack => "after there is room",
+            _ => self.label().trim_start(),
+        }
+    }
+
+    /// Returns the phase's label in the table.
+    pub(super) fn label(self) -> &'static str {
+        match self {
+            Self::Quiet => "no fault (baseline)",
+            Self::Killed => "kill -9: one server",
+            Self::KilledTwo => "kill -9: two servers",
             Self::KilledPlane => "kill -9: the control plane's leader",
-            Self::Returning => "  coming back from kill -9",
+            Self::Returning => "  recovery from kill -9",
             Self::Stopped => "SIGSTOP beyond the lease",
             Self::Resumed => "  after SIGCONT",
             Self::LinkCutOneSide => "link cut at one side",
             Self::LinkCutBothSides => "link cut at both sides",
-            Self::LinkMended => "  after mending it",
+            Self::LinkMended => "  after the link is restored",
             Self::Rolling => "rolling restart (SIGTERM)",
-            Self::ControlAway => "control plane away",
+            Self::ControlAway => "control plane unavailable",
             Self::ControlBack => "  after it is back",
             Self::KilledAll => "kill -9: all servers",
             Self::KilledAgain => "kill -9: all, again as they register",
@@ -58,7 +72,7 @@ impl Phase {
             Self::Paused => "SIGSTOP of some, kill -9 of the others",
             Self::Restarted => "restarts (SIGTERM) before it has joined",
             Self::DiskFull => "control plane's disk full",
-            Self::DiskBack => "  after there is room",
+            Self::DiskBack => "  after space is freed",
             Self::PowerFailed => "power failure of all servers",
             Self::PowerBack => "  after power is back",
             Self::Busy => "a server saturated",
@@ -134,7 +148,7 @@ impl Gaps {
     pub(super) fn silent(&self, since: Time) -> Option<String> {
         let is_silent = |series: &Series| series.last <= since;
         let star = self.writes.iter().position(is_silent).map(|star| format!("no write to star {star}"));
-        star.or_else(|| self.reads.iter().position(is_silent).map(|server| format!("no read at server {server}")))
+        star.or_else(|| self.reads.iter().position(is_silent).map(|server| format!("no read on server {server}")))
     }
 
     /// A phase ends. A gap that goes on is counted as far as it came, and goes on in the next phase. Reads count at

@@ -5,11 +5,11 @@ mod busy;
 mod clients;
 mod cluster;
 mod disk;
-mod door;
 mod faults;
 mod gaps;
 mod power;
 mod power_disk;
+mod process_reader;
 mod record;
 mod redis;
 mod report;
@@ -47,22 +47,22 @@ use verdict::{FIRST_LAST_READER, Verdict};
 
 const EXAMPLES: &str = "\
 Examples:
-  star chaos                                  a minute of everything, on five servers
+  star chaos                                  one minute of the default faults, on five servers
   star chaos --seconds 600 --control redis --faults kill,control
-  star chaos --faults all,again,staggered     are all objects there after a full stop?
+  star chaos --faults all,again,staggered     do all objects survive when every server is killed?
   star chaos --faults power --failures 200    does every acknowledged write survive a power failure?
   star chaos --faults power --set journal.sync=soon   are only the writes of the last 0.1 s lost?
-  star chaos --little-memory                  the same as the first, with most values on disk
-  star chaos --faults busy --busy-seconds 60  is a server evicted that has no time?
-  star chaos --set server.writers=2           the same as the first, with two threads that write in each process
-What it does: clients write, delete, compare-and-set and read all the time, through all servers and their mapped
-stores, while servers are killed (one, two or all at a time), stopped beyond their lease, cut off from one another and
-restarted, and the control plane goes away and comes back. After each fault it waits until every server serves again.
+  star chaos --little-memory                  the default faults, with most values evicted to disk
+  star chaos --faults busy --busy-seconds 60  does an overloaded server stay in its views?
+  star chaos --set server.writers=2           the default faults, with two write threads per process
+Clients continuously write, delete, compare-and-set and read on all servers, over TCP and from shared memory.
+Meanwhile servers are killed (one, two or all at once), paused until their lease expires, disconnected and restarted,
+and the control plane is interrupted. After each fault, the run waits until every server has recovered.
 The servers keep journals, unless --memory-only is given.
-With the fault `power` the journals are on a disk of the run's own. All lose power at once: nothing more comes to
-the disk, and the objects in memory are gone. Then every object must be back at every server.
-At the end it reads everything at every server, and checks the history of all clients for linearizability.
-Exit code 1: a write was lost, a read was stale, or the cluster did not heal; the history and the logs are kept.";
+With the fault `power` the journals are on a temporary file system. All servers lose power at once, which discards
+their memory and all unsynced data. Every server must then recover every object.
+Finally the run reads every key on every server, and checks the history of all clients for linearizability.
+Exit code 1: a write was lost, a read was stale, or the cluster did not recover; the history and the logs are kept.";
 
 /// About so long a fault takes, with healing and the rest after it.
 const FAULT_TAKES: Duration = Duration::from_secs(4);
@@ -74,17 +74,17 @@ const DEFAULT_FAULTS: &str = "kill,stop,link,rolling,control,all,again,staggered
 pub(super) enum ControlArg {
     /// In the servers
     Embedded,
-    /// In a Redis server that is started for the run
+    /// In a temporary Redis server
     Redis,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ChaosArgs {
-    /// How long things are broken; healing and checking take a little longer
+    /// How long to inject faults; recovery and checking take a little longer
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=7 * 86_400))]
     seconds: u64,
-    /// End after this many faults, however long that takes
+    /// Stop after this many faults, however long that takes
     #[arg(long, value_name = "COUNT", conflicts_with = "seconds", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     failures: Option<u64>,
     /// How many servers to start
@@ -93,25 +93,25 @@ pub(crate) struct ChaosArgs {
     /// Where the control plane is
     #[arg(long, value_name = "WHERE", default_value = "embedded")]
     control: ControlArg,
-    /// What is broken
+    /// The kinds of faults to inject
     #[arg(long, value_name = "KINDS", value_delimiter = ',', default_value = DEFAULT_FAULTS)]
     faults: Vec<Kind>,
-    /// Run without journals: objects are only in the mapped stores
+    /// Run without journals: objects are only in shared memory
     #[arg(long, conflicts_with = "little_memory")]
     memory_only: bool,
-    /// Give servers so little memory that most large values are only on their disks
+    /// Give servers so little memory that most large values are evicted to disk
     #[arg(long)]
     little_memory: bool,
-    /// How long each saturation of a server lasts
+    /// How long the fault `busy` overloads a server
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
     busy_seconds: u64,
-    /// Chooses faults and victims; the same number chooses the same again, though the clock has its say as well
+    /// The random seed that selects faults and servers. Timing also affects a run, so it does not repeat exactly
     #[arg(long)]
     seed: Option<u64>,
-    /// Keep the history in this file, one operation a line: `star check` reads it
+    /// Write the history to this file, one operation per line, for `star check`
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
-    /// A library that the servers load before all others. For tests: one that does not sync must make the fault `power` fail
+    /// A library to preload into the servers. For tests: one that disables syncs must make the fault `power` fail
     #[arg(long, value_name = "FILE", hide = true)]
     preload: Option<PathBuf>,
 }
@@ -127,13 +127,13 @@ pub(crate) fn run(global: &GlobalArgs, args: &ChaosArgs) -> CliResult {
     if args.faults.contains(&Kind::Power) {
         if args.faults.contains(&Kind::Disk) {
             let text =
-                "the faults `power` and `disk` cannot be in one run: each needs its own disk for the control plane";
+                "the faults `power` and `disk` cannot be combined: each needs its own disk for the control plane";
             return Err(CliError::new(text.to_owned()));
         }
         if args.memory_only {
-            return Err(CliError::usage("the fault `power` needs journals").hint("leave out --memory-only"));
+            return Err(CliError::usage("the fault `power` needs journals").hint("omit --memory-only"));
         }
-        power_disk::with_own_mounts()?;
+        power_disk::reexec_in_mount_namespace()?;
     }
     let seed = args.seed.unwrap_or_else(|| Clock.now().0 % 1_000_000);
     connection::runtime()?.block_on(async {
@@ -158,7 +158,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &ChaosArgs) -> CliResult {
         drop(disk);
         match processes.stop_after(outcome).await? {
             None => {
-                output::note("ended early; all servers are stopped");
+                output::note("interrupted; all servers are stopped");
                 Ok(Exit::Interrupted)
             }
             Some(report) => {
@@ -190,7 +190,7 @@ async fn break_all(
     }
     clients.stop().await;
     if let Err(error) = clients::read_everything(&shared, FIRST_LAST_READER).await {
-        shared.surprise(format!("at the end: {}", error.message()));
+        shared.surprise(format!("in the final check: {}", error.message()));
     }
     judge(args, seed, cluster, &shared)
 }

@@ -1,4 +1,4 @@
-//! The fault `power`: all servers lose power at once, and the control plane with them. Only what was synced to disk is left.
+//! The fault `power`: simulates a power failure of all servers and the control plane. Only data that was synced to disk survives.
 
 use std::time::Duration;
 
@@ -12,26 +12,26 @@ use super::{
     gaps::Phase,
 };
 
-/// One in so many times power fails again while the servers come back.
+/// One in this many power failures is followed by another during recovery.
 const AGAIN_ONE_IN: u64 = 4;
 /// With `sync = "soon"` a sync starts at most this long after a write was acknowledged.
 const SYNC_WITHIN: Duration = Duration::from_millis(100);
 
 impl Chaos<'_> {
-    /// Power fails, now and then a second time before the servers are back. Afterwards every object must be at every server.
+    /// Cuts the power, sometimes again during recovery, then checks that every server has every object.
     pub(super) async fn power(&mut self) -> Result<(), CliError> {
         let all: Vec<usize> = self.servers().collect();
         let at_risk = SYNC_WITHIN + self.cluster.longest_sync().await;
         loop {
             let durable_until = Time(self.shared.now().0.saturating_sub(at_risk.as_nanos() as u64));
             self.shared.record.borrow_mut().durable_until.push(durable_until);
-            self.cluster.lose_power()?;
+            self.cluster.cut_power()?;
             self.shared.forget_mapped_stores();
-            // The clients hear everything that the servers said before.
+            // Let the clients receive the responses that were sent before the failure.
             self.pause(20, 40).await;
             self.end(Phase::PowerFailed, &all);
             self.shared.record.borrow_mut().power_failures.push(self.shared.now());
-            self.cluster.power_returns().await?;
+            self.cluster.restore_power().await?;
             self.start(&all)?;
             if self.random.below(AGAIN_ONE_IN) > 0 {
                 break;
@@ -53,16 +53,16 @@ impl Cluster {
         Duration::from_micros(syncs.max().unwrap_or(0))
     }
 
-    /// Takes the power from the disk, then from all that runs.
-    fn lose_power(&mut self) -> Result<(), CliError> {
-        // The disk goes first: whatever a server still acknowledges must be on it already.
-        self.power_disk()?.lose_power()?;
+    /// Shuts down the file system, then kills all processes.
+    fn cut_power(&mut self) -> Result<(), CliError> {
+        // The file system stops first, so any write that a server still acknowledges must already be on disk.
+        self.power_disk()?.cut_power()?;
         self.kill_redis();
         self.processes.crash_all()
     }
 
-    async fn power_returns(&mut self) -> Result<(), CliError> {
-        self.power_disk()?.power_returns()?;
+    async fn restore_power(&mut self) -> Result<(), CliError> {
+        self.power_disk()?.restore_power()?;
         self.start_redis().await
     }
 }

@@ -52,7 +52,7 @@ impl Drop for Redis {
     fn drop(&mut self) {
         self.process = None;
         if let Err(error) = std::fs::remove_dir_all(&self.directory) {
-            star_cli::output::note(format!("{} was not removed: {error}", self.directory.display()));
+            star_cli::output::note(format!("cannot remove {}: {error}", self.directory.display()));
         }
     }
 }

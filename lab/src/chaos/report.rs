@@ -81,7 +81,7 @@ impl ChaosReport {
         logs: Option<PathBuf>,
     ) -> Self {
         let measured = record.gaps.measured().clone();
-        let name = |phase: &Phase| phase.name().trim_start();
+        let name = |phase: &Phase| phase.json_name();
         let phase = |one: &Measured| PhaseReport {
             times: one.write_gaps.len(),
             write_gap_ms: Spans::of(&one.write_gaps),
@@ -126,38 +126,40 @@ impl ChaosReport {
         }
         output::line(self.gap_table().to_string())?;
         output::line(
-            "Gaps: the longest time in which no write to some star, and no read of an unchanged object at some",
+            "Write gap: the longest time without a successful write to some star. Read gap: the longest time without",
         )?;
-        output::line("server that was not the victim, was answered. Reads may wait when all leases end.")?;
+        output::line(
+            "a successful read of a constant object on some unaffected server. Reads may block when all leases expire.",
+        )?;
         let Counts { acknowledged, unknown, reads, mapped_reads, compared, wrong } = self.counts;
         let [acknowledged, unknown, reads, mapped, compared] =
             [acknowledged, unknown, reads, mapped_reads, compared].map(output::count);
         output::line(format!(
             "\n{STRONG}{acknowledged}{STRONG:#} writes acknowledged, {unknown} of unknown outcome, {reads} reads, {mapped} \
-             mapped reads, {compared} reads compared (seed {})",
+             shared-memory reads, {compared} reads verified (seed {})",
             self.seed
         ))?;
         let Busy { times, requests, taken_out, epochs } = self.busy;
         if times > 0 {
             output::line(format!(
-                "{times} times a server was saturated with {} requests: {taken_out} members taken out of views, {epochs} \
-                 changes of views",
+                "{times} overloads of a server, with {} requests in total: {taken_out} members removed from views, {epochs} \
+                 view changes",
                 output::count(requests)
             ))?;
         }
         let Faults { lost_writes, lost_to_power, stale_reads, duplicated_effects } = self.faults;
         output::line(format!("at least {} snapshots were written", output::count(self.snapshots as u64)))?;
         if self.power_failures > 0 {
-            output::line(format!("{} times all servers lost power", output::count(self.power_failures as u64)))?;
+            output::line(format!("{} power failures of all servers", output::count(self.power_failures as u64)))?;
         }
-        must_be_none("reads of unchanged objects that found something else, or nothing", wrong)?;
+        must_be_none("reads of constant objects that returned a wrong value or none", wrong)?;
         if let Some(judgement) = &self.verdict.judgement {
             must_be_none("acknowledged writes lost", lost_writes)?;
             if self.power_failures > 0 {
                 must_be_none("acknowledged writes missing after a power failure", lost_to_power)?;
             }
             must_be_none("stale reads", stale_reads)?;
-            must_be_none("effects duplicated", duplicated_effects)?;
+            must_be_none("writes applied more than once", duplicated_effects)?;
             judgement.print()?;
         } else {
             must_be_none(
@@ -178,10 +180,10 @@ impl ChaosReport {
     }
 
     fn gap_table(&self) -> comfy_table::Table {
-        let header = ["fault", "times", "write gap", "longest", "read gap", "longest", "whole after", "longest"];
+        let header = ["fault", "times", "write gap", "longest", "read gap", "longest", "recovery", "longest"];
         let mut table = output::table(&header, &[1, 2, 3, 4, 5, 6, 7]);
         for (phase, measured) in &self.measured {
-            let mut row = vec![phase.name().to_owned(), measured.write_gaps.len().to_string()];
+            let mut row = vec![phase.label().to_owned(), measured.write_gaps.len().to_string()];
             for spans in [&measured.write_gaps, &measured.read_gaps, &measured.whole_after] {
                 let text = |span: Duration| output::micros(span.as_secs_f64() * 1e6);
                 match gaps::summary(spans) {

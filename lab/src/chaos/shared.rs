@@ -11,7 +11,7 @@ use star_core::{Clock, Key, Time, Version, config::Config, message::ResponseBody
 use star_history::{Done, Op, random::Random};
 use star_objstore::Answer;
 
-use super::{door::Door, record::Record};
+use super::{process_reader::ProcessReader, record::Record};
 
 /// Objects of each star that are changed all the time.
 const HOT_KEYS: usize = 32;
@@ -27,7 +27,7 @@ const DESCRIBED_MAX: u64 = 10;
 /// See the module.
 pub(super) struct Shared {
     /// One for each process.
-    pub(super) servers: Vec<Door>,
+    pub(super) servers: Vec<ProcessReader>,
     config: Config,
     /// All servers; each write goes to any of them.
     writer: StarClient,
@@ -61,7 +61,7 @@ impl Shared {
         let writer = StarClient::connect(&addrs, options).await?;
         let mut servers = Vec::new();
         for server in &config.cluster.servers {
-            servers.push(Door::new(&server.name, cluster, config).await?);
+            servers.push(ProcessReader::new(&server.name, cluster, config).await?);
         }
         let clock = Clock;
         let begin = clock.now();
@@ -91,7 +91,7 @@ impl Shared {
     /// Goes on with the servers where they are now.
     pub(super) async fn follow(&self, cluster: &ClusterStatus) -> Result<(), CliError> {
         for server in &self.servers {
-            server.follow(cluster, &self.config).await?;
+            server.update_addrs(cluster, &self.config).await?;
         }
         Ok(())
     }
@@ -141,7 +141,7 @@ impl Shared {
             ok,
         });
         if let Ok(body @ (ResponseBody::Value { .. } | ResponseBody::Keys { .. } | ResponseBody::Many(_))) = answer {
-            self.surprise(format!("a write of {key:?} was answered by {body:?}"));
+            self.surprise(format!("a write of {key:?} got an unexpected response: {body:?}"));
         }
     }
 
@@ -158,7 +158,7 @@ impl Shared {
     /// A read from the mapped store of this server; false if that could not answer.
     pub(super) fn read_mapped(&self, client: u32, server: usize, key: &str, buffer: &mut Vec<u8>) -> bool {
         let call = self.now();
-        let found = match self.servers[server].look(key, buffer) {
+        let found = match self.servers[server].get_mapped(key, buffer) {
             Answer::Found { version, .. } => Some((buffer.as_slice(), version)),
             Answer::NotFound => None,
             Answer::Ask(_) => return false,
@@ -184,13 +184,13 @@ impl Shared {
 
     /// Reads an object that nobody changes, over TCP and from the mapped store, and compares it.
     pub(super) async fn probe(&self, server: usize, key: &str, buffer: &mut Vec<u8>) {
-        let door = &self.servers[server];
-        match door.look(key, buffer) {
+        let reader = &self.servers[server];
+        match reader.get_mapped(key, buffer) {
             Answer::Found { version, .. } => drop(self.compare(server, key, Some((buffer.as_slice(), version)))),
             Answer::NotFound => drop(self.compare(server, key, None)),
             Answer::Ask(_) => {}
         }
-        if let Some(found) = door.get_soon(key).await {
+        if let Some(found) = reader.probe(key).await {
             let now = self.now();
             self.record.borrow_mut().gaps.read(server, now);
             self.compare(server, key, found.as_ref().map(|object| (object.value.as_ref(), object.version)));
@@ -213,14 +213,14 @@ impl Shared {
         if is_described {
             let found = found.map(|(value, version)| (String::from_utf8_lossy(value).into_owned(), version));
             let (name, now) = (&self.servers[server].name, self.now());
-            self.surprise(format!("at {now}, {key:?}, which nobody changes, was {found:?} at server {name}"));
+            self.surprise(format!("at {now}, server {name} returned {found:?} for the constant object {key:?}"));
         }
         is_right
     }
 
     /// Closes all mapped stores: a machine that loses power has no processes that read there.
     pub(super) fn forget_mapped_stores(&self) {
-        self.servers.iter().for_each(Door::forget_stores);
+        self.servers.iter().for_each(ProcessReader::close_stores);
     }
 
     /// Notes what must not happen.

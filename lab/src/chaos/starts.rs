@@ -35,7 +35,7 @@ impl Chaos<'_> {
         while !self.cluster.has_a_lease().await {
             if self.shared.now().since(begin) > REGISTERS_WITHIN {
                 let seconds = REGISTERS_WITHIN.as_secs();
-                return Err(CliError::new(format!("no server registered in the {seconds} s after all were killed")));
+                return Err(CliError::new(format!("no server registered within {seconds} s after all were restarted")));
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }

@@ -63,7 +63,7 @@ async fn with_servers(
     system: SystemArg,
     (bar, mut measured): (&ProgressBar, impl FnMut(&Row, Report)),
 ) -> Result<(), CliError> {
-    load.cores.iter().for_each(|cores| cores.begin_servers());
+    load.cores.iter().for_each(|cores| cores.pin_to_server_cores());
     if let Some(peer) = system.peer() {
         let store_directory = settings::load(global)?.store.directory;
         let (hosts, is_synced) = (load.hosts.to_vec(), load.is_synced);
@@ -153,8 +153,8 @@ async fn all_rows(
     bar: &ProgressBar,
     mut measured: impl FnMut(&Row, Report),
 ) -> Result<(), CliError> {
-    load.cores.iter().for_each(|cores| cores.begin_load());
-    bar.set_message(format!("{}: getting warm", place.system.name()));
+    load.cores.iter().for_each(|cores| cores.pin_to_load_core());
+    bar.set_message(format!("{}: warming up", place.system.name()));
     warm_up(load, place).await?;
     let mut filled = None;
     for row in load.rows {

@@ -36,16 +36,16 @@ use crate::{
 
 const EXAMPLES: &str = "\
 Examples:
-  star compare                                     every system that is installed, 3 servers, a quarter of an hour
+  star compare                                     all installed systems, 3 servers; takes about 15 minutes
   star compare --systems star,redis --rows SET     the rows that begin with SET
-  star compare --systems star,redis,etcd --synced  with writes on disk before they are answered
-  star compare --servers 3,5 --out report          tables, all figures as JSON and plots in a directory
+  star compare --systems star,redis,etcd --synced  sync writes to disk before they are acknowledged
+  star compare --servers 3,5 --out report          write tables, JSON results and plots to a directory
   star compare --systems star,craq --set journal.sync=off --craq-layouts single,ring,mesh --apart --link-rate 200mbit
                                                    Star and CRAQ with equal durability, on rate-limited links
-Every system gets servers of its own, which run one system at a time; the rounds take the systems in turn, and the tables
-show medians. The load has a processor of its own where there are several. Systems whose program is not installed are left
-out, and a note says so. Messages and bytes are of the whole machine, so nothing else should use its network meanwhile; with
---apart they are of the load alone. Ctrl-C ends it, and what was measured by then is shown.";
+Each round runs the systems one at a time, on temporary servers. The tables show the medians of all rounds.
+With several cores, the load generator gets a dedicated one. Systems that are not installed are skipped with a warning.
+Message and byte counts cover the whole machine, so avoid other network traffic; with --apart they cover only the load
+generator. Ctrl-C stops the run and prints the results so far.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -53,23 +53,23 @@ pub(crate) struct CompareArgs {
     /// The systems to measure, in the order of the table; ratios compare the first with the others
     #[arg(long, value_delimiter = ',', default_value = "star,craq,raft,etcd,redis,nats,memcached")]
     systems: Vec<SystemArg>,
-    /// Servers of each system; with several numbers each is measured
+    /// The cluster sizes to measure
     #[arg(
         long, value_name = "COUNT,…", value_delimiter = ',', default_value = "3",
         value_parser = clap::value_parser!(u16).range(1..=9)
     )]
     servers: Vec<u16>,
-    /// How long each load is measured, in each round
+    /// How long to measure each workload in each round
     #[arg(long, default_value_t = 2.0, value_parser = seconds)]
     seconds: f64,
-    /// How often everything is measured
+    /// How many times to repeat all measurements
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=99))]
     rounds: u16,
     /// Sync writes to disk before they are acknowledged, in every row. Star and Redis then wait for the disks of all servers. etcd
     /// and the Raft store always wait for a majority's disks
     #[arg(long)]
     synced: bool,
-    /// Give each server a network namespace of its own, so that what servers say to each other goes through interfaces, as between
+    /// Run each server in its own network namespace, so that traffic between servers crosses network interfaces, as between
     /// machines. Needs root
     #[arg(long)]
     apart: bool,
@@ -82,10 +82,10 @@ pub(crate) struct CompareArgs {
     /// The chain layouts in which CRAQ is measured. Each row shows the best of them
     #[arg(long, value_name = "LAYOUT,…", value_delimiter = ',', default_value = "ring")]
     craq_layouts: Vec<CraqLayout>,
-    /// Only the rows whose name begins so; may be given several times
+    /// Measure only the rows whose name starts with PREFIX; may be repeated
     #[arg(long, value_name = "PREFIX")]
     rows: Vec<String>,
-    /// A directory for the tables, all figures and plots
+    /// Write the tables, JSON results and plots to this directory
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
 }
@@ -182,7 +182,7 @@ fn planned(global: &GlobalArgs, args: &CompareArgs, rows: Vec<Row>) -> Compariso
 async fn measure(global: &GlobalArgs, args: &CompareArgs, comparison: &mut Comparison) -> Result<(), CliError> {
     let out = args.out.as_deref();
     let (rounds, servers, mut systems) = (comparison.rounds, comparison.servers.clone(), comparison.systems.clone());
-    let cores = Cores::share_out();
+    let cores = Cores::partition();
     let runs: Vec<_> =
         systems.iter().flat_map(|system| args.layouts(*system).into_iter().map(|layout| (*system, layout))).collect();
     let bar = progress((runs.len() * servers.len() * comparison.rows.len() * usize::from(rounds)) as u64);
@@ -209,7 +209,7 @@ async fn measure(global: &GlobalArgs, args: &CompareArgs, comparison: &mut Compa
                 match measure::one_round(global, &load, system, (&bar, measured)).await {
                     Ok(()) => {}
                     Err(error) if system.peer().is_some() => {
-                        bar.suspend(|| output::note(format!("{} is left out: {}", system.name(), error.message())));
+                        bar.suspend(|| output::note(format!("skipping {}: {}", system.name(), error.message())));
                         systems.retain(|other| *other != system);
                         if !comparison.cells.has(system) {
                             comparison.systems.retain(|other| *other != system);

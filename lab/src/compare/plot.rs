@@ -83,7 +83,7 @@ fn by_write_share(comparison: &Comparison) -> Vec<Panel> {
     let percent = |row: &Row| (100.0 * (1.0 - row.read_share)).round();
     let of_count = |servers: &u16| Panel {
         title: format!("{}, 64 clients", of(*servers)),
-        x: Axis::of("writes, in per cent", rows.iter().map(|row| (percent(row), percent(row).to_string()))),
+        x: Axis::of("writes (%)", rows.iter().map(|row| (percent(row), percent(row).to_string()))),
         y: "operations per second",
         lines: lines(comparison, |system| {
             let points = rows.iter();
@@ -102,7 +102,7 @@ fn by_percentile(comparison: &Comparison) -> Vec<Panel> {
     rows.map(|row| Panel {
         title: format!("{}, {}", row.name, of(servers)),
         x: Axis::of(
-            "per cent that took no longer",
+            "percentile",
             [0.0, 50.0, 90.0, 99.0, 99.9, 99.99].map(|percent| (nines(percent), percent.to_string())),
         ),
         y: "microseconds",

@@ -35,12 +35,15 @@ pub(super) struct Comparison {
 fn title(figure: Figure) -> String {
     match figure {
         Figure::Speed => "operations per second and median latency; at a fixed rate p50, p99, p99.9".to_owned(),
-        Figure::Cost => "an operation: processor time of the servers, messages, bytes sent".to_owned(),
+        Figure::Cost => "cost per operation: server CPU time, messages, bytes sent".to_owned(),
         Figure::Speedup(first) => {
-            format!("throughput of {} divided by the other's; median and middle half of the rounds", first.name())
+            format!(
+                "throughput of {} divided by the other's; median and interquartile range of the rounds",
+                first.name()
+            )
         }
         Figure::Beside(first) => format!(
-            "processor time of {} divided by the other's; at a fixed rate p99. Median and middle half of the rounds",
+            "CPU time of {} divided by the other's; at a fixed rate p99. Median and interquartile range of the rounds",
             first.name()
         ),
     }
@@ -96,7 +99,7 @@ impl Comparison {
             self.seconds,
             self.flags,
             machine(),
-            if self.is_finished { "" } else { " of what was measured until it was ended" },
+            if self.is_finished { "" } else { " of an incomplete run" },
             self.versions,
         );
         text.push_str(&self.tables(|title, servers, systems, figure| {
@@ -110,7 +113,7 @@ impl Comparison {
 /// Makes the directory, or says why that cannot be.
 pub(super) fn make(directory: &Path) -> Result<(), CliError> {
     std::fs::create_dir_all(directory)
-        .map_err(|error| CliError::from(error).context(format!("cannot make {}", directory.display())))
+        .map_err(|error| CliError::from(error).context(format!("cannot create {}", directory.display())))
 }
 
 /// So many servers, for people.
@@ -124,5 +127,5 @@ fn machine() -> String {
     let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": ").map(|(_, name)| name));
     // Not those that this thread may use: the load has one of them.
     let cores = info.lines().filter(|line| line.starts_with("processor")).count().max(1);
-    format!("{cores} cores of {}", model.unwrap_or("an unnamed processor"))
+    format!("{cores} cores of {}", model.unwrap_or("an unknown CPU model"))
 }

@@ -123,7 +123,7 @@ impl Drop for Group {
             if let Err(error) = std::fs::remove_dir_all(directory)
                 && error.kind() != std::io::ErrorKind::NotFound
             {
-                star_cli::output::note(format!("{} was not removed: {error}", directory.display()));
+                star_cli::output::note(format!("cannot remove {}: {error}", directory.display()));
             }
         }
         if let Some(directory) = &self.new_directory {

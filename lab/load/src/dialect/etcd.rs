@@ -38,7 +38,7 @@ impl Dialect for Etcd {
 
     fn answer(&mut self, buffer: &mut BytesMut, _out: &mut Vec<u8>) -> Result<Option<Answer>, String> {
         let Some((status, body)) = http_answer(buffer)? else { return Ok(None) };
-        let (id, is_read) = self.asked.pop_front().ok_or("an answer that nothing was asked for")?;
+        let (id, is_read) = self.asked.pop_front().ok_or("a reply without a request")?;
         let (outcome, value) = outcome(status, &body, is_read)?;
         Ok(Some(Answer { id, outcome, value }))
     }
@@ -67,10 +67,10 @@ fn outcome(status: u16, body: &[u8], is_read: bool) -> Result<(Outcome, Bytes), 
 /// Takes an answer off the front, if it is there as a whole: its status and its body.
 fn http_answer(buffer: &mut BytesMut) -> Result<Option<(u16, Vec<u8>)>, String> {
     let Some(end) = find(buffer, b"\r\n\r\n") else { return Ok(None) };
-    let head = std::str::from_utf8(&buffer[..end]).map_err(|_| "bytes that are no text")?;
+    let head = std::str::from_utf8(&buffer[..end]).map_err(|_| "a reply that is not UTF-8")?;
     let mut lines = head.split("\r\n");
     let status = lines.next().and_then(|line| line.split(' ').nth(1)).and_then(|code| code.parse().ok());
-    let status = status.ok_or_else(|| format!("{head:?} where an HTTP answer belongs"))?;
+    let status = status.ok_or_else(|| format!("expected an HTTP response, got {head:?}"))?;
     let (mut length, mut is_chunked) = (0, false);
     for (name, value) in lines.filter_map(|line| line.split_once(':')) {
         match name.to_ascii_lowercase().as_str() {
@@ -99,8 +99,8 @@ fn chunks(bytes: &[u8]) -> Result<Option<(Vec<u8>, usize)>, String> {
     let (mut body, mut at) = (Vec::new(), 0);
     loop {
         let Some(end) = find(&bytes[at..], b"\r\n") else { return Ok(None) };
-        let text = std::str::from_utf8(&bytes[at..at + end]).map_err(|_| "bytes that are no text")?;
-        let size = usize::from_str_radix(text, 16).map_err(|_| format!("{text:?} where a chunk's size belongs"))?;
+        let text = std::str::from_utf8(&bytes[at..at + end]).map_err(|_| "a reply that is not UTF-8")?;
+        let size = usize::from_str_radix(text, 16).map_err(|_| format!("expected a chunk size, got {text:?}"))?;
         let begin = at + end + 2;
         at = begin.checked_add(size).and_then(|end| end.checked_add(2)).ok_or("a chunk that is too long")?;
         if bytes.len() < at {

@@ -54,7 +54,7 @@ impl Dialect for Nats {
     fn answer(&mut self, buffer: &mut BytesMut, out: &mut Vec<u8>) -> Result<Option<Answer>, String> {
         loop {
             let Some(end) = super::find(buffer, b"\r\n") else { return Ok(None) };
-            let text = std::str::from_utf8(&buffer[..end]).map_err(|_| "bytes that are no text")?;
+            let text = std::str::from_utf8(&buffer[..end]).map_err(|_| "a reply that is not UTF-8")?;
             let words: Vec<&str> = text.split_ascii_whitespace().collect();
             let header = match (words.first().copied().unwrap_or_default(), words.len()) {
                 ("MSG", 4) => 0,
@@ -71,7 +71,7 @@ impl Dialect for Nats {
                 _ => return Err(text.to_owned()),
             };
             let total = number(words[words.len() - 1])?;
-            let asked = words[1].strip_prefix(&*self.inbox).ok_or("a message for somebody else")?;
+            let asked = words[1].strip_prefix(&*self.inbox).ok_or("a message for another inbox")?;
             let (id, kind) = asked.split_at(asked.len().saturating_sub(1));
             let (id, is_read) = (number(id)? as u64, kind == "r");
             if buffer.len() < end + 2 + total + 2 || header > total {
@@ -89,7 +89,7 @@ impl Dialect for Nats {
 }
 
 fn number(text: &str) -> Result<usize, String> {
-    text.parse().map_err(|_| format!("{text:?} where a number belongs"))
+    text.parse().map_err(|_| format!("expected a number, got {text:?}"))
 }
 
 /// The status of a header, such as 404; 200 if it names none.

@@ -98,7 +98,7 @@ impl Dialect for Redis {
                 return Ok(Some(answer));
             }
             let Some(reply) = reply(buffer)? else { return Ok(None) };
-            let asked = self.asked.pop_front().ok_or("an answer that nothing was asked for")?;
+            let asked = self.asked.pop_front().ok_or("a reply without a request")?;
             let refused = |code: String| Outcome::Refused { code, unknown: true };
             let (id, outcome, value) = match (asked, reply) {
                 (Asked::Set(id), Reply::Fine) if self.replicas > 0 => {
@@ -118,7 +118,7 @@ impl Dialect for Redis {
                 (Asked::Set(id) | Asked::Get(id), Reply::Error(why)) => (id, refused(why), Bytes::new()),
                 (Asked::Get(id), Reply::Nil) => (id, Outcome::NotFound, Bytes::new()),
                 (Asked::Get(id), Reply::Value(value)) => (id, Outcome::Found(None), value),
-                _ => return Err(format!("an answer that does not fit {asked:?}")),
+                _ => return Err(format!("a reply that does not match the request {asked:?}")),
             };
             return Ok(Some(Answer { id, outcome, value }));
         }
@@ -140,8 +140,8 @@ fn command(parts: &[&[u8]], out: &mut Vec<u8>) {
 /// Takes one answer off the front, if it is there as a whole.
 fn reply(buffer: &mut BytesMut) -> Result<Option<Reply>, String> {
     let Some(end) = super::find(buffer, b"\r\n") else { return Ok(None) };
-    let text = std::str::from_utf8(&buffer[..end]).map_err(|_| "bytes that are no text")?;
-    let number = |text: &str| text.parse::<i64>().map_err(|_| format!("{text:?} where a number belongs"));
+    let text = std::str::from_utf8(&buffer[..end]).map_err(|_| "a reply that is not UTF-8")?;
+    let number = |text: &str| text.parse::<i64>().map_err(|_| format!("expected a number, got {text:?}"));
     let simple = match text.split_at_checked(1).ok_or("an empty line")? {
         ("+", _) => Reply::Fine,
         ("-", why) => Reply::Error(why.split(' ').next().unwrap_or_default().to_owned()),

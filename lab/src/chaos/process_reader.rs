@@ -1,7 +1,6 @@
-//! The ways to one process: over TCP, and the mapped stores of its servers.
+//! Reads objects from one server process of a chaos run, over TCP or from its shared-memory stores.
 //!
-//! With several write threads a process is as many servers, and each has other stars. Their ports are others after each start, but for
-//! the first one's.
+//! Each write thread of a process is a server with its own stars. All but the first listen on a new port after each restart.
 
 use std::{cell::RefCell, time::Duration};
 
@@ -13,29 +12,29 @@ use tokio::sync::Notify;
 
 use super::cluster::{line_of, server_names};
 
-/// Readers wait longer than any server is stopped: what it answers when it goes on must be right.
-const READER_PATIENCE: Duration = Duration::from_secs(20);
-/// Those that measure gaps ask again soon.
-const PROBE_PATIENCE: Duration = Duration::from_millis(300);
+/// Longer than any server is paused, so that the responses that it sends after resuming are checked too.
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// Short, so that probes retry often enough to measure availability gaps.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// See the module.
-pub(super) struct Door {
-    /// The first server's.
+/// The TCP clients and store mappings that read from one process.
+pub(super) struct ProcessReader {
+    /// The name of the process's first server.
     pub(super) name: String,
-    /// All servers of the process.
+    /// The names of all its servers.
     servers: Vec<String>,
     clients: RefCell<Clients>,
-    /// Told when there are other clients.
-    have_changed: Notify,
+    /// Notified when `clients` is replaced.
+    reconnected: Notify,
     stores: Vec<Store>,
 }
 
-/// Clients that ask the servers of one process alone.
+/// Clients that connect only to the servers of one process.
 #[derive(Clone)]
 struct Clients {
     addrs: Vec<String>,
-    patient: StarClient,
-    quick: StarClient,
+    reads: StarClient,
+    probes: StarClient,
 }
 
 /// The mapped store of a server.
@@ -44,8 +43,8 @@ struct Store {
     reader: RefCell<Option<Reader>>,
 }
 
-impl Door {
-    /// The ways to the process of this server, in a cluster that is whole.
+impl ProcessReader {
+    /// Connects to the process whose first server is `name`. The cluster must be healthy.
     pub(super) async fn new(name: &str, cluster: &ClusterStatus, config: &Config) -> Result<Self, CliError> {
         let servers = server_names(name, config.server.writers);
         let path = |server: &String| line_of(cluster, server)?.own.as_ref().and_then(ServerStatus::store_path);
@@ -53,85 +52,85 @@ impl Door {
         Ok(Self {
             name: name.to_owned(),
             clients: RefCell::new(Clients::connect(addrs(&servers, cluster), config).await?),
-            have_changed: Notify::new(),
+            reconnected: Notify::new(),
             stores: servers.iter().filter_map(path).map(store).collect(),
             servers,
         })
     }
 
-    /// Asks the servers where they are now, if all of them answer there.
-    pub(super) async fn follow(&self, cluster: &ClusterStatus, config: &Config) -> Result<(), CliError> {
+    /// Reconnects if the servers' addresses have changed and all of them respond.
+    pub(super) async fn update_addrs(&self, cluster: &ClusterStatus, config: &Config) -> Result<(), CliError> {
         let addrs = addrs(&self.servers, cluster);
         if addrs.len() == self.servers.len() && addrs != self.clients.borrow().addrs {
             let clients = Clients::connect(addrs, config).await?;
             self.clients.replace(clients);
-            self.have_changed.notify_waiters();
+            self.reconnected.notify_waiters();
         }
         Ok(())
     }
 
-    /// Reads over TCP, and waits for long; `None` without an answer.
+    /// Reads over TCP with [`READ_TIMEOUT`]. Returns `None` if the read fails.
     pub(super) async fn get(&self, key: &str) -> Option<Option<Object>> {
-        self.ask(key, |clients| &clients.patient).await
+        self.get_with(key, |clients| &clients.reads).await
     }
 
-    /// The same for those that ask again soon.
-    pub(super) async fn get_soon(&self, key: &str) -> Option<Option<Object>> {
-        self.ask(key, |clients| &clients.quick).await
+    /// Reads over TCP with [`PROBE_TIMEOUT`]. Returns `None` if the read fails.
+    pub(super) async fn probe(&self, key: &str) -> Option<Option<Object>> {
+        self.get_with(key, |clients| &clients.probes).await
     }
 
-    async fn ask(&self, key: &str, which: impl Fn(&Clients) -> &StarClient) -> Option<Option<Object>> {
+    async fn get_with(&self, key: &str, which: impl Fn(&Clients) -> &StarClient) -> Option<Option<Object>> {
         loop {
             let client = which(&self.clients.borrow()).clone();
             tokio::select! {
                 found = client.get(key) => return found.ok(),
-                // Nobody is left where this one asks.
-                () = self.have_changed.notified() => {}
+                // This client's addresses are stale: retry with the new one.
+                () = self.reconnected.notified() => {}
             }
         }
     }
 
-    /// Looks into the mapped stores. Only the server that has the key's star can answer.
-    pub(super) fn look(&self, key: &str, buffer: &mut Vec<u8>) -> Answer {
-        let mut answers = self.stores.iter().map(|store| store.look(key, buffer));
+    /// Reads from shared memory. Only the store that holds the key's star can return a result.
+    pub(super) fn get_mapped(&self, key: &str, buffer: &mut Vec<u8>) -> Answer {
+        let mut answers = self.stores.iter().map(|store| store.get(key, buffer));
         answers.find(|answer| !matches!(answer, Answer::Ask(_))).unwrap_or(Answer::Ask(Reason::NotServing))
     }
 
     /// Closes the mapped stores.
-    pub(super) fn forget_stores(&self) {
+    pub(super) fn close_stores(&self) {
         self.stores.iter().for_each(|store| drop(store.reader.take()));
     }
 }
 
 impl Clients {
     async fn connect(addrs: Vec<String>, config: &Config) -> Result<Self, CliError> {
-        let options = |patience| {
-            let network = ClientOptions { request_timeout: patience, ..config.client_options() };
-            Options { network, only_given: true, ..connection::options(config, patience, Transport::Tcp) }
+        let options = |timeout| {
+            let network = ClientOptions { request_timeout: timeout, ..config.client_options() };
+            Options { network, only_given: true, ..connection::options(config, timeout, Transport::Tcp) }
         };
         Ok(Self {
-            patient: StarClient::connect(&addrs, options(READER_PATIENCE)).await?,
-            quick: StarClient::connect(&addrs, options(PROBE_PATIENCE)).await?,
+            reads: StarClient::connect(&addrs, options(READ_TIMEOUT)).await?,
+            probes: StarClient::connect(&addrs, options(PROBE_TIMEOUT)).await?,
             addrs,
         })
     }
 }
 
 impl Store {
-    /// Looks into it; opens it anew if another file has taken its place.
-    fn look(&self, key: &str, buffer: &mut Vec<u8>) -> Answer {
+    /// Reads a key, and reopens the store for the next read if its file was replaced.
+    fn get(&self, key: &str, buffer: &mut Vec<u8>) -> Answer {
         let mut reader = self.reader.borrow_mut();
         let answer = reader.as_ref().map_or(Answer::Ask(Reason::Moved), |reader| reader.get(&Key::new(key), buffer));
         let Answer::Ask(Reason::NoLease | Reason::NotServing | Reason::Moved) = answer else { return answer };
         if reader.as_ref().is_none_or(Reader::moved) {
-            // There is none while the server is away.
+            // The file may be missing while the server is down.
             *reader = Reader::open(&self.path).ok();
         }
         answer
     }
 }
 
-/// Where these servers answer.
+/// Returns the addresses of those `servers` that responded to the status request.
 fn addrs(servers: &[String], cluster: &ClusterStatus) -> Vec<String> {
     let addr =
         |server: &String| line_of(cluster, server).filter(|line| line.own.is_some()).map(|line| line.addr.clone());
