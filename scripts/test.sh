@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs all tests, and closes with the sum of what they say of themselves.
+# Runs the tests and prints the totals. With --quick, it leaves out the slow test programs, the doc tests and the Python package.
 set -euo pipefail
 
 cargo="${CARGO:-cargo}"
@@ -9,29 +9,30 @@ command -v "$cargo" > /dev/null || {
     exit 1
 }
 
-# Tests that need a program are named by it, and left out where it is not there.
+target="${CARGO_TARGET_DIR:-target}"
+
+# A test that has a requirement carries a marker in its name, and fails if the requirement is missing. This table skips such tests
+# instead: marker, requirement, and a command that succeeds if it is met.
 options=()
 without=()
-for needs in redis-server:on_redis python3:in_python valgrind:under_valgrind; do
-    command -v "${needs%%:*}" > /dev/null && continue
-    options+=(--skip "${needs#*:}")
-    without+=("${needs%%:*}")
-done
-# `make test` installs Triton there; the link is the last step.
-if [ ! -e "${CARGO_TARGET_DIR:-target}/triton/server" ]; then
-    options+=(--skip on_triton)
-    without+=(Triton)
-fi
-# The power fails for a file system that the tests mount.
-if ! { unshare --mount true && losetup --find && command -v mkfs.ext4; } > /dev/null 2>&1; then
-    options+=(--skip when_power_fails)
-    without+=("root with loop devices")
-fi
-# A full disk is a small file system in a namespace of the test.
-if ! unshare --map-root-user --mount true > /dev/null 2>&1; then
-    options+=(--skip on_a_small_disk)
-    without+=("user namespaces")
-fi
+while IFS='|' read -r marker requirement probe; do
+    eval "$probe" < /dev/null > /dev/null 2>&1 && continue
+    options+=(--skip "$marker")
+    without+=("$requirement")
+done << 'END'
+on_redis|redis-server|command -v redis-server
+in_python|python3|command -v python3
+on_triton|Triton|[ -e "$target/triton/server" ]
+under_valgrind|valgrind|valgrind --tool=callgrind --callgrind-out-file=/dev/null true
+under_strace|strace|strace -o /dev/null true
+when_power_fails|root with loop devices|unshare --mount true && losetup --find && command -v mkfs.ext4
+on_a_small_disk|user namespaces|unshare --map-root-user --mount true
+in_a_network_namespace|user namespaces with iproute2|unshare --map-root-user --mount --net ip link set lo up
+in_network_namespaces|root with iproute2|[ "$(id -u)" = 0 ] && unshare --net tc qdisc add dev lo root tbf rate 1gbit burst 1m limit 1m
+in_a_time_namespace|time namespaces|unshare --time --boottime 100 --fork true
+as_another_user|root|[ "$(id -u)" = 0 ] && setpriv --reuid 1001 --regid 1001 --clear-groups true
+with_schedstat|scheduler statistics|grep -qvx '0 0 0' /proc/thread-self/schedstat
+END
 
 output="$(mktemp)"
 trap 'rm -f "$output"' EXIT
@@ -41,7 +42,7 @@ code=0
 
 # The Python package, with the program that was just built.
 python_code=0
-scripts/python.sh test "${CARGO_TARGET_DIR:-target}/debug/star" 2>&1 | tee -a "$output" || python_code=$?
+scripts/python.sh test "$target/debug/star" 2>&1 | tee -a "$output" || python_code=$?
 case $python_code in
     0) ;;
     3) without+=("Python 3.11 or newer") ;;
