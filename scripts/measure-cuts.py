@@ -49,7 +49,7 @@ def sh(*words: str) -> None:
 
 
 class Connection:
-    """JSON messages, see DESIGN/wire.md."""
+    """JSON messages, see docs/use/json.md."""
 
     def __init__(self, number: int, timeout: float = ANSWER_WITHIN) -> None:
         self.socket = socket.create_connection((addr(number), 7000), timeout=timeout)

@@ -34,7 +34,7 @@ PIPELINE = 16
 
 
 def status(addr: str) -> dict[str, Any]:
-    """Asks a server for its status, see DESIGN/wire.md."""
+    """Asks a server for its status, see docs/use/json.md."""
     host, port = addr.rsplit(":", 1)
     with socket.create_connection((host, int(port)), timeout=5) as connection:
         text = b'{"type":"STATUS"}'

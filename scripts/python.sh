@@ -75,7 +75,7 @@ case "${1:-}" in
         fi
         # Elsewhere, so that nothing but the installed package can be found.
         tests="$PWD/star/python/tests"
-        examples="$PWD/DESIGN/python.md"
+        examples="$PWD/docs/use/python.md"
         cd "$target/python-test"
         STAR_PROGRAM="$star" STAR_EXAMPLES="$examples" PYTHONDONTWRITEBYTECODE=1 \
             "$environment/bin/python" -m pytest -p no:cacheprovider --quiet "$tests"

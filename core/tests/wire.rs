@@ -1,4 +1,4 @@
-//! The examples of `DESIGN/wire.md`, run.
+//! Runs the examples of `DESIGN/wire.md` and `docs/use/json.md`.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,8 @@ use star_core::{
     store::Encoding,
 };
 
-const PAGE: &str = include_str!("../../DESIGN/wire.md");
+const WIRE_PAGE: &str = include_str!("../../DESIGN/wire.md");
+const JSON_PAGE: &str = include_str!("../../docs/use/json.md");
 
 fn hex(kind: FrameKind, id: u64, message: &impl Wire) -> String {
     let mut bytes = Vec::new();
@@ -47,13 +48,13 @@ fn the_frames_on_the_page_are_what_is_sent() {
         hex(FrameKind::Request, 2, &set),
         hex(FrameKind::Response, 2, &written),
     ] {
-        assert!(PAGE.lines().any(|line| line == sent), "the page does not show {sent}");
+        assert!(WIRE_PAGE.lines().any(|line| line == sent), "the page does not show {sent}");
     }
 }
 
 #[test]
 fn the_requests_on_the_page_are_understood() {
-    let rows = PAGE.lines().filter(|line| line.starts_with("| `{\"type\""));
+    let rows = JSON_PAGE.lines().filter(|line| line.starts_with("| `{\"type\""));
     let requests: Vec<_> = rows.map(|row| row.split('`').nth(1).unwrap()).collect();
     assert_eq!(requests.len(), 18);
     for text in requests {
@@ -97,7 +98,7 @@ fn the_client_on_the_page_works_in_python() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     let server = std::thread::spawn(move || serve(listener.accept().unwrap().0));
-    let program = PAGE.split("```python\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
+    let program = JSON_PAGE.split("```python\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
     let program = program.replace("7000", &port.to_string());
     let output = Command::new("python3").args(["-c", &program]).output().expect("this test needs python3");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -278,9 +278,9 @@ async fn store_path(client: &StarClient) -> String {
     status["cluster"]["servers"][0]["store"].as_str().expect("a path").to_owned()
 }
 
-const WIRE: &str = include_str!("../../DESIGN/wire.md");
+const JSON_PAGE: &str = include_str!("../../docs/use/json.md");
 
-/// The program of `DESIGN/wire.md` that writes in place, in a language that has none of our code.
+/// The program of `docs/use/json.md` that writes in place, in a language that has none of our code.
 #[test]
 fn writing_in_place_works_in_python() {
     block_on(async {
@@ -288,7 +288,7 @@ fn writing_in_place_works_in_python() {
         let client = client(&addrs(&cluster), patient()).await;
         let addr = addrs(&cluster).remove(0);
         let port = addr.rsplit(':').next().expect("a port");
-        let programs = WIRE.split("```python\n").skip(1).filter_map(|rest| rest.split("```").next());
+        let programs = JSON_PAGE.split("```python\n").skip(1).filter_map(|rest| rest.split("```").next());
         let program = programs.filter(|program| program.contains("CREATE")).collect::<String>().replace("7000", port);
         let output = Command::new("python3").args(["-c", &program]).output().expect("this test needs python3");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

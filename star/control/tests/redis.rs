@@ -32,7 +32,7 @@ async fn where_keys_are_dropped_there_is_no_lease_on_redis() {
     assert_eq!(plane.acquire("s", HOLDER, TTL_MAX).await, Ok(Acquired::Held));
 }
 
-/// The rights that `DESIGN/control_plane.md` lists.
+/// The rights that `docs/operate/redis.md` lists.
 const RIGHTS: &[&str] = &[
     "ACL",
     "SETUSER",

@@ -1,7 +1,7 @@
 //! Models for Triton in a Star cluster: pushed once, and loaded by every server that wants them.
 //!
 //! [`Models`] keeps the files of models in a cluster. [`Triton`] talks to an inference server over the `/v2` protocol.
-//! [`Follower`] keeps a Triton at what is pushed. `DESIGN/models.md` has the layout in the store and its rules.
+//! [`Follower`] keeps a Triton at what is pushed. `DESIGN/integrations.md` has the layout in the store and its rules.
 
 mod error;
 mod follow;

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from conftest import Cluster
 
-PAGE = Path(os.environ.get("STAR_EXAMPLES", Path(__file__).parents[3] / "DESIGN" / "python.md"))
+PAGE = Path(os.environ.get("STAR_EXAMPLES", Path(__file__).parents[3] / "docs" / "use" / "python.md"))
 EXAMPLES = re.findall(r"^### (.+?)\n.*?^```python\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
 
 

@@ -90,7 +90,7 @@ fn compare(what: &str, counted: &Table) {
     assert!(
         over.is_empty(),
         "an operation takes over {MARGIN_PERCENT} % more {what} than recorded in {}:\n{over}\
-         find out why (DESIGN/cost.md says how to look); where the new cost is meant, record it:\n  \
+         find out why (DESIGN/testing.md says how to look); where the new cost is meant, record it:\n  \
          STAR_RECORD_COUNTS=1 cargo test --workspace --test counts",
         path.display()
     );
