@@ -29,3 +29,13 @@ pub use star_client::{
 };
 pub use star_host::ControlOptions;
 pub use star_protocol as protocol;
+
+/// Runs the Rust examples of the README and the manual as doc tests.
+#[cfg(doctest)]
+mod manual {
+    #[doc = include_str!("../../README.md")]
+    struct Readme;
+
+    #[doc = include_str!("../../docs/use/rust.md")]
+    struct RustPage;
+}

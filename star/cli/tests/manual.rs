@@ -1,0 +1,92 @@
+//! Runs the manual's shell examples against real servers.
+//!
+//! In a `console` block, a line that starts with `$ ` is a command, and the lines below it are its output on stdout and stderr.
+
+mod support;
+
+use std::{fs, path::Path, process::Command};
+
+use support::{Place, Run, Running};
+
+/// The addresses in the manual that stand for the test's cluster.
+const ADDRESSES: [&str; 2] = ["127.0.0.1:7000", "10.0.0.1:7000"];
+/// The address in the manual that stands for a second, empty cluster.
+const EMPTY_CLUSTER: &str = "10.0.1.1:7000";
+
+/// Returns the contents of a page's code blocks in `language`.
+fn blocks(page: &str, language: &str) -> Vec<String> {
+    let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page)).expect(page);
+    let fence = format!("```{language}\n");
+    let blocks: Vec<_> = text.split(&fence).skip(1).filter_map(|rest| rest.split("```").next()).collect();
+    assert!(!blocks.is_empty(), "{page} has no {language} block");
+    blocks.into_iter().map(str::to_owned).collect()
+}
+
+/// Returns whether `text` equals `pattern`, in which `...` matches any text.
+fn is_match(pattern: &str, text: &str) -> bool {
+    let Some((start, pattern)) = pattern.split_once("...") else { return pattern == text };
+    text.strip_prefix(start).is_some_and(|text| {
+        (0..=text.len()).filter_map(|skipped| text.get(skipped..)).any(|rest| is_match(pattern, rest))
+    })
+}
+
+/// Runs a shell command with the tested `star` first in `PATH`, and returns its output.
+fn shell(place: &Place, command: &str) -> String {
+    let star = support::star(place.path(), &[]);
+    let programs = Path::new(star.get_program()).parent().expect("a directory");
+    let path = format!("{}:{}", programs.display(), std::env::var("PATH").expect("PATH is set"));
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("exec 2>&1; {command}")]).current_dir(place.path()).env_clear().env("PATH", path);
+    Run::of(&shell.output().expect("sh runs")).stdout
+}
+
+/// Runs a page's commands in order on a new cluster, and compares their output with the page.
+fn run_examples(page: &str) {
+    let mut session = format!("\n{}", blocks(page, "console").concat());
+    let (place, empty) = (Place::new(3), Place::new(1));
+    let _servers = Running::serve(&place);
+    let _empty_servers = session.contains(EMPTY_CLUSTER).then(|| Running::serve(&empty));
+    for address in ADDRESSES {
+        session = session.replace(address, &place.addrs[0]);
+    }
+    for example in session.replace(EMPTY_CLUSTER, &empty.addrs[0]).split("\n$ ").skip(1) {
+        let (command, expected) = example.split_once('\n').unwrap_or((example, ""));
+        let output = shell(&place, command);
+        assert!(is_match(expected.trim_end(), output.trim_end()), "{page}: $ {example}\nprinted:\n{output}");
+    }
+}
+
+#[test]
+fn the_readme_examples_work() {
+    run_examples("README.md");
+}
+
+#[test]
+fn the_getting_started_examples_work() {
+    run_examples("docs/start.md");
+}
+
+#[test]
+fn the_command_line_examples_work() {
+    run_examples("docs/use/cli.md");
+}
+
+#[test]
+fn the_backup_examples_work() {
+    run_examples("docs/operate/backup.md");
+}
+
+#[test]
+fn the_deployment_configuration_is_valid() {
+    let directory = tempfile::tempdir().expect("a directory");
+    fs::write(directory.path().join("config.toml"), &blocks("docs/operate/deploy.md", "toml")[0]).expect("a file");
+    let config = support::run(directory.path(), &["config", "--json"]).expect(0).json();
+    assert_eq!(config["cluster"]["servers"][2]["addr"], "10.0.0.3:7000");
+    assert_eq!(config["service"]["directory"], "/var/lib/star");
+}
+
+#[test]
+fn only_the_wildcard_matches_different_output() {
+    assert!(is_match("a...d", "ab\ncd") && is_match("a...", "a"));
+    assert!(!is_match("a...d", "abc") && !is_match("a", "ab") && !is_match("", "error"));
+}
