@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the fastest programs: with whole-program optimization, guided by a profile of servers under load.
+# Builds the release binaries with link-time and profile-guided optimization (LTO, PGO), from a profile of servers under load.
 #   dist.sh profile           records the profile
 #   dist.sh build DIRECTORY   puts the programs into DIRECTORY; records the profile first if it is missing or outdated
 set -euo pipefail

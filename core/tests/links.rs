@@ -1,4 +1,5 @@
-//! Tests of links between servers, real or faked: both directions share one connection, and messages stay in order.
+//! Tests of the TCP links between servers, with real and fake peers: both directions come to share one connection, and no message is lost
+//! or reordered when they switch, reconnect or stop.
 
 use std::{
     io::{ErrorKind, Read, Write},

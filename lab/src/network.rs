@@ -1,4 +1,4 @@
-//! The test network of `star compare --apart`: a network namespace for each server, with optional rate limits.
+//! The test network of the benchmark `star compare --apart`: a network namespace for each server, with optional bandwidth limits.
 //!
 //! A bridge joins the namespaces and the load generator.
 

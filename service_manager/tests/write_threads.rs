@@ -1,4 +1,4 @@
-//! `service_manager` with servers that have two write threads.
+//! Tests that `service_manager` starts, stops and restarts servers that have several write threads.
 
 mod support;
 

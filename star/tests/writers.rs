@@ -1,4 +1,4 @@
-//! Tests of servers with several write threads: sharing stars, changing the number of threads, and restarts.
+//! Tests of servers with several write threads: dividing the stars (shards) among them, changing their number, and restarts.
 
 use std::{path::Path, time::Duration};
 

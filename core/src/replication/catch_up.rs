@@ -1,4 +1,4 @@
-//! Catch-up (state transfer): a replica that lacks objects of a star requests them from other members, one part at a time.
+//! Catch-up (state transfer): a replica that lacks objects of a star (shard) requests them from other members, one chunk at a time.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Tracks the dirty keys of a star: keys with a write in flight, whose committed value may be stale.
+//! Tracks the dirty keys of a star (shard): keys with a write in flight, whose committed value may be stale.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Buffers messages of a future epoch until this server receives that epoch's view.
+//! Buffers messages of a future epoch (term) until this server receives that epoch's view (membership).
 
 use std::collections::VecDeque;
 

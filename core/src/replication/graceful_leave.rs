@@ -1,4 +1,4 @@
-//! Decides when a member that is asked to leave a star may do so.
+//! Decides when a replica that is asked to leave a star (shard) may do so: once no client waits for it, or after a timeout.
 //!
 //! The member stops serving reads and writes as soon as it adopts the view that asks it to leave. Its own agent then removes it, so the
 //! other members need not wait for its lease to expire.

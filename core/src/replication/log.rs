@@ -1,4 +1,4 @@
-//! The in-memory log of a star's uncommitted writes: consecutive entries after the last committed seq.
+//! The in-memory log of a star's (shard's) uncommitted writes: consecutive entries after the last committed sequence number.
 
 use std::collections::VecDeque;
 

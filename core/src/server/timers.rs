@@ -1,4 +1,4 @@
-//! The server's periodic tasks: the protocol tick, and timeouts of connections.
+//! The server's periodic tasks: ticks the protocol, samples CPU pressure, reports unreachable peers, and closes stalled connections.
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Rate-limits the `sched_yield` that a CPU-starved server calls after each turn.
+//! Rate-limits the `sched_yield` that a CPU-starved server calls after each turn (one pass of its event loop).
 //!
 //! Without the yield, the server handles the few requests that have arrived in small turns, while the servers that it waits for cannot
 //! run. A CPU-bound process would take a whole time slice at each yield, so slow yields have a budget.

@@ -1,4 +1,5 @@
-//! [`MemoryStore`]: a [`Store`] on the heap, with a simulated journal and injectable disk faults.
+//! [`MemoryStore`]: an object [`Store`] on the heap for tests and simulations, with a simulated journal (write-ahead log) and injectable
+//! disk faults.
 
 use std::{
     cell::RefCell,

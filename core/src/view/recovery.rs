@@ -1,4 +1,5 @@
-//! What the cluster's document records about journals, so that a star resumes only from a copy with every committed write.
+//! Types in the cluster's metadata that record where each server's write-ahead log ends, and the rules that compare them. They ensure that
+//! a star (shard) that lost all its members resumes only from a copy with every committed write.
 //!
 //! `DESIGN/recovery.md` has the rules and the safety argument.
 

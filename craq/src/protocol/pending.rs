@@ -1,4 +1,4 @@
-//! The log entry of a write that this node has received but not yet committed.
+//! The log entry of a write that this CRAQ (chain replication) node has received but not yet committed.
 
 use star_core::{store::Place, time::Time};
 

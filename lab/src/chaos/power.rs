@@ -1,4 +1,5 @@
-//! The fault `power`: simulates a power failure of all servers and the control plane. Only data that was synced to disk survives.
+//! The fault `power` of `star chaos`: simulates a power failure of all servers and the control plane. Only data that was synced to disk
+//! survives.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Counts the snapshots that servers write during a run.
+//! Counts the snapshots that servers write during a chaos run, by scanning their journal directories.
 
 use std::{
     collections::BTreeSet,

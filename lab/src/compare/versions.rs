@@ -1,4 +1,4 @@
-//! The versions of the compared programs, for the heading of a report.
+//! Finds out the installed versions of the programs that `star compare` benchmarks, for the heading of its report.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! Helper functions that the tests of several crates share.
+//! Helpers that the tests of several crates share: run a future, find free TCP ports, and run a test as a child process.
 
 use std::{
     net::TcpListener,

@@ -1,4 +1,6 @@
-//! Replaces a file atomically: writes a temporary file, syncs it, and renames it.
+//! Writes an output file of the command line atomically: writes a temporary file, syncs it, and renames it over the target.
+//!
+//! Pipes, devices and open descriptors such as `/dev/stdout` cannot be replaced, so they are written directly.
 
 use std::{
     fs::{self, File},

@@ -1,4 +1,4 @@
-//! Reads the cluster state from the servers, and detects whether writes may have been lost between two states.
+//! Fetches the cluster's metadata from the servers, and compares two versions of it to detect whether writes may have been lost in between.
 
 use std::time::Duration;
 

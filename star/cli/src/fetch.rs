@@ -1,4 +1,4 @@
-//! Reads the objects of many keys in order, with memory bounded by bytes.
+//! Reads the objects of a long list of keys from the cluster, in order. Each request is sized for about 1 MiB of values, to bound memory.
 
 use star::{Object, StarClient};
 

@@ -1,4 +1,4 @@
-//! `star backup` and `star restore`: round trips, pipes, interruptions and restored versions.
+//! Tests of `star backup` and `star restore`: round trips, pipes, symbolic links, interruptions, restored versions, and bounded reads.
 
 mod support;
 

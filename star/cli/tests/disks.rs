@@ -1,4 +1,4 @@
-//! Servers whose disks are slow, full or damaged, and values that are evicted to disk.
+//! Tests of real servers whose disks are slow, full or damaged, and of reading values that were evicted from memory to disk.
 
 mod support;
 

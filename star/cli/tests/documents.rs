@@ -1,4 +1,5 @@
-//! Checks the repository's Markdown pages: links, names of source files, and the generated configuration reference.
+//! Tests of the repository's Markdown pages: links resolve, named source files exist, the manual names no source file or commit, and the
+//! configuration reference matches `config.toml`.
 
 use std::{
     fs,

@@ -1,4 +1,5 @@
-//! Recovery after a simulated power failure, from intact, damaged, missing and outdated journals.
+//! Tests that real servers recover after a simulated power failure, from intact, damaged, missing and outdated journals (write-ahead logs).
+//! Also tests `--lose-objects`, turning the journal off, and whether `star up` keeps objects.
 
 mod support;
 

@@ -1,4 +1,4 @@
-//! Runs the manual's shell examples against real servers.
+//! Tests the shell examples of the README and the manual, by running them against real servers and comparing their output.
 //!
 //! In a `console` block, a line that starts with `$ ` is a command, and the lines below it are its output on stdout and stderr.
 

@@ -1,5 +1,5 @@
-//! Reads that reader threads answer are linearizable while servers are paused, killed and restarted, and others take over their
-//! stars. Both linearizability checkers check the whole history.
+//! Tests that reads served by reader threads are linearizable while servers are paused, killed and restarted, and others take over their
+//! stars (shards). Both linearizability checkers check the entire history.
 
 mod support;
 

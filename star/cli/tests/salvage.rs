@@ -1,4 +1,5 @@
-//! Damaged journals: `star status` reports them, and `star store salvage` brings their objects to a new cluster.
+//! Tests with damaged journals (write-ahead logs): `star store salvage` recovers their objects into a backup for `star restore`,
+//! `star status` reports the damage, and `--lose-objects` loses only the damaged write.
 
 mod support;
 

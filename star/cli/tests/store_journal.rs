@@ -1,4 +1,4 @@
-//! `star store stat`, `verify` and `dump` on the journals of stopped servers.
+//! Tests of `star store stat`, `verify` and `dump` on the journals (write-ahead logs and snapshots) of stopped servers.
 
 mod support;
 

@@ -1,4 +1,5 @@
-//! Clients never receive wrong data: not from another cluster's mapped store, through `star ls` in a pipe, or after `EAGAIN` in `io_uring`.
+//! Regression tests for three ways in which a client could receive wrong data: it reads the shared-memory store of another cluster with the
+//! same name, `star ls` alters keys that it writes to a pipe, or `EAGAIN` from `io_uring` corrupts a response.
 
 mod support;
 

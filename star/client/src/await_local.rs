@@ -1,4 +1,5 @@
-//! The slow path of `get_ref`: waits briefly for an object to reach the local mapped store, so that the caller need not keep a copy.
+//! The slow path of the zero-copy read `get_ref`: waits briefly for an object to reach the local server's shared-memory store, so that the
+//! caller need not keep a copy.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Routes reads to the mapped stores of a server with several write threads. Each store holds the objects of some stars.
+//! Routes a client's local reads to the right shared-memory store. A server has one for each write thread, with the objects of some stars
+//! (shards).
 
 use std::sync::{
     Arc,

@@ -1,4 +1,5 @@
-//! Runs an [`Agent`] against a real control plane.
+//! The async task that runs a server's [`Agent`], the state machine that registers it, renews its lease and changes views. The task
+//! executes the agent's calls against a real control plane, with timeouts.
 //!
 //! Run it on a thread of its own, so that a busy server does not lose its lease.
 

@@ -1,4 +1,5 @@
-//! Tests that a server which restarts from its journal stays a member until its first lease. Random simulations rarely reach this case.
+//! Tests that a server which restarts from its journal (write-ahead log) is not removed from its stars (shards) before it has had time to
+//! get its first lease. Random simulations rarely reach this case.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

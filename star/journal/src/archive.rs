@@ -1,4 +1,5 @@
-//! Operations on a journal's directory as a whole: check what it holds, mark it as given up, move it aside, or keep a copy.
+//! Operations on a journal's (write-ahead log's) directory as a unit: check whether it holds data, mark it as unusable, move it aside to
+//! `<directory>.damaged-N`, or keep a copy there.
 
 use std::{
     io,
@@ -8,7 +9,7 @@ use std::{
 
 use crate::{
     Journal,
-    files::{Directory, Listing, Name},
+    directory::{Directory, Listing, Name},
     fs::{Mode, Os, if_found},
 };
 
@@ -20,17 +21,17 @@ fn list(directory: &Path) -> io::Result<Listing> {
     Ok(if_found(open(directory).and_then(|directory| directory.list()))?.unwrap_or_default())
 }
 
-/// Marks a journal as given up by the operator, and records why. [`Journal::open`] then refuses it.
+/// Marks a journal as unusable because the operator has accepted its loss, and records why. [`Journal::open`] then refuses it.
 pub fn give_up(directory: &Path, why: &str) -> io::Result<()> {
     open(directory)?.give_up(why)
 }
 
 /// Returns whether a journal was [given up](give_up).
 pub fn is_given_up(directory: &Path) -> bool {
-    list(directory).is_ok_and(|listing| listing.names.contains(&Name::GivenUp))
+    list(directory).is_ok_and(|listing| listing.names.contains(&Name::DamagedMarker))
 }
 
-/// Returns whether a start would recover from this directory.
+/// Returns whether a restart would recover from this directory.
 pub fn has_recoverable_data(directory: &Path) -> bool {
     let has_data = |names: &[Name]| !names.contains(&Name::Incomplete) && names.iter().any(|name| name.holds_data());
     list(directory).is_ok_and(|listing| has_data(&listing.names))
@@ -50,7 +51,7 @@ pub fn put_aside(directory: &Path) -> io::Result<PathBuf> {
 
 impl Directory {
     pub(crate) fn give_up(&self, why: &str) -> io::Result<()> {
-        self.write_marker(Name::GivenUp, why)?;
+        self.write_marker(Name::DamagedMarker, why)?;
         self.sync()
     }
 
@@ -68,7 +69,7 @@ impl Directory {
         }
     }
 
-    /// Creates an empty directory with a durable name.
+    /// Creates an empty archive directory, and syncs its parents.
     fn create_archive(&self, is_inside: bool) -> io::Result<Self> {
         let path = self.archive_path(is_inside)?;
         self.fs.create_directory(&path)?;
@@ -92,25 +93,25 @@ impl Directory {
                 renamed => return renamed.and_then(|()| self.sync_parents()).map(|()| path),
             }
         }
-        // The marker goes last, so that a start after a crash never takes the remaining files for a journal.
+        // The marker is removed last, so that recovery after a crash never mistakes the remaining files for a journal.
         let Listing { names, .. } = self.list()?;
-        if !names.contains(&Name::GivenUp) {
+        if !names.contains(&Name::DamagedMarker) {
             self.give_up("it was being moved aside")?;
         }
         let archive = self.create_archive(true)?;
-        for name in names.into_iter().filter(|name| !matches!(name, Name::GivenUp | Name::Lock)) {
+        for name in names.into_iter().filter(|name| !matches!(name, Name::DamagedMarker | Name::Lock)) {
             self.fs.rename(&self.path_of(name), &archive.path_of(name))?;
         }
         archive.sync()?;
         self.sync()?;
-        self.remove(&self.path_of(Name::GivenUp))?;
+        self.remove(&self.path_of(Name::DamagedMarker))?;
         self.sync()?;
         Ok(archive.path)
     }
 }
 
 impl Journal {
-    /// Keeps the journal's present files in `<directory>.damaged-N`, and returns that path. Later writes do not change them.
+    /// Copies the journal's current files to `<directory>.damaged-N`, and returns that path. Later writes do not change them.
     ///
     /// A mount point gets a folder `damaged-N` inside. Snapshots and value files are hard links, and the log is copied.
     pub fn preserve(&self) -> io::Result<PathBuf> {
@@ -120,7 +121,7 @@ impl Journal {
             archive => archive,
         }?;
         for name in from.list()?.names {
-            // A start never writes to an existing snapshot or value file.
+            // A restarted server never writes to an existing snapshot or value file.
             let is_immutable = matches!(name, Name::Snapshot(_) | Name::Values(_));
             if !(is_immutable && from.fs.link(&from.path_of(name), &archive.path_of(name)).is_ok()) {
                 let copy = from.fs.open(&archive.path_of(name), Mode::Write)?;

@@ -1,7 +1,7 @@
-//! Checksummed batches of records, one after another.
+//! The framing of log and snapshot files: writes, reads and verifies checksummed batches of records, and finds intact ones after damage.
 //!
-//! In a *salted* sequence the checksums depend on a salt and the batch's number, so each batch verifies alone and stored
-//! values cannot imitate one. Snapshots and log formats 1 to 3 are *chained*: each checksum continues the one before.
+//! In a *salted* sequence the checksums depend on a salt and the batch's number, so each batch can be verified alone and stored values
+//! cannot imitate one. Snapshots and log formats 1 to 3 are *chained*: each checksum is seeded with the previous batch's.
 
 use std::{
     io::{self, Read},
@@ -14,13 +14,13 @@ use crate::fs::BLOCK;
 
 const MAGIC: [u8; 8] = *b"STARJRN1";
 
-/// Magic, number of the batch, length of its records, their checksum, and the checksum of all that.
+/// The size of a batch header: magic, batch number, length of the records, their checksum, and a checksum of these fields.
 pub(crate) const HEAD_BYTES: usize = 40;
 
 /// On a disk, batches up to this length are padded with zeros in every format.
 pub(crate) const PADDED_BYTES_MAX: usize = 32 << 10;
 
-/// The position after a batch, which the next batch continues. The default begins a chained sequence.
+/// The state that numbers and checksums the next batch. The default starts a chained sequence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Chain {
     number: u64,
@@ -33,9 +33,9 @@ pub struct Chain {
 pub struct Batches<'b> {
     /// The records of each batch, in order.
     pub records: Vec<&'b [u8]>,
-    /// Where the next batch belongs.
+    /// The offset of the next batch.
     pub end: usize,
-    /// What it continues.
+    /// The numbering and checksum state for the next batch.
     pub chain: Chain,
 }
 
@@ -46,7 +46,7 @@ pub struct Batches<'b> {
      This server must copy its objects from other replicas"
 )]
 pub struct Damaged {
-    /// Where the batch should be.
+    /// The offset at which the batch should be.
     pub at: usize,
     /// Its number.
     pub number: u64,
@@ -68,15 +68,15 @@ pub struct Found {
 pub struct Scan {
     /// Every readable batch, in order.
     pub batches: Vec<Found>,
-    /// Where the batch after the last readable one belongs.
+    /// The offset that follows the last readable batch.
     pub end: usize,
-    /// What that batch continues.
+    /// The numbering and checksum state after that batch.
     pub chain: Chain,
-    /// The highest number in a valid head, even if the records of that batch are unreadable.
+    /// The highest number in a valid batch header, even if the records of that batch are unreadable.
     pub last_head: u64,
 }
 
-/// The fields of a valid head.
+/// The fields of a valid batch header.
 #[derive(Clone, Copy)]
 struct Head {
     number: u64,
@@ -84,7 +84,7 @@ struct Head {
     sum: u64,
 }
 
-/// Returns the little-endian word with this index.
+/// Returns the little-endian `u64` at byte offset `8 * index`.
 pub(crate) fn word(bytes: &[u8], index: usize) -> u64 {
     u64::from_le_bytes(std::array::from_fn(|byte| bytes[8 * index + byte]))
 }
@@ -108,14 +108,14 @@ impl Chain {
         self.salt
     }
 
-    /// Adds the next batch to `out`, up to the next multiple of `block` bytes: no later write touches a block of this one.
+    /// Adds the next batch to `out`, padded to a multiple of `block` bytes, so that no later write touches its blocks.
     pub fn append(&mut self, records: &[u8], block: usize, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.next([records].into_iter()));
         out.extend_from_slice(records);
         out.resize(out.len().next_multiple_of(block), 0);
     }
 
-    /// Advances by one batch with these records, and returns its head.
+    /// Advances by one batch with these records, and returns its header.
     pub(crate) fn next<'r>(&mut self, records: impl Iterator<Item = &'r [u8]>) -> [u8; HEAD_BYTES] {
         let (mut hasher, mut length) = (self.hasher(self.number + 1), 0);
         for records in records {
@@ -147,7 +147,7 @@ impl Chain {
         is_valid.then(|| Head { number: word(head, 1), length: word(head, 2) as usize, sum: word(head, 3) })
     }
 
-    /// Returns where the records of the batch at `at` are, if they match its head.
+    /// Returns where the records of the batch at `at` are, if they match its header.
     fn records(&self, head: Head, bytes: &[u8], at: usize) -> Option<Range<usize>> {
         let range = at + HEAD_BYTES..(at + HEAD_BYTES).checked_add(head.length)?;
         let mut hasher = self.hasher(head.number);
@@ -160,7 +160,7 @@ impl Chain {
 pub fn read(bytes: &[u8], block: usize, chain: Chain) -> Result<Batches<'_>, Damaged> {
     let Scan { batches, end, chain, .. } = prefix(bytes, block, chain);
     let is_later = |at: usize| chain.head(&bytes[at..]).is_some_and(|head| head.number > chain.number);
-    // A torn batch may still have its head, which proves nothing.
+    // A torn batch may still have a valid header, which does not prove that it was durable.
     if (end.saturating_add(block)..bytes.len()).step_by(block).any(is_later) {
         return Err(Damaged { at: end, number: chain.number + 1 });
     }
@@ -179,7 +179,7 @@ pub(crate) fn prefix(bytes: &[u8], block: usize, chain: Chain) -> Scan {
     scan
 }
 
-/// Finds every readable batch after `chain`, also behind unreadable ones. Batches begin at multiples of `block`.
+/// Finds every readable batch after `chain`, also after unreadable ones. Batches begin at multiples of `block`.
 ///
 /// ```
 /// use star_journal::{Chain, scan};
@@ -193,7 +193,7 @@ pub(crate) fn prefix(bytes: &[u8], block: usize, chain: Chain) -> Scan {
 /// ```
 pub fn scan(bytes: &[u8], block: usize, chain: Chain) -> Scan {
     let mut scan = prefix(bytes, block, chain);
-    // The last valid head. In a chained sequence it has the seed of the next batch.
+    // The last valid header. In a chained sequence it has the seed of the next batch.
     let (mut previous, mut at) = (scan.chain, scan.end);
     while at < bytes.len() {
         let head = chain.head(&bytes[at..]).filter(|head| head.number > previous.number);
@@ -221,7 +221,7 @@ impl Scan {
         self.batches.push(Found { number: head.number, records });
     }
 
-    /// Returns whether an unsalted head can belong to this sequence. A stored value can hold the heads of another one.
+    /// Returns whether an unsalted header can belong to this sequence. A stored value can contain headers of another log.
     fn is_plausible(&self, head: Head, bytes: &[u8], at: usize, block: usize) -> bool {
         let skipped = head.number - self.chain.number - 1;
         let fits = skipped <= ((at - self.end) / block.max(HEAD_BYTES)) as u64 && (skipped > 0 || at == self.end);
@@ -290,7 +290,7 @@ mod tests {
         let (bytes, batches, begins) = journal(6);
         for end in 0..bytes.len() {
             let found = read(&bytes[..end], BLOCK, Chain::default()).expect("a torn end is normal");
-            // Only the padding behind the last one may be missing.
+            // Only the padding after the last batch may be missing.
             let whole =
                 begins.iter().zip(&batches).filter(|(begin, records)| *begin + HEAD_BYTES + records.len() <= end);
             assert_eq!(found.records, batches[..whole.count()], "{end} bytes");

@@ -1,7 +1,8 @@
-//! The file `checkpoint`: evidence outside the log of how far the log reached.
+//! Reads and writes the file `checkpoint`, which lets recovery detect that the write-ahead log has lost its end. It holds the number of the
+//! last durable batch (the *watermark*), and a few records with the server's log positions. It holds no objects.
 //!
-//! It has two slots for the watermark and two for records, written in turn so that a torn write spares the other slot.
-//! A slot is written only after its batch is durable. A stale or missing slot only means that less damage is detected.
+//! Each of the two has two slots, written alternately so that a torn write leaves the other intact. A slot is written only after its batch
+//! is durable. A stale or missing slot only means that less damage is detected.
 
 use std::{io, sync::Arc};
 
@@ -9,13 +10,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     batch::word,
-    files::{Directory, Name},
+    directory::{Directory, Name},
     fs::{BLOCK, File, Mode, if_found},
 };
 
 const MAGIC: [u8; 8] = *b"STARCKP1";
 
-/// Checksum of the rest, magic, batch number, flag, and length of the records.
+/// The size of a slot's header: checksum of the rest of the slot, magic, batch number, `ends_batch`, and length of the records.
 const HEAD_BYTES: usize = 40;
 
 const SLOT_BYTES: usize = 256 << 10;
@@ -55,7 +56,7 @@ impl Records {
         Ok(Self::decode(&directory.load(Name::SavedCheckpoint(file))?))
     }
 
-    /// Keeps these records for as long as the log before this file. The caller syncs the directory.
+    /// Saves these records in a file of their own, which is kept as long as the log files before `file`. The caller syncs the directory.
     pub(crate) fn save(&self, directory: &Directory, file: u64) -> io::Result<()> {
         let (name, mut bytes) = (Name::SavedCheckpoint(file), Vec::new());
         self.encode(&mut bytes);

@@ -1,4 +1,5 @@
-//! Ways to read a file whose blocks may be unreadable.
+//! Two file readers for damaged disks. One loads an entire file for recovery, with zeros for unreadable blocks. The other reads
+//! sequentially with `O_DIRECT` and a rate limit, for scrubbing.
 
 use std::{io, ops::Deref, path::Path, sync::Arc};
 

@@ -1,6 +1,7 @@
-//! Refuses changes in a journal's directory once its path leads to another directory.
+//! A file system wrapper that refuses to change files once the journal's directory was removed, replaced, or hidden by a mount.
 //!
-//! A disk may be mounted or unmounted there while a server runs. Its files must not get snapshots of another journal, or be removed.
+//! A disk may be mounted or unmounted there while a server runs. The path may then lead to another journal, whose files must not be
+//! overwritten or removed.
 
 use std::{
     io,
@@ -10,7 +11,7 @@ use std::{
 
 use crate::fs::{File, FileSystem, Mode, Stat, Volume, if_found};
 
-/// A file system that checks one directory before each change in it.
+/// A file system that checks, before each change in one directory, that the directory's path still leads to `handle`.
 #[derive(Debug)]
 pub(crate) struct DirectoryGuard {
     pub(crate) inner: Arc<dyn FileSystem>,
@@ -88,7 +89,7 @@ impl FileSystem for DirectoryGuard {
 mod tests {
     use super::*;
     use crate::{
-        files::{Directory, Name},
+        directory::{Directory, Name},
         fs::Os,
     };
 

@@ -24,15 +24,15 @@ const FAST_FOR_MAX: Duration = Duration::from_mins(5);
 pub(crate) struct DiskHealth {
     /// The start of the batch in flight.
     begun: AtomicU64,
-    /// Since when the disk has been slow, or has not been fast for long enough.
+    /// When the disk became slow. It is cleared once the disk has been fast for long enough.
     slow_since: AtomicU64,
-    /// Since when it has been fast again.
+    /// When it became fast again.
     fast_since: AtomicU64,
     /// How long it must stay fast to count as recovered.
     fast_for: AtomicU64,
     /// When it was last known to be slow.
     last_slow: AtomicU64,
-    /// Since when the disk has been nearly full.
+    /// When the disk became nearly full.
     nearly_full_since: AtomicU64,
     /// Whether the last log line reported the disk as slow.
     is_reported: AtomicBool,
@@ -81,7 +81,7 @@ impl DiskHealth {
         self.nearly_full_since.store(now.map_or(0, |now| now.0), Relaxed);
     }
 
-    /// Returns since when the disk has been degraded.
+    /// Returns the time at which the disk became degraded, if it is.
     pub(crate) fn since(&self, now: Time) -> Option<Time> {
         let get = |time: &AtomicU64| Some(Time(time.load(Relaxed))).filter(|time| time.0 > 0);
         let is_late = |begun: &Time| now.since(*begun) >= SLOW;

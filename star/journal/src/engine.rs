@@ -1,4 +1,7 @@
-//! The handle through which a server's thread uses its journal. Calls hand work over and return at once.
+//! [`Engine`], the API of a running journal (write-ahead log and snapshots). It starts the background threads, queues log records and
+//! snapshots for them, and reports what is durable, which snapshot is due, and the disk's health.
+//!
+//! A *turn* is one pass of the server's event loop. Records are submitted and acknowledged by turn number.
 
 use std::{
     collections::BTreeSet,
@@ -32,7 +35,7 @@ pub enum Event {
     Failed(String),
 }
 
-/// A running journal. Dropping it first writes and syncs everything that waits.
+/// A running journal. Dropping it first writes and syncs everything that is queued.
 pub struct Engine {
     pub(crate) shared: Arc<Shared>,
     snapshots: Option<mpsc::Sender<Command>>,
@@ -62,7 +65,7 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Takes the `count` records of a turn, and leaves an empty buffer.
+    /// Queues the `count` records of a turn for the log, and leaves `records` empty.
     pub fn write(&self, turn: u64, records: &mut Vec<u8>, count: usize) {
         if self.write_at_once(turn, records) {
             return records.clear();
@@ -76,7 +79,7 @@ impl Engine {
         self.shared.has_work.notify_one();
     }
 
-    /// Writes a turn on the calling thread, if no other is before it and the journal is in memory.
+    /// Writes a turn on the calling thread, if all earlier turns are written and the journal is on a memory file system.
     fn write_at_once(&self, turn: u64, records: &[u8]) -> bool {
         let (shared, gauges) = (&*self.shared, &self.shared.gauges);
         let is_next = gauges.ackable.load(Ordering::Acquire) + 1 == turn && shared.options.sync_within.is_none();
@@ -106,7 +109,7 @@ impl Engine {
         self.shared.has_work.notify_one();
     }
 
-    /// Ends the state of [`Journal::lacks_end`](crate::Journal::lacks_end) once the turns written so far are durable.
+    /// Clears [`Journal::lacks_end`](crate::Journal::lacks_end) once the turns written so far are durable.
     pub fn settle(&self) {
         self.shared.write_empty_batch(|waiting| waiting.is_settled = true);
     }
@@ -126,7 +129,7 @@ impl Engine {
         !self.shared.health.is_nearly_full()
     }
 
-    /// Returns since when the disk has been too slow or too full for other servers to wait for it.
+    /// Returns the time at which the disk became too slow or too full for other servers to wait for it.
     pub fn degraded_since(&self) -> Option<Time> {
         let (now, health) = (Clock.now(), &self.shared.health);
         let directory = self.shared.directory.path.display();
@@ -141,7 +144,7 @@ impl Engine {
         health.since(now)
     }
 
-    /// Returns the journal's size and health. The caller adds what it knows of damaged and repaired values.
+    /// Returns the journal's size and health. The caller adds the counts of damaged and repaired values.
     pub fn usage(&self) -> JournalUsage {
         let Shared { gauges, retention, values, health, .. } = &*self.shared;
         let (now, value_bytes, scrub_passes) =
@@ -169,7 +172,7 @@ impl Engine {
         &self.shared.options
     }
 
-    /// Keeps `bytes` more free, for values that snapshots must write before the log can get shorter.
+    /// Reserves `bytes` of additional disk space, for values that snapshots must write before the log can get shorter.
     pub fn reserve_for_values(&self, bytes: u64) {
         self.shared.gauges.unstored_bytes.store(bytes, Ordering::Relaxed);
     }
@@ -194,13 +197,13 @@ impl Engine {
         IoPool::new(Arc::clone(&self.shared))
     }
 
-    /// Returns those of these value files that no durable snapshot references, and that no damaged star holds.
+    /// Returns those of these value files that no durable snapshot references, and that are not retained for a damaged star.
     pub fn unreferenced(&self, numbers: impl Iterator<Item = u32>) -> Vec<u32> {
         let retention = self.shared.retention.lock();
         numbers.filter(|number| !retention.needs_value_file(*number)).collect()
     }
 
-    /// Returns whether a value file stays for a damaged star, so that compacting it would free nothing.
+    /// Returns whether a value file is retained for a damaged star, so that compacting it would free nothing.
     pub fn holds_value_file(&self, number: u32) -> bool {
         self.shared.retention.lock().holds_value_file(number)
     }
@@ -233,17 +236,17 @@ impl Engine {
         self.shared.gauges.has_urgent.load(Ordering::Relaxed)
     }
 
-    /// Stops snapshots of a star until [`Engine::request_snapshot`]. Its snapshot, its log and all older value files stay.
+    /// Stops snapshots of a star until [`Engine::request_snapshot`]. Its snapshot, its log and all older value files are retained.
     pub fn suspend_snapshots(&self, star: StarId) {
         self.shared.update(|retention| retention.suspend(star));
     }
 
-    /// Ends a suspension, and wants this star first until a snapshot that begins after this call is durable.
+    /// Ends a suspension, and gives this star priority until a snapshot that begins after this call is durable.
     pub fn request_snapshot(&self, star: StarId) {
         self.shared.update(|retention| retention.request(star));
     }
 
-    /// Returns whether the latest request for this star is met. It is false while the star is suspended.
+    /// Returns whether the snapshot last requested for this star is durable. It is false while the star is suspended.
     pub fn has_requested_snapshot(&self, star: StarId) -> bool {
         self.shared.retention.lock().is_request_met(star)
     }
@@ -258,7 +261,7 @@ impl Engine {
         let shared = &*self.shared;
         let _reclaiming = shared.reclaiming.lock();
         if let Err(error) = shared.directory.mark_incomplete() {
-            // A start would recover from it, although it lacks what comes now.
+            // A restart would recover from this journal, although it lacks the writes that follow.
             shared.fail("cannot be marked as incomplete", &error);
         }
         shared.gauges.is_incomplete.store(true, Ordering::Release);
@@ -292,7 +295,7 @@ impl Engine {
         self.shared.gauges.is_throttling_writes.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the disk is behind with the snapshot in flight.
+    /// Returns whether too many bytes of the snapshot in flight are queued for the disk.
     pub fn is_behind(&self) -> bool {
         self.shared.gauges.snapshot_waits.load(Ordering::Relaxed) > WAITING_BYTES_MAX
     }

@@ -1,11 +1,11 @@
-//! The errors that keep a journal from being used, and the reports of damage in its files.
+//! The errors of opening or starting a journal (write-ahead log and snapshots), and the reports of damage found in its files.
 
 use std::{
     fmt, io,
     path::{Path, PathBuf},
 };
 
-/// A journal was refused. Nothing was changed in it.
+/// The reason why a journal cannot be used. Its files are unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
     /// A system call failed.
@@ -18,7 +18,7 @@ pub enum JournalError {
         /// The kernel's error.
         source: io::Error,
     },
-    /// The operator gave the journal up, or a tool found damage in it.
+    /// The operator has marked the journal as unusable, or a tool found damage in it.
     #[error("the journal {} is damaged: {what}", path.display())]
     Damaged {
         /// The file or directory.
@@ -34,7 +34,7 @@ pub enum JournalError {
         /// Why, and what to do.
         what: String,
     },
-    /// A newer program wrote it.
+    /// A newer release wrote the journal.
     #[error(
         "{} has the format of a newer release of Star. The file is unchanged: start the newer release",
         path.display()
@@ -43,7 +43,7 @@ pub enum JournalError {
         /// The file.
         path: PathBuf,
     },
-    /// Another process writes it.
+    /// Another process has locked the journal.
     #[error("the journal {} is in use by another process; stop that server first", path.display())]
     InUse {
         /// The directory.
@@ -69,7 +69,7 @@ impl JournalError {
     }
 }
 
-/// The kind of file that is damaged, and what that costs.
+/// The kind of file that is damaged, and what is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DamageKind {
@@ -87,7 +87,7 @@ pub enum DamageKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Damage {
-    /// What the damage costs.
+    /// What is lost.
     pub kind: DamageKind,
     /// The file, which may be missing.
     pub path: PathBuf,

@@ -1,4 +1,4 @@
-//! The file calls of the journal, behind traits, so that tests can run the same code on a simulated file system.
+//! Traits for the journal's file system calls, and their Linux implementation. Tests substitute a simulated file system.
 
 use std::{
     fmt::Debug,
@@ -25,7 +25,7 @@ pub(crate) enum Mode {
     WriteDirect,
 }
 
-/// The facts that show whether a name still has the same file.
+/// The `stat` fields that show whether a file was replaced or modified.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Stat {
     pub(crate) device: u64,
@@ -40,7 +40,7 @@ impl Stat {
     }
 }
 
-/// The file system that holds a directory.
+/// The type and free space of a file system.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Volume {
     pub(crate) is_memory: bool,
@@ -48,7 +48,7 @@ pub(crate) struct Volume {
     pub(crate) free_bytes: u64,
 }
 
-/// Calls on names. A change of a name is durable after a sync of its directory.
+/// Operations on paths. A creation, rename or removal is durable only after an fsync of its directory.
 pub(crate) trait FileSystem: Debug + Send + Sync {
     fn open(&self, path: &Path, mode: Mode) -> io::Result<Arc<dyn File>>;
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>>;
@@ -64,7 +64,7 @@ pub(crate) trait FileSystem: Debug + Send + Sync {
     fn mount_id(&self, path: &Path) -> io::Result<String>;
 }
 
-/// Calls on an open file or directory. The simulated file system tells syncs apart by their callers.
+/// Operations on an open file or directory. The simulated file system identifies each sync by its call site.
 pub(crate) trait File: Debug + Send + Sync {
     fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize>;
     fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
@@ -76,7 +76,7 @@ pub(crate) trait File: Debug + Send + Sync {
     #[cfg_attr(test, track_caller)]
     fn sync_data(&self) -> io::Result<()>;
     fn stat(&self) -> io::Result<Stat>;
-    /// Returns false if the file is known to have no name any more.
+    /// Returns false if the file is known to be unlinked.
     fn is_linked(&self) -> bool;
     fn try_lock(&self, is_shared: bool) -> Result<(), TryLockError>;
     /// Maps the file with all pages read in. `None` if a page is unreadable, or the kernel cannot tell.
@@ -95,7 +95,7 @@ pub(crate) trait File: Debug + Send + Sync {
     }
 }
 
-/// Returns whether a failed read means that bytes are lost. Any other error may go away.
+/// Returns whether a failed read means that bytes are lost. Any other error may be transient.
 pub(crate) fn is_damage(error: &io::Error) -> bool {
     use rustix::io::Errno;
     error.kind() == io::ErrorKind::UnexpectedEof
@@ -116,7 +116,7 @@ pub(crate) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// The kernel's file systems.
+/// The real file system, accessed through system calls.
 #[derive(Debug)]
 pub(crate) struct Os;
 
@@ -174,7 +174,7 @@ impl FileSystem for Os {
     }
 
     fn mount_id(&self, path: &Path) -> io::Result<String> {
-        // STATX_MNT_ID_UNIQUE needs Linux 6.8. Older kernels answer with an id that a later mount may get again.
+        // STATX_MNT_ID_UNIQUE needs Linux 6.8. Older kernels return an id that a later mount may get again.
         let wanted = StatxFlags::from_bits_retain(0x4000) | StatxFlags::MNT_ID;
         let mount = match statx(CWD, path, AtFlags::empty(), wanted) {
             Err(rustix::io::Errno::NOSYS) => 0,

@@ -1,4 +1,5 @@
-//! Read-only access to a journal, for tools.
+//! Opens a stopped server's journal (write-ahead log and snapshots) read-only, for offline tools: reports sizes and damage, and reads
+//! objects, also from damaged snapshots.
 
 use std::{borrow::Cow, path::Path, sync::Arc};
 
@@ -9,7 +10,7 @@ use star_core::{
 
 use crate::{
     Body, Entry, Journal, JournalError, JournalOptions,
-    files::{Directory, Name},
+    directory::{Directory, Name},
     fs::{Mode, Os},
     journal::lock,
 };
@@ -17,7 +18,7 @@ use crate::{
 impl Journal {
     /// Opens a journal without changing it, even one that is incomplete or given up. No server can start with it meanwhile.
     ///
-    /// The errors beside it repeat [`Journal::damage`], and say if the journal was given up.
+    /// The returned errors list [`Journal::damage`], and the reason if the journal was [given up](crate::give_up).
     pub fn open_to_read(path: &Path) -> Result<(Self, Vec<JournalError>), JournalError> {
         let directory = Directory::open(Arc::new(Os), path).map_err(JournalError::io("open", path))?;
         let list = || directory.list().map_err(JournalError::io("read", path));
@@ -29,7 +30,7 @@ impl Journal {
         };
         file.iter().try_for_each(|file| lock(&directory, &**file, true))?;
         let (given_up, listing) =
-            (directory.read_text(Name::GivenUp).map_err(JournalError::io("read", path))?, list()?);
+            (directory.read_text(Name::DamagedMarker).map_err(JournalError::io("read", path))?, list()?);
         let journal = Self::load(JournalOptions::new(path.to_owned()), directory, file, listing)?;
         let damage = journal.damage.iter().map(|damage| JournalError::Damaged {
             path: damage.path.clone(),
@@ -43,7 +44,7 @@ impl Journal {
         Ok((journal, errors))
     }
 
-    /// Returns whether a start ignores it, because it does not have everything.
+    /// Returns whether recovery ignores this journal, because some objects are only in the memory-mapped store.
     pub fn is_incomplete(&self) -> bool {
         self.is_incomplete
     }
@@ -63,7 +64,7 @@ impl Journal {
         self.usable_snapshots().map(|snapshot| (snapshot.star, snapshot.stat().bytes))
     }
 
-    /// Returns what is readable of each snapshot that is beyond correction: its star, its state, and some of its objects.
+    /// Returns what is readable of each snapshot that parity cannot correct: its star, its state, and some of its objects.
     pub fn salvage(&self) -> impl Iterator<Item = (StarId, Option<&[u8]>, impl Iterator<Item = Entry<'_>>)> {
         let unusable = self.snapshots.iter().filter(|snapshot| snapshot.needed_from.is_none());
         unusable.map(|snapshot| (snapshot.star, snapshot.state(), snapshot.objects().flatten()))
@@ -77,7 +78,7 @@ impl Journal {
         }
     }
 
-    /// Fails if one of so many stars has no usable snapshot, although the log does not begin with its first batch.
+    /// Fails if one of the first `stars` stars has no usable snapshot, although the log does not begin with its first batch.
     pub fn check_snapshots(&self, stars: u16) -> Result<(), JournalError> {
         let lacks = |star: &StarId| self.usable_snapshots().all(|snapshot| snapshot.star != *star);
         match (0..stars).map(StarId).find(lacks) {

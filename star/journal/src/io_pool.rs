@@ -1,4 +1,5 @@
-//! The threads that write and read values, so that a server's thread waits for neither.
+//! Background threads for the value log, the files that hold large values. They write, read, verify and search for values and remove files,
+//! so that the server's thread does not wait for the disk.
 
 use std::{
     sync::{
@@ -35,7 +36,7 @@ const SEARCH_RETRY: Duration = Duration::from_secs(30);
 pub enum Job {
     /// Writes a new record: the key, then the value.
     Write(Spot, Vec<u8>),
-    /// Removes a file that nothing needs.
+    /// Removes a value file that is no longer referenced.
     Remove(u32),
 }
 
@@ -120,7 +121,7 @@ impl IoPool {
         let _ = queue.get_or_init(|| self.spawn(1, Work::write)).send(job);
     }
 
-    /// Returns whether the disk is behind with the queued jobs.
+    /// Returns whether too many bytes are queued for the disk.
     pub fn is_behind(&self) -> bool {
         self.work.waiting_bytes.load(Relaxed) > WAITING_BYTES_MAX
     }
@@ -131,7 +132,7 @@ impl IoPool {
         share.saturating_sub(self.work.waiting_bytes.load(Relaxed))
     }
 
-    /// Reads a value. [`IoPool::take_fetched`] has the result.
+    /// Queues the read of a value. [`IoPool::take_fetched`] returns the result.
     pub fn fetch(&self, read: ValueRead) {
         let _ = self.reader.get_or_init(|| self.spawn(READERS, Work::read)).send(read);
     }
@@ -141,7 +142,7 @@ impl IoPool {
         if self.reader.get().is_none() { Vec::new() } else { std::mem::take(&mut self.work.fetched.lock()) }
     }
 
-    /// Checks a value on the disk itself, bypassing the page cache. [`IoPool::take_verified`] has the result.
+    /// Checks a value on the disk itself, bypassing the page cache. [`IoPool::take_verified`] returns the result.
     pub fn verify(&self, read: ValueRead) {
         let _ = self.checker.get_or_init(|| self.spawn(1, Work::verify)).send(read);
     }
@@ -208,7 +209,7 @@ impl Work {
         done.is_ok()
     }
 
-    /// Waits until a value's own write is done. Returns false if it never will be.
+    /// Waits until the value at this location is written. Returns false if it never will be.
     fn wait_for(&self, spot: Spot) -> bool {
         while !self.journal.values.wait_for(spot, RETRY_PAUSE) {
             if self.is_over() {

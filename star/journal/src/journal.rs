@@ -1,4 +1,5 @@
-//! Opens a journal at startup: locks its directory, loads the log and the snapshots, and collects the damage found.
+//! Opens a journal at startup: locks its directory, loads the write-ahead log and the snapshots, and gives recovery their contents and a
+//! list of the damage found.
 
 use std::{collections::BTreeMap, fs::TryLockError, path::PathBuf, sync::Arc};
 
@@ -7,8 +8,8 @@ use star_core::StarId;
 use crate::{
     JournalOptions,
     checkpoint::{Checkpoint, Records},
+    directory::{Directory, Listing, Name},
     error::{Damage, DamageKind, JournalError},
-    files::{Directory, Listing, Name},
     fs::{File, FileSystem, Mode, Os},
     snapshot::{Entry, SnapshotFile},
     value_log::ValueLog,
@@ -23,11 +24,11 @@ pub struct Journal {
     pub(crate) lock: Option<Arc<dyn File>>,
     pub(crate) listing: Listing,
     pub(crate) is_incomplete: bool,
-    /// Files of an incomplete journal that were not read, and that go before anything is written.
+    /// Files of an incomplete journal that were not read, and that are removed before anything is written.
     pub(crate) obsolete: Vec<PathBuf>,
     pub(crate) is_on_disk: bool,
     pub(crate) lacks_end: bool,
-    /// By star, including those that are beyond correction.
+    /// The snapshots, sorted by star, including those that parity cannot correct.
     pub(crate) snapshots: Vec<SnapshotFile>,
     pub(crate) values: Arc<ValueLog>,
     pub(crate) log: Recovered,
@@ -35,7 +36,7 @@ pub struct Journal {
     pub(crate) damage: Vec<Damage>,
 }
 
-/// Locks an open lock file, or says that another process has the journal.
+/// Locks an open lock file, or fails if another process holds the lock.
 pub(crate) fn lock(directory: &Directory, file: &dyn File, is_shared: bool) -> Result<(), JournalError> {
     file.try_lock(is_shared).map_err(|error| match error {
         TryLockError::WouldBlock => JournalError::InUse { path: directory.path.clone() },
@@ -46,7 +47,7 @@ pub(crate) fn lock(directory: &Directory, file: &dyn File, is_shared: bool) -> R
 impl Journal {
     /// Opens and locks a journal. It creates a missing directory and lock file, and changes nothing else.
     ///
-    /// Wrong bytes are no error: see [`Journal::damage`] and [`Journal::log`]. A file that cannot be opened gives
+    /// Corrupt data is not an error here: see [`Journal::damage`] and [`Journal::log`]. A file that cannot be opened gives
     /// [`JournalError::Io`]. Only a journal that was [given up](crate::give_up) gives [`JournalError::Damaged`].
     pub fn open(options: JournalOptions) -> Result<Self, JournalError> {
         Self::open_on(Arc::new(Os), options)
@@ -59,8 +60,8 @@ impl Journal {
         let lock_path = directory.path_of(Name::Lock);
         let file = directory.fs.open(&lock_path, Mode::Write).map_err(JournalError::io("open", &lock_path))?;
         lock(&directory, &*file, false)?;
-        let given_up = directory.read_text(Name::GivenUp);
-        if let Some(what) = given_up.map_err(JournalError::io("read", &directory.path_of(Name::GivenUp)))? {
+        let given_up = directory.read_text(Name::DamagedMarker);
+        if let Some(what) = given_up.map_err(JournalError::io("read", &directory.path_of(Name::DamagedMarker)))? {
             return Err(JournalError::Damaged { path, what });
         }
         let mut listing = directory.list().map_err(JournalError::io("read", &path))?;
@@ -104,8 +105,8 @@ impl Journal {
         };
         let failed = || JournalError::io("read", &directory.path);
         let mut log = Recovered::load(&directory, &logs)?;
-        let lacks_end =
-            listing.names.contains(&Name::Unsynced) && directory.lacks_end(log.is_salted()).map_err(failed())?;
+        let lacks_end = listing.names.contains(&Name::Unsynced)
+            && directory.may_have_lost_tail(log.is_salted()).map_err(failed())?;
         log.assemble(&directory, &evidence, lacks_end);
 
         let mut ends = BTreeMap::<u32, u64>::new();
@@ -144,15 +145,15 @@ impl Journal {
         })
     }
 
-    /// Declares that the server continues with its mapped store, of which this empty journal has nothing.
-    /// A start ignores the journal until it has a snapshot of each star, and its log always begins with a gap.
+    /// Starts to import the objects of an existing memory-mapped store into this empty journal.
+    /// Recovery ignores the journal until it has a snapshot of each star, and its log always begins with a gap.
     pub fn import(&mut self) -> Result<(), JournalError> {
         self.directory.mark_incomplete().map_err(JournalError::io("write to", &self.directory.path))?;
         self.is_incomplete = true;
         Ok(())
     }
 
-    /// Declares that the server begins with what this journal has. An incomplete journal is emptied.
+    /// Makes this journal the source of the server's state. An incomplete journal is emptied.
     pub fn begin(&mut self) -> Result<(), JournalError> {
         if self.is_incomplete {
             self.remove_obsolete()?;
@@ -183,7 +184,7 @@ impl Journal {
         &self.options
     }
 
-    /// Returns whether nothing shows that a server has written to it. A damaged journal is not empty.
+    /// Returns whether no server appears to have written to it. A damaged journal is not empty.
     pub fn is_empty(&self) -> bool {
         self.log().next().is_none() && self.snapshots.is_empty() && self.damage.is_empty()
     }
@@ -193,7 +194,7 @@ impl Journal {
         self.is_on_disk
     }
 
-    /// Returns each damaged place. A torn end is no damage, and neither is a log that snapshots have shortened.
+    /// Returns each damaged place. A torn write at the end of the log is not damage, and neither is a log that snapshots have shortened.
     pub fn damage(&self) -> &[Damage] {
         &self.damage
     }
@@ -224,7 +225,7 @@ impl Journal {
 
     /// Returns the records of every readable batch in order, and `None` for each gap of lost batches.
     ///
-    /// The first item is a gap unless the log has its very first batch. A torn end is no gap. If a gap held the turn of
+    /// The first item is a gap unless the log has its very first batch. A torn last write is no gap. If a gap held the turn of
     /// a [checkpoint](crate::Engine::checkpoint), its records follow the gap. Another gap follows if later turns are lost, too.
     pub fn log(&self) -> impl Iterator<Item = Option<&[u8]>> {
         self.log.items()

@@ -1,6 +1,6 @@
-//! The disk engine of a server: its journal, from which a start recovers everything that was acknowledged.
+//! A server's persistent storage, the *journal*, from which a restart recovers every acknowledged write.
 //!
-//! A journal is a directory with a write-ahead log, the latest snapshot of each star, and a log of large values.
+//! A journal is a directory with a write-ahead log, the latest snapshot of each star (shard), and a log of large values.
 //! [`Journal`] reads it and reports damage. [`Journal::start`] turns it into an [`Engine`], whose threads write it.
 //!
 //! ```
@@ -24,11 +24,11 @@ mod archive;
 mod batch;
 mod checkpoint;
 mod contents;
+mod directory;
 mod directory_guard;
 mod disk_health;
 mod engine;
 mod error;
-mod files;
 mod fs;
 mod inspect;
 mod io_pool;

@@ -1,4 +1,4 @@
-//! Decides which files are still needed, and which star gets the next snapshot. It makes no file calls.
+//! Decides which write-ahead log files and value files are still needed, and which star (shard) gets the next snapshot. It does no I/O.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -10,7 +10,7 @@ use crate::{JournalOptions, fs::Stat, wal::Extent};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ticket {
     pub(crate) star: StarId,
-    /// The first log file that it needs.
+    /// The first log file to replay after this snapshot.
     pub(crate) needed_from: u64,
     /// How many snapshots began before it.
     serial: u64,
@@ -20,7 +20,7 @@ pub(crate) struct Ticket {
 struct Star {
     /// Its usable snapshot.
     snapshot: Option<Stat>,
-    /// The first log file that it needs; 0 for all.
+    /// The first log file that its recovery needs; 0 for all.
     needed_from: u64,
     /// The value files that its snapshot references.
     values: BTreeSet<u32>,
@@ -37,7 +37,7 @@ pub(crate) struct Retention {
     stars: Vec<Star>,
     /// The log files before the current one.
     pub(crate) sealed: VecDeque<Extent>,
-    /// The log file that is written.
+    /// The log file that is being appended to.
     pub(crate) current: u64,
     /// Later batches go into this log file or a later one.
     current_min: u64,
@@ -47,9 +47,9 @@ pub(crate) struct Retention {
     /// Log files to overwrite: syncing blocks that were written before is faster.
     pub(crate) spare: Vec<u64>,
     spare_max: usize,
-    /// The last value file that existed at the start.
+    /// The last value file that existed at startup.
     last_old_values: u32,
-    /// The serial of the next snapshot, and of the first one that counts.
+    /// The serial of the next snapshot, and of the first one that has not been discarded.
     serial: u64,
     serial_min: u64,
     /// The star of the latest snapshot. The search for the next one begins after it, so that a failing star starves no other.
@@ -106,7 +106,7 @@ impl Retention {
         self.repairs += u64::from(std::mem::take(&mut star.is_damaged));
     }
 
-    /// Discards all snapshots, also the one in flight. New ones need only log files that are not begun yet.
+    /// Discards all snapshots, also the one in flight. New ones need only log files that do not exist yet.
     pub(crate) fn forget_snapshots(&mut self) {
         self.stars.iter_mut().for_each(|star| star.snapshot = None);
         (self.serial_min, self.current_min) = (self.serial, self.current + 1);
@@ -156,14 +156,14 @@ impl Retention {
         self.stars.iter().map(|star| star.needed_from).min().unwrap_or_default()
     }
 
-    /// Takes the oldest log file if no star needs it, and says whether it may become a spare.
+    /// Takes the oldest log file if no star needs it, and returns whether it may be reused.
     pub(crate) fn pop_unneeded(&mut self) -> Option<(Extent, bool)> {
         let oldest = self.oldest_needed();
         let extent = self.sealed.pop_front_if(|extent| extent.number < oldest)?;
         Some((extent, self.spare.len() < self.spare_max && !self.damaged.contains(&extent.number)))
     }
 
-    /// Forgets damage in log files that are freed. Returns the saved checkpoints that can go with them.
+    /// Drops the damage records of freed log files. Returns the saved checkpoints that can be removed with them.
     pub(crate) fn drop_repaired(&mut self) -> Vec<u64> {
         let oldest = self.oldest_needed().min(self.sealed.front().map_or(self.current, |extent| extent.number));
         self.repairs += self.damaged.extract_if(..oldest, |_| true).count() as u64;
@@ -185,7 +185,7 @@ impl Retention {
         self.sealed.iter().map(|extent| extent.stat.bytes).sum()
     }
 
-    /// Returns the bytes of log files that at most suspended and requested stars need. They do not count as a backlog.
+    /// Returns the bytes of log files that no star needs, except suspended and requested ones. They do not count as a backlog.
     pub(crate) fn held_bytes(&self) -> u64 {
         let active = self.stars.iter().filter(|star| !star.is_suspended && star.requested.is_none());
         let oldest = active.map(|star| star.needed_from).min().unwrap_or(u64::MAX);

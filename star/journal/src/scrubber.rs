@@ -1,7 +1,7 @@
-//! The thread that finds damage while the server runs.
+//! The scrubber: a background thread that finds damaged or deleted journal files while the server runs.
 //!
-//! Each second it checks that every file is still in place. In between it reads the log and the snapshots at a bounded
-//! rate. The retention then wants the snapshots that replace a damaged file.
+//! Each second it checks that every file is still in place, and maintains the disk space reserve. In between it verifies the checksums of
+//! the log and the snapshots at a bounded rate. A damaged file is then replaced by taking new snapshots.
 
 use std::{
     io::{self, Read},
@@ -20,7 +20,7 @@ use crate::{
     Event,
     batch::{self, Chain},
     contents::Uncached,
-    files::Name,
+    directory::Name,
     fs::{Mode, Stat, if_found, is_damage},
     shared::Shared,
     snapshot,
@@ -51,7 +51,7 @@ impl Scrubber {
         Self { shared, stop, next_check: Clock.now() + CHECK_INTERVAL, pass_time: Duration::ZERO }
     }
 
-    /// Works until the engine closes or fails.
+    /// Runs until the engine closes or fails.
     pub(crate) fn run(mut self) {
         let (rate, interval) = (self.shared.options.scrub_bytes_per_second, self.shared.options.scrub_interval);
         let mut pause = interval.min(FIRST_PAUSE);
@@ -147,7 +147,7 @@ impl Scrubber {
     }
 }
 
-/// Finds files that were removed, replaced or changed from outside.
+/// Finds files that were removed, replaced or changed by another program.
 pub(crate) fn check_files(shared: &Shared) {
     const CHANGED: &str = "it was removed or changed while the server runs";
     let directory = &shared.directory;

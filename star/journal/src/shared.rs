@@ -1,4 +1,5 @@
-//! The state that the threads of a running journal share.
+//! The state that the threads of a running journal (write-ahead log) share: the write queue, counters and locks. Also their common
+//! operations: wait for a sync, retry on a full disk, stop after an I/O error, and delete or recycle obsolete log files.
 
 use std::{
     collections::VecDeque,
@@ -16,8 +17,8 @@ use tracing::{info, warn};
 
 use crate::{
     Event, JournalOptions,
+    directory::{Directory, Name},
     disk_health::DiskHealth,
-    files::{Directory, Name},
     fs::{File, if_found, is_out_of_descriptors},
     retention::Retention,
     value_log::ValueLog,
@@ -38,7 +39,7 @@ const REUSED_MAX: usize = 4;
 pub(crate) struct Waiting {
     /// The records of each turn of the next batch. A batch without records is written as well.
     pub(crate) turns: Vec<Vec<u8>>,
-    /// Buffers for turns to come.
+    /// Empty buffers for reuse by later turns.
     pub(crate) emptied: Vec<Vec<u8>>,
     /// The last turn in the batch.
     pub(crate) turn: u64,
@@ -63,14 +64,14 @@ impl Waiting {
     }
 }
 
-/// Counters and flags. Those that mirror the retention let the server's thread do without its lock.
+/// Counters and flags. Some mirror [`Retention`], so that the server's thread need not lock it.
 #[derive(Debug, Default)]
 pub(crate) struct Gauges {
     /// The last turn that may be acknowledged.
     pub(crate) ackable: AtomicU64,
     /// The last turn that is durable.
     pub(crate) synced: AtomicU64,
-    /// Bytes of the current log file, of the earlier ones, and of those among them that are no backlog.
+    /// Bytes of the current log file, of the earlier ones, and of those among them that do not count as a backlog.
     pub(crate) current_bytes: AtomicU64,
     pub(crate) sealed_bytes: AtomicU64,
     pub(crate) held_bytes: AtomicU64,
@@ -121,7 +122,7 @@ pub(crate) struct Shared {
     pub(crate) health: DiskHealth,
     pub(crate) gauges: Gauges,
     pub(crate) notify: Box<dyn Fn(Event) + Send + Sync>,
-    /// Keeps other processes out until the engine is dropped.
+    /// The lock file, which excludes other processes until the engine is dropped.
     pub(crate) lock: Mutex<Option<Arc<dyn File>>>,
 }
 
@@ -163,7 +164,7 @@ impl Shared {
         shared
     }
 
-    /// Changes the retention, and the gauges that mirror it.
+    /// Changes the retention state, and updates the gauges that mirror it.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Retention) -> T) -> T {
         let (mut retention, gauges) = (self.retention.lock(), &self.gauges);
         let result = change(&mut retention);
@@ -283,7 +284,7 @@ impl Shared {
         is_synced()
     }
 
-    /// Frees the log files that no star needs, and ends the incomplete state once every star has a snapshot.
+    /// Frees the log files that no star needs, and marks the journal complete once every star has a snapshot.
     pub(crate) fn reclaim(&self) -> io::Result<()> {
         let (_reclaiming, directory) = (self.reclaiming.lock(), &self.directory);
         // Checked first: the files that these snapshots supersede must be gone before the journal is marked complete.

@@ -1,7 +1,8 @@
-//! Reads and writes the file format of a snapshot.
+//! Reads and writes a snapshot file, which holds all objects of one star (shard). Reading corrects bad blocks with parity.
 //!
-//! It is a chained sequence of batches: the state, the objects, an end mark, the parity, and the first log file that it needs.
-//! Older files have no end mark and no parity. Older programs find the framing valid, and then refuse the log as newer.
+//! The file is a sequence of checksummed batches: the replica's state, the objects, an end mark, the parity, and the number of the first
+//! log file to replay after it. Older files have no end mark and no parity. Older releases accept the framing of a new snapshot, and then
+//! refuse the log because of its newer format.
 
 mod entry;
 mod parity;
@@ -14,22 +15,22 @@ pub use self::entry::{Body, Entry};
 use crate::{
     batch::{self, Chain, Found, HEAD_BYTES, word},
     contents::Contents,
+    directory::{Directory, Name},
     error::{Damage, DamageKind, JournalError},
-    files::{Directory, Name},
     fs::{BLOCK, File, Stat},
 };
 
 /// Batches begin at multiples of this.
 pub(crate) const ALIGNMENT: usize = 8;
 
-/// The start of the end mark, which no object has. The needed log file and the star follow.
+/// The prefix of the end mark, with which no encoded object starts. The first log file to replay and the star's id follow.
 const END_MARK: [u8; 16] = *b"\0\0\0\0\0\0\0\0STARSNAP";
 
 /// The latest snapshot of a star, or what is readable of it.
 #[derive(Debug)]
 pub(crate) struct SnapshotFile {
     pub(crate) star: StarId,
-    /// The first log file that it needs. `None` if the snapshot is beyond correction.
+    /// The first log file to replay after it. `None` if the snapshot has more damage than parity can correct.
     pub(crate) needed_from: Option<u64>,
     pub(crate) count: u64,
     /// The value files that it references, and how long each must be.

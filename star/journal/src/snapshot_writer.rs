@@ -1,4 +1,5 @@
-//! The thread that writes snapshots.
+//! The thread that writes snapshot files. It installs each by an atomic rename once the log records and values that it depends on are
+//! durable, and then frees obsolete log files.
 
 use std::{
     collections::BTreeSet,
@@ -12,7 +13,7 @@ use tracing::warn;
 
 use crate::{
     Event,
-    files::Name,
+    directory::Name,
     retention::Ticket,
     shared::{RETRY_PAUSE, Shared},
     snapshot::NewSnapshot,
@@ -59,7 +60,7 @@ impl SnapshotWriter {
         Self { shared, in_flight: None }
     }
 
-    /// Works until the engine is dropped.
+    /// Runs until the engine is dropped.
     pub(crate) fn run(mut self, commands: &Receiver<Command>) {
         for command in commands {
             match command {
@@ -97,7 +98,7 @@ impl SnapshotWriter {
         let installed = values.map_or(Ok(false), |(referenced, last)| self.install(in_flight, referenced, last));
         self.shared.retention.lock().replacing = None;
         if !matches!(installed, Ok(true)) {
-            // The next start removes it otherwise.
+            // If this fails, the file is removed at the next startup.
             let _ = directory.remove(&directory.new_path_of(name));
         }
         if let Err(error) = installed.and_then(|_| self.shared.reclaim()) {
@@ -111,7 +112,7 @@ impl SnapshotWriter {
         }
     }
 
-    /// Makes a snapshot durable, after everything that it depends on. Returns false if it is not wanted any more.
+    /// Makes a snapshot durable, after everything that it depends on. Returns false if it was discarded meanwhile.
     fn install(&self, in_flight: InFlight, referenced: BTreeSet<u32>, last: Option<Spot>) -> io::Result<bool> {
         let (InFlight { ticket, turn, file }, shared) = (in_flight, &*self.shared);
         let (file, deadline) = (file?, Clock.now() + TIMEOUT);

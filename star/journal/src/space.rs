@@ -1,17 +1,18 @@
-//! The disk space that a journal keeps for deletes: a reserve that its own writes leave free, and a ballast file against other programs.
+//! Reserves disk space so that deletes and snapshots still work on a nearly full disk. It computes how much the journal's own writes must
+//! leave free, and keeps a ballast file to delete when other programs fill the disk.
 
 use std::{path::Path, sync::atomic::Ordering::Relaxed};
 
 use crate::{
-    files::Name,
+    directory::Name,
     fs::{FileSystem, Mode},
     shared::Shared,
 };
 
-/// This much stays free for deletes and compaction.
+/// The disk space that is kept free for deletes and compaction.
 const KEPT_FREE_BYTES: u64 = 64 << 20;
 
-/// No log file has number 0. Like every spare file, it is removed by a start, which so finds space on a full disk.
+/// The ballast file's name; no log file has number 0. Like every spare file it is removed at startup, which frees space on a full disk.
 const BALLAST: Name = Name::Spare(0);
 
 /// The ballast is this fraction of a log file.
@@ -34,7 +35,7 @@ impl Shared {
     /// Removes the spare log files if another journal may be waiting for their space.
     pub(crate) fn release_spares_for_neighbours(&self) {
         if self.journals_on_disk() > 1 && self.values.free_bytes() < self.recovered_bytes() {
-            // The next start removes them otherwise.
+            // If this fails, they are removed at the next startup.
             let _ = self.remove_spare();
         }
     }
@@ -74,7 +75,7 @@ impl Shared {
     }
 }
 
-/// Counts the other journals that are beside `own`, on the same device.
+/// Counts the other journals in the parent directory of `own` that are on the same device.
 pub(crate) fn neighbours(fs: &dyn FileSystem, own: &Path) -> Option<u64> {
     let device_of = |journal: &Path| fs.stat(&journal.join("lock")).ok().map(|lock| lock.device);
     let (device, all) = (device_of(own)?, fs.list(own.parent()?).ok()?);

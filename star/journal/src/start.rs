@@ -1,4 +1,5 @@
-//! The first changes to a journal, which turn it into a running engine.
+//! Makes a recovered journal writable: removes temporary files, syncs the recovered write-ahead log, reopens its last file or creates a new
+//! one, and starts the background threads.
 
 use std::{collections::BTreeSet, io};
 
@@ -7,7 +8,7 @@ use star_core::StarId;
 use crate::{
     Engine, Event, Journal, JournalError, JournalOptions,
     checkpoint::CheckpointFile,
-    files::{Directory, Name},
+    directory::{Directory, Name},
     fs::Mode,
     retention::Retention,
     shared::Shared,
@@ -49,7 +50,7 @@ impl Journal {
         if let Some(records) =
             checkpoint.records.as_ref().filter(|records| !log.damaged.is_empty() && log.uses(records))
         {
-            // The next checkpoint overwrites these records, and later starts need them too.
+            // The next checkpoint overwrites these records, and later recoveries need them too.
             records.save(&directory, log.last_file + 1)?;
             retention.saved_checkpoints.insert(log.last_file + 1);
         }
@@ -118,7 +119,7 @@ fn open_log(
             retention.seal(log.extent()?);
         }
         Some((_, newest)) => {
-            // A damaged file may refuse the sync. Later starts then report what it has lost.
+            // The sync of a damaged file may fail. Later recoveries then report what it has lost.
             let _ = directory.fs.open(&directory.path_of(Name::Log(newest.number)), Mode::Read)?.sync_all();
             retention.seal(newest.extent());
         }

@@ -1,4 +1,4 @@
-//! Tests of the whole engine, on a simulated file system and on real files.
+//! Shared helpers and the module list of the journal's (write-ahead log's) tests, most of which run on a simulated file system.
 
 mod crashes;
 mod damage;
@@ -14,7 +14,7 @@ use star_core::Clock;
 use self::sim_fs::SimFs;
 use crate::{Journal, JournalError, JournalOptions};
 
-/// No test comes near this, even on a busy machine.
+/// A timeout that no test reaches, even on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 const DIRECTORY: &str = "/disk/cluster/a";

@@ -22,7 +22,7 @@ use tracing::warn;
 pub use self::location::{Cursor, Spot, Stored, VALUE_BYTES_MIN};
 use crate::{
     contents::Uncached,
-    files::{Directory, Name},
+    directory::{Directory, Name},
     fs::{File, Mode, Stat, if_found, is_damage, is_out_of_descriptors},
     space::neighbours,
 };
@@ -60,7 +60,7 @@ struct State {
     readers: VecDeque<(u32, Arc<dyn File>)>,
     /// Files whose damage was logged.
     reported: BTreeSet<u32>,
-    /// Files that were removed, replaced or truncated from outside, until [`ValueLog::take_lost`] returns them.
+    /// Files that were removed, replaced or truncated by another program, until [`ValueLog::take_lost`] returns them.
     lost: Vec<u32>,
 }
 
@@ -129,8 +129,8 @@ impl ValueLog {
         self.state.lock().files.iter().map(|(number, stat)| (*number, stat.bytes)).collect()
     }
 
-    /// Returns the files that were removed, replaced or truncated from outside since the last call.
-    /// Values of them that are still in memory should be written again.
+    /// Returns the files that were removed, replaced or truncated by another program since the last call.
+    /// Their values that are still in memory should be written again.
     pub fn take_lost(&self) -> Vec<u32> {
         std::mem::take(&mut self.state.lock().lost)
     }
@@ -253,7 +253,7 @@ impl ValueLog {
         let open = || Uncached::open(&*self.directory.fs, &path, spot.at.into()..stored.end(key.len()), |_| Ok(()));
         match self.open_with(open).and_then(|mut file| file.read_exact(&mut record)) {
             Err(error) if is_damage(&error) => return Err(self.damaged(spot, &error)),
-            // The usual read tells a missing file from one that is still open, or inaccessible.
+            // A buffered read distinguishes a missing file from one that is still open, or inaccessible.
             Err(_) => self.read_record(spot, &mut record)?,
             Ok(()) => {}
         }
@@ -270,7 +270,7 @@ impl ValueLog {
         };
         let file = if_found(self.reader(spot.file)).map_err(inaccessible)?;
         let file = file.ok_or_else(|| self.damaged(spot, &"the file is missing"))?;
-        // A second attempt keeps a passing error from counting as damage.
+        // A second attempt keeps a transient error from counting as damage.
         let read = file.read_exact_at(record, spot.at.into()).or_else(|_| file.read_exact_at(record, spot.at.into()));
         read.map_err(|error| if is_damage(&error) { self.damaged(spot, &error) } else { inaccessible(error) })
     }
@@ -299,7 +299,7 @@ impl ValueLog {
         ValueFault::Damaged
     }
 
-    /// Removes a file that nothing needs, if it is still there.
+    /// Removes a file that is no longer referenced, if it still exists.
     pub fn remove(&self, number: u32) -> io::Result<()> {
         let _writing = self.writing.lock();
         let mut state = self.state.lock();
@@ -313,7 +313,7 @@ impl ValueLog {
         self.directory.remove(&self.directory.path_of(Name::Values(number)))
     }
 
-    /// Finds files that were removed, replaced or truncated, and copies back those that are still open. Returns how many it saved.
+    /// Finds files that were removed, replaced or truncated, and re-creates those that are still open. Returns how many it re-created.
     pub(crate) fn check_files(&self) -> u64 {
         let is_lost = |number: u32| {
             let Some(known) = self.state.lock().files.get(&number).copied() else { return false };
@@ -340,7 +340,7 @@ impl ValueLog {
         let found = self.directory.fs.stat(&path);
         let mut state = self.state.lock();
         state.readers.retain(|(open, _)| *open != number);
-        // A file that keeps its name may hold unsynced records, so its descriptor stays until the sync.
+        // A file that was not replaced may hold unsynced records, so its descriptor stays until the sync.
         let is_same =
             found.as_ref().is_ok_and(|found| state.files.get(&number).is_some_and(|known| known.is_same_file(found)));
         if !is_same {

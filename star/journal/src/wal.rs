@@ -1,6 +1,6 @@
-//! The write-ahead log file that is being written.
+//! Appends batches of records to the current write-ahead log file, and syncs it. Also creates, preallocates and reopens log files.
 //!
-//! A new file is begun only after the one before is synced. So only the last file can have a torn end.
+//! A new file is created only after the previous one is synced. So only the last file can end in a torn write.
 
 pub(crate) mod header;
 pub(crate) mod recovery;
@@ -19,11 +19,11 @@ use self::{
 use crate::{
     JournalOptions,
     batch::{self, Chain, PADDED_BYTES_MAX},
-    files::{Directory, Name},
+    directory::{Directory, Name},
     fs::{BLOCK, File, Mode, Stat, if_found},
 };
 
-/// Longer batches go through the page cache, from where the disk takes them in its own order.
+/// Longer batches go through the page cache, and the kernel schedules their write-back.
 const DIRECT_BYTES_MAX: usize = 256 << 10;
 
 /// The step by which a file is preallocated. Syncing blocks that were written before takes half the time of new ones.
@@ -37,7 +37,7 @@ const RECENT_MAX: usize = 1024;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// A log file as the scrubber and the retention see it.
+/// The number, used length and `stat` of a log file, for scrubbing and retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Extent {
     pub(crate) number: u64,
@@ -46,7 +46,7 @@ pub(crate) struct Extent {
     pub(crate) stat: Stat,
 }
 
-/// The file that is written.
+/// The log file that is being appended to.
 #[derive(Debug)]
 pub(crate) struct Log {
     options: JournalOptions,
@@ -86,7 +86,7 @@ impl Log {
         watermark: u64,
     ) -> io::Result<Self> {
         let file = directory.fs.open(&directory.path_of(Name::Log(last.number)), Mode::Write)?;
-        // After a failed sync the kernel takes these pages for written, although they are only in memory.
+        // After a failed sync the kernel marks these pages clean, although they are only in memory.
         let unsure = last.batches.iter().find(|batch| batch.number > watermark).zip(last.batches.last());
         let unsure = unsure.filter(|_| header.block == BLOCK);
         let unsure = unsure.map_or(0..0, |(first, last)| first.records.start - batch::HEAD_BYTES..last.records.end);
@@ -100,7 +100,7 @@ impl Log {
         Ok(Self { end, ..Self::of(options, directory, file, Header { chain, ..header }, written) })
     }
 
-    /// Begins a file, over the spare file that may have its temporary name. `previous` is the salt of the file before, or 0.
+    /// Creates a log file, or reuses a spare that was renamed to its temporary path. `previous` is the salt of the previous file, or 0.
     pub(crate) fn begin(
         options: &JournalOptions,
         directory: &Directory,
@@ -142,7 +142,7 @@ impl Log {
         }
     }
 
-    /// Begins the next file. Its batches have numbers above `after_min`, too.
+    /// Creates the next log file. Its batch numbers continue this file's, and exceed `after_min`.
     pub(crate) fn next(&mut self, after_min: u64) -> io::Result<Self> {
         let position = (self.number + 1, self.chain.number().max(after_min));
         let next = Self::begin(&self.options, &self.directory, position, self.chain.salt().unwrap_or(0), false)?;
@@ -172,7 +172,7 @@ impl Log {
         }
     }
 
-    /// Copies the open file back to its name, unless it still has that name.
+    /// Re-creates the file from its open descriptor, if it was deleted or replaced.
     pub(crate) fn restore(&mut self) -> io::Result<()> {
         let (name, open) = (Name::Log(self.number), self.file.stat()?);
         if !if_found(self.directory.fs.stat(&self.directory.path_of(name)))?
@@ -194,7 +194,7 @@ impl Log {
 
     /// Returns the number of the batch that holds a recent turn, and whether that turn is its last.
     pub(crate) fn batch_of(&self, turn: u64) -> Option<(u64, bool)> {
-        // The oldest entry may also stand for turns of forgotten batches.
+        // The oldest entry may also stand for turns of batches that were dropped from the list.
         let index = Some(self.recent.partition_point(|(last, _)| *last < turn)).filter(|index| *index > 0)?;
         self.recent.get(index).map(|(last, batch)| (*batch, *last == turn))
     }
@@ -242,7 +242,7 @@ impl Log {
         Ok(())
     }
 
-    /// Puts the parts of a batch together, in whole blocks. In memory they begin at a multiple of a block as well.
+    /// Copies the parts of a batch into one buffer, whose address and length are block-aligned for direct I/O.
     fn gather<'p>(&mut self, parts: impl Iterator<Item = &'p [u8]>, bytes: usize) {
         let (block, Self { batch, begin, .. }) = (self.block, self);
         let bytes = bytes.next_multiple_of(block);
@@ -258,7 +258,7 @@ impl Log {
         self.gather(parts, bytes);
         let batch = &self.batch[self.begin..];
         match self.direct.as_ref().unwrap_or(&self.file).write_all_at(batch, self.end) {
-            // Some file systems open such a file, and then refuse to write to it.
+            // Some file systems accept `O_DIRECT` at open, and then reject the write.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 self.direct = None;
                 self.file.write_all_at(batch, self.end)

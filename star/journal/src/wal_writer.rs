@@ -1,4 +1,5 @@
-//! The thread that writes the log. All turns that arrive during one sync form the next batch (group commit).
+//! The thread that writes and syncs the write-ahead log. All records that arrive during one sync form the next batch (group commit). It
+//! also rotates log files, updates the checkpoint file, checks the free space, and throttles writes while snapshots lag.
 
 use std::{
     io,
@@ -12,8 +13,8 @@ use tracing::{info, warn};
 use crate::{
     Event,
     checkpoint::{CheckpointFile, Records},
+    directory::Name,
     disk_health::PROBE_INTERVAL,
-    files::Name,
     fs::if_found,
     shared::Shared,
     wal::Log,
@@ -48,9 +49,9 @@ pub(crate) struct WalWriter {
     written: u64,
     /// The last batch had many records.
     expects_more: bool,
-    /// Since when a written batch has waited for its sync.
+    /// The time at which the oldest unsynced batch was written.
     unsynced: Option<Time>,
-    /// The server has resolved a log that may have lost its end. This takes effect with the next sync.
+    /// Whether the log's end can be trusted again: see [`crate::Engine::settle`]. This takes effect with the next sync.
     is_settled: bool,
     /// The scrubber found a file missing that this thread has open.
     has_lost_file: bool,
@@ -86,7 +87,7 @@ impl WalWriter {
         }
     }
 
-    /// Works until the engine closes or fails.
+    /// Runs until the engine closes or fails.
     pub(crate) fn run(mut self) {
         let shared = Arc::clone(&self.shared);
         if let Err(error) = self.work(&shared) {
@@ -220,7 +221,7 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Saves a log file that lost its name, and marks it for replacement by snapshots.
+    /// Re-creates a log file that was deleted or replaced while open, and marks it for replacement by snapshots.
     fn restore(&self, log: &mut Log) -> io::Result<()> {
         let shared = &*self.shared;
         if shared.directory.is_gone() {
@@ -234,7 +235,7 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Continues in a new file. Only the last file may have a torn end, so the current one is synced first.
+    /// Continues in a new file. Only the last file may end in a torn write, so the current one is synced first.
     fn begin_file(&mut self, log: &mut Log) -> io::Result<()> {
         if self.unsynced.is_some() {
             self.sync(log)?;
@@ -266,7 +267,7 @@ impl WalWriter {
         }
         if let Err(error) = log.sync() {
             if is_acknowledged {
-                // The kernel may have dropped acknowledged writes, as if the machine had failed. A missing mount id says so.
+                // The kernel may have dropped acknowledged writes, as if the machine had failed. Removing the mount marker records that.
                 let _ = directory.remove(&directory.path_of(Name::Mount));
             }
             return Err(error);
@@ -287,13 +288,13 @@ impl WalWriter {
         shared.directory.sync()
     }
 
-    /// Records an orderly end. Every batch is durable by now.
+    /// Records a clean shutdown. Every batch is durable by now.
     fn close(&mut self, log: &mut Log) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
         if !shared.has_failed() && log.is_lost() {
             self.restore(log)?;
         }
-        // If these fail, the next start only detects less damage, or doubts the end of the log.
+        // If these fail, the next recovery only detects less damage, or assumes that the log may have lost its end.
         self.checkpoint.write_watermark(log.durable);
         let _ = self.checkpoint.sync();
         if shared.options.sync_within.is_some()
@@ -305,7 +306,7 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Keeps space for a snapshot, which shortens the log, when the disk has none left for objects.
+    /// Updates whether the disk is nearly full. The remaining space is then reserved for snapshots, which shorten the log.
     fn check_free_space(&mut self) {
         let Shared { directory, gauges, health, .. } = &*self.shared;
         let log_bytes = gauges.sealed_bytes.load(Ordering::Relaxed) + gauges.current_bytes.load(Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Sends and counts acks, and decides which peers get an ack immediately and which may get it later.
+//! Sends and counts the replicas' acks of replicated writes, and decides which peers get an ack immediately and which may get it later.
 //!
 //! A late ack only causes delay, so it is sent immediately only to peers where a request waits for it. The other peers need it to apply the
 //! writes and mark their keys clean, and get it piggybacked on the next message. A single write therefore does not make every server wake

@@ -1,7 +1,7 @@
-//! Lets a server catch up while its disk is nearly full.
+//! Lets a replica catch up on deletes while its disk is nearly full, so that it regains space.
 //!
-//! A server leaves its stars when its disk is nearly full, and then misses the deletes that would free space. So it becomes a learner
-//! at intervals. It compares its keys with a member's, removes what is outdated, and takes no new values until the disk has space.
+//! A server leaves its stars (shards) when its disk is nearly full, and then misses the deletes that would free space. So it becomes a
+//! learner at intervals. It compares its keys with a member's, removes what is outdated, and takes no new values until the disk has space.
 
 use std::time::Duration;
 

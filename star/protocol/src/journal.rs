@@ -23,8 +23,8 @@ use star_core::{
 
 pub(crate) use self::{
     attachment::Attachment,
-    fragments::{Fragment, Fragments},
     position::Tally,
+    salvaged_entries::{SalvagedEntries, SalvagedEntry},
 };
 pub use self::{bug::JournalBug, recover::Recovered};
 use self::{
@@ -408,13 +408,13 @@ impl Effects<Message> for NoEffects {
 
 mod attachment;
 mod bug;
-mod fragments;
 mod inspect;
 mod position;
 mod record;
 mod recover;
 mod redo;
 mod replay;
+mod salvaged_entries;
 mod snapshot;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,8 @@
-//! Decides when a turn may linger (stay open), so that the writes of several clients are sent in one peer batch.
+//! Decides when a server may briefly delay sending new writes (*linger*, like Nagle's algorithm), so that the writes of several clients
+//! share one message to each peer.
 //!
-//! While earlier writes are in flight, other servers will answer soon, and their answer ends the turn. A lone write never waits.
+//! Lingering keeps the turn (one pass of the event loop) open. While earlier writes are in flight, other servers will answer soon, and
+//! their answer ends the turn. A lone write never waits.
 
 /// The number of new writes at which a turn stops lingering.
 const BATCH: usize = 32;

@@ -1,6 +1,6 @@
-//! Repairs a star of which no server has an intact log, from the fragments of all of them.
+//! Repairs a star (shard) whose write-ahead log is damaged on every server, by merging the intact entries of all those logs.
 //!
-//! While such a star has no members, each server with a consistent prefix fetches the fragments of the others. If they lead from its
+//! While such a star has no members, each server with a consistent prefix fetches the salvaged entries of the others. If they lead from its
 //! prefix to the [`RecoveryGoal`], it applies them and reports the longer log. The planner then resumes the star from it.
 
 use std::collections::BTreeMap;
@@ -17,8 +17,8 @@ use star_core::{
 
 use super::{
     context::Context,
-    journal::{Fragment, Fragments, JournalBug},
-    message::{Body, FragmentBatch, FragmentHead, Message, Operation},
+    journal::{JournalBug, SalvagedEntries, SalvagedEntry},
+    message::{Body, Message, Operation, SalvagedBatch, SalvagedHead},
     replica::Replica,
 };
 
@@ -28,47 +28,51 @@ const COMMITS_MAX: usize = 4096;
 /// The state of one star's repair.
 #[derive(Debug, Default)]
 pub(crate) struct LogRepair {
-    pub(crate) fragments: Fragments,
+    pub(crate) salvaged: SalvagedEntries,
     sources: BTreeMap<ServerId, Source>,
-    /// The goal that the fragments were last found not to reach.
+    /// The goal that the salvaged entries were last found not to reach.
     unreached: Option<LogEnd>,
     /// Whether the star has moved beyond what this server first reported.
     pub(crate) has_advanced: bool,
 }
 
-/// How far the fragments of another server are fetched.
+/// How far the salvaged entries of another server are fetched.
 #[derive(Debug)]
 struct Source {
     /// Another incarnation may have other files.
     incarnation: Incarnation,
-    /// The last fragment that has come; `None` once all have.
+    /// The last salvaged entry that has come; `None` once all have.
     after: Option<(Seq, Epoch)>,
     asked_at: Option<Time>,
     repeats: u32,
 }
 
 impl Replica {
-    /// Begins a repair with these fragments, and with the writes that this server holds and does not know to be committed.
+    /// Begins a repair with these salvaged entries, and with the writes that this server holds and does not know to be committed.
     pub(crate) fn begin_log_repair<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &Context<'_, S, E>,
-        mut fragments: Fragments,
+        mut salvaged: SalvagedEntries,
     ) {
-        self.add_tail(cx, &mut fragments);
-        self.log_repair = Some(Box::new(LogRepair { fragments, ..LogRepair::default() }));
+        self.add_tail(cx, &mut salvaged);
+        self.log_repair = Some(Box::new(LogRepair { salvaged, ..LogRepair::default() }));
     }
 
-    fn add_tail<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, fragments: &mut Fragments) {
+    fn add_tail<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, salvaged: &mut SalvagedEntries) {
         for (seq, stamp) in self.log.iter_after(self.committed).take_while(|(seq, _)| *seq <= self.ready) {
             let write = self.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
             let value = write.and_then(|write| write.place).map(|place| Bytes::copy_from_slice(cx.store.placed(place)));
             let head = write.map(|write| write.head.clone());
-            fragments.insert(seq, self.tally.order, Fragment { stamp: *stamp, head, value: value.unwrap_or_default() });
+            salvaged.insert(
+                seq,
+                self.tally.order,
+                SalvagedEntry { stamp: *stamp, head, value: value.unwrap_or_default() },
+            );
         }
-        fragments.commit(self.tally.order, self.committed);
+        salvaged.commit(self.tally.order, self.committed);
     }
 
-    /// Fetches and applies fragments while the star has no members, and no server has a copy to resume from.
+    /// Fetches and applies salvaged entries while the star has no members, and no server has a copy to resume from.
     pub(crate) fn repair_log<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         if !self.view.is_lost() || !self.is_journal_in_doubt() {
             return;
@@ -81,7 +85,7 @@ impl Replica {
             _ => return,
         };
         if self.log_repair.is_none() {
-            self.begin_log_repair(cx, Fragments::default());
+            self.begin_log_repair(cx, SalvagedEntries::default());
         }
         let (me, first) = (cx.me(), (self.committed, Epoch(u64::MAX)));
         for peer in cluster.present().filter(|peer| peer.id != me && peer.level >= 1) {
@@ -90,15 +94,15 @@ impl Replica {
             if repair.sources.get(&peer.id).is_none_or(|source| source.incarnation != peer.incarnation) {
                 repair.sources.insert(peer.id, new);
             }
-            self.ask_for_fragments(cx, peer.id);
+            self.ask_for_salvaged(cx, peer.id);
         }
         if let Some(goal) = goal {
-            self.apply_fragments(cx, goal);
+            self.apply_salvaged(cx, goal);
         }
     }
 
-    /// Asks a server for its next fragments, unless a reply is still expected.
-    fn ask_for_fragments<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, to: ServerId) {
+    /// Asks a server for its next salvaged entries, unless a reply is still expected.
+    fn ask_for_salvaged<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, to: ServerId) {
         let Some(source) = self.log_repair.as_mut().and_then(|repair| repair.sources.get_mut(&to)) else { return };
         let timeout = retransmit_timeout(cx.config.repair_after, source.repeats, 0);
         let is_due = source.asked_at.is_none_or(|at| cx.now.since(at) >= timeout);
@@ -108,7 +112,7 @@ impl Replica {
         }
     }
 
-    pub(crate) fn on_ask_fragments<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_ask_salvaged<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         from: ServerId,
@@ -118,29 +122,29 @@ impl Replica {
             return; // The sender retries its request.
         }
         if self.log_repair.is_none() {
-            self.begin_log_repair(cx, Fragments::default());
+            self.begin_log_repair(cx, SalvagedEntries::default());
         }
-        let Some(LogRepair { fragments, .. }) = self.log_repair.as_deref() else { return };
-        let commits = fragments.commits().take(COMMITS_MAX).collect();
-        let mut batch = FragmentBatch { after, writes: Vec::new(), commits, is_last: true };
+        let Some(LogRepair { salvaged, .. }) = self.log_repair.as_deref() else { return };
+        let commits = salvaged.commits().take(COMMITS_MAX).collect();
+        let mut batch = SalvagedBatch { after, writes: Vec::new(), commits, is_last: true };
         let mut values = Vec::new();
-        for (seq, epoch, Fragment { stamp, head, value }) in fragments.after(after) {
+        for (seq, epoch, SalvagedEntry { stamp, head, value }) in salvaged.after(after) {
             if values.len() >= cx.config.part_bytes || batch.writes.len() >= cx.config.part_entries {
                 batch.is_last = false;
                 break;
             }
             let (stamp, head, value_bytes) = (*stamp, head.clone(), value.len() as u32);
-            batch.writes.push(FragmentHead { seq, epoch, stamp, head, value_bytes });
+            batch.writes.push(SalvagedHead { seq, epoch, stamp, head, value_bytes });
             values.extend_from_slice(value);
         }
         cx.effects.send(from, &Message { tail: values.into(), ..self.message(Body::Fragments(batch)) });
     }
 
-    pub(crate) fn on_fragments<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_salvaged<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         from: ServerId,
-        batch: FragmentBatch,
+        batch: SalvagedBatch,
         values: &Bytes,
     ) {
         let Some(repair) = &mut self.log_repair else { return };
@@ -153,14 +157,18 @@ impl Replica {
         let last = batch.writes.last().map(|write| (write.seq, write.epoch));
         (source.after, source.asked_at, source.repeats) = (last.filter(|_| !batch.is_last), None, 0);
         let mut values = values.clone();
-        for FragmentHead { seq, epoch, stamp, head, value_bytes } in batch.writes {
-            repair.fragments.insert(seq, epoch, Fragment { stamp, head, value: values.split_to(value_bytes as usize) });
+        for SalvagedHead { seq, epoch, stamp, head, value_bytes } in batch.writes {
+            repair.salvaged.insert(
+                seq,
+                epoch,
+                SalvagedEntry { stamp, head, value: values.split_to(value_bytes as usize) },
+            );
         }
-        batch.commits.into_iter().for_each(|(epoch, seq)| repair.fragments.commit(epoch, seq));
+        batch.commits.into_iter().for_each(|(epoch, seq)| repair.salvaged.commit(epoch, seq));
         if batch.is_last {
             repair.unreached = None;
         }
-        self.ask_for_fragments(cx, from);
+        self.ask_for_salvaged(cx, from);
     }
 
     /// Whether this server's log is of the star's present history.
@@ -180,8 +188,8 @@ impl Replica {
         (is_same_order && self.committed <= start.ready).then_some(start.ready)
     }
 
-    /// Applies the fragments that lead to `goal`, if none is missing.
-    fn apply_fragments<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, goal: LogEnd) {
+    /// Applies the salvaged entries that lead to `goal`, if none is missing.
+    fn apply_salvaged<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, goal: LogEnd) {
         if self.claim().is_some_and(|claim| claim.damaged && Claim { whole: true, ..claim }.covers(&self.view, goal)) {
             return self.request_attachment(cx);
         }
@@ -191,10 +199,10 @@ impl Replica {
         }
         let Some(repair) = self.log_repair.as_mut().filter(|repair| repair.unreached != Some(goal)) else { return };
         repair.unreached = Some(goal);
-        let mut path = repair.fragments.path(from, goal, self.view.history());
+        let mut path = repair.salvaged.path(from, goal, self.view.history());
         if path.is_none() && cx.config.has_bug(JournalBug::MissingFragmentSkipped) {
-            let all = repair.fragments.after((self.committed, Epoch(u64::MAX)));
-            path = Some(all.map(|(.., fragment)| (fragment.clone(), true)).collect());
+            let all = repair.salvaged.after((self.committed, Epoch(u64::MAX)));
+            path = Some(all.map(|(.., entry)| (entry.clone(), true)).collect());
         }
         let Some(path) = path else { return };
         repair.has_advanced = true;
@@ -205,7 +213,7 @@ impl Replica {
             self.forget_objects(cx);
         }
         let (taken_over, no_space) = (self.journaled.taken_over, cx.shared.counters.no_space);
-        for (Fragment { stamp, head, value }, is_committed) in path {
+        for (SalvagedEntry { stamp, head, value }, is_committed) in path {
             self.redo_ready(cx, stamp, head, &value);
             if cx.shared.counters.no_space > no_space {
                 self.forget_tail(cx, |_| true);
@@ -227,24 +235,25 @@ impl Replica {
         }
     }
 
-    /// Applies the fragments of the epochs from `history` on, although some are missing. Only where the loss of those is accepted.
-    pub(crate) fn apply_readable_fragments<S: Store, E: Effects<Message>>(
+    /// Applies the salvaged entries of the epochs from `history` on, although some are missing. Only where the loss of those is accepted.
+    pub(crate) fn apply_readable_salvaged<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         history: Epoch,
     ) {
         let Some(repair) = self.log_repair.take() else { return };
-        let fragments = &repair.fragments;
-        let later = || fragments.after((self.committed, Epoch(u64::MAX))).filter(|(_, epoch, _)| *epoch >= history);
+        let salvaged = &repair.salvaged;
+        let later = || salvaged.after((self.committed, Epoch(u64::MAX))).filter(|(_, epoch, _)| *epoch >= history);
         // What the latest order has beyond its committed part may have been acknowledged too.
         let latest = later().map(|(_, epoch, _)| epoch).max();
-        let counts =
-            |(seq, epoch, _): &(Seq, Epoch, &Fragment)| fragments.is_committed(*seq, *epoch) || Some(*epoch) == latest;
-        let writes: Vec<&Fragment> = later().filter(counts).map(|(.., fragment)| fragment).collect();
+        let counts = |(seq, epoch, _): &(Seq, Epoch, &SalvagedEntry)| {
+            salvaged.is_committed(*seq, *epoch) || Some(*epoch) == latest
+        };
+        let writes: Vec<&SalvagedEntry> = later().filter(counts).map(|(.., entry)| entry).collect();
         if !writes.is_empty() {
             self.detach(cx);
         }
-        for Fragment { stamp, head, value } in writes {
+        for SalvagedEntry { stamp, head, value } in writes {
             let (Some(version), Some(head)) = (stamp.effect(), head) else { continue };
             self.version_floor = self.version_floor.max(version);
             if let Operation::Set(encoding) = head.operation {

@@ -133,14 +133,14 @@ pub enum Body {
     /// A peer batch: one section per star in the tail (see `peer_batch`). Only for servers that advertise `knows_letters`. The message's
     /// own star and epoch mean nothing.
     Letter,
-    /// Asks for the writes that the receiver's log has of a star without members (see `log_repair`). This message and those below go
+    /// Asks for the receiver's salvaged log entries of a star without members (see `log_repair`). This message and those below go
     /// only to servers of level 1, and count in any epoch.
     AskFragments {
         /// The seq and epoch of the last write that the asker has got.
         after: (Seq, Epoch),
     },
     /// The answer. The values follow one another in the tail.
-    Fragments(FragmentBatch),
+    Fragments(SalvagedBatch),
     /// Asks for a value that is damaged on the sender's disk (see `value_repair`).
     AskValue {
         /// The key.
@@ -159,24 +159,24 @@ pub enum Body {
     },
 }
 
-/// Writes from a server's log, for a star without members.
+/// Salvaged entries from a server's log, for a star without members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct FragmentBatch {
+pub struct SalvagedBatch {
     /// What was asked for.
     pub after: (Seq, Epoch),
     /// The next writes, in order.
-    pub writes: Vec<FragmentHead>,
+    pub writes: Vec<SalvagedHead>,
     /// Up to which seq the order of each epoch is known to be committed.
     pub commits: Vec<(Epoch, Seq)>,
     /// Whether the sender has no more.
     pub is_last: bool,
 }
 
-/// One write of a [`FragmentBatch`].
+/// One write of a [`SalvagedBatch`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct FragmentHead {
+pub struct SalvagedHead {
     /// Its place in the order.
     pub seq: Seq,
     /// The epoch of that order.

@@ -1,4 +1,5 @@
-//! Peer batches: everything that a server sends to a peer at the end of a turn, in one message ([`Body::Letter`]).
+//! Encodes and handles peer batches: all writes, ordering decisions (*stamps*) and acks that a server has for one peer after a turn (one
+//! pass of its event loop), in one message ([`Body::Letter`]).
 //!
 //! Each star with writes, stamps or an ack to send has one section. The receiver advances that star once per section.
 //!

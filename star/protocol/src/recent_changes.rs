@@ -1,4 +1,4 @@
-//! A bounded list of recently changed keys in seq order, for the incremental catch-up of a server that was briefly unavailable.
+//! A bounded list of recently changed keys in log order, for the incremental catch-up of a server that was briefly unavailable.
 
 use std::collections::VecDeque;
 

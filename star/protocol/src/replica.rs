@@ -111,7 +111,7 @@ pub struct Replica {
     pub(crate) journaled: JournalProgress,
     pub(crate) tally: Tally,
     pub(crate) attachment: Attachment,
-    /// The fragments of damaged logs, until the star is served again.
+    /// The salvaged entries of damaged logs, until the star is served again.
     pub(crate) log_repair: Option<Box<LogRepair>>,
     pub(crate) value_repairs: ValueRepairs,
     /// It joins again, and what its journal has after what was committed may not be in the order.
@@ -291,8 +291,8 @@ impl Replica {
             Body::Hello { installed, ready } => self.on_hello(cx, from, installed, ready),
             Body::Sounding { origin, number } => self.on_sounding(cx, from, origin, number),
             Body::SlowLinks { from: senders } => cx.shared.slow.on_told(cx.now, from, &senders),
-            Body::AskFragments { after } => self.on_ask_fragments(cx, from, after),
-            Body::Fragments(batch) => self.on_fragments(cx, from, batch, &message.tail),
+            Body::AskFragments { after } => self.on_ask_salvaged(cx, from, after),
+            Body::Fragments(batch) => self.on_salvaged(cx, from, batch, &message.tail),
             Body::AskValue { key, version } => self.on_ask_value(cx, from, key, version),
             Body::Value { key, version, is_found } => {
                 self.on_value(cx, from, (&key, version), is_found.then_some(&message.tail));

@@ -1,4 +1,5 @@
-//! Resumes a star from the store or journal of an earlier incarnation, and maintains the progress record ([`Note`]) that allows it.
+//! Resumes a star (shard) that lost all its members from the data that this server kept, usually across a restart. Also maintains the
+//! persistent progress record ([`Note`]: epoch, last acknowledged and last committed write) that shows whether that is safe.
 //!
 //! The control plane (`star_control`'s planner) uses progress records to decide whether a store holds every write that any client or server
 //! has observed. Its safety argument depends on when they are written: the epoch and `ready` before an ack of them is sent, `committed`
@@ -207,7 +208,7 @@ impl Replica {
         }
         let is_of_history = self.journaled.taken_over >= self.view.history() || self.committed == Seq(0);
         if self.recorded.is_from_journal && is_of_history {
-            self.apply_readable_fragments(cx, self.view.history());
+            self.apply_readable_salvaged(cx, self.view.history());
             record.version_floor = record.version_floor.max(self.version_floor);
         }
         self.committed = record.committed;

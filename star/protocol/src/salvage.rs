@@ -1,6 +1,8 @@
-//! Merges what the journals of stopped servers still have, and reports what is missing from all of them.
+//! The offline merge behind `star store salvage`: combines the objects that the damaged journals (write-ahead logs and snapshots) of
+//! stopped servers still have, and reports what is missing from all of them.
 //!
-//! Each star starts from the best prefix in any journal. The fragments of all journals follow in order, and missing ones are skipped.
+//! Each star (shard) starts from the best intact prefix in any journal. The salvaged entries of all journals follow in order, and missing
+//! ones are skipped.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -13,7 +15,7 @@ use star_core::{
 };
 
 use crate::{
-    journal::{Fragment, Fragments, Recovered},
+    journal::{Recovered, SalvagedEntries, SalvagedEntry},
     message::Operation,
     node::StarNode,
     replica::Replica,
@@ -64,7 +66,7 @@ pub struct Merged<'a> {
     stars: u16,
     deleted: BTreeMap<Key, Version>,
     sources: &'a [Source],
-    /// The values of all fragments, including those that were not applied.
+    /// The values of all salvaged entries, including those that were not applied.
     logged: BTreeMap<(Key, Version), Vec<&'a [u8]>>,
 }
 
@@ -80,7 +82,7 @@ impl Source {
     pub fn new(name: String, mut node: StarNode<MemoryStore>, recovered: Recovered, has_end: bool) -> Self {
         node.each_replica(&mut crate::journal::NoEffects, |replica, cx| {
             if replica.log_repair.is_none() {
-                replica.begin_log_repair(cx, Fragments::default());
+                replica.begin_log_repair(cx, SalvagedEntries::default());
             }
         });
         Self { name, node, recovered, has_end }
@@ -171,7 +173,7 @@ impl<'a> Merged<'a> {
             .map(|(index, _)| index)
     }
 
-    /// Applies the fragments that follow a star's prefix, and records what is missing.
+    /// Applies the salvaged entries that follow a star's prefix, and records what is missing.
     fn finish_star(&mut self, history: &View, base: Option<&Replica>, newest: Option<(&ClusterState, &View)>) {
         let (star, sources) = (history.star, self.sources);
         let logs = sources.iter().filter_map(|source| source.recovered.logs.get(&star));
@@ -189,18 +191,18 @@ impl<'a> Merged<'a> {
             }
         });
 
-        let mut commits = Fragments::default();
-        let mut writes = BTreeMap::<(Seq, Epoch), &'a Fragment>::new();
+        let mut commits = SalvagedEntries::default();
+        let mut writes = BTreeMap::<(Seq, Epoch), &'a SalvagedEntry>::new();
         for repair in sources.iter().filter_map(|source| source.replica(star).log_repair.as_deref()) {
-            repair.fragments.commits().for_each(|(epoch, seq)| commits.commit(epoch, seq));
-            for (seq, epoch, fragment) in repair.fragments.after((Seq(0), Epoch(0))) {
-                if let (Some(version), Some(head)) = (fragment.stamp.effect(), &fragment.head) {
-                    self.logged.entry((head.key.clone(), version)).or_default().push(&fragment.value);
-                } else if fragment.stamp.effect().is_some() {
+            repair.salvaged.commits().for_each(|(epoch, seq)| commits.commit(epoch, seq));
+            for (seq, epoch, entry) in repair.salvaged.after((Seq(0), Epoch(0))) {
+                if let (Some(version), Some(head)) = (entry.stamp.effect(), &entry.head) {
+                    self.logged.entry((head.key.clone(), version)).or_default().push(&entry.value);
+                } else if entry.stamp.effect().is_some() {
                     continue;
                 }
                 if seq <= last_valid(history, epoch) {
-                    writes.insert((seq, epoch), fragment);
+                    writes.insert((seq, epoch), entry);
                 }
             }
         }
@@ -216,11 +218,11 @@ impl<'a> Merged<'a> {
         let mut is_base_uncertain =
             base.is_some_and(|base| !is_complete(base) || base.journaled.taken_over < history.history());
         let mut missing = Vec::new();
-        for ((seq, epoch), fragment) in writes {
+        for ((seq, epoch), entry) in writes {
             if seq > done && (epoch == latest || commits.is_committed(seq, epoch)) {
                 missing.extend((seq > done.next()).then(|| done.0 + 1..=seq.0 - 1));
                 is_base_uncertain |= epoch < history.history();
-                self.apply(fragment);
+                self.apply(entry);
                 done = seq;
             }
         }
@@ -230,10 +232,10 @@ impl<'a> Merged<'a> {
         }
     }
 
-    fn apply(&mut self, fragment: &'a Fragment) {
-        let (Some(version), Some(head)) = (fragment.stamp.effect(), &fragment.head) else { return };
+    fn apply(&mut self, entry: &'a SalvagedEntry) {
+        let (Some(version), Some(head)) = (entry.stamp.effect(), &entry.head) else { return };
         if let Operation::Set(encoding) = head.operation {
-            self.objects.insert(head.key.clone(), Found { version, encoding, value: Ok(&fragment.value) });
+            self.objects.insert(head.key.clone(), Found { version, encoding, value: Ok(&entry.value) });
         } else {
             self.objects.remove(&head.key);
             self.deleted.insert(head.key.clone(), version);

@@ -1,4 +1,4 @@
-//! Fetches a value that is damaged on this server's disk from another server.
+//! Repairs a value that is damaged on this server's disk by fetching it from another server, and answers such requests of others.
 //!
 //! Any server's copy of the same version will do, because the store compares its digest. So no epoch matters here. Reads of the key
 //! wait for the repair, and all other keys are served meanwhile.

@@ -1,4 +1,5 @@
-//! Write batches: the small writes that clients submit in one turn, encoded for a section of a [peer batch](super::peer_batch).
+//! Encodes and decodes write batches: the small writes that clients submit during one pass of the event loop, as they are replicated in a
+//! [peer batch](super::peer_batch).
 //!
 //! A server spends much of its time on such writes, so they have their own encoding with fixed offsets. A write that does not fit it is
 //! sent as a separate message, as are all writes to servers that do not support peer batches.

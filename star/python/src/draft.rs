@@ -1,4 +1,4 @@
-//! `starstore.Draft`: a private, writable, copy-on-write view of an object.
+//! The Python class `starstore.Draft`: a private, writable, copy-on-write view of a stored object.
 #![allow(unsafe_code, reason = "Python's buffer protocol uses raw pointers")]
 
 use std::ffi::c_int;

@@ -1,4 +1,4 @@
-//! `starstore.Object`: the result of a read, exposed through Python's buffer protocol.
+//! The Python class `starstore.Object`: the value and version that a read returns, exposed through the buffer protocol without a copy.
 #![allow(unsafe_code, reason = "Python's buffer protocol uses raw pointers")]
 
 use std::{

@@ -1,4 +1,5 @@
-//! `starstore.Room`: a write buffer that Python fills through the buffer protocol and then seals.
+//! The Python class `starstore.Room`: a write buffer that Python fills through the buffer protocol, and then commits (*seals*) as an
+//! object.
 #![allow(unsafe_code, reason = "Python's buffer protocol uses raw pointers")]
 
 use std::{

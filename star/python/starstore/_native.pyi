@@ -1,3 +1,5 @@
+# Type stubs for the native extension module, which is written in Rust (star/python/src).
+
 from collections.abc import Iterator, Mapping
 from types import TracebackType
 from typing import Any, Self, TypeAlias, TypeVar, final, overload

@@ -1,4 +1,4 @@
-"""The exceptions that operations raise."""
+"""The exceptions that the Python client raises."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fixtures that start real servers with `star up`."""
+"""Test fixtures that start real servers with `star up`."""
 
 from __future__ import annotations
 

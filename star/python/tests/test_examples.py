@@ -1,4 +1,4 @@
-"""Runs the Python examples of the documentation, and checks their output."""
+"""Tests the Python examples of the documentation, by running them and checking their output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-//! The client connections of one reader thread: their buffers, and when they return to the server's thread.
+//! The client connections of one reader thread: buffers their requests and responses, and hands a connection back to the server's main
+//! thread when it needs more than simple reads, or stalls.
 
 use std::net::TcpStream;
 

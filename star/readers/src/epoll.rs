@@ -1,4 +1,4 @@
-//! [`Sockets`] on `epoll`, for hosts that forbid `io_uring`, as many containers do.
+//! A reader thread's socket I/O ([`Sockets`]) on `epoll`, for hosts that forbid `io_uring`, as many containers do.
 
 use std::{
     io::{self, ErrorKind, Read, Write},

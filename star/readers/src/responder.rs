@@ -1,4 +1,4 @@
-//! Serves single-key reads from the mapped store on a reader thread.
+//! Decodes single-key read requests on a reader thread, looks them up in the shared-memory store, and encodes the responses.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! [`Sockets`] on `io_uring`: one system call sends and receives for many sockets.
+//! A reader thread's socket I/O ([`Sockets`]) on `io_uring`: one system call sends and receives for many sockets.
 //!
 //! Each socket has a multishot receive, which fills buffers from a ring of provided buffers until it is cancelled. Sends do not block, so
 //! each has ended when the call that submits it returns. Only failed or short sends produce a completion.

@@ -1,4 +1,4 @@
-//! Stops a surplus write thread once it has handed over its stars, after `[server] writers` was lowered.
+//! Stops a surplus write thread once other servers have taken over its stars (shards), after the setting `[server] writers` was lowered.
 
 use star_control::{ClusterState, Standing};
 use star_host::HostOptions;

@@ -1,4 +1,5 @@
-//! Splits a server's options threads its write threads, including surplus threads whose data remains from a start with more of them.
+//! Plans a server's write threads, and divides its memory and limits among them. The plan includes surplus threads, whose data remains from
+//! a start with more of them.
 //!
 //! The cluster sees each write thread as a separate server. The first has the configured name and address. The others are named `a.1`,
 //! `a.2` …, which are not valid names in a configuration, and listen on ports that the kernel picks.

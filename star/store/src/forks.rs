@@ -1,4 +1,5 @@
-//! Fork handling: detects that this process is a forked child, and keeps pinned objects valid in both processes.
+//! Fork handling: detects that this process is a forked child, and keeps pinned objects (those that a reader is using in shared memory)
+//! valid in both processes.
 //!
 //! A fork copies memory, and shares mappings and open files. So a child would release its parent's pins, and its parent the child's.
 //! Before a fork the parent therefore pins everything once more, for the child alone: see [`InheritedPins`].

@@ -1,4 +1,4 @@
-//! Statistics of a server's reader threads, which answer reads from its mapped store.
+//! Statistics of a server's reader threads for its status: their configuration, and how many reads they have answered.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

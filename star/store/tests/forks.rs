@@ -1,4 +1,5 @@
-//! Tests that pinned objects stay valid in parent and child after a fork, and that each process releases its own pins.
+//! Tests that pinned objects (those that a reader is using in shared memory) stay valid in parent and child after a fork, and that each
+//! process releases its own pins. Also tests that writes to a copy-on-write mapping do not change the store.
 #![allow(unsafe_code, reason = "fork has no safe wrapper")]
 
 mod common;

@@ -1,4 +1,5 @@
-//! Tests of the journal together with the mapped store, on real files: restarts, snapshots, damage and deferred syncs.
+//! Tests of the journal (write-ahead log and snapshots) together with the memory-mapped store, on real files: restarts, snapshots, damage,
+//! deferred syncs and locking.
 
 use std::{
     collections::BTreeMap,

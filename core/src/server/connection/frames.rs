@@ -1,4 +1,5 @@
-//! Dispatches the frames that a connection receives, and rejects invalid ones.
+//! Dispatches the frames that a server receives on a connection: client requests, peer and control-plane messages, and fault-injection
+//! commands. Rejects invalid and oversized frames.
 
 use bytes::Bytes;
 use tracing::{debug, info, warn};

@@ -1,4 +1,5 @@
-//! The server's output path: encodes a protocol's messages and responses, and writes them to the sockets at the end of a turn.
+//! The server's output path: encodes peer messages and client responses, and writes them to the sockets at the end of a turn (one pass of
+//! the event loop). It also batches responses under load, and closes peer links whose outbox overflows.
 
 use std::{io::IoSlice, rc::Rc};
 

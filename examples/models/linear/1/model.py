@@ -1,3 +1,5 @@
+"""An example model for Triton's Python backend: multiplies its input by weights that it reads from the store."""
+
 from __future__ import annotations
 
 import triton_python_backend_utils as pb

@@ -1,4 +1,5 @@
-//! Injects disk faults when a server starts: unreadable files, truncated logs, and disks that are not mounted.
+//! Injects disk faults when a simulated server starts: unreadable files, truncated logs, and disks that are not mounted. It also plays the
+//! operator who undoes them, and checks that no data is discarded without the operator's consent.
 //!
 //! The damage is reversible: at the end of a run the simulated operator restores the files. So no write may be lost, whatever is damaged
 //! meanwhile, and no star may be reset. Only a truncated log stays truncated; another holder then has the complete one.

@@ -1,4 +1,4 @@
-//! Simulates a server's disk and the journal on it, byte by byte.
+//! Simulates a server's disk and the journal (write-ahead log and snapshots) on it, byte by byte, with crashes and corruption.
 //!
 //! Written data becomes durable with a sync, which takes time. A power failure keeps what was synced, and an arbitrary subset of the
 //! blocks that were written later.

@@ -1,4 +1,5 @@
-//! The health section of `star status`: stars that are not served, and damage in the servers' journals.
+//! The health section of `star status`: stars (shards) that are not served, and the damage, repairs and scrub passes of each server's
+//! journal (write-ahead log).
 
 use std::{fmt, time::Duration};
 

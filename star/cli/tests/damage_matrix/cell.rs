@@ -1,4 +1,4 @@
-//! The dimensions of the damage matrix. A cell is one combination of cluster, file, fault and timing.
+//! Enumerates the cases of the damage-matrix test. A case (*cell*) is one combination of cluster, damaged file, kind of fault, and timing.
 
 use std::fmt;
 

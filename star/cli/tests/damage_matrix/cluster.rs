@@ -1,4 +1,5 @@
-//! Server processes with small stores and small journal files, and a JSON client that talks to one server at a time.
+//! Test helper of the damage matrix: starts, signals and stops server processes with small stores and small log files, and sends JSON
+//! requests to one server at a time.
 
 use std::{
     fs,

@@ -1,4 +1,5 @@
-//! Damages the files of a cell, and records which copies that destroys.
+//! Test helper of the damage matrix: damages the servers' files as one test case (*cell*) prescribes, records which copies of the data that
+//! destroys, and undoes temporary faults.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,4 @@
-//! A server whose store is full restarts with all its objects.
+//! Tests that a server whose store is full restarts with all its objects.
 
 use std::{collections::BTreeSet, time::Instant};
 

@@ -1,5 +1,5 @@
-//! The damage matrix: real servers whose files are damaged must serve the latest value of every object, or refuse exactly what has no
-//! intact copy. `DESIGN/testing.md` lists the dimensions.
+//! Tests real servers against a matrix of damage to their files. They must serve the latest value of every object, or refuse exactly what
+//! has no intact copy. `DESIGN/testing.md` lists the dimensions.
 #![allow(clippy::disallowed_methods, reason = "a test of real processes waits and reads the clock")]
 
 mod cell;

@@ -1,4 +1,5 @@
-//! A stopped cluster with snapshots, several log files and evicted values, which each cell copies.
+//! Test fixture of the damage matrix: builds the files of a stopped cluster, with snapshots, several log files and values evicted to disk.
+//! Each test case starts from a copy of them, and knows the latest value of each key.
 
 use std::{collections::BTreeMap, fs, path::Path, path::PathBuf, process::Command, slice, time::Instant};
 

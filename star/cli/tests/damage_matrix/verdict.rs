@@ -1,4 +1,5 @@
-//! Runs one cell of the damage matrix, and checks every response of every server.
+//! Runs one test case (*cell*) of the damage matrix: damages the files, reads all keys from every server, and checks that each response is
+//! the latest value or a failure that the damage justifies.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

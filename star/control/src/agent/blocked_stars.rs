@@ -1,4 +1,5 @@
-//! Tracks the stars whose latest objects no running server has, and tells the operator what they wait for.
+//! Tracks the stars (shards) that are unavailable because no running server has their latest objects. Tells the operator what they wait
+//! for, and times that wait for `--lose-objects`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

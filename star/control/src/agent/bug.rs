@@ -1,4 +1,5 @@
-//! Bugs that tests can plant in the agent, to show that the checks detect them. The protocol's bugs are `star_protocol::Bug`.
+//! Deliberate bugs that tests can enable in the agent (a server's control-plane client), to show that the checks detect them. The
+//! protocol's bugs are `star_protocol::Bug`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

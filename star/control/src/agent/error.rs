@@ -1,4 +1,4 @@
-//! The errors of an agent, with their messages for the operator.
+//! The errors of the agent (a server's control-plane client): their messages for the operator, and which are fatal or transient.
 
 use std::time::Duration;
 

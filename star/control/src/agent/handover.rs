@@ -1,4 +1,4 @@
-//! Hands a server's stars over to other servers during a graceful shutdown.
+//! Hands a server's stars (shards) over to other servers during a graceful shutdown.
 //!
 //! The handover has a timeout. The other servers take over whatever remains once the lease is released.
 

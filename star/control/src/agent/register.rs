@@ -1,4 +1,4 @@
-//! Registers a server in the cluster.
+//! Registers a starting server with the control plane, after checking its configuration, store and journal against the cluster's metadata.
 //!
 //! The agent waits while the control plane is unreachable, and while an earlier incarnation of the server may still hold its lease. It
 //! refuses to register where a mistake could lose objects.

@@ -1,4 +1,4 @@
-//! The encoding of an object in a snapshot.
+//! Encodes and decodes one object in a snapshot file: its key, its version, and its value or the value's location in the value log.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use crate::value_log::Stored;
 
 const HEAD_BYTES: usize = 17;
 
-/// A flag beside the encoding: the entry holds the location of the value.
+/// A flag in the encoding byte: the entry holds the value's location instead of the value.
 const STORED: u8 = 2;
 
 /// An object in a snapshot.
@@ -29,7 +29,7 @@ pub struct Entry<'a> {
 pub enum Body<'a> {
     /// In the snapshot itself.
     Here(&'a [u8]),
-    /// In a file of values.
+    /// In the value log.
     Stored(Stored),
 }
 

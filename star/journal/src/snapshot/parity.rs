@@ -1,9 +1,9 @@
-//! XOR parity over the blocks of a snapshot.
+//! Computes XOR parity over the blocks of a snapshot file, and corrects bad blocks with it.
 //!
 //! Each group of 32 data blocks has one parity block. A checksum of each data block, stored twice, tells which one is bad.
 //!
 //! ```text
-//! data blocks | batch head, checksums, zeros to the end of a block | parity blocks | checksums | last batch
+//! data blocks | batch header, checksums, zeros to the end of a block | parity blocks | checksums | last batch
 //! ```
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -63,7 +63,7 @@ impl Encoder {
     }
 }
 
-/// Returns the offsets of the parity and of the second checksums, and the file's length, for so many data blocks.
+/// Returns the offsets of the parity and of the second checksums, and the file's length, for this number of data blocks.
 fn layout(blocks: usize) -> (usize, usize, usize) {
     let parity = blocks * BLOCK + (HEAD_BYTES + 8 * blocks).next_multiple_of(BLOCK);
     let sums = parity + blocks.div_ceil(GROUP_BLOCKS) * BLOCK;

@@ -1,4 +1,5 @@
-//! A crash at every file call, an error at every file call, and the proof that these tests need every sync.
+//! Tests that the journal loses no acknowledged write after a crash or an I/O error at any file system call. One test skips each fsync in
+//! turn, to prove that the crash test would detect its absence.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,9 +16,9 @@ use super::{
     sim_fs::{Crash, SimFs, Site},
     summary, wait_until,
 };
-use crate::{Journal, JournalError, JournalOptions, files::Directory};
+use crate::{Journal, JournalError, JournalOptions, directory::Directory};
 
-/// With these, a "soon" journal syncs almost at once, or only when it begins a file.
+/// Values of `sync_within` with which a journal syncs almost at once, or only when it starts a new log file.
 const QUICKLY: Option<Duration> = Some(Duration::from_millis(1));
 const LATE: Option<Duration> = Some(Duration::from_secs(3_600));
 
@@ -185,7 +186,7 @@ fn record(scenario: Scenario, ignored_sync: Option<Site>) -> SimFs {
     fs
 }
 
-/// Crashes at every recorded moment in several ways. Returns the number of crashes, or the first broken promise.
+/// Crashes at every recorded moment in several ways. Returns the number of crashes, or the first failed check.
 fn crash_everywhere(fs: &SimFs) -> Result<usize, String> {
     let (history, mut count) = (std::mem::take(&mut fs.state().history), 0);
     let kinds: [fn(u64) -> Crash; 7] = [

@@ -1,4 +1,4 @@
-//! Damage that a start finds.
+//! Tests that opening a journal detects corrupt, truncated and missing log, checkpoint, snapshot and value files, and recovers the rest.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -52,7 +52,7 @@ pub(super) fn batch(index: usize) -> usize {
     (2 + index) * BLOCK
 }
 
-/// Checks the log of a damaged journal, that later starts find the same, and that they leave the damaged files alone.
+/// Checks the log of a damaged journal, that later recoveries find the same, and that they do not change the damaged files.
 #[track_caller]
 fn assert_damaged(fs: &SimFs, log: &str) {
     let before = fs.files(DIRECTORY);

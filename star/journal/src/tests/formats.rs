@@ -1,4 +1,4 @@
-//! Older and newer formats, and stored values that look like a log.
+//! Tests of the journal's file formats: older ones are read, newer ones are refused, and stale bytes are never taken for log records.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ fn old_header(format: u8, words: [u64; 3]) -> Vec<u8> {
     bytes
 }
 
-/// Writes two log files and a snapshot as released programs did.
+/// Writes two log files and a snapshot as earlier releases did.
 fn old_journal(format: u8, block: usize) -> SimFs {
     let (fs, mut chain, mut sum) = (SimFs::new(), Chain::default(), 0);
     fs.create_directory(DIRECTORY.as_ref()).unwrap();
@@ -45,7 +45,7 @@ fn old_journal(format: u8, block: usize) -> SimFs {
     fs
 }
 
-/// Returns the head of a batch of another journal, repeated so that one lands on every alignment.
+/// Returns the header of a batch of another journal, repeated so that one lands on every alignment.
 fn foreign_heads(mut chain: Chain, bytes: usize) -> Vec<u8> {
     [&chain.next([&b"records"[..]].into_iter())[..], &[0]].concat().repeat(bytes / (HEAD_BYTES + 1))
 }
@@ -121,7 +121,7 @@ fn a_newer_format_is_refused_only_with_a_valid_checksum() {
     assert!(matches!(open(&fs), Err(JournalError::NewerFormat { .. })));
 }
 
-/// Released programs read the snapshots before the log, and put the journal aside if one fails these checks.
+/// Earlier releases read the snapshots before the log, and move the journal aside if one fails these checks.
 #[test]
 fn released_programs_find_new_snapshots_valid_and_so_reach_the_format_number() {
     let fs = SimFs::new();

@@ -1,4 +1,4 @@
-//! Damage and repair while the engine runs.
+//! Tests that a running journal detects damaged and deleted files and repairs them, and of suspending and requesting snapshots.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -1,6 +1,7 @@
-//! A small server around the engine, whose objects follow from the number of its latest write.
+//! Test helper: a minimal server that writes log records, snapshots and values through the journal, and checks them after a crash.
 //!
-//! It tells the simulated file system what it has acknowledged, so that every crash can be checked against that.
+//! Its objects are computed from the number of its latest write. It registers what it has acknowledged with the simulated file system, so
+//! that every crash can be checked against that.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +24,7 @@ const KEYS: u64 = 14;
 #[derive(Debug)]
 pub(super) struct Stopped;
 
-/// What a server has promised so far.
+/// The guarantees that a server has given so far, which must hold after a crash.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Promise {
     /// The latest write that was begun, that was acknowledged, and that is durable.
@@ -32,7 +33,7 @@ pub(super) struct Promise {
     durable: u64,
     may_lack_end: bool,
     may_be_incomplete: bool,
-    /// The server ended in order, so the checkpoint covers every batch.
+    /// The server shut down cleanly, so the checkpoint covers every batch.
     is_closed: bool,
 }
 
@@ -90,7 +91,7 @@ impl Promise {
     }
 }
 
-/// What outlives a server's process in a test.
+/// The state that survives a restart of the test server: its file system and its guarantees.
 pub(super) struct Machine {
     pub(super) fs: SimFs,
     pub(super) promise: Promise,
@@ -128,7 +129,7 @@ impl Machine {
         self.start_with(JournalOptions { sync_within, ..options() }, None)
     }
 
-    /// Starts a server. With `imported`, an empty journal begins with a store that has so many writes.
+    /// Starts a server. With `imported`, an empty journal begins with a store that has that number of writes.
     pub(super) fn start_with(&mut self, options: JournalOptions, imported: Option<u64>) -> Result<Server<'_>, Stopped> {
         let is_soon = options.sync_within.is_some();
         let mut journal = Journal::open_on(Arc::new(self.fs.clone()), options).map_err(|_| Stopped)?;
@@ -172,7 +173,7 @@ impl Machine {
 }
 
 impl Server<'_> {
-    /// Makes so many writes, each in a batch of its own.
+    /// Makes `count` writes, each in a batch of its own.
     pub(super) fn write(&mut self, count: usize) -> Result<(), Stopped> {
         for _ in 0..count {
             self.turn += 1;
@@ -244,7 +245,7 @@ impl Server<'_> {
         Ok(())
     }
 
-    /// Takes snapshots until the engine wants none, and returns their stars.
+    /// Takes snapshots until none is due, and returns their stars.
     pub(super) fn take_wanted_snapshots(&mut self) -> Result<Vec<u16>, Stopped> {
         let mut stars = Vec::new();
         while let Some(star) = self.engine.wants_snapshot(0, &BTreeSet::new()) {
@@ -255,7 +256,7 @@ impl Server<'_> {
         Ok(stars)
     }
 
-    /// Stops relying on the journal, and makes so many writes that only the store has.
+    /// Stops relying on the journal, and makes `count` writes that only the store has.
     pub(super) fn write_without_journal(&mut self, count: u64) -> Result<(), Stopped> {
         self.machine.promise(|promise| promise.may_be_incomplete = true);
         self.engine.mark_incomplete();
@@ -267,10 +268,10 @@ impl Server<'_> {
         Ok(())
     }
 
-    /// Removes the current log file from outside, and makes one write. Nothing is promised in between.
+    /// Deletes the current log file as another program would, and makes one write. Crashes in between are not checked.
     pub(super) fn lose_log(&mut self) {
         let shared = &self.engine.shared;
-        let path = shared.directory.path_of(crate::files::Name::Log(shared.retention.lock().current));
+        let path = shared.directory.path_of(crate::directory::Name::Log(shared.retention.lock().current));
         self.machine.fs.state().check = None;
         shared.directory.remove(&path).unwrap();
         self.turn += 1;
@@ -280,11 +281,14 @@ impl Server<'_> {
         self.machine.promise(|promise| (promise.written, promise.acknowledged, promise.durable) = (last, last, last));
     }
 
-    /// Removes the newest value file from outside, and lets the engine notice. Nothing is promised in between.
+    /// Deletes the newest value file as another program would, and lets the engine detect that. Crashes in between are not checked.
     pub(super) fn lose_values(&mut self) {
         let shared = &self.engine.shared;
         self.machine.fs.state().check = None;
-        shared.directory.remove(&shared.directory.path_of(crate::files::Name::Values(shared.values.last()))).unwrap();
+        shared
+            .directory
+            .remove(&shared.directory.path_of(crate::directory::Name::Values(shared.values.last())))
+            .unwrap();
         crate::scrubber::check_files(shared);
         self.machine.promise(|_| ());
     }

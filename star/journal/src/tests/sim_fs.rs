@@ -1,7 +1,7 @@
-//! A file system in memory that promises only what POSIX does.
+//! Test helper: an in-memory file system that simulates crashes and I/O errors, and guarantees only what POSIX does.
 //!
 //! - Bytes are durable after a sync of their file. A crash keeps any of the other sectors, and either length.
-//! - Names are durable after a sync of their directory. A crash keeps any of the other changes, in any combination.
+//! - Directory entries are durable after a sync of their directory. A crash keeps any of the other changes, in any combination.
 //! - A failed sync leaves its sectors readable but never writes them, and the next sync succeeds.
 //! - Any call can fail.
 
@@ -36,7 +36,7 @@ pub(super) enum Crash {
     Nothing,
     Names,
     Bytes,
-    /// All bytes, and only the latest change of a name.
+    /// All bytes, and only the latest change of a directory entry.
     LastName,
     Random(u64),
 }
@@ -59,7 +59,7 @@ pub(super) struct Image {
     inodes: Vec<Arc<Inode>>,
     names: BTreeMap<Key, usize>,
     durable: BTreeMap<Key, usize>,
-    /// Unsynced changes of names. Each is atomic.
+    /// Unsynced changes of directory entries. Each is atomic.
     pending: Vec<Vec<(Key, Option<usize>)>>,
     pub(super) boot: u64,
     pub(super) mount: u64,
@@ -75,7 +75,7 @@ fn apply(names: &mut BTreeMap<Key, usize>, (key, inode): (Key, Option<usize>)) {
 }
 
 impl Inode {
-    /// Writes these dirty sectors to the disk, and forgets the others.
+    /// Writes these dirty sectors to the disk, and drops the others.
     fn flush(&mut self, length: usize, mut keeps: impl FnMut() -> bool) {
         let disk = Arc::make_mut(&mut self.disk);
         disk.resize(length, 0);
@@ -97,7 +97,7 @@ impl Inode {
 }
 
 impl Image {
-    /// Returns the file system that the next start finds.
+    /// Returns the file system as it is after this crash.
     pub(super) fn crash(&self, crash: Crash) -> SimFs {
         let mut image = self.clone();
         let mut random = if let Crash::Random(seed) = crash { seed } else { 0 };
@@ -168,7 +168,7 @@ pub(super) struct State {
     /// Whether an image is kept before each call that changes something.
     pub(super) records_calls: bool,
     pub(super) check: Option<Check>,
-    /// Each image with the number of calls before it, and what was promised by then.
+    /// Each image with the number of calls before it, and the check that applies to it.
     pub(super) history: Vec<(u64, Image, Check)>,
 }
 

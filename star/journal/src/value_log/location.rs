@@ -1,4 +1,4 @@
-//! The location of a value in the value log.
+//! Types for the location of a value in the value log (file, offset, length and checksum), and the cursor that allocates new locations.
 
 /// The shortest value that goes into a value file. Shorter ones stay in memory, and in snapshots.
 pub const VALUE_BYTES_MIN: usize = 1024;

@@ -1,4 +1,4 @@
-//! Finds values whose location is lost, for example with a snapshot.
+//! Scans the value log's files for values whose location is unknown, for example because the snapshot that recorded it is lost.
 //!
 //! Records have no header. So the search looks for each key's bytes, and checks the digest of what follows.
 

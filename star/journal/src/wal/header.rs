@@ -1,7 +1,10 @@
-//! The header of a log file.
+//! Encodes and decodes the header of a write-ahead log file, which identifies the file and its place in the log.
 //!
-//! Every format begins with the same 40 bytes: magic and format, file number, the batch before, a word, and a checksum.
-//! Format 4 adds 32 bytes, and repeats all of it in the second block.
+//! In every format it starts with 40 bytes: magic and format version, file number, number of the last batch in earlier files, seed of the
+//! batch checksums, and a checksum of these fields.
+//!
+//! Format 4 adds 32 bytes: alignment of batches, seed (salt) of the previous file, a flag for lost batches before this file, and another
+//! checksum. It stores a second copy of the header in the second 4 KiB block, in case the first is damaged.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -13,7 +16,7 @@ use crate::{
 /// The alignment of batches on a memory file system, which has no blocks.
 pub(crate) const MEMORY_BLOCK: usize = 64;
 
-/// Where the batches of a new file begin.
+/// The offset of the first batch in format 4, after both copies of the header.
 pub(crate) const FIRST_BATCH: usize = 2 * BLOCK;
 
 const MAGIC: [u8; 7] = *b"STARLOG";
@@ -26,13 +29,13 @@ const OLD_MEMORY_FORMAT: u8 = b'3';
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) number: u64,
-    /// What its first batch continues.
+    /// The numbering and checksum state for the file's first batch.
     pub(crate) chain: Chain,
     /// Batches begin at multiples of this.
     pub(crate) block: usize,
-    /// The salt of the file before it; 0 if that is unknown.
+    /// The salt of the previous log file; 0 if that is unknown.
     pub(crate) previous: u64,
-    /// Whether batches were missing at the end of the log when this file was begun.
+    /// Whether batches were missing at the end of the log when this file was created.
     pub(crate) follows_gap: bool,
 }
 
@@ -47,7 +50,7 @@ pub(crate) enum Decoded {
 }
 
 impl Header {
-    /// Returns where the file's batches begin.
+    /// Returns the offset of the file's first batch.
     pub(crate) fn first_batch(&self) -> usize {
         if self.chain.salt().is_some() { FIRST_BATCH } else { BLOCK }
     }

@@ -1,7 +1,7 @@
-//! Reads the log files at a start, and tells gaps from a torn end.
+//! Reads the write-ahead log's files at startup, and distinguishes lost batches (gaps) from a harmless torn write at the end.
 //!
-//! Batch numbers run through all files without a break, so a jump is a gap. At the end of the log, a batch is lost
-//! only if something proves that it was durable: the checkpoint, a later head, a later file, or a snapshot.
+//! Batches are numbered consecutively across all files, so a skipped number is a gap. At the end of the log, a batch counts as lost only if
+//! something proves that it was durable: the checkpoint file, a later batch header, a later log file, or a snapshot.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -13,12 +13,12 @@ use crate::{
     batch::{self, Chain, Found},
     checkpoint::Records,
     contents::Contents,
+    directory::{Directory, Name},
     error::{Damage, DamageKind, JournalError},
-    files::{Directory, Name},
     fs::BLOCK,
 };
 
-/// A log file as it was left.
+/// A log file as found at startup.
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) number: u64,
@@ -27,12 +27,12 @@ pub(crate) struct Segment {
     pub(crate) header: Option<Header>,
     /// The readable batches, with offsets in the file.
     pub(crate) batches: Vec<Found>,
-    /// Where the next batch goes, and what it continues.
+    /// The offset of the next batch, and its numbering and checksum state.
     pub(crate) end: usize,
     pub(crate) chain: Chain,
-    /// The highest number in a valid head.
+    /// The highest number in a valid batch header.
     last_head: u64,
-    /// Whether parts of later batches lie behind the end. They were never durable.
+    /// Whether parts of later batches lie beyond `end`. They were never durable.
     pub(crate) has_remains: bool,
 }
 
@@ -95,7 +95,7 @@ impl Segment {
     }
 }
 
-/// A step through the log.
+/// An element of the recovered log.
 #[derive(Debug)]
 enum Item {
     /// The index of a segment, and the offsets of the records in it.
@@ -109,7 +109,7 @@ enum Item {
 pub(crate) struct Evidence {
     /// All batches up to this one were durable.
     pub(crate) watermark: u64,
-    /// Records that can stand in for lost batches, in the order of those batches.
+    /// Records that can substitute for lost batches, in the order of those batches.
     pub(crate) checkpoints: Vec<Records>,
     /// The numbers of log files that snapshots need.
     pub(crate) needed: BTreeSet<u64>,
@@ -117,7 +117,7 @@ pub(crate) struct Evidence {
     pub(crate) has_other_files: bool,
 }
 
-/// The log as it was left.
+/// The log as found at startup.
 #[derive(Debug, Default)]
 pub(crate) struct Recovered {
     pub(crate) segments: Vec<Segment>,
@@ -312,7 +312,7 @@ impl Recovered {
             .flat_map(|segment| segment.batches.iter().map(|batch| &segment.contents[batch.records.clone()]))
     }
 
-    /// Returns whether these checkpoint records stand in for a lost batch.
+    /// Returns whether these checkpoint records substitute for a lost batch.
     pub(crate) fn uses(&self, records: &Records) -> bool {
         self.items.iter().any(|item| matches!(item, Item::Checkpoint(used) if used == records))
     }

@@ -1,9 +1,8 @@
-//! Detaches a star with a damaged log from the journal, and attaches it again with a snapshot.
+//! Suspends write-ahead logging for a star (shard) whose log is damaged, and resumes it with a new snapshot.
 //!
-//! The state of a *detached* star no longer follows from the journal's records.
-//!
-//! The journal gets no record of such a star and keeps all its files, which may hold the last copy of some writes. The server
-//! acknowledges nothing of the star. Once the star is repaired, or other servers hold it, a new snapshot attaches it again.
+//! In between the star is *detached*: its state no longer follows from the journal's records. The journal gets no record of it and keeps
+//! all its files, which may hold the last copy of some writes. The server acknowledges nothing of the star. Once the star is repaired, or
+//! other servers hold it, a new snapshot *attaches* it again.
 
 use star_core::{View, protocol::Effects, store::Store, view::ServerRecord};
 

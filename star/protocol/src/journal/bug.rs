@@ -1,4 +1,4 @@
-//! Journal bugs that tests and the simulator can plant.
+//! Deliberate bugs in write-ahead logging and recovery, which tests and the simulator enable to show that their checks detect them.
 
 /// A journal bug that can be planted, to prove that the checks find it.
 ///
@@ -45,7 +45,7 @@ pub enum JournalBug {
     SameEpochAgain,
     /// A replay continues after a gap, whatever the star has lost in it.
     GapIgnored,
-    /// A repair skips the writes that no server has supplied.
+    /// A repair skips the log entries that no server has supplied.
     MissingFragmentSkipped,
     /// A repaired star acknowledges before its snapshot is on disk.
     AckBeforeAttached,

@@ -1,4 +1,4 @@
-//! Reads a journal's cluster state and incarnations without replaying its objects.
+//! Reads the cluster's metadata and the list of server starts (incarnations) from a write-ahead log, without replaying its writes.
 
 use star_core::ClusterState;
 

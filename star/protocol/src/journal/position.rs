@@ -1,4 +1,5 @@
-//! Ends each journal batch with *positions*: records of how far the stars' logs reach.
+//! Ends each batch of the write-ahead log with *positions*: records of how far the log of each star (shard) reaches. Also copies them
+//! periodically to the checkpoint file, outside the log.
 //!
 //! After a gap in the log, they show which stars have lost records, which seqs the later writes have, and where each log ends.
 

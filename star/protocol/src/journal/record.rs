@@ -1,4 +1,4 @@
-//! The journal's record types, and a fast encoder for the most frequent one: the record of a write.
+//! The record types of the journal (write-ahead log), and a fast encoder for the most frequent one: the record of a write.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Recovers a server from its journal: loads the snapshots, then replays the log.
+//! Recovers a server's replicas from its journal at startup: loads the snapshots, then replays the write-ahead log.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Applies the journal's records to a replica during a replay.
+//! Redo: applies each write-ahead log record to a replica during recovery, and leaves the replica ready to rejoin when the replay ends.
 
 use std::borrow::Cow;
 

@@ -1,13 +1,14 @@
-//! Replays one star's records from a log that may have gaps.
+//! Replays the records of one star (shard) from a write-ahead log in which damage may have left gaps.
 //!
-//! Records are applied up to the first gap in which the star has lost one. What follows becomes [fragments](super::fragments).
+//! Records are applied up to the first gap in which the star has lost one. Later writes are kept as
+//! [salvaged entries](super::salvaged_entries), for a repair.
 
 use star_core::{ids::Incarnation, protocol::Effects, store::Store, view::Replayed};
 
 use super::{
     Attachment, Change, JournalBug,
-    fragments::Collector,
     position::{DISCONTINUITY, Position},
+    salvaged_entries::Collector,
     snapshot::SnapshotId,
 };
 use crate::{context::Context, message::Message, replica::Replica};
@@ -139,7 +140,7 @@ impl<'b> StarReplay<'b> {
         }
         replica.attachment = Attachment::Detached(self.end);
         cx.store.suspend_snapshots(replica.star);
-        replica.begin_log_repair(cx, self.collector.fragments);
+        replica.begin_log_repair(cx, self.collector.salvaged);
         Replayed::Damaged { prefix: replica.log_end(), end: self.end.map(|position| position.end) }
     }
 }

@@ -1,4 +1,5 @@
-//! Takes a snapshot of a star at the end of a turn. It makes the star's earlier journal records unnecessary.
+//! Starts the snapshot of a star (shard), which makes its earlier write-ahead log records unnecessary, and encodes and restores the
+//! replica's state in it.
 //!
 //! The store saves the objects ([`Store::begin_snapshot`]). This module encodes all other state that a restart needs, as records.
 

@@ -1,4 +1,4 @@
-//! Tests of journal recovery, with scripted histories that the random simulation rarely reaches.
+//! Tests of write-ahead logging and of recovery from the log, with scripted message sequences that the random simulation rarely reaches.
 
 mod repair;
 

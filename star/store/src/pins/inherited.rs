@@ -1,4 +1,5 @@
-//! Pins that a forked child inherits: the parent duplicates its pins before the fork, so that each process releases only its own.
+//! Passes pins, which keep an object in shared memory from being freed, on to a forked child. The parent duplicates its pins before the
+//! fork, so that each process releases only its own.
 
 use std::{
     fs::File,

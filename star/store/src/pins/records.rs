@@ -1,4 +1,5 @@
-//! The records of the pin table that one reader has claimed.
+//! Claims and releases one reader's records in the shared pin table, where it lists the objects that the server must not free (like hazard
+//! pointers). File locks guard the records, so the kernel releases them when the process exits.
 
 use std::{
     collections::BTreeSet,

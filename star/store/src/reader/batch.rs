@@ -1,4 +1,4 @@
-//! Batches of reads from the mapped store that check the lease against the clock only once.
+//! Runs several reads from the shared-memory store as a batch, which reads the clock only once to check that the server's lease is valid.
 
 use star_core::{KeyRef, Time, Version, store::Encoding};
 

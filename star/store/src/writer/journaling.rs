@@ -1,4 +1,5 @@
-//! Connects the store to its journal (write-ahead log and snapshots): restores the snapshots, and forwards the server's records.
+//! Connects the store to its journal (write-ahead log and snapshots): loads the snapshots' objects at startup, starts the journal, forwards
+//! the server's log records, and reports what is durable and how full the disk is.
 
 use std::{collections::BTreeSet, sync::Arc, thread, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Applies writes to the index: marks a key dirty while a write is in flight, then replaces or removes its object.
+//! Applies writes to the store's hash index: marks a key dirty while a write is in flight, then replaces or removes its object.
 
 use std::collections::BTreeSet;
 

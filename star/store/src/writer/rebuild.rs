@@ -1,4 +1,5 @@
-//! Rebuilds a store from its journal, in a larger file if the replay needs one.
+//! Rebuilds the memory-mapped store from its journal (write-ahead log and snapshots), and retries in a larger file if the replay runs out
+//! of space.
 //!
 //! A replay can need more space and more index entries than the server ever used:
 //!

@@ -1,7 +1,7 @@
-//! Takes incremental snapshots of the stars for the journal, and decides when and how fast.
+//! Copies the objects of a star (shard) into a snapshot on disk while writes continue, and decides when to take snapshots and how fast.
 //!
-//! A snapshot has each object as it was at the end of one turn, but is copied in small steps. An object that changes meanwhile is
-//! copied right before the change.
+//! A snapshot has each object as it was at the end of one turn, but is copied in small steps. An object that changes meanwhile is copied
+//! right before the change.
 
 use std::{collections::BTreeSet, ops::Bound, time::Duration};
 

@@ -30,8 +30,8 @@ use crate::{
 
 mod append;
 mod compaction;
+mod damaged_values;
 mod eviction;
-mod faults;
 mod fetch;
 mod scrub;
 mod search;
@@ -39,7 +39,7 @@ mod walk;
 
 pub(super) use append::LOG_RESERVE_BYTES;
 use compaction::Compaction;
-use faults::Faults;
+use damaged_values::Faults;
 use fetch::{FetchCache, InFlight, Purpose};
 use scrub::Scrubber;
 use search::Search;

@@ -1,4 +1,5 @@
-//! A value that cannot be read affects its own key only, and is repaired.
+//! Tests of values whose copy on disk is corrupt, missing or inaccessible: reads, restarts, compaction and the scrubber detect that, only
+//! their own keys fail, and they can be repaired.
 
 use std::{
     fs,

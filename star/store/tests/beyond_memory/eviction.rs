@@ -1,4 +1,7 @@
-//! Objects that exceed the memory are evicted, and return when they are read.
+//! Tests that a store evicts values to disk when they exceed its memory, and loads them back when they are read, also after a restart.
+//!
+//! They also check that values which a reader has pinned stay in memory, that garbage on disk stays bounded, and that a program which opens
+//! the store's file does not take it for a complete copy of the data while values are evicted.
 
 use std::{
     fs,

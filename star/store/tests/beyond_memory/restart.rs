@@ -1,4 +1,5 @@
-//! Tests that a server can always restart from its journal, however full its store was.
+//! Tests that a store can always be rebuilt from its journal (write-ahead log and snapshots), however full it was, and also with less
+//! memory than before.
 
 use star_core::{Key, store::Store};
 

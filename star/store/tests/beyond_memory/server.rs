@@ -1,4 +1,5 @@
-//! A store with a journal, driven as a server drives it. Its log has records of its own, which a restart replays.
+//! Test helper: a minimal server that drives a real store and its write-ahead log. It writes, deletes and reads objects, and replays its
+//! own simple log records at a restart.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -1,4 +1,4 @@
-//! Mapped files of servers: on a live one as on one that was left behind.
+//! `star store stat`, `verify` and `dump` for a server's memory-mapped store file, whether the server is running or has stopped.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! `star store`: inspects mapped stores and journals directly, without contacting a server or modifying the files.
+//! `star store`: arguments and dispatch of the subcommands that inspect a server's memory-mapped store and journal (write-ahead log)
+//! directly, without contacting the server or modifying the files.
 
 mod journal;
 mod mapped;

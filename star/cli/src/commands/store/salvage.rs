@@ -1,4 +1,5 @@
-//! `star store salvage`: recovers objects from the journals of stopped servers into a backup, and lists what is missing.
+//! `star store salvage`: recovers objects from the journals (write-ahead logs and snapshots) of stopped servers into a backup file, and
+//! lists what is missing.
 
 use std::{
     borrow::Cow,

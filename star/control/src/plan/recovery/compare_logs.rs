@@ -1,4 +1,4 @@
-//! Compares the servers' logs after a full stop, before any of them serves.
+//! Compares the servers' write-ahead logs after all replicas of a star (shard) have stopped, before any of them serves again.
 //!
 //! A log may have been truncated without a trace. So a restarted server first publishes where its logs end ([`publish_logs`]), and waits
 //! for the others. The first server to register then keeps only those with the longest logs as holders ([`keep_longest_logs`]).

@@ -1,6 +1,7 @@
-//! Records where the log of a star's last holder ended, when that server restarts without an intact copy.
+//! Records in the cluster's metadata where the log of a star's (shard's) last complete replica ended, when that server restarts without an
+//! intact copy. Clears those records once a complete replica runs again.
 //!
-//! These records guard a star without members: see [`ClusterState::recovery_goal`].
+//! A star without members resumes only from a copy that reaches these log ends: see [`ClusterState::recovery_goal`].
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The planner's rules for recovering stars after servers restart, or after a star has lost all its members.
+//! The control plane's rules for recovering stars (shards) after servers restart, or after a star has lost all its members.
 //!
 //! * [`restart`] registers a server that restarts from its journal.
 //! * [`compare_logs`] compares the servers' logs after a full stop.

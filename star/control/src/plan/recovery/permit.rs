@@ -1,4 +1,4 @@
-//! The planner's single guard against data loss.
+//! The control plane's single guard against data loss: a token that every decision to discard a star's (shard's) data requires.
 //!
 //! Resetting a star and resuming it from one server's copy both discard what other servers may have. Each takes a [`Permit`], and
 //! only this module can make one: from a proof, from the cluster's choice of a weaker guarantee, or from the operator's consent.

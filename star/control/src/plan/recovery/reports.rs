@@ -1,4 +1,4 @@
-//! Records which copies running servers have of stars that lost all their members.
+//! Records in the cluster's metadata what data each running server still has of the stars (shards) that lost all their members.
 //!
 //! A server that was paused for longer than its lease is removed from its views. If the others are then killed, it may be the server
 //! that has committed the most. So a star without members waits until every live server has reported what it has of the star. A server

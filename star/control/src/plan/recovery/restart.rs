@@ -1,4 +1,5 @@
-//! Registers a server that restarts from its journal, and keeps its record in the cluster document up to date afterwards.
+//! Computes the cluster's new metadata when a server restarts from its journal (write-ahead log), including which memberships it keeps.
+//! Also keeps that server's record up to date afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Tests of the planner for stars whose last holders restart with damaged or missing journals.
+//! Tests of the control plane's recovery decisions for stars (shards) whose last complete replicas restart with damaged, truncated or
+//! missing write-ahead logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Tests of the repair of damaged logs, with scripted histories.
+//! Tests, with scripted message sequences, of replicas whose write-ahead logs have gaps: replay, repair from other servers' entries,
+//! resuming and rejoining. Also tests rejoining with a full disk, or beside a slow one.
 
 mod values;
 
@@ -9,7 +10,7 @@ use star_core::{
 };
 
 use super::*;
-use crate::message::{FragmentBatch, FragmentHead};
+use crate::message::{SalvagedBatch, SalvagedHead};
 
 const B: ServerId = ServerId(1);
 const ALL: [&[u16]; 3] = [&[0, 1, 2], &[], &[]];
@@ -144,8 +145,8 @@ fn another_servers_record_fills_a_gap() {
     let reported = |c: &Server| c.node.offers().first().and_then(|offer| offer.claim?.log).map(|log| log.ready);
     assert_eq!(reported(&c), Some(Seq(1)), "the third write alone is of no use");
     let (head, stamp) = write(2);
-    let writes = vec![FragmentHead { seq: Seq(2), epoch: Epoch(1), stamp, head: Some(head), value_bytes: 5 }];
-    let batch = FragmentBatch { after: asked.expect("a request"), writes, commits: Vec::new(), is_last: true };
+    let writes = vec![SalvagedHead { seq: Seq(2), epoch: Epoch(1), stamp, head: Some(head), value_bytes: 5 }];
+    let batch = SalvagedBatch { after: asked.expect("a request"), writes, commits: Vec::new(), is_last: true };
     c.turn(vec![from(A, 5, Body::Fragments(batch), b"value"), Input::Tick]);
     assert_eq!(reported(&c), None, "a restart would not find the repair yet");
     c.finish_snapshot();

@@ -1,4 +1,4 @@
-//! Writes values to the value log, as far as the disk has space.
+//! Appends large values to the value log on disk, if it has space, and records the location of each copy.
 
 use star_core::{Key, store::Object};
 

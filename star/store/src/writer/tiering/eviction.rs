@@ -1,4 +1,4 @@
-//! Evicts large values from memory with a two-handed CLOCK over the pages of the object area.
+//! Evicts large values from memory to disk when the store runs low on space. A two-handed CLOCK over the store's pages selects them.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Fetches evicted values from the value log, and loads them back into the store.
+//! Reads evicted values from the value log on disk, and loads them back into memory or into a small cache: on demand, for compaction, and
+//! to warm up after a restart.
 
 use std::collections::{BTreeSet, VecDeque};
 

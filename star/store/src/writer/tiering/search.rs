@@ -1,6 +1,7 @@
-//! Searches the value files for objects that another server could only send as damaged.
+//! Recovers a value of which no intact copy is known, by searching this server's value log files for its key and checksum.
 //!
-//! This server may still have their bytes, if it has lost the snapshot that referenced them. No value file is removed until that is known.
+//! This applies to objects that another server could only send as damaged. This server may still have their bytes, if it has lost the
+//! snapshot that referenced them. No value file is removed until the search has ended.
 
 use star_core::Key;
 

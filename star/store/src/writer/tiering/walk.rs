@@ -1,4 +1,4 @@
-//! A walk over all keys in small steps, between which the store may change.
+//! A resumable cursor over all keys of the store, for background work in small steps. The store may change between two steps.
 
 use std::{collections::BTreeSet, ops::Bound};
 

@@ -1,4 +1,4 @@
-//! Tests of the repair of damaged values from other servers' copies.
+//! Tests that a value which is damaged on disk is repaired from another server's copy, and that only its key fails if there is none.
 
 use star_core::store::ValueFault;
 

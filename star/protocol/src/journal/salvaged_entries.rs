@@ -1,7 +1,8 @@
-//! Fragments: writes of a star that a damaged log still has, but cannot apply because earlier ones are missing.
+//! Collects and stores *salvaged entries*: intact entries of a star's (shard's) write-ahead log that follow a damaged part, and so cannot
+//! be applied yet.
 //!
-//! A fragment is identified by its seq and the epoch that ordered it. That pair identifies the same write at all servers, so the fragments
-//! of several servers can be merged to fill each other's gaps.
+//! An entry is identified by its sequence number (seq) and the epoch (term) that ordered it. That pair identifies the same write at all
+//! servers, so the entries of several servers can be merged to fill each other's gaps.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -14,25 +15,25 @@ use star_core::{
 use super::Change;
 use crate::message::{Stamp, WriteHead};
 
-/// One write with its value.
+/// One intact log entry: a write with its value.
 #[derive(Clone, Debug)]
-pub(crate) struct Fragment {
+pub(crate) struct SalvagedEntry {
     pub(crate) stamp: Stamp,
     pub(crate) head: Option<WriteHead>,
     pub(crate) value: Bytes,
 }
 
-/// The fragments of one star.
+/// The salvaged entries of one star.
 #[derive(Debug, Default)]
-pub(crate) struct Fragments {
-    writes: BTreeMap<(Seq, Epoch), Fragment>,
+pub(crate) struct SalvagedEntries {
+    writes: BTreeMap<(Seq, Epoch), SalvagedEntry>,
     /// Up to which seq the order of each epoch is known to be committed.
     committed: BTreeMap<Epoch, Seq>,
 }
 
-impl Fragments {
-    pub(crate) fn insert(&mut self, seq: Seq, epoch: Epoch, fragment: Fragment) {
-        self.writes.entry((seq, epoch)).or_insert(fragment);
+impl SalvagedEntries {
+    pub(crate) fn insert(&mut self, seq: Seq, epoch: Epoch, entry: SalvagedEntry) {
+        self.writes.entry((seq, epoch)).or_insert(entry);
     }
 
     /// Records that the order of an epoch is committed up to `seq`.
@@ -50,15 +51,15 @@ impl Fragments {
         self.committed.get(&epoch).is_some_and(|committed| seq <= *committed)
     }
 
-    /// The fragments after this one, in order.
-    pub(crate) fn after(&self, place: (Seq, Epoch)) -> impl Iterator<Item = (Seq, Epoch, &Fragment)> {
+    /// The salvaged entries after this one, in order.
+    pub(crate) fn after(&self, place: (Seq, Epoch)) -> impl Iterator<Item = (Seq, Epoch, &SalvagedEntry)> {
         let later = self.writes.range((Bound::Excluded(place), Bound::Unbounded));
-        later.map(|((seq, epoch), fragment)| (*seq, *epoch, fragment))
+        later.map(|((seq, epoch), entry)| (*seq, *epoch, entry))
     }
 
     /// The writes after `committed` that lead to the log `end`, each with whether it is committed; `None` if one is missing.
     /// Epochs before `history` gave the same seqs to other writes.
-    pub(crate) fn path(&self, committed: Seq, end: LogEnd, history: Epoch) -> Option<Vec<(Fragment, bool)>> {
+    pub(crate) fn path(&self, committed: Seq, end: LogEnd, history: Epoch) -> Option<Vec<(SalvagedEntry, bool)>> {
         let at = |seq: Seq| {
             let mut all = self.writes.range((seq, history)..=(seq, Epoch(u64::MAX)));
             let decided = all.find(|((_, epoch), _)| self.is_committed(seq, *epoch)).map(|(_, write)| (write, true));
@@ -70,12 +71,12 @@ impl Fragments {
     }
 }
 
-/// Turns the records of a damaged star into fragments.
+/// Turns the records of a damaged star into salvaged entries.
 #[derive(Debug, Default)]
 pub(super) struct Collector {
-    pub(super) fragments: Fragments,
+    pub(super) salvaged: SalvagedEntries,
     /// The latest writes, one after another. The next position gives them their seqs.
-    unplaced: Vec<Fragment>,
+    unplaced: Vec<SalvagedEntry>,
 }
 
 impl Collector {
@@ -83,9 +84,9 @@ impl Collector {
         match change {
             Change::Ready(stamp, head) => {
                 let (head, value) = (head.map(std::borrow::Cow::into_owned), Bytes::copy_from_slice(value));
-                self.unplaced.push(Fragment { stamp, head, value });
+                self.unplaced.push(SalvagedEntry { stamp, head, value });
             }
-            Change::Superseded(epoch, seq) => self.fragments.commit(epoch, seq),
+            Change::Superseded(epoch, seq) => self.salvaged.commit(epoch, seq),
             Change::Epoch { .. } | Change::Committed(_) | Change::Snapshot(_) => {}
             Change::Anew
             | Change::CutAfter(_)
@@ -99,10 +100,10 @@ impl Collector {
     }
 
     pub(super) fn take_position(&mut self, end: LogEnd) {
-        for (seq, fragment) in (1..=end.ready.0).rev().zip(self.unplaced.drain(..).rev()) {
-            self.fragments.insert(Seq(seq), end.epoch, fragment);
+        for (seq, entry) in (1..=end.ready.0).rev().zip(self.unplaced.drain(..).rev()) {
+            self.salvaged.insert(Seq(seq), end.epoch, entry);
         }
-        self.fragments.commit(end.epoch, end.committed);
+        self.salvaged.commit(end.epoch, end.committed);
     }
 
     pub(super) fn take_gap(&mut self) {

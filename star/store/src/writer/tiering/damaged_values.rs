@@ -1,4 +1,4 @@
-//! Marks values that cannot be read from the value log, and repairs them.
+//! Tracks the values whose copy on disk is damaged or inaccessible, and repairs them from memory or with another server's copy.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,4 @@
-"""Tests of the blocking client: reads, writes, lists, watches and errors."""
+"""Tests of the blocking client: reads, writes, lists, watches, errors, threads, signals and pickling."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-//! Tests of zero-copy reads from the mapped store: right after a write, after a fork, and around the size threshold.
+//! Tests of the blocking client against real servers: zero-copy reads from shared memory, use after a fork, the limit on the size of a
+//! value, and subscriptions.
 #![allow(unsafe_code, reason = "fork has no safe wrapper")]
 
 use std::{sync::mpsc, time::Duration};

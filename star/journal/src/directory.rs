@@ -1,4 +1,8 @@
-//! The directory of a journal: the names of its files, and its marker files.
+//! File operations in the directory of a journal (write-ahead log, snapshots and value files).
+//!
+//! It names and lists the files, creates them atomically (temporary name, then rename), and fsyncs the directory. It re-creates a file that
+//! was deleted while open. It also reads and writes the marker files, which tell recovery that the journal is incomplete or may have lost
+//! unsynced writes.
 
 use std::{
     io,
@@ -14,7 +18,7 @@ use crate::{
     fs::{File, FileSystem, Mode, if_found},
 };
 
-/// A file of a journal.
+/// The name of a file in a journal's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Name {
     Log(u64),
@@ -22,17 +26,17 @@ pub(crate) enum Name {
     Snapshot(StarId),
     Values(u32),
     Checkpoint,
-    /// Checkpoint records that stand in for a lost batch before the log file of this number.
+    /// Checkpoint records that substitute for a lost batch before the log file of this number.
     SavedCheckpoint(u64),
-    /// A log file that no star needs, kept to be overwritten.
+    /// An obsolete log file, kept for reuse as a new one.
     Spare(u64),
-    /// Marks a journal that does not have everything yet: the mapped store has.
+    /// Marker file: some objects are only in the memory-mapped store, so recovery must ignore the journal.
     Incomplete,
-    /// Marks a journal that the operator gave up, and says why.
-    GivenUp,
-    /// Holds the boot id while acknowledged writes may be unsynced.
+    /// Marker file `damaged`: the operator has accepted the loss of this journal, which must not be opened again. It holds the reason.
+    DamagedMarker,
+    /// Marker file: acknowledged writes may be only in the page cache. It holds the kernel's boot id, to detect a reboot.
     Unsynced,
-    /// Holds the mount id that belongs to [`Name::Unsynced`].
+    /// Marker file beside [`Name::Unsynced`]. It holds the file system's mount id, to detect a remount.
     Mount,
     Lock,
 }
@@ -47,7 +51,7 @@ impl Name {
             Self::SavedCheckpoint(number) => format!("checkpoint-{number}"),
             Self::Spare(number) => format!("spare-{number}"),
             Self::Incomplete => "incomplete".into(),
-            Self::GivenUp => "damaged".into(),
+            Self::DamagedMarker => "damaged".into(),
             Self::Unsynced => "unsynced".into(),
             Self::Mount => "mount".into(),
             Self::Lock => "lock".into(),
@@ -58,7 +62,7 @@ impl Name {
         let number: u64 = text.split_once('-').and_then(|(_, number)| number.parse().ok()).unwrap_or_default();
         let numbered = [Self::Log, Self::SavedCheckpoint, Self::Spare].map(|name| name(number));
         let narrow = [Self::Snapshot(StarId(number as u16)), Self::Values(number as u32)];
-        let plain = [Self::Checkpoint, Self::Incomplete, Self::GivenUp, Self::Unsynced, Self::Mount, Self::Lock];
+        let plain = [Self::Checkpoint, Self::Incomplete, Self::DamagedMarker, Self::Unsynced, Self::Mount, Self::Lock];
         numbered.into_iter().chain(narrow).chain(plain).find(|name| name.text() == text)
     }
 
@@ -70,21 +74,21 @@ impl Name {
 
 const NEW: &str = ".new";
 
-/// The files that a directory has.
+/// The journal files found in a directory.
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
-    /// In order.
+    /// The names of all files but the leftovers, sorted.
     pub(crate) names: Vec<Name>,
-    /// Spare files and unfinished files, which a start removes.
+    /// Spare log files and temporary files, which are removed at startup.
     pub(crate) leftovers: Vec<PathBuf>,
 }
 
-/// A journal's directory on some file system.
+/// An open journal directory, on a real or simulated file system.
 #[derive(Clone, Debug)]
 pub(crate) struct Directory {
     pub(crate) fs: Arc<dyn FileSystem>,
     pub(crate) path: PathBuf,
-    /// Stays open, so that a sync needs no free descriptor.
+    /// The directory's descriptor. It stays open, so that an fsync works even when no descriptor is free.
     handle: Arc<dyn File>,
 }
 
@@ -99,7 +103,7 @@ impl Directory {
         self.path.join(name.text())
     }
 
-    /// Returns the path that a file has until it is complete.
+    /// Returns the temporary path under which a file is written before [`Directory::publish`] renames it.
     pub(crate) fn new_path_of(&self, name: Name) -> PathBuf {
         self.path.join(name.text() + NEW)
     }
@@ -117,13 +121,13 @@ impl Directory {
         Ok(listing)
     }
 
-    /// Makes all changes of names durable.
+    /// Fsyncs the directory, which makes file creations, renames and removals in it durable.
     #[cfg_attr(test, track_caller)]
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.handle.sync_all()
     }
 
-    /// Makes the directory's own name durable, and those of its parents on the same file system.
+    /// Fsyncs all ancestors on the same file system, so that a newly created directory survives a crash.
     pub(crate) fn sync_parents(&self) -> io::Result<()> {
         let (device, path) = (self.handle.stat()?.device, std::path::absolute(&self.path)?);
         for parent in path.ancestors().skip(1) {
@@ -145,7 +149,7 @@ impl Directory {
         is_replaced(&*self.fs, &self.path, &*self.handle)
     }
 
-    /// Removes a file, if it is still there: operators free space by hand.
+    /// Removes a file. A missing file is no error, because an operator may have deleted it to free space.
     pub(crate) fn remove(&self, path: &Path) -> io::Result<()> {
         if_found(self.fs.remove(path)).map(drop)
     }
@@ -176,13 +180,13 @@ impl Directory {
         self.publish(name)
     }
 
-    /// Makes every later start ignore the journal's files.
+    /// Creates the marker file that makes recovery ignore the journal's files.
     pub(crate) fn mark_incomplete(&self) -> io::Result<()> {
         self.fs.open(&self.path_of(Name::Incomplete), Mode::Write)?;
         self.sync()
     }
 
-    /// Ends the effect of [`Directory::mark_incomplete`].
+    /// Removes the marker file of [`Directory::mark_incomplete`].
     pub(crate) fn mark_complete(&self) -> io::Result<()> {
         self.remove(&self.path_of(Name::Incomplete))?;
         self.sync()
@@ -197,8 +201,9 @@ impl Directory {
         self.write_marker(Name::Unsynced, &self.fs.boot_id()?)
     }
 
-    /// Returns whether the page cache may have dropped acknowledged writes. Formats before 4 did not record the mount.
-    pub(crate) fn lacks_end(&self, records_mount: bool) -> io::Result<bool> {
+    /// Returns whether the log may have lost acknowledged writes at its end: they were unsynced, and a reboot, a remount or a failed
+    /// sync may have dropped them from the page cache. `records_mount` is false for log formats before 4, which have no mount marker.
+    pub(crate) fn may_have_lost_tail(&self, records_mount: bool) -> io::Result<bool> {
         let Some(boot) = self.read_text(Name::Unsynced)? else { return Ok(false) };
         let is_same_mount = match self.read_text(Name::Mount)? {
             Some(mount) => mount == self.fs.mount_id(&self.path)?,
@@ -207,7 +212,8 @@ impl Directory {
         Ok(boot != self.fs.boot_id()? || !is_same_mount)
     }
 
-    /// Gives an open file its name back after a removal, as a durable copy. Another file of that name becomes `*.replaced`.
+    /// Re-creates a file that was deleted or replaced while open: copies it from the descriptor `open`, and syncs the copy.
+    /// A file that now has its name is renamed to `*.replaced`.
     pub(crate) fn restore(&self, name: Name, open: &dyn File) -> io::Result<Arc<dyn File>> {
         let (copy, bytes) = (self.create_new(name)?, open.stat()?.bytes);
         let mut buffer = vec![0; bytes.min(1 << 20) as usize];
