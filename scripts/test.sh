@@ -34,15 +34,37 @@ as_another_user|root|[ "$(id -u)" = 0 ] && setpriv --reuid 1001 --regid 1001 --c
 with_schedstat|scheduler statistics|grep -qvx '0 0 0' /proc/thread-self/schedstat
 END
 
+# The integration tests that --quick leaves out, by the name of their file or folder under tests/.
+slow=(
+    bad_input bench beyond_memory chaos compare counts craq damage_matrix disks exhaustive faults fill full_stop journal_recovery
+    last_copy leaving model open_loop pieces planted raft reach reader_histories slow_socket star triton up write_threads
+)
+# Both runs build with --workspace, so that they share all compiled code.
+programs=()
+case "${1:-}" in
+    "") ;;
+    --quick)
+        programs=(--lib --bins)
+        for path in {*,*/*}/tests/{*.rs,*/main.rs}; do
+            name="$(basename "${path%/main.rs}" .rs)"
+            [[ -f "$path" && "$path" != */src/* && " ${slow[*]} " != *" $name "* ]] && programs+=(--test "$name")
+        done
+        ;;
+    *)
+        echo "usage: $0 [--quick]" >&2
+        exit 2
+        ;;
+esac
+
 output="$(mktemp)"
 trap 'rm -f "$output"' EXIT
 start=$SECONDS
 code=0
-"$cargo" test --workspace --no-fail-fast -- ${options[@]+"${options[@]}"} 2>&1 | tee "$output" || code=$?
+"$cargo" test --workspace --no-fail-fast ${programs[@]+"${programs[@]}"} -- ${options[@]+"${options[@]}"} 2>&1 | tee "$output" || code=$?
 
 # The Python package, with the program that was just built.
 python_code=0
-scripts/python.sh test "$target/debug/star" 2>&1 | tee -a "$output" || python_code=$?
+[ $# -gt 0 ] || scripts/python.sh test "$target/debug/star" 2>&1 | tee -a "$output" || python_code=$?
 case $python_code in
     0) ;;
     3) without+=("Python 3.11 or newer") ;;
@@ -50,7 +72,11 @@ case $python_code in
     *) code=$python_code ;;
 esac
 
-awk -v code="$code" -v seconds="$((SECONDS - start))" -v without="${without[*]-}" '
+printf '\nslowest test programs:\n'
+awk '/^ *(Running|Doc-tests) / { name = $0; sub(/^ *(Running )?/, "", name); sub(/\(.*\//, "(", name); sub(/-[0-9a-f]+\)$/, ")", name) }
+    /^test result: / { printf "%6.0f s  %s\n", $NF, name }' "$output" | sort -rn | sed -n 1,10p
+
+awk -v code="$code" -v seconds="$((SECONDS - start))" -v without="$(IFS=,; echo "${without[*]-}" | sed 's/,/, /g')" '
     /^test result: / {
         for (field = 4; field < NF; field++) {
             if ($(field + 1) ~ /^passed/) passed += $field
@@ -74,7 +100,7 @@ awk -v code="$code" -v seconds="$((SECONDS - start))" -v without="${without[*]-}
     END {
         if (failures != "") print "\nfailed:" failures
         printf "\n%d test programs\n", suites
-        if (without != "") printf "%d tests skipped, for want of: %s\n", skipped, without
+        if (without != "") printf "%d tests skipped, because this machine lacks: %s\n", skipped, without
         result = (code == 0 && failed == 0 && passed > 0) ? "ok" : "FAILED"
         printf "test result: %s. %d passed; %d failed; %d ignored; 0 measured; %d filtered out; finished in %d.00s\n",
             result, passed, failed, ignored, skipped, seconds

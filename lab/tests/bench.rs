@@ -107,7 +107,11 @@ fn an_open_loop_asks_for_as_many_as_it_is_told() {
     for transport in ["tcp", "shm"] {
         let args = ["--rate", "300", "--transport", transport, "--history", "h.jsonl", "--json"];
         // A stalled machine completes too few operations in half a second: measure again.
-        let mut reports = (0..60).map(|_| bench(&place, &args).expect(0).json());
+        let mut reports = (0..60).map(|_| {
+            let report = bench(&place, &args).expect(0).json();
+            place.run(&["check", "h.jsonl"]).expect(0);
+            report
+        });
         let report = reports.find(|report| number(&report["open_loop"]["not_done"]) < 60).expect("a run that keeps up");
         let (open_loop, read) = (&report["open_loop"], number(&report["read"]["ops"]));
         let done = read + number(&report["write"]["ops"]);
@@ -120,7 +124,6 @@ fn an_open_loop_asks_for_as_many_as_it_is_told() {
         assert!(late[0] > 0.0 && late.is_sorted(), "{report}");
         let mapped = number(&report["mapped_reads"]);
         assert_eq!((mapped > 0, mapped <= read), (transport == "shm", true), "{report}");
-        place.run(&["check", "h.jsonl"]).expect(0);
     }
     let people = bench(&place, &["--rate", "300"]).expect(0).stdout;
     assert!(

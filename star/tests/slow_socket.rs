@@ -160,13 +160,17 @@ fn writes_per_second(route: Route, above: f64) -> (f64, Vec<(ServerId, u16)>) {
         let watch = async {
             tokio::time::sleep(warm_up).await;
             let deadline = Clock.now() + TIMEOUT;
+            // The lower rate of two consecutive periods counts, so that a route that alternates does not pass.
+            let mut previous = f64::INFINITY;
             let rate = loop {
                 let (before, began) = (done.load(Ordering::Relaxed), Clock.now());
                 tokio::time::sleep(counted_for).await;
                 let rate = (done.load(Ordering::Relaxed) - before) as f64 / Clock.now().since(began).as_secs_f64();
-                if rate > above || Clock.now() >= deadline {
-                    break rate;
+                let lower = rate.min(previous);
+                if (lower > above && (previous.is_finite() || above == 0.0)) || Clock.now() >= deadline {
+                    break lower;
                 }
+                previous = rate;
             };
             let mut found = Vec::new();
             for (id, addr) in (0..SERVERS).zip(&addrs) {

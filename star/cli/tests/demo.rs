@@ -24,7 +24,12 @@ fn remove_tree(place: &Place) {
 fn every_object_is_proved_at_every_server() {
     let place = Place::new(1);
     fill(&place);
-    let report = place.run(&["demo", "tree", "--servers", "3", "--seconds", "1", "--json"]).expect(0).json();
+    let demo =
+        |seconds| place.run(&["demo", "tree", "--servers", "3", "--seconds", seconds, "--json"]).expect(0).json();
+    let has_load =
+        |report: &serde_json::Value| ["read", "write"].iter().all(|part| report[part]["ops"].as_u64() > Some(100));
+    // A busy machine needs more time for that many operations. Exit code 0 means that a run's proofs hold.
+    let report = ["1", "10", "60"].into_iter().map(demo).find(has_load).expect("over 100 reads and writes");
     assert_eq!((&report["passed"], &report["objects"], &report["servers"]), (&true.into(), &13.into(), &3.into()));
     let checks = report["checks"].as_array().expect("checks");
     assert!(checks.len() == 7 && checks.iter().all(|check| check["passed"] == true), "{report}");
@@ -35,9 +40,6 @@ fn every_object_is_proved_at_every_server() {
     for proof in proofs {
         let (compared, mapped) = (proof["compared"].as_u64(), proof["mapped"].as_u64());
         assert_eq!(compared.zip(mapped).map(|(compared, mapped)| compared - mapped), Some(13 * 3), "{proof}");
-    }
-    for part in ["read", "write"] {
-        assert!(report[part]["ops"].as_u64() > Some(100), "{report}");
     }
     let by_server = report["reads_by_server"].as_object().expect("servers");
     assert!(by_server.len() == 3 && by_server.values().all(|reads| reads.as_u64() > Some(0)), "{report}");

@@ -6,7 +6,7 @@ use star_core::StarId;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    DIRECTORY, TIMEOUT,
+    DIRECTORY,
     damage::{start, write},
     open, path,
     sim_fs::SimFs,
@@ -99,7 +99,8 @@ fn stale_values_in_a_reused_file_cannot_imitate_a_batch() {
         value.extend(batch);
     }
     engine.write(1, &mut value, 1);
-    assert!(engine.wait_for(1, TIMEOUT));
+    // A turn is durable slightly before it is ackable, and `write` numbers its turns from the latter.
+    wait_until(|| engine.ackable_turn() == 1);
     write(&engine, "bc");
     engine.begin_snapshot(StarId(0), Vec::new(), 4);
     write(&engine, "d");
