@@ -38,6 +38,18 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns the next step for a user who reaches no server at `addrs`, which are separated by `", "`.
+pub fn connect_hint(addrs: &str) -> &'static str {
+    let is_default = |addr: &str| matches!(addr.strip_prefix("127.0.0.1:700"), Some("0" | "1" | "2" | "3" | "4"));
+    if addrs.split(", ").any(|addr| addr.contains('/') || check_addr(addr).is_err()) {
+        "An address must be host:port, such as 10.0.0.1:7000"
+    } else if addrs.split(", ").all(is_default) {
+        "Give the address of a running server, or start a local cluster with `star up`"
+    } else {
+        "Check the address, and that the server is running"
+    }
+}
+
 pub(crate) fn check_addr(addr: &str) -> Result<(), String> {
     let port = addr.rsplit_once(':').filter(|(host, _)| !host.is_empty()).and_then(|(_, port)| port.parse().ok());
     match port {

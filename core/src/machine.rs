@@ -3,7 +3,7 @@
 use std::{
     fmt, fs,
     io::{self, ErrorKind},
-    net::{SocketAddr, TcpListener},
+    net::{SocketAddr, TcpListener, ToSocketAddrs, UdpSocket},
     path::Path,
 };
 
@@ -31,6 +31,11 @@ pub fn is_free(addr: SocketAddr) -> io::Result<bool> {
     }
 }
 
+/// Returns whether `addr` (`host:port`) is an address of this machine, in this process's network namespace.
+pub fn is_local(addr: &str) -> bool {
+    addr.to_socket_addrs().is_ok_and(|mut resolved| resolved.any(|one| UdpSocket::bind((one.ip(), 0)).is_ok()))
+}
+
 /// The process that listens on a port, as far as this user may know it.
 pub fn holder(port: u16) -> Option<Holder> {
     let sockets: Vec<String> = ["/proc/net/tcp", "/proc/net/tcp6"]
@@ -45,8 +50,12 @@ pub fn holder(port: u16) -> Option<Holder> {
 }
 
 /// Whether a process has mapped a file that was at this path and has been removed since. False also where this user may not
-/// know it, and for processes of other machines.
+/// know it, and for a process in another mount namespace, where the path may name another file.
 pub fn has_lost(pid: u32, path: &Path) -> bool {
+    let mounts = |process: &str| fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
+    if mounts("self").is_none_or(|ours| Some(ours) != mounts(&pid.to_string())) {
+        return false;
+    }
     let Ok(mapped) = fs::read(format!("/proc/{pid}/maps")) else { return false };
     let Some(directory) = path.parent().filter(|_| !path.exists()) else { return false };
     // The system may know the file by a number, because the server made it without a name.

@@ -154,7 +154,10 @@ fn errors_say_which_line_which_key_and_what_is_allowed() {
         ("\n[limit]\n", &["FILE:2: limit: unknown field `limit`", "`limits`"]),
         ("key_bytes_max = 3\n", &["FILE:1: key_bytes_max: unknown field", "`limits`"]),
         ("limits = 3\n", &["FILE:1: limits: invalid type"]),
-        ("[limits]\nvalue_bytes_max = \"64 MB\"\n", &["FILE:2: limits.value_bytes_max: \"64 MB\" is not", "MiB"]),
+        (
+            "[limits]\nvalue_bytes_max = \"64 MB\"\n",
+            &["FILE:2: limits.value_bytes_max: \"64 MB\" has the unknown unit MB", "MiB"],
+        ),
         ("[limits]\nvalue_bytes_max = -1\n", &["FILE:2: limits.value_bytes_max: -1 is not", "64 MiB"]),
         ("[control]\nlease_ttl_ms = \"1 fortnight\"\n", &["FILE:2: control.lease_ttl_ms:", "min"]),
         ("[cluster]\nstars = \"many\"\n", &["FILE:2: cluster.stars: invalid type"]),

@@ -115,7 +115,7 @@ fn a_journal_that_the_control_plane_does_not_know_is_given_up_only_when_asked() 
     let other_plane = format!("control.directory={:?}", elsewhere.display().to_string());
     let server = Server::start(&place, "a", &["--set", &other_plane]);
     eventually("it waits for a control plane that knows its journal", || {
-        fs::read_to_string(log(&place, "a")).is_ok_and(|log| log.contains("start them again with --lose-objects"))
+        fs::read_to_string(log(&place, "a")).is_ok_and(|log| log.contains("restore its latest data"))
     });
     server.stop();
     let server = Server::start(&place, "a", &[]);

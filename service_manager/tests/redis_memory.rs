@@ -18,7 +18,7 @@ use star_objstore::{Answer, Reader};
 use support::{Place, Signal, eventually, files, is_running, kill, wire::Wire};
 
 /// What every message must name: what happened, and both ways out.
-const SAID: [&str; 3] = ["lost its state", "until its latest data are restored", "stop all servers, empty it"];
+const SAID: [&str; 3] = ["lost its state", "restore its latest data", "docs/operate/recover.md"];
 
 /// How many keys there are: of most of the stars.
 const KEYS: usize = 9;

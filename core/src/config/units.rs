@@ -24,7 +24,20 @@ fn number<'de, D: Deserializer<'de>>(deserializer: D, units: &[(&str, u64)], wan
         Value::String(text) => parse(text, units),
         _ => None,
     };
-    number.ok_or_else(|| D::Error::custom(format!("{value} is not {wanted}")))
+    number.ok_or_else(|| {
+        D::Error::custom(match value.as_str().and_then(|text| unknown_unit(text, units)) {
+            Some(unit) => format!("{value} has the unknown unit {unit}; use {wanted}"),
+            None => format!("{value} is not {wanted}"),
+        })
+    })
+}
+
+/// Returns the word that follows a whole number, if it is none of `units`.
+fn unknown_unit<'a>(text: &'a str, units: &[(&str, u64)]) -> Option<&'a str> {
+    let rest = text.trim_start_matches(|letter: char| letter.is_ascii_digit());
+    let unit = rest.trim();
+    let is_word = !unit.is_empty() && unit.chars().all(char::is_alphabetic);
+    (rest.len() < text.len() && is_word && units.iter().all(|(name, _)| *name != unit)).then_some(unit)
 }
 
 fn parse(text: &str, units: &[(&str, u64)]) -> Option<u64> {

@@ -4,7 +4,7 @@
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkError {
     /// No connection could be made; the request was not sent.
-    #[error("cannot connect to {addr}: {reason} (next attempt in {retry_in_ms} ms). Check that the server is running")]
+    #[error("cannot connect to {addr}: {reason}. Check the address, and that the server is running")]
     Unreachable {
         /// The server's address.
         addr: String,
@@ -88,6 +88,16 @@ pub enum NetworkError {
 }
 
 impl NetworkError {
+    /// Returns what failed, without the advice for a client, for use inside another message.
+    pub fn without_advice(&self) -> String {
+        match self {
+            Self::Unreachable { addr, reason, .. } => format!("cannot connect to {addr}: {reason}"),
+            Self::Broken { addr, reason } => format!("the connection to {addr} broke: {reason}"),
+            Self::TimedOut { addr, waited_ms } => format!("{addr} did not answer within {waited_ms} ms (timeout)"),
+            other => other.to_string(),
+        }
+    }
+
     /// Whether the same request, with the same request id, may succeed later or at another server.
     pub fn retry(&self) -> bool {
         match self {

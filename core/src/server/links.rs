@@ -105,7 +105,7 @@ async fn keep_linked<P: Protocol + 'static>(shared: Rc<Shared<P>>, server: Serve
             Ok(stream) => {
                 backoff = BACKOFF_MIN;
                 shared.state.borrow_mut().reach.linked(server);
-                serve_link(&shared, server, stream).await;
+                serve_link(&shared, server, &addr, stream).await;
             }
             Err(error) => {
                 debug!(%server, addr, %error, "cannot connect to a peer yet");
@@ -133,7 +133,7 @@ fn limit_unacknowledged(stream: &TcpStream) -> std::io::Result<()> {
 }
 
 /// Uses a link until it breaks.
-async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: ServerId, stream: TcpStream) {
+async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: ServerId, addr: &str, stream: TcpStream) {
     let ours = shared.joined().await;
     let mut hello = Vec::new();
     to_postcard(&Hello { to: server, ..ours.clone() }, &mut hello);
@@ -145,7 +145,7 @@ async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: Serve
     let mut id = connection::dialed(shared, stream);
     shared.with_io(|io| io.set_link(&link, id));
     greet(id, ticket);
-    info!(%server, "linked");
+    info!(%server, addr, "linked");
     shared.step(Input::LinkUp(server));
     let mut timer = tokio::time::interval(GREET_EVERY);
     timer.reset(); // The first greeting is on its way.
@@ -181,7 +181,7 @@ async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: Serve
             greet(on, NO_TICKET);
         }
     }
-    info!(%server, "the link is broken");
+    info!(%server, addr, "the link is broken");
     shared.with_io(|io| io.drop_link(server));
     shared.step(Input::LinkDown(server));
 }

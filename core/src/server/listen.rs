@@ -21,13 +21,21 @@ pub enum BindError {
         addr: String,
     },
     /// The address cannot be used.
-    #[error("cannot listen on {addr}: {source}; set another address with [cluster] listen or `star serve --listen`")]
+    #[error("cannot listen on {addr}: {source}; {}", bind_hint(.source))]
     Io {
         /// The address.
         addr: String,
         /// Why.
         source: io::Error,
     },
+}
+
+fn bind_hint(error: &io::Error) -> &'static str {
+    if error.kind() == io::ErrorKind::AddrNotAvailable {
+        "it is not an address of this machine. Check --name first, then the configured address"
+    } else {
+        "set another address with [cluster] listen or `star serve --listen`"
+    }
 }
 
 impl BindError {

@@ -5,9 +5,13 @@ use std::{io, process::ExitCode};
 use clap::builder::styling::{AnsiColor, Style};
 use serde_json::json;
 use star::{ClientError, StartError};
-use star_core::config::ConfigError;
+use star_core::{config::ConfigError, network::NetworkError};
 
 use crate::output;
+
+/// The hint for a value that exceeds the limit in the command's own configuration.
+pub(crate) const RAISE_VALUE_LIMIT: &str =
+    "add `--set limits.value_bytes_max=SIZE` to this command; the servers' limit must be as high";
 
 /// The program's exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +68,16 @@ impl CliError {
     #[must_use]
     pub fn hint(self, hint: impl Into<String>) -> Self {
         Self { hint: Some(hint.into()), ..self }
+    }
+
+    /// Removes the hint.
+    pub(crate) fn without_hint(self) -> Self {
+        Self { hint: None, ..self }
+    }
+
+    /// Returns whether the control plane could not be reached.
+    pub(crate) fn is_plane_unreachable(&self) -> bool {
+        matches!(self.error.downcast_ref(), Some(star_control::PlaneError::Unreachable { .. }))
     }
 
     /// Adds what was being done.
@@ -152,6 +166,9 @@ fn hint(error: &anyhow::Error) -> Option<String> {
         }
         ClientError::Refused(failure) if failure.code == star_core::ErrorCode::Damaged => {
             Some("write the object again, restore it with `star restore FILE --damaged`, or delete it".to_owned())
+        }
+        ClientError::Network(NetworkError::RequestTooLarge { .. } | NetworkError::AnswerTooLarge { .. }) => {
+            Some(RAISE_VALUE_LIMIT.to_owned())
         }
         ClientError::Network(error) if error.may_have_been_done() => {
             Some("a write may still have been applied: check the key with `star get`".to_owned())

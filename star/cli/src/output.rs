@@ -94,6 +94,11 @@ pub fn count(number: u64) -> String {
     text
 }
 
+/// Formats a number of objects: `1 object`, `3,004 objects`.
+pub(crate) fn objects(number: u64) -> String {
+    format!("{} {}", count(number), if number == 1 { "object" } else { "objects" })
+}
+
 /// Bytes as people say them: `12.3 MiB`.
 pub fn bytes(number: u64) -> String {
     bytesize::ByteSize(number).to_string()

@@ -14,6 +14,11 @@ pub fn file(args: &GlobalArgs) -> Option<PathBuf> {
     args.config.clone().or_else(|| Path::new(FILE_HERE).exists().then(|| PathBuf::from(FILE_HERE)))
 }
 
+/// Returns whether the servers are the defaults because there is no configuration file.
+pub(crate) fn uses_default_servers(args: &GlobalArgs, config: &Config) -> bool {
+    file(args).is_none() && config.cluster.servers == Config::default().cluster.servers
+}
+
 /// The configuration: flags over environment over file over defaults.
 pub fn load(args: &GlobalArgs) -> Result<Config, ConfigError> {
     load_with(args, &[])

@@ -104,8 +104,7 @@ fn read_file(path: &Path, bytes_max: u64) -> Result<Bytes, CliError> {
 fn read_all(mut input: impl Read, length: Option<u64>, bytes_max: u64, name: &str) -> Result<Bytes, CliError> {
     let too_large = || {
         let limit = output::bytes(bytes_max);
-        CliError::new(format!("{name} exceeds the object size limit of {limit}"))
-            .hint("raise limits.value_bytes_max, to the same value on all servers")
+        CliError::new(format!("{name} exceeds the object size limit of {limit}")).hint(crate::error::RAISE_VALUE_LIMIT)
     };
     if length.is_some_and(|length| length > bytes_max) {
         return Err(too_large());

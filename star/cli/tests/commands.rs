@@ -165,6 +165,20 @@ fn status_warns_when_the_file_of_a_store_was_removed() {
 }
 
 #[test]
+fn status_does_not_warn_of_a_store_on_a_small_disk_in_another_mount_namespace() {
+    const INSIDE: &str = "mkdir stores && mount -t tmpfs -o mode=700 none stores && exec \"$0\" serve --name a";
+    let place = Place::new(1);
+    let mut command = std::process::Command::new("unshare");
+    command.args(["-Urm", "sh", "-c", INSIDE]).arg(support::star(place.path(), &[]).get_program());
+    let _server = Running(vec![command.current_dir(place.path()).spawn().expect("this test needs unshare")]);
+    let server = || place.run(&["status", "--json"]).json()["servers"][0].clone();
+    support::wait_until("the server is up", || server()["state"] == "up");
+    assert!(!place.path().join("stores/test/a").exists(), "the store is hidden from this process");
+    let server = server();
+    assert!(!server.to_string().contains("has been removed"), "{server}");
+}
+
+#[test]
 fn output_that_cannot_be_written_is_no_panic() {
     let place = Place::new(1);
     let full = || std::fs::File::options().write(true).open("/dev/full").expect("a device");

@@ -52,7 +52,7 @@ fn what_is_not_utf_8_in_the_environment_is_no_trouble() {
         let output = support::star(place.path(), &["ls"]).env(name, odd).output().expect("the program runs");
         support::Run::of(&output)
     };
-    assert!(run("ODD").expect(1).stderr.contains("star up"));
+    assert!(run("ODD").expect(1).stderr.contains("no server answers"));
     assert!(run("STAR_CLUSTER__STARS").expect(2).stderr.contains("STAR_CLUSTER__STARS"));
 }
 
@@ -75,7 +75,14 @@ fn without_a_cluster_every_command_says_so() {
     let place = Place::new(3);
     for args in [&["get", "k"][..], &["set", "k", "v"], &["del", "k"], &["ls"], &["shell"]] {
         let alone = place.run(args).expect(1);
-        assert!(alone.stderr.contains("star up"), "{args:?}: {alone:#?}");
+        assert!(alone.stderr.ends_with("Check the address, and that the server is running\n"), "{args:?}: {alone:#?}");
+        assert!(!alone.stderr.contains("next attempt") && !alone.stderr.contains("star up"), "{args:?}: {alone:#?}");
+    }
+    let list = place.run(&["server", "list"]).expect(1);
+    assert!(list.stderr.contains("hint: `star status`") && !list.stderr.contains("retrying"), "{list:#?}");
+    for command in ["ls", "status"] {
+        let malformed = place.run(&[command, "--connect", "127.0.0.1"]).expect(1);
+        assert!(malformed.stderr.contains("must be host:port"), "{malformed:#?}");
     }
     let json = place.run(&["get", "k", "--json"]).expect(1).json();
     assert_eq!((&json["status"], &json["retry"]), (&"ERROR".into(), &false.into()));
@@ -105,4 +112,20 @@ fn help_and_completions_come_without_a_cluster() {
         let script = place.run(&["completions", shell]).expect(0).stdout;
         assert!(script.contains("status") && script.contains("bench"), "{shell}: {script}");
     }
+}
+
+#[test]
+fn the_connection_hint_depends_on_the_addresses() {
+    use star_core::cluster::connect_hint;
+    let defaults = star_core::config::Config::default().cluster.servers;
+    assert!(defaults.iter().all(|server| connect_hint(&server.addr).contains("star up")));
+    assert!(connect_hint("127.0.0.1:7000, node1:7000").starts_with("Check the address"));
+    assert!(connect_hint("http://node1:7000").contains("host:port"));
+}
+
+#[test]
+fn star_config_names_an_unknown_unit_and_does_not_recommend_itself() {
+    let wrong = Place::new(1).run(&["config", "--set", "store.capacity_bytes=512 MB"]).expect(2);
+    assert!(wrong.stderr.contains("unknown unit MB") && wrong.stderr.contains("MiB"), "{wrong:#?}");
+    assert!(!wrong.stderr.contains("hint:"), "{wrong:#?}");
 }

@@ -155,3 +155,19 @@ fn without_a_majority_everything_is_refused_and_with_one_it_goes_on() {
     cluster.wait_until_whole();
     assert_eq!(cluster.get(0, "kept"), "more");
 }
+
+#[test]
+fn status_shows_no_leader_when_only_the_former_leader_is_left() {
+    let mut cluster = Cluster::start(3);
+    cluster.set(0, "kept", "value");
+    let leader = cluster.leader();
+    let others: Vec<usize> = (0..3).filter(|server| *server != leader).collect();
+    others.iter().for_each(|server| cluster.kill(*server));
+    wait_until("the survivor has no lease", || cluster.states()[leader] == "no lease");
+    assert_eq!(cluster.status()["plane"], json!({"backend": "embedded", "leader": null}));
+    let (first, second) = (&cluster.place.names[others[0]], &cluster.place.names[others[1]]);
+    let wanted =
+        format!("1 of 3 control-plane servers is reachable, and a majority is needed; start {first} or {second}");
+    let text = cluster.place.run(&["status", "--connect", &cluster.place.addrs[leader]]).stdout;
+    assert!(text.contains(&wanted) && !text.contains("led by"), "{text}");
+}

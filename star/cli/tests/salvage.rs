@@ -174,7 +174,7 @@ fn a_restore_replaces_a_damaged_object_only_by_the_same_version() {
     assert!(failed.stderr.contains("damaged: newer\ndamaged: same\n"), "{failed:#?}");
     assert!(!place.path().join("failed.bak").exists());
     let left = place.run(&["restore", "saved.bak", "--damaged"]).expect(1);
-    assert!(left.stdout.starts_with("1 objects restored"), "{left:#?}");
+    assert!(left.stdout.starts_with("1 object restored"), "{left:#?}");
     assert!(left.stderr.contains("\"newer\" holds a damaged object that differs from the backup"), "{left:#?}");
     assert_eq!(place.run(&["get", "same"]).expect(0).stdout.trim_end(), objects["same"]);
     assert!(place.run(&["restore", "saved.bak", "--damaged"]).expect(1).stdout.starts_with("0 objects restored"));

@@ -17,7 +17,7 @@ pub enum ClientError {
     #[error("{0}")]
     Network(#[from] NetworkError),
     /// Connecting failed: no server responded at any of the given addresses.
-    #[error("no server answers at {tried}: {last}. Is the cluster running? `star up` starts one")]
+    #[error("no server answers at {tried}: {last}. {}", star_core::cluster::connect_hint(.tried))]
     NoCluster {
         /// The addresses that were tried, separated by commas.
         tried: String,

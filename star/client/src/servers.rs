@@ -126,6 +126,10 @@ impl Servers {
                     break (status, took);
                 }
                 Ok(Some(Ok((_, Err(error @ ClientError::Unexpected(_)), _)))) => return Err(error),
+                Ok(Some(Ok((_, Err(ClientError::Network(NetworkError::Unreachable { reason, .. })), _)))) => {
+                    last = reason;
+                }
+                Ok(Some(Ok((_, Err(ClientError::Network(error)), _)))) => last = error.without_advice(),
                 Ok(Some(Ok((_, Err(error), _)))) => last = error.to_string(),
                 Ok(Some(Err(_)) | None) | Err(_) => {}
             }

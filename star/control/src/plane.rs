@@ -16,9 +16,8 @@ pub const NAME_BYTES_MAX: usize = 256;
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// What people can do about a control plane that lost what it knew.
-pub(crate) const WAY_OUT: &str = "no reads or writes are served until its latest data are restored. If they are lost, \
-     stop all servers, empty it, and start them again with --lose-objects, which discards all objects \
-     (to keep them, run `star store salvage` on the journals before that start and `star restore` after it)";
+pub(crate) const WAY_OUT: &str =
+    "restore its latest data to resume service. If they are gone, see docs/operate/recover.md";
 
 /// A document at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +77,8 @@ pub struct Lease {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlaneError {
     /// No answer, or not in time. What was asked may or may not have been done: read again, then try again.
-    #[error("the control plane at {plane} is unavailable: {why}; retrying")]
+    // `star status` reads the members' addresses from this text.
+    #[error("the control plane at {plane} is unavailable: {why}")]
     Unreachable {
         /// Where it should be.
         plane: String,

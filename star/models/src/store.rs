@@ -185,7 +185,7 @@ impl Models {
         let value = serde_json::to_vec(record).expect("a record serializes to JSON");
         match self.client.compare_and_set(&record_key(name), Condition::IfVersion(expected), value).await {
             Err(error) if is_too_large(&error) => {
-                let cure = "push fewer files, such as one archive, or raise limits.value_bytes_max of the cluster";
+                let cure = "push fewer files, such as one archive, or raise limits.value_bytes_max on the servers and for this client";
                 Err(ModelError::wrong(format!("the list of files of model {name:?} is too long: {error}"), cure))
             }
             outcome => Ok(outcome?),

@@ -150,7 +150,7 @@ def test_a_full_store_and_a_stopped_cluster() -> None:
         cluster.stop()
         with pytest.raises(starstore.UnavailableError, match="running"):
             short_timeout["0"] = b""
-        with pytest.raises(ConnectionError, match="star up"):
+        with pytest.raises(ConnectionError, match="Check the address"):
             starstore.connect(*cluster.addresses)
         assert held == bytes(1 << 20), "a pinned object outlives its server"
 

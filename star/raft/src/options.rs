@@ -194,8 +194,7 @@ pub enum StartError {
     /// The plane was founded with other options.
     #[error(
         "the control plane in {path} was created with a different cluster name, member list (names and addresses) or lease \
-         time. Restore those settings, or, to start over without any objects, stop all servers and remove that file on \
-         every member"
+         time. Restore the original [cluster] name, [cluster] servers and [control] lease_ttl_ms"
     )]
     OtherPlane {
         /// The file.

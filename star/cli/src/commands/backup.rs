@@ -100,7 +100,7 @@ struct Totals {
 impl Totals {
     fn summary(&self, name: &str) -> String {
         let Self { objects, value_bytes } = self;
-        format!("{name} has {} objects, {} of values", output::count(*objects), output::bytes(*value_bytes))
+        format!("{name} has {}, {} of values", output::objects(*objects), output::bytes(*value_bytes))
     }
 }
 

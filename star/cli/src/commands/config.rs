@@ -7,7 +7,7 @@ use toml_edit::{DocumentMut, Value, ser::ValueSerializer};
 
 use crate::{
     args::GlobalArgs,
-    error::{CliResult, Exit},
+    error::{CliError, CliResult, Exit},
     output, settings,
 };
 
@@ -27,7 +27,7 @@ Examples:
 pub(crate) struct ConfigArgs {}
 
 pub(crate) fn run(global: &GlobalArgs) -> CliResult {
-    let config = settings::as_written(global)?;
+    let config = settings::as_written(global).map_err(|error| CliError::from(error).without_hint())?;
     if global.json {
         output::json_line(&config)?;
     } else {

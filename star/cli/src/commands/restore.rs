@@ -172,8 +172,8 @@ struct Totals {
 
 impl Totals {
     fn summary(&self) -> String {
-        let (restored, unchanged) = (output::count(self.restored), output::count(self.unchanged));
-        format!("{restored} objects restored, {unchanged} unchanged")
+        let (restored, unchanged) = (output::objects(self.restored), output::count(self.unchanged));
+        format!("{restored} restored, {unchanged} unchanged")
     }
 
     fn report(&self, global: &GlobalArgs) -> CliResult {
@@ -186,10 +186,14 @@ impl Totals {
             output::line(self.summary())?;
         }
         if conflicts > 0 {
-            let conflicts = output::count(conflicts);
-            output::note(format!(
-                "{conflicts} keys were skipped because they hold different objects; use --overwrite to replace them"
-            ));
+            output::note(if conflicts == 1 {
+                "1 key was skipped because it holds a different object; use --overwrite to replace it".to_owned()
+            } else {
+                let conflicts = output::count(conflicts);
+                format!(
+                    "{conflicts} keys were skipped because they hold different objects; use --overwrite to replace them"
+                )
+            });
         }
         Ok(exit)
     }

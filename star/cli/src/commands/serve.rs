@@ -7,7 +7,7 @@ use star::{ServerOptions, StarServer, StartError};
 use star_core::config::{Config, Located};
 use star_objstore::journal::is_given_up;
 use tokio::sync::oneshot;
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::{
     args::GlobalArgs,
@@ -49,6 +49,13 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServeArgs) -> CliResult {
     let lose_objects = args.lose_objects;
     let run = || {
         serve(&config, &args.name, args.until_stdin_closes, || {
+            if let Some(file) = settings::file(global) {
+                info!("read the configuration file {}", std::path::absolute(&file).unwrap_or(file).display());
+            } else {
+                info!(
+                    "found no config.toml in the working directory, so the defaults apply; name a file with --config"
+                );
+            }
             notes.iter().for_each(|note| warn!("{note}"));
             let options = ServerOptions { lose_objects, ..ServerOptions::from_config(&config, &args.name)? };
             StarServer::start_on(options.bind()?, options)

@@ -73,7 +73,15 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     if cluster.servers.iter().any(|server| server.own.is_some()) {
         return Ok(if health.has_lost_star() { Exit::Error } else { Exit::Done });
     }
-    output::note("no server answers: is the cluster running? `star up` starts one");
+    let addrs: Vec<&str> = known.iter().map(|(_, addr)| addr.as_str()).collect();
+    let addrs = addrs.join(", ");
+    output::note(if args.connect.is_empty() && settings::uses_default_servers(global, &config) {
+        "no server answers at the default addresses, and no configuration file was found. Choose a cluster with --config \
+         FILE or --connect HOST:PORT, or start one with `star up`"
+            .to_owned()
+    } else {
+        format!("no server answers at {addrs}. {}", star_core::cluster::connect_hint(&addrs))
+    });
     Ok(Exit::Error)
 }
 
@@ -86,7 +94,8 @@ pub(super) fn print(cluster: &ClusterStatus) -> std::io::Result<()> {
     cluster.arriving.iter().try_for_each(|one| output::line(one.to_string()))?;
     if let Some(plane) = &cluster.plane {
         let led = plane.leader.as_ref().map(|leader| format!(", led by {leader}")).unwrap_or_default();
-        output::line(format!("control plane: {}{led}", plane.backend))?;
+        let outage = status::missing_majority(&cluster.servers).map(|why| format!("; {why}")).unwrap_or_default();
+        output::line(format!("control plane: {}{led}{outage}", plane.backend))?;
     }
     if let Some(readers) = readers(cluster) {
         output::line(readers)?;

@@ -77,7 +77,7 @@ impl std::fmt::Display for Arrival {
         write!(f, "{} is joining stars {}: ", self.server, stars.join(" "))?;
         match self.of {
             Some(of) => write!(f, "has {} of {} objects", output::count(self.objects), output::count(of)),
-            None => write!(f, "has {} objects", output::count(self.objects)),
+            None => write!(f, "has {}", output::objects(self.objects)),
         }
     }
 }

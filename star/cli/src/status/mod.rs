@@ -2,6 +2,7 @@
 
 mod arrivals;
 mod health;
+mod majority;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -16,7 +17,7 @@ use star_core::{
 use tokio::task::JoinSet;
 
 pub use self::arrivals::Arrival;
-pub(crate) use self::health::Health;
+pub(crate) use self::{health::Health, majority::missing_majority};
 
 /// The cluster in the form of `star status --json`.
 #[derive(Clone, Debug, Serialize)]
@@ -205,7 +206,8 @@ fn plane(lines: &[ServerLine]) -> Option<PlaneLine> {
         *votes.entry(PlaneLine { backend: plane.backend.clone(), leader: plane.leader.clone() }).or_default() += 1;
     }
     let most = votes.into_iter().max_by_key(|(plane, votes)| (*votes, plane.leader.is_some()));
-    most.map(|(plane, _)| plane)
+    // A Raft leader that has lost its majority still reports itself as the leader.
+    most.map(|(plane, _)| PlaneLine { leader: plane.leader.filter(|_| missing_majority(lines).is_none()), ..plane })
 }
 
 /// Asks all at once; the answers come in the order of `servers`.
@@ -217,7 +219,7 @@ async fn ask_all(servers: Vec<(String, String)>, timeout: Duration) -> Vec<Serve
                 Ok((own, version)) => {
                     let record = own.cluster.as_ref().and_then(|cluster| cluster.server_named(&own.name));
                     let pid = record.map(|record| record.pid);
-                    let note = note(&own, pid);
+                    let note = note(&own, &addr, pid);
                     let is_exposed = own.listens_at.is_some_and(|at| !at.ip().is_loopback());
                     ServerLine {
                         name: own.name.clone(),
@@ -244,8 +246,10 @@ async fn ask_all(servers: Vec<(String, String)>, timeout: Duration) -> Vec<Serve
 }
 
 /// What is wrong with a server, if anything is, and what to do.
-fn note(own: &ServerStatus, pid: Option<u32>) -> Option<String> {
+fn note(own: &ServerStatus, addr: &str, pid: Option<u32>) -> Option<String> {
     let lost = pid.zip(own.store_path()).filter(|(pid, store)| machine::has_lost(*pid, Path::new(store)));
+    // A remote server's pid may also be that of a local server, as in containers.
+    let lost = lost.filter(|_| machine::is_local(addr));
     let lost = lost.map(|(_, store)| machine::lost_store(Path::new(store)));
     let notes: Vec<String> = own.plane.iter().filter_map(|plane| plane.note.clone()).chain(lost).collect();
     (!notes.is_empty()).then(|| notes.join("; "))

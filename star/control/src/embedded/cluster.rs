@@ -117,10 +117,10 @@ impl Carrier for TcpCarrier {
                     if retry_in_ms > RETRY_MS_MAX {
                         client.disconnect(&error);
                     }
-                    Err(CarryError::NotSent(error.to_string()))
+                    Err(CarryError::NotSent(error.without_advice()))
                 }
                 Err(error @ NetworkError::RequestTooLarge { .. }) => Err(CarryError::NotSent(error.to_string())),
-                Err(error) => Err(CarryError::NoAnswer(error.to_string())),
+                Err(error) => Err(CarryError::NoAnswer(error.without_advice())),
             }
         })
     }

@@ -86,7 +86,12 @@ enum What {
 
 pub(crate) fn run(global: &GlobalArgs, args: &ServerArgs) -> CliResult {
     let config = settings::load(global)?;
-    match &args.what {
+    let hint = if settings::uses_default_servers(global, &config) {
+        "no configuration file was found, so these are the default addresses; name the cluster's file with --config FILE"
+    } else {
+        "`star status` shows which servers answer"
+    };
+    let outcome = match &args.what {
         What::List => connection::runtime()?.block_on(list(global, &config)),
         What::Add { name, addr } => add(config, name, addr),
         What::Drain { name, undo, no_wait, timeout } => {
@@ -97,7 +102,8 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServerArgs) -> CliResult {
         What::Remove { name, lose_objects } => {
             connection::runtime()?.block_on(remove::run(global, &config, name, *lose_objects))
         }
-    }
+    };
+    outcome.map_err(|error| if error.is_plane_unreachable() { error.hint(hint) } else { error })
 }
 
 async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
@@ -266,8 +272,9 @@ async fn change(
 
 async fn state(plane: &Plane) -> Result<(Revision, ClusterState), CliError> {
     let found = plane.get(CLUSTER_KEY).await?;
-    let found =
-        found.ok_or_else(|| CliError::new("the cluster has not been created yet").hint("`star up` starts one"))?;
+    let found = found.ok_or_else(|| {
+        CliError::new("the cluster has not been created yet").hint("start all servers of the configuration")
+    })?;
     Ok((found.revision, ClusterState::decode(&found.value).map_err(CliError::new)?))
 }
 

@@ -256,7 +256,7 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
             "damaged_values": values,
         }))?;
     } else {
-        let objects = objects.map(|objects| format!("{} objects and ", output::count(objects))).unwrap_or_default();
+        let objects = objects.map(|objects| format!("{} and ", output::objects(objects))).unwrap_or_default();
         let batches = output::count(batches);
         output::line(format!("{path}: {objects}{batches} batches intact, {} errors", damage.len()))?;
         damage.iter().try_for_each(|one| output::line(format!("  {one}")))?;

@@ -116,8 +116,8 @@ pub(super) fn verify(global: &GlobalArgs, path: &Path) -> CliResult {
         let line = json!({"file": path.to_string(), "objects": objects, "unsettled": unsettled, "damage": named});
         output::json_line(&line)?;
     } else {
-        let count = output::count(objects);
-        output::line(format!("{path}: {count} objects intact, {} errors", damage.len()))?;
+        let count = output::objects(objects);
+        output::line(format!("{path}: {count} intact, {} errors", damage.len()))?;
         for one in damage.iter().take(DAMAGES_NAMED) {
             output::line(format!("  bucket {}: {}", one.bucket, one.what))?;
         }

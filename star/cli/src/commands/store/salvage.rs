@@ -166,8 +166,8 @@ impl Report {
                 "skipped_journals": skipped,
             }));
         }
-        let (objects, bytes) = (output::count(*objects), output::bytes(*value_bytes));
-        output::line(format!("{file} has {objects} objects, {bytes} of values"))?;
+        let (objects, bytes) = (output::objects(*objects), output::bytes(*value_bytes));
+        output::line(format!("{file} has {objects}, {bytes} of values"))?;
         losses.iter().flat_map(loss_lines).try_for_each(output::line)?;
         for key in unreadable {
             output::line(format!("unreadable in every journal: {}", output::key_field(key)))?;
