@@ -37,7 +37,7 @@ build: ## Build everything, optimized
 	$(CARGO) build --release
 	$(CARGO) build --release --package star-sim
 
-dist: ## Build the fastest programs into DIST_DIR=dist, with a profile that it records first (a quarter of an hour on two cores)
+dist: ## Build the fastest programs into DIST_DIR=dist, with a profile that it records first; compiles twice
 	scripts/need.sh cc
 	scripts/dist.sh build $(DIST_DIR)
 

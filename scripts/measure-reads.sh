@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # Measures reads of the mapped store by number of keys and by size of values, beside LMDB, Redis and, where the
-# Python given as PLASMA_PYTHON has pyarrow 11, Plasma. Writes mapped_reads.txt and mapped_reads.svg into DESIGN/benchmarks.
+# Python given as PLASMA_PYTHON has pyarrow 11, Plasma. Writes mapped_reads.txt and mapped_reads.svg into bench-report/.
 # Takes about ten minutes; 10,000,000 keys need 8 GB of /dev/shm.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-out=DESIGN/benchmarks/mapped_reads
+mkdir -p bench-report
+out=bench-report/mapped_reads
 cargo build --release -p star-replication --example reads
 reads=${CARGO_TARGET_DIR:-target}/release/examples/reads
 
