@@ -1,5 +1,6 @@
-//! Tests with damaged journals (write-ahead logs): `star store salvage` recovers their objects into a backup for `star restore`,
-//! `star status` reports the damage, and `--lose-objects` loses only the damaged write.
+//! Tests with damaged journals (write-ahead logs, snapshots and value files): `star store verify` and `star status` report the damage,
+//! `star store salvage` merges the servers' journals into a backup, `star restore --damaged` repairs objects from a backup, and
+//! `star serve --lose-objects` loses only the damaged write.
 
 mod support;
 

@@ -1,5 +1,7 @@
-//! Opens a journal at startup: locks its directory, loads the write-ahead log and the snapshots, and gives recovery their contents and a
-//! list of the damage found.
+//! Opens a journal at startup: locks its directory, loads the write-ahead log, checkpoints, snapshots and value files, and gives
+//! recovery their contents and a list of the damage found.
+//!
+//! It also marks a journal as incomplete when the import of an existing store begins, and deletes what an unfinished import left.
 
 use std::{collections::BTreeMap, fs::TryLockError, path::PathBuf, sync::Arc};
 

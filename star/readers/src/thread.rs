@@ -1,4 +1,6 @@
-//! The event loop of a reader thread.
+//! The event loop of a reader thread, which serves read requests on client connections that the server hands over to it.
+//!
+//! It sets up `io_uring` or `epoll`, adopts arriving connections, and hands back those that stall in the middle of a frame.
 
 use std::{
     io,
