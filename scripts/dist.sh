@@ -71,7 +71,15 @@ record() {
     # The systems that Star is compared with get the same optimization.
     run_loads --system craq
     run_loads --system raft
-    "$profdata" merge --sparse --output "$profile" "$work"/counters/*.profraw
+    "$profdata" merge --sparse --output "$profile.new" "$work"/counters/*.profraw
+    # The compiler optimizes code without counts for size, which would distort a comparison. These are parts of mangled symbols.
+    local module
+    for module in 13star_protocol 4craq8protocol 7raft_kv; do
+        "$profdata" show --all-functions "$profile.new" | grep -F "$module" > /dev/null && continue
+        echo "error: the profile has no counts for $module; its servers probably did not exit normally" >&2
+        exit 1
+    done
+    mv "$profile.new" "$profile"
     echo "recorded $profile" >&2
 }
 

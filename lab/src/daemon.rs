@@ -3,6 +3,7 @@
 
 use std::{path::Path, process::Stdio, time::Duration};
 
+use rustix::process::{Pid, Signal, kill_process};
 use star_cli::{
     error::CliError,
     processes::{Host, Program},
@@ -15,6 +16,8 @@ const READY_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 /// How many lines at the end of its log are shown when it ended.
 const TAIL_LINES: usize = 12;
+/// How long a program may take to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running program. Dropping it kills it.
 #[derive(Debug)]
@@ -86,6 +89,14 @@ impl Daemon {
     /// Its process.
     pub(crate) fn pid(&self) -> u32 {
         self.program.pid()
+    }
+
+    /// Sends SIGTERM, and waits for the exit. A program that takes too long is killed.
+    pub(crate) async fn stop(mut self) {
+        if let (None, Some(pid)) = (self.program.ended(), Pid::from_raw(self.pid() as i32)) {
+            let _ = kill_process(pid, Signal::TERM);
+            let _ = tokio::time::timeout(STOP_TIMEOUT, self.program.process().wait()).await;
+        }
     }
 }
 

@@ -243,6 +243,9 @@ async fn run_peer(global: &GlobalArgs, args: &BenchArgs, peer: Peer) -> CliResul
         let options = Options { system: group.system.clone(), servers, pids: group.pids(), ..options(args, targets) };
         let report = load(args, options).await?;
         print(global, args, &report)?;
+        if matches!(peer, Peer::Craq | Peer::Raft) {
+            group.stop().await;
+        }
         Ok(Exit::Done)
     };
     tokio::select! {

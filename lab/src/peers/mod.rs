@@ -88,6 +88,13 @@ impl Group {
         }
     }
 
+    /// Stops the servers gracefully, the first one last. An instrumented program writes its profile only when it exits by itself.
+    pub(crate) async fn stop(mut self) {
+        while let Some(daemon) = self.daemons.pop() {
+            daemon.stop().await;
+        }
+    }
+
     fn new(system: System) -> Result<Self, CliError> {
         let directory = std::env::temp_dir().join(format!("star-bench-{}-{}", system.name(), std::process::id()));
         std::fs::create_dir_all(&directory)?;
