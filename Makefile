@@ -27,6 +27,8 @@ SEED ?= 1
 JOBS ?= 4
 
 .DEFAULT_GOAL := help
+# Cargo builds in parallel by itself, and two targets at once would compete for the package manager and the profile.
+.NOTPARALLEL:
 .PHONY: help build dist run quick test check python fmt redis objstore triton stop status bench profile sim chaos damage sanitize clean tools built-tools
 
 help: ## Show this list
@@ -95,8 +97,8 @@ stop: built-tools ## Stop the star servers, Redis and Triton
 status: built-tools ## Show what runs, and whether it is healthy
 	$(TARGET)/service_manager status all
 
-bench: dist ## Measure Star beside CRAQ, Raft, etcd, Redis, NATS and memcached (those whose Debian packages are installed)
-	$(DIST_DIR)/star compare --servers 3,5 --seconds $(SECONDS) --out bench-report
+bench: dist ## After `make dist`, measure Star beside CRAQ, Raft, etcd, Redis, NATS and memcached (those whose Debian packages are installed)
+	$(DIST_DIR)/star compare --servers 3,5 --craq-layouts single,ring,mesh --seconds $(SECONDS) --out bench-report
 
 profile: ## Record the profile for `make dist` again
 	scripts/need.sh cc
