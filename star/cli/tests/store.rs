@@ -114,6 +114,8 @@ fn damage_is_named_and_other_files_are_refused() {
     // One that is refused keeps nobody from seeing the others.
     let both = run(directory.path(), &["store", "stat", "foreign", "a"]).expect(1);
     assert!(both.stdout.contains("objects 3"), "{both:#?}");
-    let none = run(directory.path(), &["store", "stat", "--set=store.directory=nowhere"]).expect(1);
+    // Without the second setting, it would find the journals of a cluster that this user has run.
+    let args = ["store", "stat", "--set=store.directory=nowhere", "--set=journal.directory=nowhere"];
+    let none = run(directory.path(), &args).expect(1);
     assert!(none.stderr.contains("there is no store in ") && none.stderr.contains("/nowhere/"), "{none:#?}");
 }
