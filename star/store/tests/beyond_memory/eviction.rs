@@ -1,7 +1,7 @@
 //! Tests that a store evicts values to disk when they exceed its memory, and loads them back when they are read, also after a restart.
 //!
-//! They also check that values which a reader has pinned stay in memory, that garbage on disk stays bounded, and that a program which opens
-//! the store's file does not take it for a complete copy of the data while values are evicted.
+//! They also check that pinned values stay in memory, and that garbage on disk stays bounded. While values are evicted, the store's file
+//! must not count as a complete copy of the data.
 
 use std::{
     fs,
