@@ -30,12 +30,14 @@ pub mod door;
 #[doc(hidden)]
 pub mod founding;
 mod host;
+mod leadership;
 mod life;
 #[doc(hidden)]
 pub mod links;
 #[doc(hidden)]
 pub mod network;
 mod options;
+mod pipeline;
 mod replica;
 #[doc(hidden)]
 pub mod rpc;

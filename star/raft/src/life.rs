@@ -221,12 +221,12 @@ async fn start_raft(options: &RaftOptions, mine: usize, parts: Parts, network: N
         .map_err(|why| StartError::Damaged { path: options.directory.clone(), why })?;
     let config = config(options, mine).validate().map_err(|error| system(error.to_string()))?;
     let shared = log.shared();
-    let raft = Raft::new(store, Arc::new(config), network, log, state)
+    let raft = Raft::new(store, Arc::new(config), network.clone(), log, state)
         .await
         .map_err(|error| StartError::Store { path: options.directory.clone(), why: error.to_string() })?;
     let (plane, patience) = (options.plane(), options.times.patience());
     let seat = Seat { raft, log: shared, durable, patience, store, plane, links: Links::default() };
-    Ok(Service::new(seat, replica, options.times.answer))
+    Ok(Service::new(seat, network, replica, options.times.answer))
 }
 
 fn config(options: &RaftOptions, mine: usize) -> Config {

@@ -16,6 +16,7 @@ use star_control::embedded::{Carrier, CarryError, Envelope};
 use star_core::message::{frame::HEADER_BYTES_MAX, from_postcard, to_postcard};
 
 use crate::{
+    pipeline::{Pipeline, Range},
     rpc::{Ask, MemberCall, Told},
     store::Durable,
     types::{Group, Site, StoreId},
@@ -26,6 +27,9 @@ pub const CALL_BYTES_MAX: usize = HEADER_BYTES_MAX - 1024;
 
 /// How long a member that cannot be reached is left alone.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(50);
+
+/// How long a response to `AppendEntries` is awaited, although the library has timed the call out.
+pub(crate) const LATE_RESPONSE_MAX: Duration = Duration::from_millis(500);
 
 type Failure<E = openraft::error::Infallible> = RPCError<StoreId, Site, RaftError<StoreId, E>>;
 
@@ -67,7 +71,7 @@ impl<G: Group> RaftNetworkFactory<G> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: StoreId, site: &Site) -> Peer {
-        Peer { network: self.clone(), target, addr: site.addr.clone() }
+        Peer { network: self.clone(), target, addr: site.addr.clone(), pipeline: Pipeline::default() }
     }
 }
 
@@ -76,18 +80,12 @@ pub struct Peer {
     network: Network,
     target: StoreId,
     addr: String,
+    pipeline: Pipeline,
 }
 
 impl Peer {
     async fn ask<G: Group, E: std::error::Error>(&self, ask: Ask<G>, option: &RPCOption) -> Result<Told, Failure<E>> {
-        self.send(&self.network.call(Some(self.target), ask), option).await
-    }
-
-    async fn send<E: std::error::Error>(&self, call: &Bytes, option: &RPCOption) -> Result<Told, Failure<E>> {
-        self.network.carry(&self.addr, call, option.hard_ttl()).await.map_err(|error| match error {
-            CarryError::NotSent(_) => Unreachable::new(&error).into(),
-            CarryError::NoAnswer(_) => NetworkError::new(&error).into(),
-        })
+        self.network.ask(&self.addr, Some(self.target), ask, option.hard_ttl()).await.map_err(|error| failure(&error))
     }
 
     /// What an answer to something else means: a member that does not take part.
@@ -97,6 +95,13 @@ impl Peer {
             other => format!("unexpected response from {}: {other:?}", self.addr),
         };
         Unreachable::new(&io::Error::other(why)).into()
+    }
+}
+
+fn failure<E: std::error::Error>(error: &CarryError) -> Failure<E> {
+    match error {
+        CarryError::NotSent(_) => Unreachable::new(error).into(),
+        CarryError::NoAnswer(_) => NetworkError::new(error).into(),
     }
 }
 
@@ -110,11 +115,16 @@ impl<G: Group> RaftNetwork<G> for Peer {
         // for the others, or they would have applied what is in no log any more if this member lost it.
         append.leader_commit = append.leader_commit.min(self.network.durable.upto());
         let entries = append.entries.len() as u64;
+        let prev = append.prev_log_id;
+        let range = Range { vote: append.vote, prev, last: append.entries.last().map(|entry| entry.log_id).or(prev) };
         let call = self.network.call(Some(self.target), Ask::<G>::Append(append));
         if call.len() > CALL_BYTES_MAX && entries > 1 {
             return Err(RPCError::PayloadTooLarge(PayloadTooLarge::new_entries_hint(entries / 2)));
         }
-        match self.send(&call, &option).await? {
+        let (network, addr) = (self.network.clone(), self.addr.clone());
+        let limit = option.hard_ttl().max(LATE_RESPONSE_MAX);
+        let call = async move { network.carry(&addr, &call, limit).await };
+        match self.pipeline.send(range, call).await.map_err(|error| failure(&error))? {
             Told::Append(response) => Ok(response),
             other => Err(self.refused(other)),
         }

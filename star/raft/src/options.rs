@@ -44,7 +44,7 @@ impl Member {
 /// nobody is elected while most disks take longer than `election_min` for a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTimes {
-    /// Between two signs of life of a leader; also how long a member may take to answer one. Default: 25 ms.
+    /// Between two heartbeats of a leader. Default: 25 ms.
     pub heartbeat: Duration,
     /// The election time of the first member. Default: 80 ms; more than `heartbeat`.
     pub election_min: Duration,

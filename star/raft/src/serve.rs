@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use openraft::{
     ServerState,
-    error::{CheckIsLeaderError, ClientWriteError, RaftError},
+    error::{ClientWriteError, RaftError},
 };
 use star_control::{
     Revision,
@@ -19,7 +19,8 @@ use tokio::sync::Semaphore;
 
 use crate::{
     door::Answers,
-    network::CALL_BYTES_MAX,
+    leadership,
+    network::{CALL_BYTES_MAX, Network},
     seat::Seat,
     store::SharedReplica,
     types::{LogId, Proposal, Types},
@@ -39,6 +40,7 @@ const PROPOSAL_MARGIN: usize = 4096;
 /// What is needed to answer.
 pub(crate) struct Service {
     pub(crate) seat: Seat<Types>,
+    network: Network,
     pub(crate) replica: SharedReplica,
     /// How long a client's call may take.
     pub(crate) answer: Duration,
@@ -62,9 +64,9 @@ impl Answers for Service {
 }
 
 impl Service {
-    pub(crate) fn new(seat: Seat<Types>, replica: SharedReplica, answer: Duration) -> Self {
+    pub(crate) fn new(seat: Seat<Types>, network: Network, replica: SharedReplica, answer: Duration) -> Self {
         let (calls, watches) = (Semaphore::new(CALLS_MAX), Semaphore::new(WATCHES_MAX));
-        Self { seat, replica, answer, calls, watches }
+        Self { seat, network, replica, answer, calls, watches }
     }
 
     async fn client(&self, call: Call) -> Reply {
@@ -114,12 +116,8 @@ impl Service {
 
     /// Reads what is decided now: a majority confirms that this member leads, and all that was committed is applied.
     async fn read(&self, command: Command) -> Reply {
-        match self.seat.raft.ensure_linearizable().await {
-            Ok(_) => {}
-            Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to))) => {
-                return Reply::NotLeader { leader: to.leader_node.map(|site| site.addr) };
-            }
-            Err(_) => return Reply::NotLeader { leader: None },
+        if leadership::confirm(&self.seat, &self.network).await.is_none() {
+            return self.leads().err().unwrap_or(Reply::NotLeader { leader: None });
         }
         let (answer, applied) = {
             let mut replica = self.replica.lock();

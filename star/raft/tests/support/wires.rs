@@ -20,6 +20,8 @@ struct State {
     hosts: BTreeMap<String, RaftHost>,
     /// Nothing gets in or out of these addresses.
     cut: BTreeSet<String>,
+    /// How long a message takes in each direction.
+    delay: Duration,
 }
 
 impl fmt::Debug for Wires {
@@ -57,6 +59,17 @@ impl Wires {
         self.0.lock().expect("a lock").cut.clear();
     }
 
+    pub(crate) fn set_delay(&self, delay: Duration) {
+        self.0.lock().expect("a lock").delay = delay;
+    }
+
+    async fn travel(&self, from: &str, to: &str) {
+        let delay = self.0.lock().expect("a lock").delay;
+        if from != to && !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+    }
+
     fn hears(&self, from: &str, to: &str) -> bool {
         let state = self.0.lock().expect("a lock");
         from == to || !(state.cut.contains(from) || state.cut.contains(to))
@@ -66,6 +79,7 @@ impl Wires {
 impl Carrier for Wire {
     fn exchange<'a>(&'a self, addr: &'a str, call: Bytes, limit: Duration) -> Carried<'a> {
         Box::pin(async move {
+            self.wires.travel(&self.from, addr).await;
             let host = self.wires.0.lock().expect("a lock").hosts.get(addr).cloned();
             let Some(host) = host else {
                 return Err(CarryError::NotSent(format!("nobody at {addr}")));
@@ -78,6 +92,7 @@ impl Carrier for Wire {
             let answer = host.handle(call);
             drop(host);
             let answer = tokio::time::timeout(limit, answer).await.map_err(|_| lost())?;
+            self.wires.travel(addr, &self.from).await;
             // The way back may have been cut meanwhile.
             if self.wires.hears(addr, &self.from) { Ok(answer.into()) } else { Err(lost()) }
         })

@@ -1,0 +1,78 @@
+//! `AppendEntries` calls to one member that stay in flight after `openraft` has timed them out.
+//!
+//! The library waits one heartbeat interval for a response, and then sends the same entries again. Over a longer round trip it
+//! would never see an acknowledgement. Here a late response answers the call that is then current.
+
+use openraft::raft::AppendEntriesResponse;
+use star_control::embedded::CarryError;
+use tokio::task::JoinSet;
+
+use crate::{
+    rpc::Told,
+    types::{LogId, Vote},
+};
+
+type Response = Result<Told, CarryError>;
+
+/// What one call asks a member to hold: the entries after `prev`, up to `last`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Range {
+    pub(crate) vote: Vote,
+    pub(crate) prev: Option<LogId>,
+    pub(crate) last: Option<LogId>,
+}
+
+#[derive(Default)]
+pub(crate) struct Pipeline {
+    in_flight: JoinSet<(u64, Range, Response)>,
+    sent: u64,
+    /// The number of the last call that was answered. A conflict from before it is outdated: the member may have the entry now.
+    answered: u64,
+}
+
+impl Pipeline {
+    /// Starts `call`, and returns the first response that answers it. The call continues if this future is dropped.
+    pub(crate) async fn send(
+        &mut self,
+        range: Range,
+        call: impl Future<Output = Response> + Send + 'static,
+    ) -> Response {
+        self.sent += 1;
+        let number = self.sent;
+        self.in_flight.spawn(async move { (number, range, call.await) });
+        while let Some(joined) = self.in_flight.join_next().await {
+            let response = match joined {
+                Ok((of, _, response)) if of == number => response,
+                Ok((of, _, Ok(Told::Append(AppendEntriesResponse::Conflict)))) if of <= self.answered => continue,
+                Ok((_, earlier, Ok(Told::Append(late)))) => match translate(earlier, late, range) {
+                    Some(response) => Ok(Told::Append(response)),
+                    None => continue,
+                },
+                _ => continue,
+            };
+            if matches!(response, Ok(Told::Append(_))) {
+                self.answered = number;
+            }
+            return response;
+        }
+        Err(CarryError::NoAnswer("the call was cancelled".into()))
+    }
+}
+
+/// What the response to an earlier call says about the current one, if anything.
+fn translate(earlier: Range, late: AppendEntriesResponse<u64>, current: Range) -> Option<AppendEntriesResponse<u64>> {
+    if earlier.vote != current.vote {
+        return None;
+    }
+    let matching = match late {
+        AppendEntriesResponse::Success => earlier.last,
+        AppendEntriesResponse::PartialSuccess(matching) => matching,
+        AppendEntriesResponse::HigherVote(_) => return Some(late),
+        AppendEntriesResponse::Conflict => return (earlier.prev == current.prev).then_some(late),
+    };
+    if matching >= current.last {
+        Some(AppendEntriesResponse::Success)
+    } else {
+        (matching > current.prev).then_some(AppendEntriesResponse::PartialSuccess(matching))
+    }
+}
