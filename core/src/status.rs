@@ -133,6 +133,8 @@ pub struct PlaneStatus {
     pub leader: Option<String>,
     /// What is wrong, and what to do.
     pub note: Option<String>,
+    /// The names of the servers that vote in an embedded one. Servers before 0.1.2 report none.
+    pub voters: Vec<String>,
 }
 
 /// How far a server is. Only [`Self::Ready`] is ready.

@@ -80,6 +80,9 @@ pub struct ServerRecord {
     /// Whether its journal is on a disk, and not on a memory file system.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub durable: bool,
+    /// The failure domain that it names; empty if it names none. See [`Self::zone_name`].
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub zone: String,
     /// What its next incarnation has found in the journal, until that one registers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub returning: Option<Returning>,
@@ -97,8 +100,14 @@ fn is_zero(level: &u32) -> bool {
 }
 
 impl ServerRecord {
-    /// The feature level of this version. Level 1 repairs journals and values from other servers, and restores versions.
-    pub const LEVEL: u32 = 1;
+    /// The feature level of this version. Level 1 repairs journals and values from other servers, and restores versions. Level 2
+    /// follows membership changes of the embedded control plane.
+    pub const LEVEL: u32 = 2;
+
+    /// Returns its failure domain: the zone that it names, or else the host of its address.
+    pub fn zone_name(&self) -> &str {
+        if self.zone.is_empty() { self.addr.rsplit_once(':').map_or(&self.addr, |(host, _)| host) } else { &self.zone }
+    }
 
     /// Names its machine: the first server there.
     pub fn machine_name(&self) -> &str {

@@ -21,6 +21,8 @@ pub struct PlaneStatus {
     pub leader: Option<String>,
     /// What is wrong, and what to do; nothing if all is well.
     pub note: Option<String>,
+    /// The names of the servers that vote in an embedded one.
+    pub voters: Vec<String>,
 }
 
 /// What a server has to do with the control plane.
@@ -54,9 +56,9 @@ impl PlaneRole {
 
 impl From<&PlaneStatus> for status::PlaneStatus {
     fn from(plane: &PlaneStatus) -> Self {
-        let PlaneStatus { backend, role, leader, note } = plane;
+        let PlaneStatus { backend, role, leader, note, voters } = plane;
         let (backend, role) = ((*backend).to_owned(), role.name().to_owned());
-        Self { backend, role, leader: leader.clone(), note: note.clone() }
+        Self { backend, role, leader: leader.clone(), note: note.clone(), voters: voters.clone() }
     }
 }
 

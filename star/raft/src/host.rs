@@ -146,6 +146,14 @@ impl RaftHost {
         site.map(|site| Member::new(&site.name, &site.addr))
     }
 
+    /// Returns the voters, according to this member's log. During a membership change, these are the old and the new ones.
+    pub fn voters(&self) -> Vec<Member> {
+        let Some(service) = self.0.current.service() else { return Vec::new() };
+        let membership = Arc::clone(&service.seat.raft.server_metrics().borrow().membership_config);
+        let sites = membership.voter_ids().filter_map(|voter| membership.membership().get_node(&voter));
+        sites.map(|site| Member::new(&site.name, &site.addr)).collect()
+    }
+
     /// Stops the member. Blocks until its thread has ended and its store is closed.
     pub fn stop(&self) {
         self.0.stop();

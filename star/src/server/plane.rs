@@ -21,7 +21,7 @@ fn status(plane: &ControlPlane, trouble: Option<&str>) -> PlaneStatus {
     let Some(member) = &plane.member else {
         let backend = if matches!(plane.client, Plane::Embedded(_)) { "embedded" } else { "redis" };
         let note = trouble.map(ToOwned::to_owned);
-        return PlaneStatus { backend, role: PlaneRole::Client, leader: None, note };
+        return PlaneStatus { backend, role: PlaneRole::Client, leader: None, note, voters: Vec::new() };
     };
     let (role, note) = match &*member.state().borrow() {
         MemberState::Founding { missing } => (PlaneRole::Founding, Some(founding(missing))),
@@ -30,7 +30,8 @@ fn status(plane: &ControlPlane, trouble: Option<&str>) -> PlaneStatus {
         MemberState::Failed { why } => (PlaneRole::Failed, Some(failed(why))),
     };
     let note = note.or_else(|| trouble.map(ToOwned::to_owned));
-    PlaneStatus { backend: "embedded", role, leader: member.leader().map(|leader| leader.name), note }
+    let voters = member.voters().into_iter().map(|voter| voter.name).collect();
+    PlaneStatus { backend: "embedded", role, leader: member.leader().map(|leader| leader.name), note, voters }
 }
 
 /// Returns a client of the configured control plane, for programs that are not servers. Use it on a single runtime.
