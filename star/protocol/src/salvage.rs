@@ -1,14 +1,17 @@
-//! The offline merge behind `star store salvage`: combines the objects that the damaged journals (write-ahead logs and snapshots) of
-//! stopped servers still have, and reports what is missing from all of them.
+//! The offline merge behind `star store salvage` and `star restore`: combines the objects that the journals (write-ahead logs and
+//! snapshots) of stopped servers still have, and reports what is missing from all of them.
 //!
 //! Each star (shard) starts from the best intact prefix in any journal. The salvaged entries of all journals follow in order, and missing
 //! ones are skipped.
 
-use std::{collections::BTreeMap, ops::RangeInclusive};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
 
 use star_core::{
-    ClusterState, View,
-    ids::{Epoch, Seq, StarId, Version},
+    ClusterState, ServerRecord, View,
+    ids::{Epoch, Seq, ServerId, StarId, Version},
     key::Key,
     store::{Encoding, MemoryStore, Object, Store},
     view::{LogEnd, RecoveryGoal},
@@ -53,6 +56,22 @@ pub struct Loss {
     pub is_end_unknown: bool,
     /// The result rests on an unfinished copy, or on data from before the star last resumed.
     pub is_base_uncertain: bool,
+    /// The best copy of the star in the journals.
+    pub replica: ReplicaKind,
+}
+
+/// The relation of a journal's copy of a star to the latest known view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ReplicaKind {
+    /// The copy of a member that must have every acknowledged write.
+    Member,
+    /// The copy of a server that had left the view, or had not finished joining it.
+    NonMember,
+    /// A copy that was still being transferred.
+    Unfinished,
+    /// No journal is a member's, and none has a usable copy.
+    Absent,
 }
 
 /// The result of a merge.
@@ -63,6 +82,8 @@ pub struct Merged<'a> {
     pub objects: BTreeMap<Key, Found<'a>>,
     /// The stars that are not provably complete.
     pub losses: Vec<Loss>,
+    /// The names of the members of the latest known views whose journals were not merged. They may have continued alone.
+    pub other_members: BTreeSet<String>,
     stars: u16,
     deleted: BTreeMap<Key, Version>,
     sources: &'a [Source],
@@ -92,19 +113,34 @@ impl Source {
         &self.node.replicas[usize::from(star.0)]
     }
 
-    /// Returns whether this journal must have every acknowledged write of the view, and shows where its log ends.
-    fn proves_end(&self, cluster: &ClusterState, view: &View) -> bool {
+    /// Returns the servers whose latest incarnation may have written this journal.
+    fn servers<'c>(&self, cluster: &'c ClusterState) -> Vec<&'c ServerRecord> {
         let mut servers: Vec<_> =
             cluster.servers.iter().filter(|server| self.recovered.runs.contains(&server.incarnation)).collect();
         // Servers that start in the same millisecond have the same incarnation.
         if servers.iter().any(|server| server.name == self.name) {
             servers.retain(|server| server.name == self.name);
         }
-        let holders = if view.members.is_empty() { &view.last_holders } else { &view.members };
-        let is_holder = servers.iter().all(|server| holders.contains(&server.id) && !view.joining.contains(&server.id));
-        let has_end = self.has_end && self.recovered.logs.get(&view.star).is_some_and(|log| log.end().is_some());
-        has_end && is_holder && !servers.is_empty()
+        servers
     }
+
+    /// Returns whether this journal must have every acknowledged write of the view.
+    fn is_holder(&self, cluster: &ClusterState, view: &View) -> bool {
+        let servers = self.servers(cluster);
+        !servers.is_empty() && servers.iter().all(|server| holders(view).any(|holder| holder == server.id))
+    }
+
+    /// Returns whether this journal must have every acknowledged write of the view, and shows where its log ends.
+    fn proves_end(&self, cluster: &ClusterState, view: &View) -> bool {
+        let has_end = self.has_end && self.recovered.logs.get(&view.star).is_some_and(|log| log.end().is_some());
+        has_end && self.is_holder(cluster, view)
+    }
+}
+
+/// Returns the servers that have every acknowledged write of a view, even if all of them have stopped.
+fn holders(view: &View) -> impl Iterator<Item = ServerId> {
+    let members = if view.members.is_empty() { &view.last_holders } else { &view.members };
+    members.iter().copied().filter(|member| !view.joining.contains(member))
 }
 
 /// Returns the last seq that an epoch's order shares with the star's present history.
@@ -132,6 +168,12 @@ impl<'a> Merged<'a> {
                     views.insert(view.star, (cluster, view));
                 }
             }
+        }
+        for (cluster, view) in views.values() {
+            let given: Vec<_> = sources.iter().map(|source| source.servers(cluster)).collect();
+            let others = holders(view).filter_map(|id| cluster.server(id));
+            let others = others.filter(|server| !given.iter().any(|servers| servers[..] == [*server]));
+            merged.other_members.extend(others.map(|server| server.name.clone()));
         }
         // The record of the latest view may be lost while a snapshot or a later record of the star is readable.
         let histories: Vec<&View> = (0..stars)
@@ -228,7 +270,15 @@ impl<'a> Merged<'a> {
         }
         missing.extend((last > done).then(|| done.0 + 1..=last.0));
         if !missing.is_empty() || !is_end_known || is_base_uncertain {
-            self.losses.push(Loss { star, missing, is_end_unknown: !is_end_known, is_base_uncertain });
+            let has_holder =
+                newest.is_some_and(|(cluster, view)| sources.iter().any(|source| source.is_holder(cluster, view)));
+            let replica = match base {
+                _ if has_holder => ReplicaKind::Member,
+                Some(base) if is_complete(base) => ReplicaKind::NonMember,
+                Some(_) => ReplicaKind::Unfinished,
+                None => ReplicaKind::Absent,
+            };
+            self.losses.push(Loss { star, missing, is_end_unknown: !is_end_known, is_base_uncertain, replica });
         }
     }
 

@@ -1,4 +1,6 @@
-//! `star restore`: writes the objects of a backup to a running cluster.
+//! `star restore`: writes the objects of a backup, or of stopped servers' journals, to a running cluster.
+
+mod journal;
 
 use std::{
     fs::{self, File},
@@ -10,11 +12,12 @@ use std::{
 use bytes::Bytes;
 use clap::Args;
 use indicatif::ProgressBar;
-use serde_json::json;
+use serde_json::{Value, json};
 use star::{CasOutcome, ClientError, StarClient};
 use star_core::{Version, message::Condition, store::Encoding};
 use tokio::task::JoinSet;
 
+use super::store::merge::Journals;
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     backup_file::{ObjectHeader, Reader},
@@ -32,11 +35,14 @@ Examples:
   gunzip < objects.bak.gz | star restore -
   star restore objects.bak --overwrite       also replace objects that differ from the backup
   star restore objects.bak --damaged         only objects whose reads fail with DAMAGED; deleted keys stay deleted
+  star restore old/journal/prod/a            the journal of a stopped server, with those of its write threads
+  star restore saved/a saved/b               several journals of one cluster, merged
 The whole file is verified before anything is written. Input from a pipe is first copied to a temporary file in $TMPDIR.
 Restored objects get versions higher than any in the backup. Objects that are not in the backup are kept.
 A damaged object is replaced if the backup has the same version of it.
 After an interruption, run the command again to restore the rest.
-Exit code 1: some keys hold different objects, and were skipped.";
+Journals are not changed. All their readable objects are restored, and what is missing or may be stale is listed.
+Exit code 1: some keys hold different objects and were skipped, or the journals are or may be incomplete.";
 
 /// The maximum number of batches in flight.
 const IN_FLIGHT_BATCHES: usize = 8;
@@ -49,8 +55,11 @@ const BATCH_BYTES: u64 = 1 << 20;
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RestoreArgs {
-    /// The file that `star backup` wrote; `-` is stdin
+    /// The file that `star backup` wrote, or a journal directory; `-` is stdin
     file: PathBuf,
+    /// Further journal directories of the same cluster
+    #[arg(value_name = "DIR")]
+    journals: Vec<PathBuf>,
     /// Replace objects that differ from those in the backup
     #[arg(long)]
     overwrite: bool,
@@ -62,9 +71,51 @@ pub(crate) struct RestoreArgs {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
+    if args.file != Path::new("-") && args.file.is_dir() || !args.journals.is_empty() {
+        return from_journals(global, args);
+    }
     let (mut file, name) = open(&args.file)?;
     let highest = verify(&file, &name)?;
     file.rewind().map_err(|error| unreadable(&name, &error))?;
+    let progress = value::progress(file.metadata().map_or(0, |found| found.len()), "restoring");
+    let totals = restore(global, args, highest, progress, async |restorer| restorer.add_backup(&file, &name).await)?;
+    totals.map_or(Ok(Exit::Interrupted), |totals| totals.report(global, json!({})))
+}
+
+fn from_journals(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
+    let directories = journal::directories(std::iter::once(&args.file).chain(&args.journals))?;
+    let journals = Journals::open(&directories)?;
+    let objects = journals.merge();
+    let mut report = journal::Report::new(&directories, &journals, &objects.merged);
+    // The operator can still interrupt a restore of stale objects.
+    report.print_findings();
+    let highest = objects.merged.objects.values().map(|found| found.version).max().unwrap_or_default();
+    let totals = restore(global, args, highest, value::waiting("restoring", None), async |restorer| {
+        for (key, found) in &objects.merged.objects {
+            let Some(value) = objects.value(key, *found) else {
+                restorer.progress.suspend(|| report.add_unreadable(key));
+                continue;
+            };
+            let (key, value) = (key.as_str().to_owned(), Bytes::from(value.into_owned()));
+            restorer.make_space(value.len() as u64).await?;
+            restorer.add(BackupObject { key, version: found.version, encoding: found.encoding, value });
+        }
+        Ok(())
+    })?;
+    let Some(totals) = totals else { return Ok(Exit::Interrupted) };
+    let exit = totals.report(global, report.json())?;
+    report.print_advice();
+    Ok(if report.is_complete() { exit } else { Exit::Error })
+}
+
+/// Writes the objects that `add_all` supplies, whose versions are at most `highest`. Returns `None` after an interruption.
+fn restore(
+    global: &GlobalArgs,
+    args: &RestoreArgs,
+    highest: Version,
+    progress: ProgressBar,
+    add_all: impl AsyncFnOnce(&mut Restorer<'_>) -> Result<(), CliError>,
+) -> Result<Option<Totals>, CliError> {
     connection::runtime()?.block_on(async {
         let mut signals = Signals::new()?;
         let client = connection::client(global, &args.connect).await?;
@@ -75,22 +126,28 @@ pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
             mode: Mode { overwrites: args.overwrite, only_damaged: args.damaged, generation },
             fetcher: Fetcher::new(&client),
             totals: Totals::default(),
-            progress: value::progress(file.metadata().map_or(0, |found| found.len()), "restoring"),
+            progress,
+            batch: Vec::new(),
+            batch_bytes: 0,
             in_flight: JoinSet::new(),
             in_flight_bytes: 0,
         };
+        let write_all = async {
+            add_all(&mut restorer).await?;
+            restorer.finish().await
+        };
         tokio::select! {
-            done = restorer.restore_all(&file, &name) => done?,
+            done = write_all => done?,
             () = signals.next() => {
                 restorer.progress.finish_and_clear();
                 output::note(format!("interrupted: {}. Run the command again to continue", restorer.totals.summary()));
-                return Ok(Exit::Interrupted);
+                return Ok(None);
             }
         }
         if args.damaged && !global.json {
             output::note("damaged objects that are not in the backup stay damaged: `star backup` lists them");
         }
-        restorer.totals.report(global)
+        Ok(Some(restorer.totals))
     })
 }
 
@@ -106,9 +163,6 @@ fn open(path: &Path) -> Result<(File, String), CliError> {
     let name = path.display().to_string();
     let file = File::open(path).map_err(|error| unreadable(&name, &error))?;
     let found = file.metadata().map_err(|error| unreadable(&name, &error))?;
-    if found.is_dir() {
-        return Err(CliError::usage(format!("{name} is a directory, not a backup file")));
-    }
     Ok((if found.is_file() { file } else { spool(file, &name)? }, name))
 }
 
@@ -176,11 +230,15 @@ impl Totals {
         format!("{restored} restored, {unchanged} unchanged")
     }
 
-    fn report(&self, global: &GlobalArgs) -> CliResult {
+    /// Prints the totals. The fields of `details` extend or replace those of the JSON line.
+    fn report(&self, global: &GlobalArgs, details: Value) -> CliResult {
         let Self { restored, unchanged, conflicts } = *self;
         let (status, exit) = if conflicts == 0 { ("OK", Exit::Done) } else { ("CONFLICT", Exit::Error) };
         if global.json {
-            let line = json!({"status": status, "restored": restored, "unchanged": unchanged, "others": conflicts});
+            let mut line = json!({"status": status, "restored": restored, "unchanged": unchanged, "others": conflicts});
+            if let (Value::Object(line), Value::Object(details)) = (&mut line, details) {
+                line.extend(details);
+            }
             output::json_line(&line)?;
         } else {
             output::line(self.summary())?;
@@ -259,31 +317,47 @@ struct Restorer<'g> {
     mode: Mode,
     totals: Totals,
     progress: ProgressBar,
+    /// The objects of the next batch, and their value bytes.
+    batch: Vec<BackupObject>,
+    batch_bytes: u64,
     in_flight: JoinSet<Result<BatchResult, CliError>>,
     in_flight_bytes: u64,
 }
 
 impl Restorer<'_> {
-    async fn restore_all(&mut self, file: &File, name: &str) -> Result<(), CliError> {
+    async fn add_backup(&mut self, file: &File, name: &str) -> Result<(), CliError> {
         let input = BufReader::with_capacity(BATCH_BYTES as usize, file);
         let mut reader = Reader::new(self.progress.wrap_read(input), name)?;
-        let (mut batch, mut batch_bytes) = (Vec::new(), 0);
         while let Some(header) = reader.next()? {
-            let value_bytes = u64::from(header.value_bytes);
-            if batch.len() == BATCH_OBJECTS || batch_bytes + value_bytes > BATCH_BYTES {
-                self.start_batch(std::mem::take(&mut batch), std::mem::take(&mut batch_bytes)).await?;
-            }
-            while self.in_flight.len() >= IN_FLIGHT_BATCHES
-                || !self.in_flight.is_empty() && self.in_flight_bytes + value_bytes > IN_FLIGHT_BYTES
-            {
-                self.finish_batch().await?;
-            }
+            self.make_space(header.value_bytes.into()).await?;
             let value = reader.read_value(&header)?;
             let ObjectHeader { key, version, encoding, .. } = header;
-            batch.push(BackupObject { key, version, encoding, value });
-            batch_bytes += value_bytes;
+            self.add(BackupObject { key, version, encoding, value });
         }
-        self.start_batch(batch, batch_bytes).await?;
+        Ok(())
+    }
+
+    /// Waits until a value of this size fits the limits of the next batch and of the writes in flight.
+    async fn make_space(&mut self, value_bytes: u64) -> Result<(), CliError> {
+        if self.batch.len() == BATCH_OBJECTS || self.batch_bytes + value_bytes > BATCH_BYTES {
+            self.start_batch().await?;
+        }
+        while self.in_flight.len() >= IN_FLIGHT_BATCHES
+            || !self.in_flight.is_empty() && self.in_flight_bytes + value_bytes > IN_FLIGHT_BYTES
+        {
+            self.finish_batch().await?;
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, object: BackupObject) {
+        self.batch_bytes += object.value.len() as u64;
+        self.batch.push(object);
+    }
+
+    /// Writes the last batch, and waits for all writes.
+    async fn finish(&mut self) -> Result<(), CliError> {
+        self.start_batch().await?;
         while !self.in_flight.is_empty() {
             self.finish_batch().await?;
         }
@@ -292,7 +366,8 @@ impl Restorer<'_> {
     }
 
     /// Compares a batch with the cluster, and starts its writes. Only one answer with the cluster's values is in memory at a time.
-    async fn start_batch(&mut self, batch: Vec<BackupObject>, bytes: u64) -> Result<(), CliError> {
+    async fn start_batch(&mut self) -> Result<(), CliError> {
+        let (batch, bytes) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.batch_bytes));
         let keys: Vec<&str> = batch.iter().map(|wanted| wanted.key.as_str()).collect();
         let mut found = Vec::with_capacity(keys.len());
         while found.len() < keys.len() {

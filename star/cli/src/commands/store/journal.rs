@@ -47,9 +47,14 @@ impl OfflineJournal {
         &self.journal
     }
 
-    /// Returns the directory's name without its extension. That is the server's name, unless the journal was copied.
+    pub(super) fn damage(&self) -> &[JournalError] {
+        &self.damage
+    }
+
+    /// Returns the directory's name without the suffix of an archive. That is the server's name, unless the journal was copied.
     pub(super) fn name(&self) -> String {
-        self.path.file_stem().unwrap_or_default().to_string_lossy().into_owned()
+        let name = self.path.file_name().unwrap_or_default().to_string_lossy();
+        name.split(".damaged-").next().unwrap_or_default().to_owned()
     }
 
     /// Returns false if writes may be missing at the end although the log shows no gap.

@@ -3,6 +3,7 @@
 
 mod journal;
 mod mapped;
+pub(super) mod merge;
 mod salvage;
 
 use std::{

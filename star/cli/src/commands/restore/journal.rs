@@ -1,0 +1,130 @@
+//! The journals that `star restore` reads: which directories they are, and the report of what they lack.
+
+use std::{
+    collections::BTreeSet,
+    path::{self, PathBuf},
+};
+
+use serde_json::{Value, json};
+use star::protocol::salvage::{Loss, Merged, ReplicaKind};
+use star_core::{Key, cluster::write_thread_paths};
+use star_objstore::journal::has_files;
+
+use super::unreadable;
+use crate::{
+    commands::store::merge::{Journals, loss_json, loss_lines},
+    error::CliError,
+    output,
+};
+
+/// Returns the named journals and those of their servers' other write threads, each once.
+pub(super) fn directories<'p>(named: impl Iterator<Item = &'p PathBuf>) -> Result<Vec<PathBuf>, CliError> {
+    let (mut directories, mut seen) = (Vec::new(), BTreeSet::new());
+    for path in named {
+        let failed = |error| unreadable(&path.display().to_string(), &error);
+        if !path.metadata().map_err(failed)?.is_dir() {
+            let error = CliError::usage(format!("{} is not a journal directory", path.display()));
+            return Err(error.hint("name one backup file, or only journal directories"));
+        }
+        // Links are not resolved: a link to another disk has its siblings next to the link.
+        let first = path::absolute(path).map_err(failed)?;
+        let threads = write_thread_paths(&first).map_err(failed)?.into_values();
+        for directory in std::iter::once(first).chain(threads.filter(|path| path.is_dir() && has_files(path))) {
+            if seen.insert(directory.canonicalize().map_err(failed)?) {
+                directories.push(directory);
+            }
+        }
+    }
+    Ok(directories)
+}
+
+/// What the journals lack, or may lack.
+pub(super) struct Report<'a> {
+    directories: Vec<String>,
+    journals: &'a Journals,
+    merged: &'a Merged<'a>,
+    /// The keys whose values are unreadable in every journal.
+    unreadable: Vec<String>,
+}
+
+impl<'a> Report<'a> {
+    pub(super) fn new(directories: &[PathBuf], journals: &'a Journals, merged: &'a Merged<'a>) -> Self {
+        let directories = directories.iter().map(|path| path.display().to_string()).collect();
+        Self { directories, journals, merged, unreadable: Vec::new() }
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.merged.losses.is_empty() && self.unreadable.is_empty() && self.journals.skipped.is_empty()
+    }
+
+    /// Prints what is known before any value is read.
+    pub(super) fn print_findings(&self) {
+        self.directories.iter().for_each(|directory| output::note(format!("reading the journal {directory}")));
+        self.journals.damage().for_each(output::note);
+        self.journals.skipped.iter().for_each(|why| output::note(format!("journal skipped: {why}")));
+        let of_kind = |kind| self.merged.losses.iter().filter(move |loss| loss.replica == kind);
+        for (kind, what) in [
+            (ReplicaKind::Absent, "not in these journals, because no journal is from a member"),
+            (ReplicaKind::Unfinished, "only partly in these journals, because the server was still copying"),
+            (ReplicaKind::NonMember, "may be stale, because no journal is from a member of the last known view"),
+        ] {
+            let stars: Vec<String> = of_kind(kind).map(|loss| loss.star.to_string()).collect();
+            if !stars.is_empty() {
+                output::note(format!(
+                    "{} {}: {what}",
+                    if stars.len() == 1 { "star" } else { "stars" },
+                    stars.join(" ")
+                ));
+            }
+        }
+        of_kind(ReplicaKind::Member).flat_map(loss_lines).for_each(output::note);
+    }
+
+    /// Records and prints a key whose value no journal can supply.
+    pub(super) fn add_unreadable(&mut self, key: &Key) {
+        output::note(format!("unreadable, not restored: {}", output::key_field(key.as_str())));
+        self.unreadable.push(key.as_str().to_owned());
+    }
+
+    /// Prints what the findings mean, and which other journals could help.
+    pub(super) fn print_advice(&self) {
+        if !self.is_complete() {
+            output::note(
+                "the restore may be incomplete: keys may be missing, outdated, or back after a delete. Keep the journals",
+            );
+        }
+        let others: Vec<&str> = self.merged.other_members.iter().map(String::as_str).collect();
+        if !others.is_empty() {
+            output::note(format!(
+                "other servers may have later writes: {}. If their journals still exist, name all journals in one restore",
+                others.join(", ")
+            ));
+        }
+    }
+
+    /// Returns the fields that a restore from journals adds to the last JSON line.
+    pub(super) fn json(&self) -> Value {
+        let mut fields = json!({
+            "journals": self.directories,
+            "stars": self.merged.losses.iter().map(star_json).collect::<Vec<_>>(),
+            "unreadable_keys": self.unreadable,
+            "skipped_journals": self.journals.skipped,
+            "other_members": self.merged.other_members,
+        });
+        if !self.is_complete() {
+            fields["status"] = "INCOMPLETE".into();
+        }
+        fields
+    }
+}
+
+fn star_json(loss: &Loss) -> Value {
+    let mut fields = loss_json(loss);
+    fields["replica"] = Value::from(match loss.replica {
+        ReplicaKind::Member => "member",
+        ReplicaKind::NonMember => "non_member",
+        ReplicaKind::Unfinished => "unfinished",
+        _ => "absent",
+    });
+    fields
+}

@@ -1,0 +1,139 @@
+//! Merges the journals (write-ahead logs and snapshots) of stopped servers into one set of objects, for `star store salvage` and
+//! `star restore`. Values in value files are read one at a time.
+
+use std::{borrow::Cow, collections::BTreeMap, path::PathBuf};
+
+use serde_json::json;
+use star::protocol::salvage::{Found, Loss, Merged, Source};
+use star_core::{key::Key, store::Object};
+use star_objstore::journal::{Entry, Journal};
+
+use super::journal::{OfflineJournal, digest_of, open_error};
+use crate::error::CliError;
+
+/// Replayed journals of one cluster. No server can use them while they are open.
+pub(crate) struct Journals {
+    opened: Vec<OfflineJournal>,
+    sources: Vec<Source>,
+    /// Why journals could not be replayed.
+    pub(crate) skipped: Vec<String>,
+}
+
+impl Journals {
+    /// Opens and replays journals without changing them. Fails if one is in use, or if none can be replayed.
+    pub(crate) fn open(directories: &[PathBuf]) -> Result<Self, CliError> {
+        let opened = directories.iter().map(|path| OfflineJournal::new(path).map_err(open_error));
+        let opened = opened.collect::<Result<Vec<_>, _>>()?;
+        let stars = stars_of(&opened)?;
+        let (mut sources, mut skipped) = (Vec::new(), Vec::new());
+        for journal in &opened {
+            match journal.replay(stars) {
+                Ok((node, recovered)) => sources.push(Source::new(journal.name(), node, recovered, journal.has_end())),
+                Err(error) => skipped.push(error.to_string()),
+            }
+        }
+        if sources.is_empty() {
+            let error = CliError::new(format!("no journal can be replayed: {}", skipped.join("; ")));
+            return Err(error.hint("add the journals of the cluster's other servers"));
+        }
+        Ok(Self { opened, sources, skipped })
+    }
+
+    /// Describes each damaged place, also those that cost no object.
+    pub(crate) fn damage(&self) -> impl Iterator<Item = String> {
+        self.opened.iter().flat_map(OfflineJournal::damage).map(ToString::to_string)
+    }
+
+    /// Chooses the latest object of each key.
+    pub(crate) fn merge(&self) -> Objects<'_> {
+        let mut merged = Merged::of(&self.sources);
+        let mut entries = Entries::new();
+        for journal in self.opened.iter().map(OfflineJournal::journal) {
+            for entry in journal.salvage().flat_map(|(_, _, entries)| entries) {
+                merged.add_remnant(&entry.key, entry.version, entry.encoding, digest_of(&entry));
+                entries.entry(entry.key.clone()).or_default().push((journal, entry));
+            }
+        }
+        for journal in self.opened.iter().map(OfflineJournal::journal) {
+            for entry in journal.objects().flat_map(|(_, entries)| entries).flatten() {
+                if merged.objects.get(&entry.key).is_some_and(|found| found.value.is_err()) {
+                    let copies = entries.entry(entry.key.clone()).or_insert_with(|| Vec::with_capacity(1));
+                    copies.push((journal, entry));
+                }
+            }
+        }
+        Objects { merged, entries }
+    }
+}
+
+/// Returns the number of stars of the one cluster that the journals belong to.
+fn stars_of(journals: &[OfflineJournal]) -> Result<u16, CliError> {
+    let clusters = journals.iter().filter_map(|opened| opened.metadata().ok()?.cluster);
+    let mut clusters: Vec<_> = clusters.map(|state| (state.cluster, state.stars.len() as u16)).collect();
+    clusters.dedup();
+    match &clusters[..] {
+        [(_, stars)] => Ok(*stars),
+        [] => Err(CliError::new("no journal has a readable record of its cluster")
+            .hint("add the journals of the cluster's other servers")),
+        [(first, _), (second, _), ..] => {
+            Err(CliError::new(format!("the journals belong to different clusters: {first} and {second}"))
+                .hint("name only those of one cluster; `star store stat DIR` shows the cluster"))
+        }
+    }
+}
+
+/// The snapshot entries that may hold each key's value.
+type Entries<'j> = BTreeMap<Key, Vec<(&'j Journal, Entry<'j>)>>;
+
+/// The merged objects of some journals.
+pub(crate) struct Objects<'j> {
+    pub(crate) merged: Merged<'j>,
+    entries: Entries<'j>,
+}
+
+impl<'j> Objects<'j> {
+    /// Reads an object's value from any journal that has an intact copy.
+    pub(crate) fn value(&self, key: &Key, found: Found<'j>) -> Option<Cow<'j, [u8]>> {
+        let Found { version, encoding, .. } = found;
+        match found.value {
+            Ok(value) => Some(Cow::Borrowed(value)),
+            Err(digest) => self.merged.copy_of(key, found, digest).map(Cow::Borrowed).or_else(|| {
+                let same = self.entries.get(key)?.iter().filter(|(_, entry)| entry.version == version);
+                let mut values = same.filter_map(|(journal, entry)| journal.value_of(entry).ok());
+                values.find(|value| Object { value, encoding, version }.digest() == digest)
+            }),
+        }
+    }
+}
+
+/// Returns whether the star's first writes are gone, and no usable snapshot replaces them.
+fn lacks_snapshot(loss: &Loss) -> bool {
+    loss.missing.first().is_some_and(|first| *first.start() == 1)
+}
+
+pub(crate) fn loss_json(loss: &Loss) -> serde_json::Value {
+    json!({
+        "star": loss.star.0,
+        "missing": loss.missing.iter().map(|range| [*range.start(), *range.end()]).collect::<Vec<_>>(),
+        "snapshot_lost": lacks_snapshot(loss),
+        "end_unknown": loss.is_end_unknown,
+        "base_uncertain": loss.is_base_uncertain,
+    })
+}
+
+pub(crate) fn loss_lines(loss: &Loss) -> Vec<String> {
+    let ranges = loss.missing.iter().map(|range| match (range.start(), range.end()) {
+        (first, last) if first == last => format!("no journal has write {first}"),
+        (first, last) => format!("no journal has writes {first} to {last}"),
+    });
+    let flags = [
+        (lacks_snapshot(loss), "no journal has a usable snapshot or the start of the log"),
+        (loss.is_end_unknown, "no journal proves where the log ended, so later writes may be missing"),
+        (
+            loss.is_base_uncertain,
+            "the best copy is unfinished or predates the last restart, so objects may be outdated",
+        ),
+    ];
+    let flags = flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, text)| text.to_owned());
+    ranges.chain(flags).map(|text| format!("star {}: {text}", loss.star.0)).collect()
+}
