@@ -52,17 +52,27 @@ enum Command {
 
 fn main() -> ExitCode {
     let Cli { global, command } = Cli::parse();
-    let ended = match command {
-        Command::Bench(args) => bench::run(&global, &args),
-        Command::Compare(args) => compare::run(&global, &args),
-        Command::Chaos(args) => chaos::run(&global, &args),
+    match run(&global, command) {
+        Ok(exit) => exit.into(),
+        Err(error) => error.report(global.json).into(),
+    }
+}
+
+fn run(global: &GlobalArgs, command: Command) -> CliResult {
+    match &command {
+        Command::Compare(_) => global.refuse_connect("compare", "starts its own clusters")?,
+        Command::Chaos(_) => global.refuse_connect("chaos", "starts its own cluster")?,
+        Command::Craq(_) => global.refuse_connect("craq", "uses no Star cluster")?,
+        Command::Raft(_) => global.refuse_connect("raft", "uses no Star cluster")?,
+        Command::Bench(_) | Command::Completions(_) => {}
+    }
+    match command {
+        Command::Bench(args) => bench::run(global, &args),
+        Command::Compare(args) => compare::run(global, &args),
+        Command::Chaos(args) => chaos::run(global, &args),
         Command::Completions(args) => args.print(complete),
         Command::Craq(process) => other(process.run()),
         Command::Raft(process) => other(process.run()),
-    };
-    match ended {
-        Ok(exit) => exit.into(),
-        Err(error) => error.report(global.json).into(),
     }
 }
 

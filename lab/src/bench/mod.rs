@@ -84,11 +84,8 @@ pub(crate) struct BenchArgs {
     /// Write every operation to this file, for `star check`
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
-    /// Servers of the running cluster [default: the configured servers, if one responds]
-    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
-    connect: Vec<String>,
     /// Start temporary servers even if a cluster is running, so that the load overwrites none of its keys
-    #[arg(long, conflicts_with = "connect")]
+    #[arg(long)]
     temporary: bool,
 }
 
@@ -216,7 +213,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &BenchArgs) -> CliResult {
 
 /// Measures another system, on servers of its own.
 async fn run_peer(global: &GlobalArgs, args: &BenchArgs, peer: Peer) -> CliResult {
-    if !args.connect.is_empty() {
+    if !global.connect.is_empty() {
         return Err(CliError::usage("--connect works only with --system star")
             .hint("omit --connect: other systems always run on temporary servers"));
     }
@@ -257,9 +254,10 @@ async fn run_peer(global: &GlobalArgs, args: &BenchArgs, peer: Peer) -> CliResul
 /// The cluster that runs already, if one does.
 async fn running(global: &GlobalArgs, args: &BenchArgs) -> Result<Option<ClusterStatus>, CliError> {
     if args.temporary {
+        global.refuse_connect("bench --temporary", "starts its own cluster")?;
         return Ok(None);
     }
-    let known = connection::servers(&args.connect, &settings::load(global)?);
+    let known = connection::servers(&global.connect, &settings::load(global)?);
     let cluster = status::gather(&known, LOOK_WITHIN).await;
     let asks_all = args.read_share > 0.0 || args.writes_to != WritesTo::Leader;
     if let Some(star) = cluster.unserved_somewhere().filter(|_| asks_all) {
@@ -271,7 +269,7 @@ async fn running(global: &GlobalArgs, args: &BenchArgs) -> Result<Option<Cluster
     if cluster.servers.iter().any(|server| server.state == status::UP) {
         return Ok(Some(cluster));
     }
-    if args.connect.is_empty() && cluster.servers.iter().all(|server| server.own.is_none()) {
+    if global.connect.is_empty() && cluster.servers.iter().all(|server| server.own.is_none()) {
         return Ok(None);
     }
     let states: Vec<String> =

@@ -4,6 +4,8 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, ValueEnum};
 
+use crate::error::CliError;
+
 /// What every command takes.
 #[derive(Clone, Debug, Args)]
 pub struct GlobalArgs {
@@ -20,17 +22,28 @@ pub struct GlobalArgs {
         help_heading = "Global options"
     )]
     pub overrides: Vec<(String, String)>,
+    /// Addresses of a running cluster; one reachable server is enough [default: the configured servers]
+    #[arg(long, global = true, value_name = "HOST:PORT,…", value_delimiter = ',', help_heading = "Global options")]
+    pub connect: Vec<String>,
     /// Print JSON, one value per line
     #[arg(long, global = true, help_heading = "Global options")]
     pub json: bool,
 }
 
+impl GlobalArgs {
+    /// Fails if `--connect` was given to `star COMMAND`, which cannot use it. `reason` completes the words "because it".
+    pub fn refuse_connect(&self, command: &str, reason: &str) -> Result<(), CliError> {
+        if self.connect.is_empty() {
+            return Ok(());
+        }
+        Err(CliError::usage(format!("`star {command}` does not take --connect, because it {reason}"))
+            .hint("omit --connect"))
+    }
+}
+
 /// How to reach the servers.
 #[derive(Clone, Debug, Args)]
 pub struct ConnectArgs {
-    /// Server addresses; one reachable server is enough [default: the configured servers]
-    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
-    pub connect: Vec<String>,
     /// How long to retry before failing
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
     pub timeout: Duration,

@@ -28,7 +28,7 @@ pub fn servers(connect: &[String], config: &Config) -> Vec<(String, String)> {
 /// A client of the cluster that the flags or the configuration name.
 pub async fn client(global: &GlobalArgs, args: &ConnectArgs) -> Result<StarClient, CliError> {
     let config = settings::load(global)?;
-    let addrs: Vec<String> = servers(&args.connect, &config).into_iter().map(|(_, addr)| addr).collect();
+    let addrs: Vec<String> = servers(&global.connect, &config).into_iter().map(|(_, addr)| addr).collect();
     let options = options(&config, args.timeout, args.transport.into());
     // Each server that hangs takes its time; all of them together must not take more than is allowed.
     match tokio::time::timeout(args.timeout, StarClient::connect(&addrs, options)).await {

@@ -28,9 +28,6 @@ pub(crate) struct FaultArgs {
     /// The server to inject the fault into
     #[arg(long, value_name = "SERVER", global = true, required = false)]
     at: Option<String>,
-    /// Server addresses; one reachable server is enough [default: the configured servers]
-    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', global = true)]
-    connect: Vec<String>,
     /// Timeout for each request
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration, global = true)]
     timeout: Duration,
@@ -61,7 +58,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &FaultArgs) -> CliResult {
         What::FixLink { server } => Fault::FixLink { server: server.into() },
         What::FailProcess => Fault::FailProcess,
     };
-    let known = connection::servers(&args.connect, &settings::load(global)?);
+    let known = connection::servers(&global.connect, &settings::load(global)?);
     connection::runtime()?.block_on(async {
         let addr = addr_of(&known, at, args.timeout).await?;
         have(global, at, &addr, &fault, args.timeout).await

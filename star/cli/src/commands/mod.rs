@@ -29,6 +29,9 @@ use crate::{
 /// Does what the command line says.
 pub(crate) fn run(cli: Cli) -> CliResult {
     let global = cli.global;
+    if let Some((command, reason)) = without_cluster(&cli.command) {
+        global.refuse_connect(command, reason)?;
+    }
     match cli.command {
         Command::Up(args) => up::run(&global, &args),
         Command::Serve(args) => serve::run(&global, &args),
@@ -52,5 +55,19 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         }
         Command::Config(_) => config::run(&global),
         Command::Completions(args) => completions::run(&args),
+    }
+}
+
+/// Returns the name of a command that contacts no running cluster, and what it does instead. `star-lab` checks its own commands.
+fn without_cluster(command: &Command) -> Option<(&'static str, &'static str)> {
+    match command {
+        Command::Up(_) => Some(("up", "starts its own cluster")),
+        Command::Demo(_) => Some(("demo", "starts its own cluster")),
+        Command::Serve(_) => Some(("serve", "finds its cluster through the configuration")),
+        Command::Store(_) => Some(("store", "reads only local files")),
+        Command::Check(_) => Some(("check", "reads only local files")),
+        Command::Config(_) => Some(("config", "reads only local files")),
+        Command::Completions(_) => Some(("completions", "only prints a script")),
+        _ => None,
     }
 }

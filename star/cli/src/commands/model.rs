@@ -118,6 +118,9 @@ impl TritonArgs {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &ModelArgs) -> CliResult {
+    if matches!(args.what, What::Unload { .. }) {
+        global.refuse_connect("model unload", "contacts only Triton")?;
+    }
     connection::runtime()?.block_on(async {
         match &args.what {
             What::Push { name, path, connect } => push(global, name, path, connect).await,

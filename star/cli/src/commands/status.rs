@@ -37,9 +37,6 @@ const UNREPORTED_VERSION: &str = "<= 0.1.1";
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct StatusArgs {
-    /// Server addresses; one reachable server is enough [default: the configured servers]
-    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
-    connect: Vec<String>,
     /// Timeout for each request
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration)]
     timeout: Duration,
@@ -56,10 +53,10 @@ struct Report<'a> {
 
 pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let config = settings::load(global)?;
-    let known = connection::servers(&args.connect, &config);
+    let known = connection::servers(&global.connect, &config);
     let mut cluster = connection::runtime()?.block_on(status::gather(&known, args.timeout));
     // Those that were asked for by address are shown in any case.
-    let strangers = if args.connect.is_empty() { cluster.take_out_strangers() } else { Vec::new() };
+    let strangers = if global.connect.is_empty() { cluster.take_out_strangers() } else { Vec::new() };
     let health = Health::of(&cluster);
     if global.json {
         output::json_line(&Report { cluster: &cluster, health: &health })?;
@@ -75,7 +72,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     }
     let addrs: Vec<&str> = known.iter().map(|(_, addr)| addr.as_str()).collect();
     let addrs = addrs.join(", ");
-    output::note(if args.connect.is_empty() && settings::uses_default_servers(global, &config) {
+    output::note(if global.connect.is_empty() && settings::uses_default_servers(global, &config) {
         "no server answers at the default addresses, and no configuration file was found. Choose a cluster with --config \
          FILE or --connect HOST:PORT, or start one with `star up`"
             .to_owned()

@@ -80,7 +80,7 @@ pub(super) fn takes_key(command: &str) -> bool {
 
 impl Session {
     pub(super) fn new(global: GlobalArgs, connect: ConnectArgs, config: &Config, any: StarClient) -> Self {
-        let servers = connection::servers(&connect.connect, config);
+        let servers = connection::servers(&global.connect, config);
         let value_bytes_max = config.limits.value_bytes_max;
         Self { global, connect, servers, value_bytes_max, any, used: None, shows_time: false }
     }
