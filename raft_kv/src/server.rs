@@ -267,7 +267,7 @@ async fn start_raft(options: &KvOptions, kept: Kept) -> Result<(Seat<Objects>, S
     let carrier = Arc::new(TcpCarrier::new(options.times.election_max * 4));
     let carrier = LinkedCarrier { carrier, links: links.clone(), addrs: options.servers.clone() };
     let durable = disk.durable().clone();
-    let network = Network { carrier: Arc::new(carrier), plane: options.group(), durable: durable.clone() };
+    let network = Network::new(Arc::new(carrier), options.group(), durable.clone());
     let machine = SharedMachine::new(options.capacity_bytes);
     let state = State::new(machine.clone(), disk, snapshot).map_err(unusable)?;
     let config = config(options).validate().map_err(|error| KvError::System(error.to_string()))?;
@@ -318,7 +318,7 @@ impl door::Answers for Members {
     async fn handle(&self, call: &[u8]) -> Vec<u8> {
         let told = match from_postcard(call) {
             Ok(Envelope::Member(call)) => self.0.answer(call).await,
-            Ok(Envelope::Client(_)) => Told::Refused("this server is a key-value store, not a control plane".into()),
+            Ok(_) => Told::Refused("this server is a key-value store, not a control plane".into()),
             Err(why) => Told::Refused(format!("malformed Raft RPC: {why}")),
         };
         let mut answer = Vec::new();

@@ -126,7 +126,7 @@ fn after_a_full_stop_epochs_go_on_and_the_objects_are_there() {
 }
 
 #[test]
-fn a_server_that_lost_its_part_of_the_plane_says_so_and_serves() {
+fn a_server_that_lost_its_part_of_the_plane_serves_and_votes_again() {
     block_on(async {
         let (_directory, config) = place(3);
         let mut servers = start_all(&config);
@@ -136,14 +136,14 @@ fn a_server_that_lost_its_part_of_the_plane_says_so_and_serves() {
         lose(&config.control.directory.join("star/c"));
         servers.push(start(&config, "c"));
         let addr = config.cluster.servers[2].addr.clone();
-        let found = until("it serves again", async || {
+        until("it serves and votes again", async || {
             let status = status(&addr).await?;
             let stars = status["stars"].as_array()?;
-            (stars.iter().all(|star| star["serving"] == true) && status["plane"]["role"] == "stranger")
-                .then_some(status)
-        });
-        let note = found.await["plane"]["note"].as_str().expect("a note").to_owned();
-        assert!(note.contains("If the original directory was only moved, put it back"), "the way out: {note}");
+            (stars.iter().all(|star| star["serving"] == true) && status["plane"]["role"] == "member").then_some(())
+        })
+        .await;
+        servers.remove(0).stop();
+        client.set("later", "v").await.expect("b and c are a majority");
         assert_eq!(client.get("k").await.expect("a read").expect("an object").value, "v");
     });
 }

@@ -3,7 +3,7 @@
 mod support;
 
 use std::{
-    process::{Child, Stdio},
+    process::{Child, Command, Stdio},
     time::Duration,
 };
 
@@ -120,9 +120,16 @@ fn get(place: &Place, key: &str) -> Run {
 }
 
 #[test]
-fn a_server_that_alone_had_the_objects_is_given_up() {
-    // The first three keep the control plane, so that views can change when d, which alone has the objects, has ended.
-    let place = Place::new(4);
+fn a_server_that_alone_had_the_objects_is_given_up_on_redis() {
+    // Views must change when d has ended. As the only active server, it would be the only voter of an embedded control plane.
+    let port = free_port().to_string();
+    let redis = Command::new("redis-server")
+        .args(["--bind", "127.0.0.1", "--port", &port, "--save", ""])
+        .stdout(Stdio::null())
+        .spawn();
+    let _redis = Guard(redis.expect("redis-server runs"));
+    let place =
+        Place::new(4).with(&format!("[control]\nbackend = \"redis\"\nredis_url = \"redis://127.0.0.1:{port}/0\""));
     let mut servers = Running::serve(&place);
     place.run(&["set", "early", "all have it"]).expect(0);
     for name in ["a", "b", "c"] {

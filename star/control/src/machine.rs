@@ -58,6 +58,14 @@ pub enum Command {
     },
     /// See [`crate::ControlPlane::leases`].
     Leases,
+    /// Extends leases that are held, and raises the longest lease. Only the Raft leader proposes it. Releases before 0.1.2 cannot
+    /// decode it, so they cannot take part in a plane whose log has one.
+    Extend {
+        /// The longest lease from now on, unless it is longer already.
+        ttl_max: Duration,
+        /// The name, holder and end of each lease.
+        leases: Vec<(String, Incarnation, Time)>,
+    },
 }
 
 /// What a machine answers.
@@ -121,6 +129,36 @@ impl Machine {
         }
     }
 
+    /// Returns a machine that starts at time zero with this one's documents, of which one is replaced, and without leases.
+    #[must_use]
+    pub fn successor(&self, ttl_max: Duration, key: &str, document: Versioned) -> Self {
+        let mut documents = self.documents.clone();
+        documents.insert(key.to_owned(), document);
+        Self { documents, ..Self::new(Time::ZERO, ttl_max) }
+    }
+
+    /// Returns the longest lease that the machine grants.
+    pub fn ttl_max(&self) -> Duration {
+        self.ttl_max
+    }
+
+    /// Returns a document.
+    pub fn document(&self, key: &str) -> Option<&Versioned> {
+        self.documents.get(key)
+    }
+
+    /// Returns when the lease ends, if this holder had it at the last command.
+    pub fn lease_end(&self, name: &str, holder: Incarnation) -> Option<Time> {
+        self.leases.get(name).filter(|held| held.holder == holder).map(|held| held.until)
+    }
+
+    /// Makes the lease last at least until `until`, if this holder had it at the last command.
+    pub fn extend(&mut self, name: &str, holder: Incarnation, until: Time) {
+        if let Some(held) = self.leases.get_mut(name).filter(|held| held.holder == holder) {
+            held.until = held.until.max(until);
+        }
+    }
+
     fn answer(&mut self, command: Command) -> Result<Answer, String> {
         Ok(match command {
             Command::Get { key } => Answer::Document(self.documents.get(&key).cloned()),
@@ -145,6 +183,13 @@ impl Machine {
                 Answer::Released
             }
             Command::Leases => Answer::Leases(self.leases()),
+            Command::Extend { ttl_max, leases } => {
+                self.ttl_max = self.ttl_max.max(ttl_max);
+                for (name, holder, until) in leases {
+                    self.extend(&name, holder, until);
+                }
+                Answer::Renewed(Renewed::Held)
+            }
         })
     }
 

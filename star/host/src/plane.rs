@@ -11,9 +11,9 @@ use super::HostError;
 /// Where views and leases are kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ControlOptions {
-    /// At these servers together. The one that is set up is a member if it is among them.
+    /// At the servers themselves.
     Embedded {
-        /// 1, 3 or 5 members, the same at all servers: see [`Member::choose`].
+        /// The 1, 3 or 5 servers that bootstrap it: see [`Member::choose`].
         members: Vec<Member>,
         /// Where a member keeps its part of it: a directory of its own, on a disk.
         directory: PathBuf,
@@ -23,7 +23,7 @@ pub enum ControlOptions {
 }
 
 impl ControlOptions {
-    /// Kept by the first 5, 3 or 1 of these servers. `directory`: of the server that is set up.
+    /// Bootstrapped by the first 5, 3 or 1 of these servers. `directory`: of the server that is set up.
     pub fn embedded(servers: &[ServerInfo], directory: PathBuf) -> Self {
         let servers: Vec<_> = servers.iter().map(|server| Member::new(&server.name, &server.addr)).collect();
         Self::Embedded { members: Member::choose(&servers).to_vec(), directory }
@@ -69,6 +69,33 @@ impl ControlPlane {
             }
             _ => Ok(Self { client: options.client(cluster, ttl_max)?, member: None, is_shared: false }),
         }
+    }
+
+    /// Like [`Self::start`], but the server replicates an embedded control plane also if it is not among those that bootstrap it.
+    /// `seeds` are further servers of the cluster, and `shared_settings` go into [`RaftOptions`].
+    pub fn join(
+        options: &ControlOptions,
+        cluster: &str,
+        me: Member,
+        ttl_max: Duration,
+        seeds: &[Member],
+        shared_settings: Vec<(String, u64)>,
+    ) -> Result<Self, HostError> {
+        let ControlOptions::Embedded { members, directory } = options else {
+            return Self::start(options, cluster, &me.name, ttl_max);
+        };
+        // Programs for older releases give a further server the options of the first one, whose directory it did not use.
+        let is_of_other = members.iter().any(|other| other.name != me.name && directory.ends_with(&other.name));
+        let is_founder = members.iter().any(|member| member.name == me.name);
+        if !is_founder && directory.as_os_str().is_empty() {
+            return Self::start(options, cluster, &me.name, ttl_max);
+        }
+        let directory = if is_of_other && !is_founder { directory.with_file_name(&me.name) } else { directory.clone() };
+        let part = RaftOptions::new(cluster, &me.name, members.clone(), directory, ttl_max);
+        let seeds = std::iter::once(me).chain(seeds.iter().cloned()).collect();
+        let member = RaftHost::start(RaftOptions { seeds, shared_settings, ..part })?;
+        let client = Plane::Embedded(member.client(ClusterTimes::for_leases(ttl_max)));
+        Ok(Self { client, member: Some(member), is_shared: false })
     }
 
     /// What another server of this process needs, which keeps no part.

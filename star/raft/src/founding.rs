@@ -2,7 +2,7 @@
 //!
 //! A plane is founded once, by its first member, when all members are there and none knows of a plane. The members are
 //! then written down by their *stores*. So a member without memory is told from one that is new: whoever knows the plane
-//! knows its stores. A member whose store is not among them takes no part: it might have voted, or acked, before.
+//! knows its stores. A member whose store is not among them takes no part until the leader adds it: it might have voted, or acked, before.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Between two looks around.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long one member may take to say who it is.
 const PROBE_LIMIT: Duration = Duration::from_millis(500);
 
@@ -42,41 +42,61 @@ pub async fn found<G: Group>(
     state: &watch::Sender<MemberState>,
 ) {
     while !seat.is_founded() {
-        match look_around::<G>(seat.presence(), network, members, mine).await {
-            Found::Missing(names) => {
-                let is_news = state.send_if_modified(|state| {
-                    let news = MemberState::Founding { missing: names.clone() };
-                    let is_news = *state != news;
-                    *state = news;
-                    is_news
-                });
-                if is_news {
-                    info!(missing = names.join(", "), "the first start of the {} needs all of its members", G::NAME);
-                }
-            }
-            Found::AllNew(sites) if mine == 0 => match seat.initialize(sites).await {
-                Ok(()) => info!("the {} is initialized", G::NAME),
-                Err(why) => warn!(%why, "cannot initialize the {} yet", G::NAME),
-            },
-            Found::Plane { is_mine: false, by } if !seat.is_founded() => {
-                let why = format!(
-                    "{} cannot rejoin the {what}: its directory is new, but {by} reports that it was a member with another \
-                     one, so its Raft votes and log are missing. If the original directory was only moved, put it back; an \
-                     older copy is not safe. The other members continue while they are a majority. Never remove the \
-                     directories of all members: the {what} would lose its state",
-                    members[mine].name,
-                    what = G::NAME,
-                );
-                error!(%why, "this server cannot join the {}", G::NAME);
-                state.send_replace(MemberState::Stranger { why });
-                return;
-            }
-            // The first member founds it, or the leader is about to write.
-            Found::AllNew(_) | Found::Plane { .. } => {}
+        let news = step(seat, network, members, mine, || true).await;
+        let is_stranger = matches!(news, MemberState::Stranger { .. });
+        report::<G>(state, news);
+        if is_stranger {
+            return;
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
     state.send_replace(MemberState::Member);
+}
+
+/// Probes the members once. The first member bootstraps the group if all are new and `may_bootstrap` allows it.
+pub(crate) async fn step<G: Group>(
+    seat: &Seat<G>,
+    network: &Network,
+    members: &[Member],
+    mine: usize,
+    may_bootstrap: impl Fn() -> bool,
+) -> MemberState {
+    match look_around::<G>(seat.presence(), network, members, mine).await {
+        Found::Missing(missing) => return MemberState::Founding { missing },
+        Found::AllNew(sites) if mine == 0 && may_bootstrap() => match seat.initialize(sites).await {
+            Ok(()) => info!("the {} is initialized", G::NAME),
+            Err(why) => warn!(%why, "cannot initialize the {} yet", G::NAME),
+        },
+        Found::Plane { is_mine: false, by } if !seat.is_founded() => {
+            let why = format!(
+                "{} cannot rejoin the {what}: its directory is new, but {by} reports that it was a member with another \
+                 one, so its Raft votes and log are missing. If the original directory was only moved, put it back; an \
+                 older copy is not safe. The other members continue while they are a majority. Never remove the \
+                 directories of all members: the {what} would lose its state",
+                members[mine].name,
+                what = G::NAME,
+            );
+            return MemberState::Stranger { why };
+        }
+        // The first member founds it, or the leader is about to write.
+        Found::AllNew(_) | Found::Plane { .. } => {}
+    }
+    MemberState::Founding { missing: Vec::new() }
+}
+
+/// Publishes the member's state, and logs it if it has changed.
+pub(crate) fn report<G: Group>(state: &watch::Sender<MemberState>, news: MemberState) {
+    if *state.borrow() == news {
+        return;
+    }
+    match &news {
+        MemberState::Founding { missing } if !missing.is_empty() => {
+            info!(missing = missing.join(", "), "the first start of the {} needs all of its members", G::NAME);
+        }
+        MemberState::Stranger { why } => error!(%why, "this server cannot join the {}", G::NAME),
+        _ => {}
+    }
+    state.send_replace(news);
 }
 
 async fn look_around<G: Group>(me: Presence, network: &Network, members: &[Member], mine: usize) -> Found {

@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use star_control::{
     EmbeddedClient,
-    embedded::{Carried, Carrier, ClusterTimes, TcpCarrier},
+    embedded::{Carried, Carrier, ClusterTimes, Envelope, TcpCarrier},
 };
 use tokio::{runtime, sync::watch};
 use tracing::{Instrument, error, info_span};
@@ -22,8 +22,7 @@ use crate::{
     door::{Answers, Door},
     life::{Current, Life, STOP_LIMIT, unfinished},
     options::{Member, RaftOptions, StartError},
-    store,
-    types::Types,
+    store::{self, encoded},
 };
 
 /// How far a member is.
@@ -34,9 +33,11 @@ pub enum MemberState {
         /// The names of those that are not there.
         missing: Vec<String>,
     },
-    /// It takes part.
+    /// Its store is empty, and it waits for the leader of a running plane to add it. Its server can be a client meanwhile.
+    Joining,
+    /// It takes part, as a voter or a learner.
     Member,
-    /// It takes no part, and will not: its store is not the one that the others know. Its server can still be a client.
+    /// It takes no part: the plane does not accept its store.
     Stranger {
         /// What happened, and what to do.
         why: String,
@@ -58,15 +59,16 @@ struct Owner {
     door: Door<Current>,
     runtime: runtime::Handle,
     state: watch::Receiver<MemberState>,
-    members: Vec<Member>,
-    mine: usize,
+    name: String,
+    /// This member's address, and then the others of the configuration.
+    addrs: Vec<String>,
     stop: watch::Sender<bool>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl fmt::Debug for RaftHost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RaftHost").field("me", &self.0.members[self.0.mine]).finish_non_exhaustive()
+        f.debug_struct("RaftHost").field("me", &self.0.name).finish_non_exhaustive()
     }
 }
 
@@ -76,18 +78,23 @@ impl RaftHost {
     ///
     /// If the store cannot be used and there are other members, the member starts without it, as [`MemberState::Failed`].
     pub fn start(options: RaftOptions) -> Result<Self, StartError> {
-        let mine = options.check()?;
-        let opened = store::open::<Types>(&options.directory, options.plane(), mine, options.slow_disk.clone());
+        options.check()?;
+        let opened = store::open_member(&options, None);
         let system = |error: std::io::Error| StartError::System(error.to_string());
         let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
         let handle = runtime.handle().clone();
         let (stop, stops) = watch::channel(false);
         let (report, state) = watch::channel(MemberState::Founding { missing: Vec::new() });
         let (started, is_started) = std::sync::mpsc::channel();
-        let members = options.members.clone();
+        let (name, mut addrs) = (options.me.clone(), vec![options.own_addr().to_owned()]);
+        for server in options.members.iter().chain(&options.seeds) {
+            if !addrs.contains(&server.addr) {
+                addrs.push(server.addr.clone());
+            }
+        }
         let span = info_span!("control", name = %options.me);
         let current = Arc::<Current>::default();
-        let life = Life { options, mine, current: Arc::clone(&current), report, stops };
+        let life = Life { options, findings: Arc::default(), current: Arc::clone(&current), report, stops };
         let thread = std::thread::Builder::new().name(format!("control-{}", life.options.me)).spawn(move || {
             let disk_thread = runtime.block_on(life.run(opened, started).instrument(span));
             // What the tasks hold of the store goes with them, and so the store's thread ends.
@@ -99,7 +106,7 @@ impl RaftHost {
         let thread = thread.map_err(system)?;
         is_started.recv().map_err(|_| StartError::System("it exited during startup".into())).flatten()?;
         let (thread, door) = (Mutex::new(Some(thread)), Door::new(Arc::clone(&current)));
-        Ok(Self(Arc::new(Owner { current, door, runtime: handle, state, members, mine, stop, thread })))
+        Ok(Self(Arc::new(Owner { current, door, runtime: handle, state, name, addrs, stop, thread })))
     }
 
     /// Answers one call: the header of a frame of kind `Control` in, the header of a `ControlAnswer` out. The work is done
@@ -127,9 +134,7 @@ impl RaftHost {
 
     /// Like [`RaftHost::client`], but `carrier` brings the calls to other members.
     pub fn client_through(&self, carrier: Arc<dyn Carrier>, times: ClusterTimes) -> EmbeddedClient {
-        let addr = self.0.members[self.0.mine].addr.clone();
-        let mut members: Vec<_> = self.0.members.iter().map(|member| member.addr.clone()).collect();
-        members.rotate_left(self.0.mine);
+        let (addr, members) = (self.0.addrs[0].clone(), self.0.addrs.clone());
         EmbeddedClient::new(Arc::new(LocalFirst { host: self.clone(), addr, carrier }), members, times)
     }
 
@@ -148,10 +153,16 @@ impl RaftHost {
 
     /// Returns the voters, according to this member's log. During a membership change, these are the old and the new ones.
     pub fn voters(&self) -> Vec<Member> {
-        let Some(service) = self.0.current.service() else { return Vec::new() };
-        let membership = Arc::clone(&service.seat.raft.server_metrics().borrow().membership_config);
-        let sites = membership.voter_ids().filter_map(|voter| membership.membership().get_node(&voter));
-        sites.map(|site| Member::new(&site.name, &site.addr)).collect()
+        self.0.current.service().map(|service| service.voters()).unwrap_or_default()
+    }
+
+    /// Whether this member votes, according to its log. During a membership change, it must be among the old and the new voters.
+    pub fn is_voter(&self) -> bool {
+        self.0.current.service().is_some_and(|service| {
+            let membership = service.membership();
+            let sets = membership.membership().get_joint_config();
+            !sets.is_empty() && sets.iter().all(|voters| voters.contains(&service.seat.store))
+        })
     }
 
     /// Stops the member. Blocks until its thread has ended and its store is closed.
@@ -209,6 +220,8 @@ struct LocalFirst {
 
 impl Carrier for LocalFirst {
     fn exchange<'a>(&'a self, addr: &'a str, call: Bytes, limit: Duration) -> Carried<'a> {
+        let named = self.host.0.current.id_for_calls().map(|id| encoded(&Envelope::ForPlane(id, &call)).into());
+        let call = named.unwrap_or(call);
         if addr != self.addr {
             return self.carrier.exchange(addr, call, limit);
         }

@@ -4,7 +4,7 @@
 //! behind the types of this crate. `DESIGN/raft.md` says what is replicated, how time is, and what survives what.
 //!
 //! * Pure: `replica` (the machine with its own time).
-//! * Edges: `store` (the disk), `network` (calls to other members), `founding` (the first start), `serve` (clients'
+//! * Edges: `store` (the disk), `network` (calls to other members), `founding` (the first start), `membership` (later changes), `serve` (clients'
 //!   calls), `door` (their connections), `life` (a member from one failure of its disk to the next), `host` (the thread around it all).
 //!
 //! The modules that are not in the documentation replicate anything ([`types::Group`]); `raft_kv/` keeps objects with them.
@@ -34,10 +34,12 @@ mod leadership;
 mod life;
 #[doc(hidden)]
 pub mod links;
+mod membership;
 #[doc(hidden)]
 pub mod network;
 mod options;
 mod pipeline;
+pub mod recovery;
 mod replica;
 #[doc(hidden)]
 pub mod rpc;
@@ -50,5 +52,6 @@ pub mod store;
 pub mod types;
 
 pub use host::{MemberState, RaftHost, remote_client};
+pub use membership::announcement::{Description, describe};
 pub use options::{Member, RaftOptions, RaftTimes, StartError};
 pub use store::SlowDisk;

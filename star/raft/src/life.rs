@@ -5,7 +5,7 @@
 //! its server. The server is a client of the other members meanwhile.
 
 use std::{
-    sync::{Arc, mpsc::Sender},
+    sync::{Arc, Mutex, PoisonError, mpsc::Sender},
     thread::JoinHandle,
     time::Duration,
 };
@@ -21,13 +21,17 @@ use crate::{
     founding,
     host::MemberState,
     links::Links,
+    membership::{
+        discovery::{self, Findings, Outcome},
+        reconcile,
+    },
     network::Network,
     options::{RaftOptions, StartError},
     rpc::Told,
     seat::Seat,
     serve::Service,
-    store::{self, Held, Opened, SharedReplica, StateStore},
-    types::{Group as _, Raft, Types},
+    store::{self, Held, Identity, Opened, SharedReplica, StateStore},
+    types::{Group as _, Raft, StoreId, Types},
 };
 
 /// A snapshot is taken after so many entries …
@@ -41,17 +45,33 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from
 
 /// The member as it runs now, if it does.
 #[derive(Default)]
-pub(crate) struct Current(watch::Sender<Option<Arc<Service>>>);
+pub(crate) struct Current {
+    service: watch::Sender<Option<Arc<Service>>>,
+    /// The last [`Service::id_for_calls`] of a member that has stopped.
+    last_id: Mutex<Option<StoreId>>,
+}
 
 impl Current {
     pub(crate) fn service(&self) -> Option<Arc<Service>> {
-        self.0.borrow().clone()
+        self.service.borrow().clone()
+    }
+
+    /// Returns the id of the only plane that may answer this server's calls.
+    pub(crate) fn id_for_calls(&self) -> Option<StoreId> {
+        let last = || *self.last_id.lock().unwrap_or_else(PoisonError::into_inner);
+        self.service().map_or_else(last, |service| service.id_for_calls())
+    }
+
+    fn clear(&self) {
+        let id = self.id_for_calls();
+        *self.last_id.lock().unwrap_or_else(PoisonError::into_inner) = id;
+        self.service.send_replace(None);
     }
 }
 
 impl Answers for Current {
     async fn handle(&self, call: &[u8]) -> Vec<u8> {
-        let mut current = self.0.subscribe();
+        let mut current = self.service.subscribe();
         let Some(service) = current.borrow_and_update().clone() else { return away(call) };
         // A member that ends must not wait for whoever waits for its answer.
         tokio::select! {
@@ -86,7 +106,7 @@ fn answer(call: &[u8], why: &str, reply: impl FnOnce(String) -> Reply) -> Vec<u8
 /// What a member needs from its start to its end.
 pub(crate) struct Life {
     pub(crate) options: RaftOptions,
-    pub(crate) mine: usize,
+    pub(crate) findings: Arc<Findings>,
     pub(crate) current: Arc<Current>,
     pub(crate) report: watch::Sender<MemberState>,
     pub(crate) stops: watch::Receiver<bool>,
@@ -96,26 +116,34 @@ pub(crate) struct Life {
 enum End {
     Stopped,
     Failed(String, Held),
+    Discovered(Outcome),
 }
+
+/// An open store, and the plane that it belongs to.
+pub(crate) type OpenResult = Result<(Opened, Identity), StartError>;
 
 impl Life {
     /// Goes on until the member is stopped. Returns the thread that still writes then.
     pub(crate) async fn run(
         mut self,
-        opened: Result<Opened, StartError>,
+        opened: OpenResult,
         started: Sender<Result<(), StartError>>,
     ) -> Option<JoinHandle<()>> {
         let (mut opened, mut started, mut held, mut pause) = (opened, Some(started), None, PAUSES.0);
         loop {
             let began = Clock.now();
             let why = match opened {
-                Ok(Opened { store, log, disk, snapshot, thread }) => {
-                    let parts = Parts { store, log, disk, snapshot };
+                Ok((Opened { store, log, disk, snapshot, thread }, identity)) => {
+                    let parts = Parts { store, log, disk, snapshot, identity: identity.clone() };
                     match self.take_part(parts, &mut started).await {
                         Ok(End::Stopped) => return Some(thread),
                         Ok(End::Failed(why, had)) => {
-                            held = Some(had);
+                            held = Some((had, identity));
                             why
+                        }
+                        Ok(End::Discovered(outcome)) => {
+                            (opened, held) = (self.follow(outcome, store, thread).await?, None);
+                            continue;
                         }
                         Err(error) if self.is_over(&error, &mut started) => return Some(thread),
                         Err(error) => error.to_string(),
@@ -130,14 +158,15 @@ impl Life {
                 _ = self.stops.wait_for(|stop| *stop) => return None,
                 () = tokio::time::sleep(pause) => {}
             }
-            opened = self.open_again(held).await;
+            opened = self.open_again(held.clone()).await;
         }
     }
 
     /// Whether the member cannot start at all; whoever waits for the start is told how it went.
     fn is_over(&self, error: &StartError, started: &mut Option<Sender<Result<(), StartError>>>) -> bool {
         let Some(started) = started.take() else { return false };
-        let is_over = self.options.members.len() == 1 || !error.is_of_store();
+        let is_over =
+            (self.options.members.len() == 1 && self.options.founder_index().is_some()) || !error.is_of_store();
         // Nobody waits only if whoever started the member has gone.
         let _ = started.send(if is_over { Err(error.clone()) } else { Ok(()) });
         is_over
@@ -154,14 +183,43 @@ impl Life {
     }
 
     /// Opening a file may take as long as its disk likes.
-    async fn open_again(&self, held: Option<Held>) -> Result<Opened, StartError> {
-        let (options, mine) = (self.options.clone(), self.mine);
-        let open = move || match held {
-            Some(held) => store::open_again(&options.directory, options.plane(), held, options.slow_disk.clone()),
-            None => store::open(&options.directory, options.plane(), mine, options.slow_disk.clone()),
+    async fn open_again(&self, held: Option<(Held, Identity)>) -> OpenResult {
+        let options = self.options.clone();
+        blocking(move || match held {
+            Some((held, identity)) => {
+                Ok((store::open_again(&options.directory, identity.group, held, options.slow_disk)?, identity))
+            }
+            None => store::open_member(&options, None),
+        })
+        .await
+    }
+
+    /// Opens the store for the plane that discovery has found. Returns `None`, once the member is stopped, if that rejects it.
+    async fn follow(&mut self, outcome: Outcome, store: StoreId, disk_thread: JoinHandle<()>) -> Option<OpenResult> {
+        let options = self.options.clone();
+        let (identity, is_survivor) = match outcome {
+            Outcome::Join(identity) => (identity, false),
+            Outcome::Survivor(identity) => (identity, true),
+            Outcome::Rejected { by } => {
+                let why = format!(
+                    "server {by} reports that the cluster was recovered without this server, so its data may be outdated. Its \
+                     files are unchanged. To add it again, stop it, and move its store, journal and control directory away"
+                );
+                founding::report::<Types>(&self.report, MemberState::Stranger { why });
+                let _ = self.stops.wait_for(|stop| *stop).await;
+                return None;
+            }
         };
-        let opened = tokio::task::spawn_blocking(open).await;
-        opened.unwrap_or_else(|error| Err(StartError::System(error.to_string())))
+        let open = move || {
+            // The file is closed when this thread has ended.
+            disk_thread.join().map_err(|_| StartError::System("the thread that writes its file panicked".into()))?;
+            if is_survivor {
+                let old = store::replace_by_empty(&options, store)?;
+                info!(old_file = %old.display(), "joining the control plane that a recovery has created");
+            }
+            store::open_member(&options, Some(identity))
+        };
+        Some(blocking(open).await)
     }
 
     /// Takes part until the store fails or the member is stopped.
@@ -171,14 +229,15 @@ impl Life {
         started: &mut Option<Sender<Result<(), StartError>>>,
     ) -> Result<End, StartError> {
         let mut durable = parts.disk.durable().clone();
-        let carrier = Arc::clone(&self.options.carrier);
-        let network = Network { carrier, plane: self.options.plane(), durable: durable.clone() };
-        let service = Arc::new(start_raft(&self.options, self.mine, parts, network.clone()).await?);
-        self.current.0.send_replace(Some(Arc::clone(&service)));
+        let service = Arc::new(start_raft(&self.options, parts, Arc::clone(&self.findings)).await?);
+        self.current.service.send_replace(Some(Arc::clone(&service)));
         match started.take() {
             // Nobody waits for it only if whoever started the member has gone.
             Some(started) => drop(started.send(Ok(()))),
-            None => info!("this server's control-plane member has restarted: its file is usable again"),
+            None if matches!(*self.report.borrow(), MemberState::Failed { .. }) => {
+                info!("this server's control-plane member has restarted: its file is usable again");
+            }
+            None => {}
         }
         let mut metrics = service.seat.raft.metrics();
         let ended = async {
@@ -187,21 +246,30 @@ impl Life {
                 Err(_) => None,
             }
         };
-        let founding = founding::found(&service.seat, &network, &self.options.members, self.mine, &self.report);
+        let membership = async { tokio::join!(discovery::bootstrap(&service, &self.report), reconcile::run(&service)) };
+        let mut discovered = None;
         let why = tokio::select! {
             biased;
             _ = self.stops.wait_for(|stop| *stop) => None,
             why = durable.failure() => Some(why.to_string()),
             why = ended => Some(why.unwrap_or_else(|| "Raft stopped".into())),
-            () = async { founding.await; std::future::pending().await } => None,
+            outcome = discovery::announce(&service) => {
+                discovered = Some(outcome);
+                None
+            }
+            ((), never) = membership => match never {},
         };
         let _ = tokio::time::timeout(STOP_LIMIT, service.seat.raft.shutdown()).await;
-        self.current.0.send_replace(None);
-        let Some(why) = why else { return Ok(End::Stopped) };
+        self.current.clear();
+        let Some(why) = why else { return Ok(discovered.map_or(End::Stopped, End::Discovered)) };
         let path = self.options.directory.join(Types::FILE);
         let why = durable.failed().map_or(why, |why| StartError::Store { path, why: why.to_string() }.to_string());
         Ok(End::Failed(why, durable.held()))
     }
+}
+
+async fn blocking(open: impl FnOnce() -> OpenResult + Send + 'static) -> OpenResult {
+    tokio::task::spawn_blocking(open).await.unwrap_or_else(|error| Err(StartError::System(error.to_string())))
 }
 
 /// What was read from the store.
@@ -210,28 +278,32 @@ struct Parts {
     log: store::LogStore,
     disk: store::Disk,
     snapshot: Option<store::Kept>,
+    identity: Identity,
 }
 
-async fn start_raft(options: &RaftOptions, mine: usize, parts: Parts, network: Network) -> Result<Service, StartError> {
+async fn start_raft(options: &RaftOptions, parts: Parts, findings: Arc<Findings>) -> Result<Service, StartError> {
     let system = |why: String| StartError::System(why);
-    let Parts { store, log, disk, snapshot } = parts;
+    let Parts { store, log, disk, snapshot, identity } = parts;
     let durable = disk.durable().clone();
-    let replica = SharedReplica::new(store, options.ttl_max);
+    let network = Network::new(Arc::clone(&options.carrier), identity.group, durable.clone());
+    let replica = SharedReplica::new(store, identity.ttl_max);
     let state = StateStore::new(replica.clone(), disk, snapshot)
         .map_err(|why| StartError::Damaged { path: options.directory.clone(), why })?;
-    let config = config(options, mine).validate().map_err(|error| system(error.to_string()))?;
+    let config = config(options, store).validate().map_err(|error| system(error.to_string()))?;
     let shared = log.shared();
     let raft = Raft::new(store, Arc::new(config), network.clone(), log, state)
         .await
         .map_err(|error| StartError::Store { path: options.directory.clone(), why: error.to_string() })?;
-    let (plane, patience) = (options.plane(), options.times.patience());
+    let (plane, patience) = (identity.group, options.times.patience());
     let seat = Seat { raft, log: shared, durable, patience, store, plane, links: Links::default() };
-    Ok(Service::new(seat, network, replica, options.times.answer))
+    // The library publishes the stored membership when its task has started.
+    seat.raft.is_initialized().await.map_err(|error| system(error.to_string()))?;
+    Ok(Service::new(seat, network, replica, options.clone(), identity, findings))
 }
 
-fn config(options: &RaftOptions, mine: usize) -> Config {
+fn config(options: &RaftOptions, store: StoreId) -> Config {
     let milliseconds = |time: Duration| time.as_millis() as u64;
-    let (election_min, election_max) = options.times.election_of(mine, options.members.len());
+    let (election_min, election_max) = options.election_timeouts(store);
     Config {
         cluster_name: options.cluster.clone(),
         heartbeat_interval: milliseconds(options.times.heartbeat),

@@ -4,7 +4,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use openraft::{
-    RaftNetwork, RaftNetworkFactory,
+    EntryPayload, RaftNetwork, RaftNetworkFactory,
     error::{InstallSnapshotError, NetworkError, PayloadTooLarge, RPCError, RaftError, RemoteError, Unreachable},
     network::{Backoff, RPCOption},
     raft::{
@@ -13,13 +13,17 @@ use openraft::{
     },
 };
 use star_control::embedded::{Carrier, CarryError, Envelope};
-use star_core::message::{frame::HEADER_BYTES_MAX, from_postcard, to_postcard};
+use star_core::{
+    Clock, Time,
+    message::{frame::HEADER_BYTES_MAX, from_postcard, to_postcard},
+};
 
 use crate::{
+    membership::directory::Directory,
     pipeline::{Pipeline, Range},
     rpc::{Ask, MemberCall, Told},
     store::Durable,
-    types::{Group, Site, StoreId},
+    types::{Group, LogId, Site, StoreId},
 };
 
 /// The most bytes of a call that surely fit a frame.
@@ -31,6 +35,9 @@ const UNREACHABLE_PAUSE: Duration = Duration::from_millis(50);
 /// How long a response to `AppendEntries` is awaited, although the library has timed the call out.
 pub(crate) const LATE_RESPONSE_MAX: Duration = Duration::from_millis(500);
 
+/// The interval of heartbeats to a learner, and of attempts to reach one.
+const LEARNER_INTERVAL: Duration = Duration::from_millis(500);
+
 type Failure<E = openraft::error::Infallible> = RPCError<StoreId, Site, RaftError<StoreId, E>>;
 
 /// Makes the ways to other members.
@@ -40,9 +47,14 @@ pub struct Network {
     pub plane: u64,
     /// Of this member's log.
     pub durable: Durable,
+    pub(crate) directory: Directory,
 }
 
 impl Network {
+    pub fn new(carrier: Arc<dyn Carrier>, plane: u64, durable: Durable) -> Self {
+        Self { carrier, plane, durable, directory: Directory::default() }
+    }
+
     /// Asks the member at `addr`, whoever it is if `to` is `None`.
     pub async fn ask<G: Group>(
         &self,
@@ -51,7 +63,8 @@ impl Network {
         ask: Ask<G>,
         limit: Duration,
     ) -> Result<Told, CarryError> {
-        self.carry(addr, &self.call(to, ask), limit).await
+        let addr = to.map_or_else(|| addr.to_owned(), |to| self.directory.addr(to, addr));
+        self.carry(&addr, &self.call(to, ask), limit).await
     }
 
     fn call<G: Group>(&self, to: Option<StoreId>, ask: Ask<G>) -> Bytes {
@@ -71,7 +84,13 @@ impl<G: Group> RaftNetworkFactory<G> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: StoreId, site: &Site) -> Peer {
-        Peer { network: self.clone(), target, addr: site.addr.clone(), pipeline: Pipeline::default() }
+        Peer {
+            network: self.clone(),
+            target,
+            addr: site.addr.clone(),
+            pipeline: Pipeline::default(),
+            acknowledged: None,
+        }
     }
 }
 
@@ -81,11 +100,38 @@ pub struct Peer {
     target: StoreId,
     addr: String,
     pipeline: Pipeline,
+    /// The last entry and the commit index of the latest successful call, and when it ended.
+    acknowledged: Option<([Option<LogId>; 2], Time)>,
 }
 
 impl Peer {
     async fn ask<G: Group, E: std::error::Error>(&self, ask: Ask<G>, option: &RPCOption) -> Result<Told, Failure<E>> {
         self.network.ask(&self.addr, Some(self.target), ask, option.hard_ttl()).await.map_err(|error| failure(&error))
+    }
+
+    /// Cuts a call off before a membership entry that the target must not have yet. Returns whether it did.
+    ///
+    /// No member gets it before it is on this member's disk. The library counts this member's copy in memory, so it may consider the
+    /// previous membership entry committed too early. If this member then lost both, two disjoint majorities could exist.
+    ///
+    /// A member that it makes a learner gets it only when it is committed. That member would no longer campaign, yet refuse its vote
+    /// to the voters that still need it, because their logs are shorter.
+    async fn withhold_membership<G: Group>(&self, append: &mut AppendEntriesRequest<G>, wait: Duration) -> bool {
+        let mut durable = self.network.durable.clone();
+        let first_withheld = |synced: Option<LogId>| {
+            append.entries.iter().position(|entry| {
+                let EntryPayload::Membership(membership) = &entry.payload else { return false };
+                let is_voter = membership.voter_ids().any(|voter| voter == self.target);
+                Some(entry.log_id) > if is_voter { synced } else { append.leader_commit }
+            })
+        };
+        let _ = tokio::time::timeout(wait, async {
+            while first_withheld(durable.upto()).is_some() {
+                durable.changed().await;
+            }
+        })
+        .await;
+        first_withheld(durable.upto()).inspect(|count| append.entries.truncate(*count)).is_some()
     }
 
     /// What an answer to something else means: a member that does not take part.
@@ -114,17 +160,31 @@ impl<G: Group> RaftNetwork<G> for Peer {
         // The library counts this member's own copy as soon as it is in memory. What is not on disk here is not committed
         // for the others, or they would have applied what is in no log any more if this member lost it.
         append.leader_commit = append.leader_commit.min(self.network.durable.upto());
+        let is_cut_off = self.withhold_membership(&mut append, option.hard_ttl() / 4).await;
         let entries = append.entries.len() as u64;
         let prev = append.prev_log_id;
         let range = Range { vote: append.vote, prev, last: append.entries.last().map(|entry| entry.log_id).or(prev) };
+        let news = [range.last, append.leader_commit];
+        let is_repeated =
+            self.acknowledged.is_some_and(|(known, at)| known == news && Clock.now().since(at) < LEARNER_INTERVAL);
+        if is_repeated && entries == 0 && !is_cut_off && self.network.directory.is_learner(self.target) {
+            return Ok(AppendEntriesResponse::Success);
+        }
         let call = self.network.call(Some(self.target), Ask::<G>::Append(append));
         if call.len() > CALL_BYTES_MAX && entries > 1 {
             return Err(RPCError::PayloadTooLarge(PayloadTooLarge::new_entries_hint(entries / 2)));
         }
-        let (network, addr) = (self.network.clone(), self.addr.clone());
+        let (network, addr) = (self.network.clone(), self.network.directory.addr(self.target, &self.addr));
         let limit = option.hard_ttl().max(LATE_RESPONSE_MAX);
         let call = async move { network.carry(&addr, &call, limit).await };
         match self.pipeline.send(range, call).await.map_err(|error| failure(&error))? {
+            Told::Append(AppendEntriesResponse::Success) if is_cut_off => {
+                Ok(AppendEntriesResponse::PartialSuccess(range.last))
+            }
+            Told::Append(AppendEntriesResponse::Success) => {
+                self.acknowledged = Some((news, Clock.now()));
+                Ok(AppendEntriesResponse::Success)
+            }
             Told::Append(response) => Ok(response),
             other => Err(self.refused(other)),
         }
@@ -153,6 +213,8 @@ impl<G: Group> RaftNetwork<G> for Peer {
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(UNREACHABLE_PAUSE))
+        let (directory, target) = (self.network.directory.clone(), self.target);
+        let pause = move || if directory.is_learner(target) { LEARNER_INTERVAL } else { UNREACHABLE_PAUSE };
+        Backoff::new(std::iter::repeat_with(pause))
     }
 }

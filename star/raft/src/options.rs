@@ -5,10 +5,14 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use star_control::embedded::{Carrier, TcpCarrier};
 use star_core::message::to_postcard;
 
-use crate::store::SlowDisk;
+use crate::{
+    store::SlowDisk,
+    types::{StoreId, place_of},
+};
 
 /// The numbers of members that make sense: an even one survives no more than the odd one below it.
-const MEMBER_COUNTS: [usize; 3] = [1, 3, 5];
+pub(crate) const MEMBER_COUNTS: [usize; 3] = [1, 3, 5];
+const FOUNDERS_MAX: usize = 5;
 
 /// A member of the control plane: a server that keeps it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,7 +29,7 @@ impl Member {
         Self { name: name.into(), addr: addr.into() }
     }
 
-    /// Those of a cluster's servers, in the order of the configuration, that keep the control plane: the first 5, 3 or 1.
+    /// Those of a cluster's servers, in the order of the configuration, that bootstrap the control plane: the first 5, 3 or 1.
     pub fn choose(servers: &[Self]) -> &[Self] {
         let count = MEMBER_COUNTS.into_iter().rev().find(|count| *count <= servers.len()).unwrap_or(0);
         &servers[..count]
@@ -82,15 +86,19 @@ impl RaftTimes {
 /// Everything that one member needs to know before it starts.
 #[derive(Clone, Debug)]
 pub struct RaftOptions {
-    /// The cluster's name. The same at all members, as are `members` and `ttl_max`.
+    /// The cluster's name. The same at all members.
     pub cluster: String,
-    /// The name of this member; one of `members`.
+    /// The name of this member; one of `members` or `seeds`.
     pub me: String,
-    /// All members: 1, 3 or 5. Fixed when the plane is founded.
+    /// The 1, 3 or 5 servers that bootstrap the plane if there is none. They need the same list and `ttl_max` for that.
     pub members: Vec<Member>,
+    /// Further servers at which the plane may be found. An entry for this server overrides its address in `members`.
+    pub seeds: Vec<Member>,
+    /// Settings that all servers need to have in common, for [`crate::describe`].
+    pub shared_settings: Vec<(String, u64)>,
     /// Where log, vote and snapshots are kept; made if need be. Nobody else may use it.
     pub directory: PathBuf,
-    /// The longest lease that is given. Fixed when the plane is founded.
+    /// The longest lease that this server needs. The plane grants the longest one that any server has needed.
     pub ttl_max: Duration,
     /// When members give each other up.
     pub times: RaftTimes,
@@ -114,6 +122,8 @@ impl RaftOptions {
             cluster: cluster.into(),
             me: me.into(),
             members,
+            seeds: Vec::new(),
+            shared_settings: Vec::new(),
             directory: directory.into(),
             ttl_max,
             times,
@@ -122,8 +132,8 @@ impl RaftOptions {
         }
     }
 
-    /// The index of this member, if the options make sense.
-    pub(crate) fn check(&self) -> Result<usize, StartError> {
+    /// Checks that the options make sense.
+    pub(crate) fn check(&self) -> Result<(), StartError> {
         let wrong = |why: String| StartError::Options(why);
         if !MEMBER_COUNTS.contains(&self.members.len()) {
             return Err(wrong(format!("a control plane has 1, 3 or 5 members, not {}", self.members.len())));
@@ -143,17 +153,47 @@ impl RaftOptions {
             )));
         }
         let known = || self.members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
-        let mine = self.members.iter().position(|member| member.name == self.me);
-        mine.ok_or_else(|| wrong(format!("{:?} is not a member; the members are {}", self.me, known())))
+        if self.own_addr().is_empty() {
+            return Err(wrong(format!("{:?} is not a member; the members are {}", self.me, known())));
+        }
+        Ok(())
     }
 
-    /// What all members must agree on, in one number.
-    pub(crate) fn plane(&self) -> u64 {
-        let members: Vec<_> = self.members.iter().map(|member| (&member.name, &member.addr)).collect();
-        let mut bytes = Vec::new();
-        to_postcard(&(&self.cluster, members, self.ttl_max), &mut bytes);
-        xxhash_rust::xxh3::xxh3_64(&bytes)
+    pub(crate) fn own_addr(&self) -> &str {
+        self.seeds.iter().chain(&self.members).find(|server| server.name == self.me).map_or("", |me| &me.addr)
     }
+
+    /// Returns this server's index in `members`.
+    pub(crate) fn founder_index(&self) -> Option<usize> {
+        self.members.iter().position(|member| member.name == self.me)
+    }
+
+    /// Returns the first byte of a new store's id, which orders the members' election timeouts.
+    pub(crate) fn place(&self) -> usize {
+        let hashed = || usize::from(xxhash_rust::xxh3::xxh3_64(self.me.as_bytes()) as u8).max(FOUNDERS_MAX);
+        self.founder_index().unwrap_or_else(hashed)
+    }
+
+    /// Returns the shortest and longest election timeout of the member with this store.
+    pub(crate) fn election_timeouts(&self, store: StoreId) -> (Duration, Duration) {
+        match place_of(store) {
+            place if place < FOUNDERS_MAX => self.times.election_of(place, self.members.len().max(place + 1)),
+            place => self.times.election_of(place, 256),
+        }
+    }
+
+    /// The number of a plane that is bootstrapped with these options.
+    pub(crate) fn plane(&self) -> u64 {
+        group_number(&self.cluster, &self.members, self.ttl_max)
+    }
+}
+
+/// Hashes what the servers that bootstrap a plane must agree on. The plane keeps this number when its members change.
+pub(crate) fn group_number(cluster: &str, members: &[Member], ttl_max: Duration) -> u64 {
+    let members: Vec<_> = members.iter().map(|member| (&member.name, &member.addr)).collect();
+    let mut bytes = Vec::new();
+    to_postcard(&(cluster, members, ttl_max), &mut bytes);
+    xxhash_rust::xxh3::xxh3_64(&bytes)
 }
 
 impl StartError {
@@ -181,9 +221,9 @@ pub enum StartError {
     },
     /// The store is damaged, or holds less than it did. It is left as it is.
     #[error(
-        "the control plane's file {path} is damaged: {why}. It was left unchanged. Do not replace it with an older copy: \
-         this member would lose Raft votes and log entries. The other members continue while they are a majority. Never \
-         remove the files of all members (control.directory): that loses the objects too"
+        "the control plane's file {path} is damaged: {why}. It was left unchanged. If a majority of the voters runs on other \
+         servers, move its directory (in control.directory) away and restart this server. Do not replace it with an older copy: this member would lose \
+         Raft votes and log entries"
     )]
     Damaged {
         /// The file.
@@ -191,10 +231,9 @@ pub enum StartError {
         /// What is wrong with it.
         why: String,
     },
-    /// The plane was founded with other options.
+    /// The store is of another cluster or server.
     #[error(
-        "the control plane in {path} was created with a different cluster name, member list (names and addresses) or lease \
-         time. Restore the original [cluster] name, [cluster] servers and [control] lease_ttl_ms"
+        "the control plane's file {path} belongs to another cluster or server. Check [cluster] name and the server's name"
     )]
     OtherPlane {
         /// The file.

@@ -4,16 +4,21 @@
 //! an entry that I applied, and as long as has passed on my clock since I did". `DESIGN/raft.md` shows that no lease ends
 //! early by it; the rules of [`Replica::apply`] and [`Replica::advance`] are what that rests on.
 
+mod renewals;
+
 use std::time::Duration;
 
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 use star_control::{
-    Machine,
+    Machine, Renewed, Versioned,
+    document::CLUSTER_KEY,
     machine::{Answer, Command},
 };
 use star_core::Time;
 
+use self::renewals::{Durations, Unlogged};
+use crate::store::{decoded, encoded};
 use crate::types::{Entry, LogId, Membership, Proposal, Reign, Stamp, StoreId};
 
 /// A machine, how far in the log it is, and what the plane's time was there.
@@ -27,6 +32,24 @@ pub(crate) struct Replica {
     since: (Time, Time),
     applied: Option<LogId>,
     membership: Membership,
+    extension: Option<Extension>,
+    unlogged: Unlogged,
+}
+
+/// The state that exists from the first [`Command::Extend`] on, and that older releases do not have.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Extension {
+    plane_id: StoreId,
+    predecessor: Option<Predecessor>,
+    durations: Durations,
+}
+
+/// The plane that a disaster recovery has replaced.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Predecessor {
+    pub(crate) plane_id: StoreId,
+    /// The names of its servers that may join the new plane.
+    pub(crate) survivors: Vec<String>,
 }
 
 /// What a snapshot holds.
@@ -36,6 +59,26 @@ pub(crate) struct Content {
     time: Time,
     applied: Option<LogId>,
     membership: Membership,
+    /// Follows the other fields, if it exists. So older releases read exactly the snapshots without it.
+    #[serde(skip)]
+    extension: Option<Extension>,
+}
+
+impl Content {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        self.extension.as_ref().map_or_else(|| encoded(self), |extension| encoded(&(self, extension)))
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
+        match decoded::<(Self, Extension)>(bytes) {
+            Ok((content, extension)) => Ok(Self { extension: Some(extension), ..content }),
+            Err(_) => decoded(bytes),
+        }
+    }
+
+    pub(crate) fn ttl_max(&self) -> Duration {
+        self.machine.ttl_max()
+    }
 }
 
 impl Replica {
@@ -48,6 +91,8 @@ impl Replica {
             since: (Time::ZERO, own_now),
             applied: None,
             membership: Membership::default(),
+            extension: None,
+            unlogged: Unlogged::default(),
         }
     }
 
@@ -59,6 +104,36 @@ impl Replica {
     /// The members, as of the last entry applied.
     pub(crate) fn membership(&self) -> &Membership {
         &self.membership
+    }
+
+    /// Returns the plane's id: the store id of the member that has bootstrapped or recovered it.
+    pub(crate) fn plane_id(&self) -> Option<StoreId> {
+        // The members do not change before the extension exists.
+        self.extension.as_ref().map(|extension| extension.plane_id).or_else(|| self.membership.voter_ids().min())
+    }
+
+    pub(crate) fn predecessor(&self) -> Option<&Predecessor> {
+        self.extension.as_ref()?.predecessor.as_ref()
+    }
+
+    /// Whether the log has excluded older releases.
+    pub(crate) fn is_extended(&self) -> bool {
+        self.extension.is_some()
+    }
+
+    pub(crate) fn ttl_max(&self) -> Duration {
+        self.machine.ttl_max()
+    }
+
+    pub(crate) fn document(&self, key: &str) -> Option<&Versioned> {
+        self.machine.document(key)
+    }
+
+    /// Returns the entries that propose `command`: first the renewals that are only in memory, if there are any.
+    pub(crate) fn proposals(&self, own_now: Time, command: Command) -> (Option<Proposal>, Proposal) {
+        let (stamp, leases) = (self.stamp(own_now), self.unlogged.list());
+        let renewals = (!leases.is_empty()).then(|| Command::Extend { ttl_max: self.ttl_max(), leases });
+        (renewals.map(|command| Proposal { stamp, command }), Proposal { stamp, command })
     }
 
     /// The plane's time as this member reads it.
@@ -85,15 +160,47 @@ impl Replica {
                 // A stamp counts only under the reign in which it was read: then its reader was the one leader, and had
                 // applied all that earlier leaders decided.
                 let reign = entry.log_id.leader_id;
-                if stamp.reign == Some(reign) {
+                let is_valid = stamp.reign == Some(reign);
+                if matches!(command, Command::Extend { .. }) {
+                    // It does not advance the log time, which could end the leases that it extends.
+                    let (plane_id, durations) = (self.plane_id().unwrap_or_default(), Durations::default());
+                    self.extension.get_or_insert(Extension { plane_id, predecessor: None, durations });
+                    return is_valid.then(|| self.execute(command));
+                }
+                if is_valid {
                     self.advance(own_now, reign, stamp.at);
+                    if let Some(extension) = self.extension.as_mut().filter(|it| !it.durations.is_current(reign)) {
+                        extension.durations.begin_reign(reign, self.time, &mut self.machine);
+                        self.unlogged = Unlogged::default();
+                    }
                 } else if matches!(command, Command::Acquire { .. } | Command::Renew { .. }) {
                     // The lease would run from a time that was over when it was asked for.
                     return None;
                 }
-                Some(self.machine.apply(self.time, command))
+                Some(self.execute(command))
             }
         }
+    }
+
+    fn execute(&mut self, command: Command) -> Answer {
+        let request = match &command {
+            Command::Acquire { name, holder, ttl } | Command::Renew { name, holder, ttl } => {
+                Some((name.clone(), *holder, *ttl))
+            }
+            _ => None,
+        };
+        if let (Command::Extend { leases, .. }, Some(extension)) = (&command, &mut self.extension) {
+            extension.durations.on_renewals_logged(leases);
+        }
+        let mut answer = self.machine.apply(self.time, command);
+        if let Some(extension) = &mut self.extension {
+            extension.durations.on_applied(request, &answer, &self.machine);
+            if let Answer::Leases(leases) = &mut answer {
+                extension.durations.hide_extensions(leases, self.time, &self.unlogged);
+            }
+        }
+        self.unlogged.prune(&self.machine);
+        answer
     }
 
     /// The plane's time is now at least `at`, which was read under this reign; and from where it is read on.
@@ -108,20 +215,29 @@ impl Replica {
         }
     }
 
-    /// Answers a command that only reads, from what is applied; `None` if it has to go through the log: it would change
-    /// something, or a lease has run out since, which others may not know yet.
+    /// Answers a read or a renewal without the log, at a leader that a majority has confirmed since the request arrived. `None` if it
+    /// has to go through the log: it would change something else, or a lease has run out, which others may not know yet.
     pub(crate) fn read(&mut self, own_now: Time, command: Command) -> Option<Answer> {
-        let since = self.stamp(own_now).at.since(self.time);
+        let now = self.reading(own_now);
+        let durations = self.extension.as_ref().map(|extension| &extension.durations);
+        let is_current =
+            durations.is_none_or(|it| self.applied.is_some_and(|applied| it.is_current(applied.leader_id)));
         match command {
             Command::Get { .. } => Some(self.machine.apply(self.time, command)),
-            Command::Leases => match self.machine.apply(self.time, command) {
-                Answer::Leases(leases) if leases.iter().any(|lease| lease.remaining <= since) => None,
-                Answer::Leases(mut leases) => {
-                    leases.iter_mut().for_each(|lease| lease.remaining -= since);
-                    Some(Answer::Leases(leases))
+            Command::Leases if is_current => {
+                let Answer::Leases(mut leases) = self.machine.apply(self.time, command) else { return None };
+                for lease in &mut leases {
+                    let end = self.unlogged.lease_end(&lease.name, lease.holder, &self.machine);
+                    lease.remaining = end.filter(|end| *end > now)?.since(now);
                 }
-                other => Some(other),
-            },
+                if let Some(durations) = durations {
+                    durations.hide_extensions(&mut leases, now, &self.unlogged);
+                }
+                Some(Answer::Leases(leases))
+            }
+            Command::Renew { name, holder, ttl } if is_current && durations?.covers(&name, ttl) => {
+                self.unlogged.renew(&name, holder, now, ttl, &self.machine).then_some(Answer::Renewed(Renewed::Held))
+            }
             _ => None,
         }
     }
@@ -129,13 +245,28 @@ impl Replica {
     /// What a snapshot of this replica holds.
     pub(crate) fn content(&self) -> Content {
         let (machine, membership) = (self.machine.clone(), self.membership.clone());
-        Content { machine, time: self.time, applied: self.applied, membership }
+        Content { machine, time: self.time, applied: self.applied, membership, extension: self.extension.clone() }
     }
 
     /// The replica of this member that a snapshot holds.
     pub(crate) fn restored(me: StoreId, own_now: Time, content: Content) -> Self {
-        let Content { machine, time, applied, membership } = content;
-        Self { me, machine, time, since: (time, own_now), applied, membership }
+        let Content { machine, time, applied, membership, extension } = content;
+        let unlogged = Unlogged::default();
+        Self { me, machine, time, since: (time, own_now), applied, membership, extension, unlogged }
+    }
+
+    /// Returns the first snapshot of a plane that replaces this one, with this cluster document. Its only member gives it its id.
+    pub(crate) fn successor(
+        &self,
+        membership: Membership,
+        predecessor: Predecessor,
+        ttl_max: Duration,
+        document: Versioned,
+    ) -> Content {
+        let plane_id = membership.voter_ids().min().unwrap_or_default();
+        let extension = Some(Extension { plane_id, predecessor: Some(predecessor), durations: Durations::default() });
+        let machine = self.machine.successor(ttl_max, CLUSTER_KEY, document);
+        Content { machine, time: Time::ZERO, applied: *membership.log_id(), membership, extension }
     }
 }
 

@@ -5,7 +5,7 @@
 //! network, which tells no other member that something is committed that is not on disk here.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -18,6 +18,7 @@ use star_core::message::from_postcard;
 use tokio::time::timeout;
 
 use crate::{
+    leadership::is_quorum,
     links::Links,
     rpc::{Ask, MemberCall, Presence, Told},
     store::{Durable, Log},
@@ -118,10 +119,14 @@ impl<G: Group> Seat<G> {
     /// Waits until the entry of this index, which the library takes for committed here, is on the disks of a majority. Only
     /// then may anybody be told what follows from it.
     pub async fn on_most_disks(&self, index: u64) -> Result<(), String> {
-        let (mut durable, mut progress) = (self.durable.clone(), self.raft.data_metrics());
+        let (mut durable, mut progress) = (self.durable.clone(), self.raft.metrics());
         loop {
-            let others = progress.borrow_and_update().replication.clone().unwrap_or_default();
-            if is_on_most_disks(index, durable.upto(), self.store, &others) {
+            let (others, membership) = {
+                let metrics = progress.borrow_and_update();
+                (metrics.replication.clone().unwrap_or_default(), Arc::clone(&metrics.membership_config))
+            };
+            if is_on_most_disks(index, durable.upto(), self.store, &others, membership.membership().get_joint_config())
+            {
                 return Ok(());
             }
             if let Some(why) = durable.failed() {
@@ -135,17 +140,41 @@ impl<G: Group> Seat<G> {
     }
 }
 
-/// Whether the entry of this index is on disk at most members: at `me`, the leader, up to `own`, and at the others as far
+/// Whether the entry of this index is on disk at most voters: at `me`, the leader, up to `own`, and at the others as far
 /// as they have said. This member's own disk does not have to be one of them; it may be the slowest.
-fn is_on_most_disks(index: u64, own: Option<LogId>, me: StoreId, matched: &BTreeMap<StoreId, Option<LogId>>) -> bool {
+fn is_on_most_disks(
+    index: u64,
+    own: Option<LogId>,
+    me: StoreId,
+    matched: &BTreeMap<StoreId, Option<LogId>>,
+    voter_sets: &[BTreeSet<StoreId>],
+) -> bool {
     let has = |upto: Option<LogId>| upto.is_some_and(|upto| upto.index >= index);
     // Where this member does not lead any more, its own disk is what it knows of.
-    let others = matched.iter().filter(|(store, upto)| **store != me && has(**upto)).count();
-    let members = matched.len().max(1);
+    let others = matched.iter().filter(|(store, upto)| **store != me && has(**upto)).map(|(store, _)| *store);
     // What is on the disk of the leader and committed is on most disks: the library counts the others rightly.
-    has(own) || others > members / 2
+    has(own) || (!matched.is_empty() && is_quorum(voter_sets, &others.collect()))
 }
 
 fn refused(error: impl std::fmt::Display) -> Told {
     Told::Refused(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_disks_of_voters_count_and_of_both_sets_during_a_change() {
+        let is_durable = |on_disk: &[StoreId], voter_sets: &[BTreeSet<StoreId>]| {
+            let matched =
+                (0..6).map(|store| (store, on_disk.contains(&store).then(|| LogId::new(Reign::new(1, 0), 9))));
+            is_on_most_disks(9, None, 0, &matched.collect(), voter_sets)
+        };
+        let (old, new) = (BTreeSet::from([0, 1, 2]), BTreeSet::from([0, 3, 4]));
+        assert!(is_durable(&[1, 2], std::slice::from_ref(&old)));
+        assert!(!is_durable(&[0, 1, 3, 4, 5], std::slice::from_ref(&old)), "learners, and the leader's memory");
+        assert!(!is_durable(&[1, 2, 3], &[old.clone(), new.clone()]));
+        assert!(is_durable(&[1, 2, 3, 4], &[old, new]));
+    }
 }

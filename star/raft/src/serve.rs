@@ -1,14 +1,17 @@
 //! Answers calls: of clients, if this member leads, and of other members.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
 
 use openraft::{
-    ServerState,
+    EntryPayload, ServerState,
     error::{ClientWriteError, RaftError},
 };
 use star_control::{
     Revision,
-    embedded::{Call, Envelope, Reply},
+    embedded::{Call, CarryError, Envelope, Reply},
     machine::{Answer, Command},
 };
 use star_core::{
@@ -20,10 +23,13 @@ use tokio::sync::Semaphore;
 use crate::{
     door::Answers,
     leadership,
+    membership::discovery::{self, Findings},
     network::{CALL_BYTES_MAX, Network},
+    options::{Member, RaftOptions},
+    rpc::Told,
     seat::Seat,
-    store::SharedReplica,
-    types::{LogId, Proposal, Types},
+    store::{Identity, SharedReplica, encoded},
+    types::{LogId, Membership, StoreId, Types},
 };
 
 /// The most calls of clients that are under way at one time.
@@ -34,39 +40,126 @@ const WATCHES_MAX: usize = 1024;
 const WATCH_WAIT_MAX: Duration = Duration::from_secs(30);
 /// How often a member that answers a watch makes sure that it still leads.
 const WATCH_LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How long a call that is passed on to the leader may take. Clients watch for a second at a time.
+const FORWARD_WITHIN: Duration = Duration::from_secs(3);
 /// What surrounds a proposal on its way to the other members, in bytes.
 const PROPOSAL_MARGIN: usize = 4096;
 
 /// What is needed to answer.
 pub(crate) struct Service {
     pub(crate) seat: Seat<Types>,
-    network: Network,
+    pub(crate) network: Network,
     pub(crate) replica: SharedReplica,
-    /// How long a client's call may take.
-    pub(crate) answer: Duration,
+    pub(crate) options: RaftOptions,
+    pub(crate) identity: Identity,
+    pub(crate) findings: Arc<Findings>,
+    /// Whether the log had excluded older releases when the member started. The replica applies it only under a leader.
+    was_extended: bool,
     pub(crate) calls: Semaphore,
     pub(crate) watches: Semaphore,
 }
 
 impl Answers for Service {
     async fn handle(&self, call: &[u8]) -> Vec<u8> {
-        let mut answer = Vec::new();
-        match from_postcard(call) {
-            Ok(Envelope::Client(call)) => to_postcard(&self.client(call).await, &mut answer),
-            Ok(Envelope::Member(call)) => to_postcard(&self.seat.answer(call).await, &mut answer),
-            Err(why) => {
-                let why = format!("cannot decode the control-plane request: {why}");
-                to_postcard(&Reply::Answer(Answer::Refused(why)), &mut answer);
+        self.findings.on_call();
+        let refused = |why: String| encoded(&Reply::Answer(Answer::Refused(why)));
+        let (envelope, names_plane) = match from_postcard(call) {
+            Ok(Envelope::ForPlane(id, _)) if self.plane_id().is_some_and(|own| own != id) => {
+                return encoded(&Reply::Unsure(format!(
+                    "{} belongs to another control plane. If that cluster was created anew on purpose, move this server's \
+                     control directory away",
+                    self.options.own_addr()
+                )));
             }
+            Ok(Envelope::ForPlane(_, call)) => (from_postcard(call), true),
+            envelope => (envelope, false),
+        };
+        match envelope {
+            Ok(Envelope::Discovery(request)) => discovery::respond(self, request),
+            Ok(Envelope::ForPlane(..) | Envelope::Client(Call::Apply(Command::Extend { .. }))) => {
+                refused("a client cannot send this request".into())
+            }
+            Ok(Envelope::Client(request)) => match (self.client(request).await, self.id_for_calls()) {
+                (Reply::NotLeader { leader: Some(leader) }, Some(id))
+                    if !names_plane && self.options.members.iter().all(|founder| founder.addr != leader) =>
+                {
+                    self.forward(id, leader, call).await
+                }
+                (reply, _) => encoded(&reply),
+            },
+            Ok(Envelope::Member(call)) => {
+                let told = self.seat.answer(call).await;
+                if matches!(told, Told::Refused(_)) {
+                    self.findings.on_refused_call();
+                }
+                encoded(&told)
+            }
+            Err(why) => refused(format!("cannot decode the control-plane request: {why}")),
         }
-        answer
     }
 }
 
 impl Service {
-    pub(crate) fn new(seat: Seat<Types>, network: Network, replica: SharedReplica, answer: Duration) -> Self {
+    pub(crate) fn new(
+        seat: Seat<Types>,
+        network: Network,
+        replica: SharedReplica,
+        options: RaftOptions,
+        identity: Identity,
+        findings: Arc<Findings>,
+    ) -> Self {
         let (calls, watches) = (Semaphore::new(CALLS_MAX), Semaphore::new(WATCHES_MAX));
-        Self { seat, network, replica, answer, calls, watches }
+        let was_extended = seat.log.lock().unwrap_or_else(PoisonError::into_inner).entries.values().any(
+            |entry| matches!(&entry.payload, EntryPayload::Normal(it) if matches!(it.command, Command::Extend { .. })),
+        );
+        Self { seat, network, replica, options, identity, findings, was_extended, calls, watches }
+    }
+
+    /// Returns the id of the plane whose log this member has.
+    pub(crate) fn plane_id(&self) -> Option<StoreId> {
+        let applied = self.replica.lock().plane_id();
+        applied.or_else(|| {
+            match &self.seat.log.lock().unwrap_or_else(PoisonError::into_inner).entries.get(&0)?.payload {
+                EntryPayload::Membership(first) => first.voter_ids().min(),
+                _ => None,
+            }
+        })
+    }
+
+    /// Returns the plane's id, if all its members can decode a call that names it.
+    pub(crate) fn id_for_calls(&self) -> Option<StoreId> {
+        let is_extended = self.was_extended || self.replica.lock().is_extended();
+        self.plane_id().filter(|_| is_extended)
+    }
+
+    /// Returns the latest membership in this member's log.
+    pub(crate) fn membership(&self) -> Arc<Membership> {
+        Arc::clone(&self.seat.raft.server_metrics().borrow().membership_config)
+    }
+
+    pub(crate) fn voters(&self) -> Vec<Member> {
+        let membership = self.membership();
+        let sites = membership.voter_ids().filter_map(|voter| membership.membership().get_node(&voter));
+        let mut voters: Vec<_> = sites.map(|site| Member::new(&site.name, &site.addr)).collect();
+        voters.sort();
+        voters
+    }
+
+    /// Returns the address of the leader, if that is another member.
+    pub(crate) fn leader_addr(&self) -> Option<String> {
+        let leader = self.seat.raft.server_metrics().borrow().current_leader.filter(|it| *it != self.seat.store)?;
+        Some(self.network.directory.addr(leader, &self.membership().membership().get_node(&leader)?.addr))
+    }
+
+    /// Passes a call on to the leader. Clients of older releases only call the servers that have bootstrapped the plane.
+    async fn forward(&self, plane_id: StoreId, leader: String, call: &[u8]) -> Vec<u8> {
+        let Ok(_permit) = self.watches.try_acquire() else { return encoded(&Reply::Answer(Answer::Busy)) };
+        let call = encoded(&Envelope::ForPlane(plane_id, call));
+        match self.network.carrier.exchange(&leader, call.into(), FORWARD_WITHIN).await {
+            Ok(reply) => reply.into(),
+            Err(CarryError::NotSent(_)) => encoded(&Reply::NotLeader { leader: Some(leader) }),
+            Err(CarryError::NoAnswer(why)) => encoded(&Reply::Unsure(why)),
+        }
     }
 
     async fn client(&self, call: Call) -> Reply {
@@ -87,40 +180,49 @@ impl Service {
     }
 
     async fn in_time(&self, reply: impl Future<Output = Reply>) -> Reply {
-        let unsure = || Reply::Unsure(format!("no majority of the members agreed within {:?}", self.answer));
-        tokio::time::timeout(self.answer, reply).await.unwrap_or_else(|_| unsure())
+        let limit = self.options.times.answer;
+        let unsure = || Reply::Unsure(format!("no majority of the members agreed within {limit:?}"));
+        tokio::time::timeout(limit, reply).await.unwrap_or_else(|_| unsure())
     }
 
     async fn command(&self, command: Command) -> Reply {
         if let Err(not_leader) = self.leads() {
             return not_leader;
         }
-        if matches!(command, Command::Get { .. } | Command::Leases) {
+        if let Command::Acquire { ttl, .. } = command
+            && ttl > self.replica.lock().ttl_max()
+            && (ttl <= self.options.ttl_max || self.network.directory.live().values().any(|server| ttl <= server.ttl))
+        {
+            return Reply::Unsure(format!(
+                "it grants leases of {ttl:?} only once all servers run release 0.1.2 or later"
+            ));
+        }
+        let may_renew_in_memory = matches!(command, Command::Renew { .. }) && self.replica.lock().is_extended();
+        if may_renew_in_memory || matches!(command, Command::Get { .. } | Command::Leases) {
             return self.read(command).await;
         }
         self.propose(command).await
     }
 
     /// Nothing was done yet if this says that another member leads.
-    fn leads(&self) -> Result<(), Reply> {
-        let metrics = self.seat.raft.server_metrics();
-        let metrics = metrics.borrow();
+    pub(crate) fn leads(&self) -> Result<(), Reply> {
+        let metrics = self.seat.raft.server_metrics().borrow().clone();
         if metrics.state == ServerState::Leader && metrics.current_leader == Some(self.seat.store) {
             return Ok(());
         }
-        let membership = metrics.membership_config.membership();
-        let leader = metrics.current_leader.filter(|leader| *leader != self.seat.store);
-        let leader = leader.and_then(|leader| membership.get_node(&leader)).map(|site| site.addr.clone());
-        Err(Reply::NotLeader { leader })
+        // A member without a log relies on what others report, and its server may know no other address.
+        let reported = || self.findings.leader().filter(|_| metrics.membership_config.log_id().is_none());
+        Err(Reply::NotLeader { leader: self.leader_addr().or_else(reported) })
     }
 
     /// Reads what is decided now: a majority confirms that this member leads, and all that was committed is applied.
     async fn read(&self, command: Command) -> Reply {
-        if leadership::confirm(&self.seat, &self.network).await.is_none() {
-            return self.leads().err().unwrap_or(Reply::NotLeader { leader: None });
-        }
+        let reign = leadership::confirm(&self.seat, &self.network).await;
         let (answer, applied) = {
             let mut replica = self.replica.lock();
+            if reign.is_none() || reign != replica.applied().map(|applied| applied.leader_id) {
+                return self.leads().err().unwrap_or(Reply::NotLeader { leader: None });
+            }
             (replica.read(Clock.now(), command.clone()), replica.applied())
         };
         match answer {
@@ -137,14 +239,19 @@ impl Service {
         }
     }
 
-    async fn propose(&self, command: Command) -> Reply {
-        let stamp = self.replica.lock().stamp(Clock.now());
-        let proposal = Proposal { stamp, command };
+    pub(crate) async fn propose(&self, command: Command) -> Reply {
+        let (renewals, proposal) = self.replica.lock().proposals(Clock.now(), command);
         let mut bytes = Vec::new();
         to_postcard(&proposal, &mut bytes);
         if bytes.len() > CALL_BYTES_MAX - PROPOSAL_MARGIN {
             let why = format!("a command of {} bytes is too large for the Raft log", bytes.len());
             return Reply::Answer(Answer::Refused(why));
+        }
+        // The library appends in this order. If it refuses the first, the stamp of the second is of an earlier term, and invalid.
+        if let Some(renewals) = renewals
+            && let Err(error) = self.seat.raft.client_write_ff(renewals).await
+        {
+            return Reply::Unsure(error.to_string());
         }
         match self.seat.raft.client_write(proposal).await {
             Ok(written) => match written.data {

@@ -163,25 +163,27 @@ async fn a_member_that_was_away_for_long_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lost_its_store_takes_no_part() {
+async fn a_member_that_lost_its_store_has_no_vote_until_a_majority_replaces_it() {
     let mut cluster = Cluster::start(3, Transport::Wires, RaftTimes::default()).await;
     let plane = cluster.client();
     count_up(&plane, "k", 0).await;
     // The first member, too: it must not found another plane.
     cluster.stop(0);
+    cluster.stop(1);
     cluster.lose_store(0);
     cluster.restart(0).await;
     let mut state = cluster.host(0).state();
-    let state = timeout(LATE, state.wait_for(|state| matches!(state, MemberState::Stranger { .. }))).await;
-    assert!(state.is_ok(), "it says so");
-    assert_eq!(revision(&cluster.client_at(0, client_times()), "k").await, 1, "its server is a client still");
-    // Two of three are left. With one of them gone the stranger is no help.
-    cluster.stop(1);
+    timeout(LATE, state.wait_for(|state| *state == MemberState::Joining)).await.expect("in time").expect("a state");
     let short = cluster.client_with(ClusterTimes::default());
     tokio::time::sleep(Duration::from_millis(600)).await;
     assert!(matches!(short.get("k").await, Err(PlaneError::Unreachable { .. })));
     cluster.restart(1).await;
-    assert_eq!(revision(&plane, "k").await, 1);
+    assert_eq!(revision(&cluster.client_at(0, client_times()), "k").await, 1);
+
+    cluster.wait_for_voters(&[0, 1, 2]).await;
+    count_up(&plane, "k", 1).await;
+    cluster.stop(1);
+    assert_eq!(revision(&plane, "k").await, 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -216,12 +218,12 @@ async fn one_and_five_members_work_and_other_numbers_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_with_other_options_does_not_start() {
+async fn a_member_does_not_start_on_the_store_of_another_cluster_or_server() {
     let mut cluster = Cluster::start(1, Transport::Wires, patient_times()).await;
     cluster.stop(0);
     let options = cluster.options(0);
     for other in [
-        RaftOptions { ttl_max: TTL_MAX * 2, ..options.clone() },
+        RaftOptions { me: "x".into(), seeds: vec![star_raft::Member::new("x", "x:1")], ..options.clone() },
         RaftOptions { cluster: "other".into(), ..options.clone() },
     ] {
         assert!(matches!(RaftHost::start(other), Err(StartError::OtherPlane { .. })));

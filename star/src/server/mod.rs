@@ -53,9 +53,10 @@ impl StarServer {
             );
         }
         let (control, cluster, ttl) = (options.control.clone(), options.cluster.clone(), options.lease.ttl);
+        let shared_settings = plane::shared_settings(&options);
         let mut writers = writers::plan(options)?.into_iter();
         let first = writers.next().expect("a server has at least one write thread");
-        let mut plane = ControlPlane::start(&control, &cluster, &first.options.name, ttl)?;
+        let mut plane = plane::join(&first.options, bound, shared_settings)?;
         plane.is_shared = writers.len() > 0;
         let mut all = Vec::new();
         for mut writer in writers {

@@ -9,6 +9,7 @@ use std::{
 use star_control::{LeaseConfig, PlanConfig};
 use star_core::{
     Incarnation, ServerId,
+    cluster::ServerInfo,
     config::{Backend, Config, GroupAccess, ReaderIo, SyncMode},
     server::{BindError, Limits, bind_for},
 };
@@ -63,6 +64,8 @@ pub struct ServerOptions {
     pub lose_objects: bool,
     /// The control plane, which stores views and leases.
     pub control: ControlOptions,
+    /// The servers at which an embedded control plane is looked for, besides those in `control`.
+    pub seeds: Vec<ServerInfo>,
     /// The numbers of stars and replicas that the planner aims for.
     pub plan: PlanConfig,
     /// The duration and drift margin of leases.
@@ -122,6 +125,7 @@ impl ServerOptions {
                 }
                 Backend::Redis => ControlOptions::Redis(config.control.redis_url.clone()),
             },
+            seeds: servers.clone(),
             plan: PlanConfig {
                 stars: cluster.stars,
                 initial_servers: servers.len(),
@@ -155,7 +159,7 @@ impl ServerOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The configuration has no server of this name.
-    #[error("the configuration names no server {name:?}; use one of: {known}")]
+    #[error("the configuration names no server {name:?}; use one of: {known}. `star server add` runs any other server")]
     UnknownServer {
         /// The name that was asked for.
         name: String,

@@ -1,11 +1,11 @@
 //! What people should know of the control plane.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use star_control::{ControlEvent, Plane};
-use star_core::{config::Config, protocol::Input, server::Handle};
-use star_host::{ControlPlane, HostError};
-use star_raft::MemberState;
+use star_core::{cluster::ServerInfo, config::Config, protocol::Input, server::Handle};
+use star_host::{ControlOptions, ControlPlane, HostError};
+use star_raft::{Member, MemberState};
 use tokio::sync::watch;
 
 use super::{
@@ -25,19 +25,57 @@ fn status(plane: &ControlPlane, trouble: Option<&str>) -> PlaneStatus {
     };
     let (role, note) = match &*member.state().borrow() {
         MemberState::Founding { missing } => (PlaneRole::Founding, Some(founding(missing))),
-        MemberState::Member => (PlaneRole::Member, None),
+        MemberState::Member if member.is_voter() => (PlaneRole::Member, None),
+        MemberState::Member | MemberState::Joining => (PlaneRole::Client, None),
         MemberState::Stranger { why } => (PlaneRole::Stranger, Some(why.clone())),
         MemberState::Failed { why } => (PlaneRole::Failed, Some(failed(why))),
     };
     let note = note.or_else(|| trouble.map(ToOwned::to_owned));
-    let voters = member.voters().into_iter().map(|voter| voter.name).collect();
+    let mut voters: Vec<_> = member.voters().into_iter().map(|voter| voter.name).collect();
+    voters.dedup();
     PlaneStatus { backend: "embedded", role, leader: member.leader().map(|leader| leader.name), note, voters }
 }
 
 /// Returns a client of the configured control plane, for programs that are not servers. Use it on a single runtime.
 pub fn control_plane(config: &Config) -> Result<Plane, StartError> {
-    let options = ServerOptions::from_config(config, &config.cluster.servers[0].name)?;
+    let mut options = ServerOptions::from_config(config, &config.cluster.servers[0].name)?;
+    if let ControlOptions::Embedded { members, .. } = &mut options.control {
+        *members = seeds(&options.seeds);
+    }
     Ok(options.control.client(&options.cluster, options.lease.ttl).map_err(HostError::from)?)
+}
+
+/// Connects a server that listens at `bound` to its control plane, and starts its replica of an embedded one.
+pub(super) fn join(
+    options: &ServerOptions,
+    bound: SocketAddr,
+    shared_settings: Vec<(String, u64)>,
+) -> Result<ControlPlane, HostError> {
+    let me = Member::new(&options.name, options.told_addr(bound).unwrap_or_else(|| bound.to_string()));
+    let ServerOptions { control, cluster, lease, .. } = options;
+    ControlPlane::join(control, cluster, me, lease.ttl, &seeds(&options.seeds), shared_settings)
+}
+
+/// Returns the settings that a new server takes from this one, by their keys in the configuration.
+pub(super) fn shared_settings(options: &ServerOptions) -> Vec<(String, u64)> {
+    let ServerOptions { plan, lease, node, limits, .. } = options;
+    let settings = [
+        ("cluster.stars", u64::from(plan.stars)),
+        ("cluster.replicas", plan.replicas.unwrap_or(0) as u64),
+        ("control.lease_ttl_ms", lease.ttl.as_millis() as u64),
+        ("control.lease_drift_margin_ms", lease.drift_margin.as_millis() as u64),
+        ("limits.key_bytes_max", node.key_bytes_max as u64),
+        ("limits.value_bytes_max", node.value_bytes_max as u64),
+        ("limits.buffer_bytes_max", node.buffer_bytes_max),
+        ("limits.outbox_bytes_max", limits.outbox_bytes_max as u64),
+        ("limits.partial_bytes_max", limits.partial_bytes_max as u64),
+        ("store.capacity_bytes", options.store_capacity_bytes),
+    ];
+    settings.map(|(key, value)| (key.to_owned(), value)).into()
+}
+
+fn seeds(servers: &[ServerInfo]) -> Vec<Member> {
+    servers.iter().map(|server| Member::new(&server.name, &server.addr)).collect()
 }
 
 fn founding(missing: &[String]) -> String {

@@ -5,7 +5,7 @@ use std::{
     future::{Future, poll_fn},
     pin::Pin,
     sync::{
-        Arc,
+        Arc, PoisonError, RwLock,
         atomic::{AtomicUsize, Ordering},
     },
     task::Poll,
@@ -34,6 +34,10 @@ pub enum Envelope<'a> {
     Client(Call),
     /// What members say to one another, in their own encoding. It may hold a megabyte, and is not copied to be looked at.
     Member(&'a [u8]),
+    /// What servers exchange to find their control plane, in their own encoding. Since release 0.1.2.
+    Discovery(&'a [u8]),
+    /// An encoded [`Self::Client`] that only the plane with this id may answer. Since release 0.1.2.
+    ForPlane(u64, &'a [u8]),
 }
 
 /// What a member answers to a client's call.
@@ -72,6 +76,11 @@ pub trait Carrier: Debug + Send + Sync + 'static {
 
 /// The longest that a member which could not be reached is left alone; then attempts begin anew from the shortest pause.
 const RETRY_MS_MAX: u64 = 50;
+
+/// How many addresses an error names.
+const NAMED_MAX: usize = 5;
+/// How many addresses a client remembers.
+const ADDRESSES_MAX: usize = 4096;
 
 /// Brings calls over TCP, in `Control` frames. One connection for each address; they live on the runtime that uses them.
 #[derive(Debug)]
@@ -168,9 +177,14 @@ impl ClusterTimes {
 #[derive(Debug)]
 pub(super) struct Cluster {
     carrier: Arc<dyn Carrier>,
-    members: Vec<String>,
+    /// Their addresses. Leaders that others name are appended, so an index stays valid.
+    members: RwLock<Vec<String>>,
+    /// The given addresses, for messages.
+    name: String,
     /// An index into `members`.
     preferred: AtomicUsize,
+    /// How often a member has failed.
+    failures: AtomicUsize,
     times: ClusterTimes,
 }
 
@@ -190,7 +204,10 @@ enum Attempt {
 
 impl Cluster {
     pub(super) fn new(carrier: Arc<dyn Carrier>, members: Vec<String>, times: ClusterTimes) -> Self {
-        Self { carrier, members, preferred: AtomicUsize::new(0), times }
+        let more = if members.len() > NAMED_MAX { ", …" } else { "" };
+        let name = members[..members.len().min(NAMED_MAX)].join(", ") + more;
+        let (preferred, failures) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        Self { carrier, members: RwLock::new(members), name, preferred, failures, times }
     }
 
     /// How long a watch waits until it asks again.
@@ -199,7 +216,25 @@ impl Cluster {
     }
 
     pub(super) fn name(&self) -> String {
-        self.members.join(", ")
+        self.name.clone()
+    }
+
+    fn count(&self) -> usize {
+        self.members.read().unwrap_or_else(PoisonError::into_inner).len()
+    }
+
+    fn addr(&self, member: usize) -> String {
+        self.members.read().unwrap_or_else(PoisonError::into_inner)[member].clone()
+    }
+
+    /// Returns the index of an address, and adds the address if it is new.
+    fn index(&self, addr: String) -> usize {
+        let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
+        members.iter().position(|member| *member == addr).unwrap_or_else(|| {
+            members.truncate(ADDRESSES_MAX - 1);
+            members.push(addr);
+            members.len() - 1
+        })
     }
 
     /// Asks members until one answers that leads. A call that must not be done twice is given up as soon as it may have
@@ -217,28 +252,29 @@ impl Cluster {
         let mut asked = Asked::new();
         loop {
             let left = ends.since(Clock.now());
-            if left.is_zero() || self.members.is_empty() {
+            if left.is_zero() || self.count() == 0 {
                 return Err(self.unreachable(format!("no leader responded in time (last error: {why})")));
             }
             let within = |limit: Duration| if repeatable { left.min(limit + wait) } else { left };
-            let member = self.preferred.load(Ordering::Relaxed) % self.members.len();
+            let member = self.preferred.load(Ordering::Relaxed) % self.count();
             if asked.iter().all(|(other, _)| *other != member) {
                 let limit = within(self.times.late);
-                asked.push((member, self.carrier.exchange(&self.members[member], bytes.clone(), limit)));
+                let (addr, bytes) = (self.addr(member), bytes.clone());
+                asked.push((member, Box::pin(async move { self.carrier.exchange(&addr, bytes, limit).await })));
             }
             let answer = tokio::time::timeout(within(self.times.attempt), first(&mut asked)).await;
             let Ok((member, answer)) = answer else {
                 if !repeatable {
-                    return Err(self.unreachable(format!("{} does not respond", self.members[member])));
+                    return Err(self.unreachable(format!("{} does not respond", self.addr(member))));
                 }
                 self.give_up_on(member);
-                (why, hops) = (format!("{} does not respond", self.members[member]), 0);
+                (why, hops) = (format!("{} does not respond", self.addr(member)), 0);
                 continue;
             };
             match self.attempt(member, answer)? {
                 Attempt::Done(answer) => return Ok(answer),
                 // Two members that each take the other for the leader must not keep a client busy.
-                Attempt::Ask(next) if hops < self.members.len() => {
+                Attempt::Ask(next) if hops < self.count() => {
                     self.preferred.store(next, Ordering::Relaxed);
                     hops += 1;
                     continue;
@@ -265,7 +301,7 @@ impl Cluster {
     }
 
     fn attempt(&self, member: usize, answer: Result<Bytes, CarryError>) -> Result<Attempt, PlaneError> {
-        let addr = &self.members[member];
+        let addr = self.addr(member);
         let bytes = match answer {
             Ok(bytes) => bytes,
             Err(CarryError::NotSent(why)) => return Ok(Attempt::Next(why)),
@@ -274,19 +310,22 @@ impl Cluster {
         Ok(match from_postcard::<Reply>(&bytes) {
             Ok(Reply::Answer(answer)) => Attempt::Done(answer),
             Ok(Reply::Unsure(why)) => Attempt::Unsure(why),
-            Ok(Reply::NotLeader { leader }) => {
-                match leader.and_then(|leader| self.members.iter().position(|member| *member == leader)) {
-                    Some(leader) if leader != member => Attempt::Ask(leader),
-                    _ => Attempt::Next(format!("{addr} has no leader")),
-                }
-            }
-            Err(why) => return Err(PlaneError::Corrupt { plane: addr.clone(), why }),
+            Ok(Reply::NotLeader { leader }) => match leader.map(|leader| self.index(leader)) {
+                Some(leader) if leader != member => Attempt::Ask(leader),
+                _ => Attempt::Next(format!("{addr} has no leader")),
+            },
+            Err(why) => return Err(PlaneError::Corrupt { plane: addr, why }),
         })
     }
 
-    /// Asks another one first from now on, unless that was changed meanwhile.
+    /// Asks another one first from now on, unless that was changed meanwhile. Every other time that is the first one, which is a
+    /// server's own member: it learns of a new leader at once, while many of the others may be down.
     fn give_up_on(&self, member: usize) {
-        let next = (member + 1) % self.members.len();
+        let candidates = std::iter::repeat_with(|| match self.failures.fetch_add(1, Ordering::Relaxed) {
+            failures if failures % 2 == 0 => 0,
+            failures => (failures / 2 + 1) % self.count(),
+        });
+        let next = candidates.take(4).find(|next| *next != member).unwrap_or(member);
         let _ = self.preferred.compare_exchange(member, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
@@ -320,7 +359,7 @@ fn may_repeat(call: &Call) -> bool {
         Call::Watch { .. } => true,
         Call::Apply(command) => match command {
             Command::Get { .. } | Command::Leases | Command::Acquire { .. } | Command::Renew { .. } => true,
-            Command::CompareAndSet { .. } | Command::Release { .. } => false,
+            Command::CompareAndSet { .. } | Command::Release { .. } | Command::Extend { .. } => false,
         },
     }
 }

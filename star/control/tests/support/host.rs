@@ -58,7 +58,7 @@ impl Host {
         let answer = match from_postcard(call) {
             Ok(Envelope::Client(Call::Apply(command))) => self.apply(command),
             Ok(Envelope::Client(Call::Watch { key, after, wait })) => self.watch(key, after, wait).await,
-            Ok(Envelope::Member(_)) => Answer::Refused("there is one member".into()),
+            Ok(_) => Answer::Refused("there is one member".into()),
             Err(why) => Answer::Refused(format!("this is no call to the control plane: {why}")),
         };
         let mut bytes = Vec::new();

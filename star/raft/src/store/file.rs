@@ -25,6 +25,12 @@ use crate::{
 /// What the name of a file ends in until the file is complete.
 const UNFINISHED: &str = "new";
 
+pub(crate) fn random() -> io::Result<u64> {
+    let mut bytes = [0; 8];
+    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
+    Ok(u64::from_le_bytes(bytes))
+}
+
 /// Where a member's file is.
 #[derive(Clone, Debug)]
 pub struct Place {
@@ -99,10 +105,7 @@ impl Place {
 
     /// Makes the file for the member of this index.
     pub fn found(&self, plane: u64, mine: usize) -> Result<Database, StartError> {
-        let mut bytes = [0; 8];
-        let random = File::open("/dev/urandom").and_then(|mut random| random.read_exact(&mut bytes));
-        random.map_err(|error| self.unusable(error))?;
-        let store = types::store_id(mine, u64::from_le_bytes(bytes));
+        let store = types::store_id(mine, random().map_err(|error| self.unusable(error))?);
         self.make(|database| {
             let write = database.begin_write().map_err(text)?;
             {

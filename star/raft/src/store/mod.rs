@@ -4,6 +4,7 @@
 //! table "log"    index -> Entry                    what was appended and is not in the snapshot for long
 //! table "facts"  "store"    -> StoreId             drawn when the file was made
 //!                "plane"    -> u64                 which plane it belongs to
+//!                "identity" -> Identity            of a control plane; since release 0.1.2
 //!                "vote"     -> Vote
 //!                "purged"   -> LogId               the last entry that was removed from the log's beginning
 //!                "snapshot" -> (SnapshotMeta, bytes)
@@ -17,6 +18,7 @@ mod backend;
 mod disk;
 mod durable;
 mod file;
+mod identity;
 mod journal;
 mod log;
 mod state;
@@ -35,6 +37,10 @@ pub use self::{
     state::{Latest, SharedReplica, StateStore, keep, sent},
 };
 use self::{file::Place, journal::Journal};
+pub(crate) use self::{
+    file::random,
+    identity::{Identity, open_member, replace_by_empty, replace_by_snapshot},
+};
 use crate::{
     options::StartError,
     types::{Entry, Group, SnapshotMeta, StoreId, Types, Vote},

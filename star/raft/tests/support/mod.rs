@@ -49,6 +49,9 @@ pub(crate) enum Transport {
 
 pub(crate) struct Cluster {
     pub(crate) members: Vec<Member>,
+    /// How many of them the configuration lists. The others know only these.
+    pub(crate) founders: usize,
+    pub(crate) ttl: Duration,
     pub(crate) wires: Arc<Wires>,
     directories: Vec<TempDir>,
     hosts: Vec<Option<Running>>,
@@ -78,6 +81,8 @@ impl Cluster {
         let member = |index: usize| Member::new(format!("m{index}"), format!("127.0.0.1:{}", free_port()));
         Self {
             members: (0..count).map(member).collect(),
+            founders: count,
+            ttl: TTL_MAX,
             wires: Arc::default(),
             directories: (0..count).map(|_| tempfile::tempdir().expect("a directory")).collect(),
             hosts: (0..count).map(|_| None).collect(),
@@ -90,8 +95,9 @@ impl Cluster {
     pub(crate) fn options(&self, index: usize) -> RaftOptions {
         let directory = self.directories[index].path().join("control");
         let me = &self.members[index];
-        let options = RaftOptions::new("test", &me.name, self.members.clone(), directory, TTL_MAX);
+        let options = RaftOptions::new("test", &me.name, self.members[..self.founders].to_vec(), directory, self.ttl);
         RaftOptions {
+            seeds: vec![me.clone()],
             times: self.times,
             carrier: self.carrier(&me.addr),
             slow_disk: self.slow_disks[index].clone(),
@@ -167,6 +173,16 @@ impl Cluster {
             }
             assert!(Clock.now().since(began) < LATE, "nobody leads");
             tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Waits until exactly these members vote, according to each of them.
+    pub(crate) async fn wait_for_voters(&self, voters: &[usize]) {
+        let began = Clock.now();
+        let expected: Vec<_> = voters.iter().map(|index| self.members[*index].clone()).collect();
+        while !voters.iter().all(|index| self.host(*index).is_voter() && self.host(*index).voters() == expected) {
+            assert!(Clock.now().since(began) < LATE, "the voters are {:?}", self.host(voters[0]).voters());
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 

@@ -1,20 +1,21 @@
 //! `star server`: the servers of a running cluster, and what they are to be.
 
+mod add;
 mod remove;
 
 use std::{collections::BTreeSet, time::Duration};
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use star::{ServerOptions, StarServer};
 use star_control::{
     CasOutcome, ClusterState, ControlPlane, Plane, PlaneError, Revision, Standing,
     document::CLUSTER_KEY,
-    plan::{ended_lives, marked},
+    embedded::{CarryError, TcpCarrier},
+    plan::{alive, ended_lives, marked},
 };
 use star_core::{Clock, ServerId, cluster::ServerInfo, config::Config};
+use star_raft::Description;
 
-use super::serve;
 use crate::{
     args::GlobalArgs,
     connection,
@@ -26,14 +27,14 @@ const EXAMPLES: &str = "\
 Examples:
   star server list                       show the servers, their stars, and broken links
   star server add f 127.0.0.1:7005       run an additional server on this machine, in the foreground
-  star server drain b                    move its stars to other servers, and wait until that is done
+  star server add f --connect HOST:PORT  the same on a new machine, which gets its settings from the cluster
+  star server drain b                    move its stars and its vote to other servers, and wait until that is done
   star server drain b --undo             cancel the drain
   star server remove b                   remove a server that is drained and stopped
   star server remove b --lose-objects    remove a permanently dead server; data that only it had is lost
 
 A server's name covers all its write threads ([server] writers): a includes a.1.
-These commands use the control plane of the configuration, so they have no --connect.
-An added server does not become a member of the embedded control plane.";
+The embedded control plane keeps 1, 3 or 5 voters by itself as servers are added, drained and removed.";
 
 /// How often the control plane is asked how far it is.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -51,13 +52,13 @@ pub(crate) struct ServerArgs {
 enum What {
     /// List the servers and their roles in the stars
     List,
-    /// Add a server that is not in the configuration to a running cluster, and run it in the foreground
+    /// Add a server to an existing cluster, and run it in the foreground
     Add {
         /// A new server name, or that of a removed server
         name: String,
-        /// The server's address
+        /// The server's address [default: this machine's, with the port of --connect]
         #[arg(value_name = "HOST:PORT")]
-        addr: String,
+        addr: Option<String>,
     },
     /// Move a server's stars to other servers
     Drain {
@@ -85,7 +86,10 @@ enum What {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &ServerArgs) -> CliResult {
-    let config = settings::load(global)?;
+    let config = match &args.what {
+        What::Add { .. } => settings::load(global)?,
+        _ => configuration(global)?,
+    };
     let hint = if settings::uses_default_servers(global, &config) {
         "no configuration file was found, so these are the default addresses; name the cluster's file with --config FILE"
     } else {
@@ -93,7 +97,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServerArgs) -> CliResult {
     };
     let outcome = match &args.what {
         What::List => connection::runtime()?.block_on(list(global, &config)),
-        What::Add { name, addr } => add(config, name, addr),
+        What::Add { name, addr } => add::run(global, name, addr.as_deref()),
         What::Drain { name, undo, no_wait, timeout } => {
             let standing = if *undo { Standing::Active } else { Standing::Draining };
             let wait = (!undo && !no_wait).then_some(*timeout);
@@ -104,6 +108,57 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServerArgs) -> CliResult {
         }
     };
     outcome.map_err(|error| if error.is_plane_unreachable() { error.hint(hint) } else { error })
+}
+
+/// Returns the configuration, with the servers of `--connect` if there are any. Without a file, the cluster provides its settings.
+fn configuration(global: &GlobalArgs) -> Result<Config, CliError> {
+    if global.connect.is_empty() {
+        return Ok(settings::load(global)?);
+    }
+    let description = connection::runtime()?.block_on(describe_any(&global.connect)).ok().flatten();
+    let described = description.iter().filter(|_| settings::file(global).is_none()).flat_map(|it| &it.settings);
+    let described: Vec<_> = described.map(|(key, number)| (key.clone(), number.to_string())).collect();
+    let mut config = settings::load(global)?;
+    config.cluster.replicas = settings::load_with(global, &described)?.cluster.replicas;
+    config.cluster.servers = seeds(&global.connect).collect();
+    config
+        .cluster
+        .servers
+        .extend(description.iter().flat_map(|it| &it.servers).map(|(name, addr)| ServerInfo::new(name, addr)));
+    Ok(config)
+}
+
+/// Returns servers of which only the addresses are known. No real server can have such a name.
+fn seeds(addrs: &[String]) -> impl Iterator<Item = ServerInfo> {
+    addrs.iter().map(|addr| ServerInfo::new(format!("@{addr}"), addr))
+}
+
+/// Returns the first description that one of these servers gives. Fails if none of them responds.
+async fn describe_any(addrs: &[String]) -> Result<Option<Description>, CarryError> {
+    let carrier = TcpCarrier::new(SHOW_EVERY);
+    let mut result = Err(CarryError::NotSent("no address was given".into()));
+    for addr in addrs {
+        match star_raft::describe(&carrier, addr).await {
+            Ok(Some(description)) => return Ok(Some(description)),
+            other => result = result.or(other),
+        }
+    }
+    result
+}
+
+/// Returns whether `name` may still be a voter of the embedded control plane: a running server says so, or none responds.
+async fn is_voter(plane: &Plane, state: &ClusterState, name: &str) -> Result<bool, CliError> {
+    let carrier = TcpCarrier::new(SHOW_EVERY);
+    let alive = alive(state, &plane.leases().await?);
+    let mut is_unknown = state.level() >= 2;
+    for server in state.servers.iter().filter(|server| alive.contains(&server.id) && server.machine.is_empty()) {
+        let Ok(Some(description)) = star_raft::describe(&carrier, &server.addr).await else { continue };
+        if description.voters.iter().any(|voter| voter == name) {
+            return Ok(true);
+        }
+        is_unknown &= description.voters.is_empty();
+    }
+    Ok(is_unknown)
 }
 
 async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
@@ -164,29 +219,6 @@ impl Part {
     }
 }
 
-/// Runs one more server, as `star serve` does one that the configuration names.
-fn add(mut config: Config, name: &str, addr: &str) -> CliResult {
-    if config.cluster.servers.iter().any(|server| server.name == name) {
-        let hint = format!("run it with `star serve --name {name}`");
-        return Err(CliError::usage(format!("server {name:?} is already in the configuration")).hint(hint));
-    }
-    let (_, state) = connection::runtime()?.block_on(async { state(&star::control_plane(&config)?).await })?;
-    let is_taken = |one: &&star_control::ServerRecord| one.standing != Standing::Removed && one.addr == addr;
-    if let Some(other) = state.servers.iter().find(|one| is_taken(one) && one.name != name) {
-        return Err(CliError::usage(format!("server {:?} already uses {addr}: choose another address", other.name)));
-    }
-    // Who keeps the embedded control plane does not change because one more server comes.
-    let control = ServerOptions::from_config(&config, &config.cluster.servers[0].name)?.control;
-    config.cluster.servers.push(ServerInfo::new(name, addr));
-    let options = ServerOptions { control, ..ServerOptions::from_config(&config, name)? };
-    let stars = state.stars.len();
-    output::note(format!(
-        "server {name} is joining {}, which has {stars} stars; `star status` shows the progress",
-        state.name()
-    ));
-    serve::serve(&config, name, false, || StarServer::start_on(options.bind()?, options))
-}
-
 async fn drain(
     global: &GlobalArgs,
     config: &Config,
@@ -211,26 +243,50 @@ async fn drain(
     let Some(timeout) = wait else { return done(global, name, standing, false) };
     let (ends, mut said, mut shown) = (Clock.now() + timeout, BTreeSet::new(), Clock.now());
     loop {
-        let (_, state) = state(&plane).await?;
-        let left: usize = state.meant_by(id).into_iter().map(|id| Part::of(&state, id).views).sum();
-        if left == 0 {
+        let (state, left, votes) = match drain_progress(&plane, id, name).await {
+            Ok(progress) => progress,
+            // Moving the vote of the control plane's leader causes an election.
+            Err(error) if error.is_plane_unreachable() && Clock.now() < ends => {
+                tokio::time::sleep(LOOK_EVERY).await;
+                continue;
+            }
+            Err(error) => return Err(error),
+        };
+        if left == 0 && votes && state.level() < 2 {
+            output::note(format!("server {name} remains a voter until all servers run release 0.1.2 or later"));
             return done(global, name, standing, true);
         }
+        if left == 0 && !votes {
+            return done(global, name, standing, true);
+        }
+        let role = if left == 0 {
+            "a voter of the control plane".to_owned()
+        } else {
+            format!("in {left} of {} stars", state.stars.len())
+        };
         if said.insert(left) && !global.json {
-            output::note(format!("server {name} is in {left} of {} stars", state.stars.len()));
+            output::note(format!("server {name} is {role}"));
         }
         if !global.json && Clock.now().since(shown) >= SHOW_EVERY {
             show_arrivals(&state).await;
             shown = Clock.now();
         }
         if Clock.now() >= ends {
-            let why = format!("server {name} is still in {left} stars after {}", humantime::format_duration(timeout));
+            let why = format!("server {name} is still {role} after {}", humantime::format_duration(timeout));
             return Err(
                 CliError::new(why).hint("the drain continues in the background; `star server list` shows its progress")
             );
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
+}
+
+/// Returns the cluster, the number of stars that the server is in, and whether it votes.
+async fn drain_progress(plane: &Plane, id: ServerId, name: &str) -> Result<(ClusterState, usize, bool), CliError> {
+    let (_, state) = state(plane).await?;
+    let left: usize = state.meant_by(id).into_iter().map(|id| Part::of(&state, id).views).sum();
+    let votes = left > 0 || (matches!(plane, Plane::Embedded(_)) && is_voter(plane, &state, name).await?);
+    Ok((state, left, votes))
 }
 
 /// Says how far those are that take the place of others.
@@ -271,11 +327,14 @@ async fn change(
 }
 
 async fn state(plane: &Plane) -> Result<(Revision, ClusterState), CliError> {
-    let found = plane.get(CLUSTER_KEY).await?;
-    let found = found.ok_or_else(|| {
+    find_state(plane).await?.ok_or_else(|| {
         CliError::new("the cluster has not been created yet").hint("start all servers of the configuration")
-    })?;
-    Ok((found.revision, ClusterState::decode(&found.value).map_err(CliError::new)?))
+    })
+}
+
+async fn find_state(plane: &Plane) -> Result<Option<(Revision, ClusterState)>, CliError> {
+    let Some(found) = plane.get(CLUSTER_KEY).await? else { return Ok(None) };
+    Ok(Some((found.revision, ClusterState::decode(&found.value).map_err(CliError::new)?)))
 }
 
 fn done(global: &GlobalArgs, name: &str, standing: Standing, is_drained: bool) -> CliResult {

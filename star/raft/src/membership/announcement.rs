@@ -1,0 +1,78 @@
+//! The messages by which servers find their control plane: JSON inside [`Envelope::Discovery`], so that they can gain fields.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use star_control::embedded::{Carrier, CarryError, Envelope};
+use star_core::message::to_postcard;
+
+use crate::{replica::Predecessor, store::Identity, types::StoreId};
+
+/// How long the other side may take to respond.
+const TIMEOUT: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Request {
+    /// Answered with the receiver's own [`Announcement`]. `to` is the member that the sender's log has at this address.
+    Announce { from: Box<Announcement>, to: Option<String> },
+    /// Answered with a [`Description`].
+    Describe,
+}
+
+/// What a server reports about its part of the control plane.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Announcement {
+    pub(crate) identity: Identity,
+    /// The id of the plane whose log it has. `None` while its log is empty.
+    pub(crate) plane_id: Option<StoreId>,
+    /// The plane that this one has replaced, in a disaster recovery.
+    pub(crate) predecessor: Option<Predecessor>,
+    pub(crate) store: StoreId,
+    pub(crate) name: String,
+    pub(crate) addr: String,
+    /// The lease duration of its configuration.
+    pub(crate) ttl: Duration,
+    /// The address of the Raft leader, which may be its own.
+    pub(crate) leader: Option<String>,
+}
+
+impl Announcement {
+    pub(crate) fn is_of_leader(&self) -> bool {
+        self.leader.as_ref() == Some(&self.addr)
+    }
+}
+
+/// What a new server needs to know about a cluster. Any server provides it, also without a majority.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Description {
+    /// The names and addresses of the servers in the responder's log.
+    pub servers: Vec<(String, String)>,
+    /// The names of the voters.
+    pub voters: Vec<String>,
+    /// The responder's [`crate::RaftOptions::shared_settings`].
+    pub settings: Vec<(String, u64)>,
+    /// The cluster's name.
+    pub cluster: String,
+}
+
+/// Asks the server at `addr` for a description of its cluster. Returns `None` if it cannot give one: it uses Redis, is older than
+/// release 0.1.2, or cannot read its control-plane file.
+pub async fn describe(carrier: &dyn Carrier, addr: &str) -> Result<Option<Description>, CarryError> {
+    exchange(carrier, addr, &Request::Describe).await
+}
+
+pub(crate) async fn exchange<T: for<'a> Deserialize<'a>>(
+    carrier: &dyn Carrier,
+    addr: &str,
+    request: &Request,
+) -> Result<Option<T>, CarryError> {
+    let mut call = Vec::new();
+    to_postcard(&Envelope::Discovery(&to_json(request)), &mut call);
+    let response = carrier.exchange(addr, call.into(), TIMEOUT).await?;
+    Ok(serde_json::from_slice(&response).ok())
+}
+
+pub(crate) fn to_json(message: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(message).expect("numbers, names and lists have a JSON form")
+}

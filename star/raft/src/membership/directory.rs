@@ -1,0 +1,81 @@
+//! The servers that have recently announced themselves to this one, and their current addresses.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use star_core::{Clock, Time};
+
+use super::announcement::Announcement;
+use crate::types::{Site, StoreId};
+
+/// How long an announcement counts. Servers repeat theirs several times within it.
+pub(crate) const LIVE_FOR: Duration = Duration::from_millis(1500);
+const SERVERS_MAX: usize = 4096;
+
+/// A server that is running.
+#[derive(Clone, Debug)]
+pub(crate) struct Live {
+    pub(crate) site: Site,
+    pub(crate) ttl: Duration,
+    /// Since when it has announced itself without a gap.
+    pub(crate) since: Time,
+    pub(crate) last: Time,
+}
+
+/// The directory of one member. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Directory(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    live: BTreeMap<StoreId, Live>,
+    learners: BTreeSet<StoreId>,
+}
+
+impl Directory {
+    pub(crate) fn record(&self, from: &Announcement) {
+        let (now, mut state) = (Clock.now(), self.lock());
+        state.live.retain(|_, live| now.since(live.last) < LIVE_FOR);
+        let has_space = state.live.len() < SERVERS_MAX;
+        match state.live.get_mut(&from.store) {
+            // A copy of a running server's disk must not get that server's Raft calls.
+            Some(live) if live.site.addr != from.addr => {}
+            Some(live) => (live.ttl, live.last) = (from.ttl, now),
+            None if has_space => {
+                let site = Site { name: from.name.clone(), addr: from.addr.clone() };
+                state.live.insert(from.store, Live { site, ttl: from.ttl, since: now, last: now });
+            }
+            None => {}
+        }
+    }
+
+    pub(crate) fn live(&self) -> BTreeMap<StoreId, Live> {
+        let (now, mut live) = (Clock.now(), self.lock().live.clone());
+        live.retain(|_, live| now.since(live.last) < LIVE_FOR);
+        live
+    }
+
+    /// Returns the address that the member has announced, or else `logged`. A call names the store that it is for, so a wrong
+    /// address only makes it fail.
+    pub(crate) fn addr(&self, store: StoreId, logged: &str) -> String {
+        let state = self.lock();
+        let live = state.live.get(&store).filter(|live| Clock.now().since(live.last) < LIVE_FOR);
+        live.map_or(logged, |live| &live.site.addr).to_owned()
+    }
+
+    /// Sets the members that need no regular heartbeats, because they never start an election.
+    pub(crate) fn set_learners(&self, learners: BTreeSet<StoreId>) {
+        self.lock().learners = learners;
+    }
+
+    pub(crate) fn is_learner(&self, store: StoreId) -> bool {
+        self.lock().learners.contains(&store)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

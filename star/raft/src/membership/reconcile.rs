@@ -1,0 +1,139 @@
+//! Carries out membership changes at the Raft leader, one at a time.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use openraft::{ChangeMembers, raft::VoteRequest};
+use star_control::{ClusterState, Revision, document::CLUSTER_KEY, machine::Command};
+use star_core::{Clock, Time};
+use tracing::{debug, info};
+
+use super::{
+    directory::LIVE_FOR,
+    discovery,
+    plan::{Change, Facts, Running, next_change},
+};
+use crate::{
+    serve::Service,
+    types::{Reign, StoreId, Vote},
+};
+
+const TICK: Duration = Duration::from_millis(100);
+/// How many entries a member may lack, and still count as caught up.
+const LAG_MAX: u64 = 32;
+/// How long changes of the voters wait for a new learner.
+const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
+const CHANGE_WITHIN: Duration = Duration::from_secs(30);
+
+/// Runs for as long as the member does.
+pub(crate) async fn run(service: &Service) -> std::convert::Infallible {
+    let mut leads_since: Option<(Reign, Time)> = None;
+    let mut document = (Revision::ABSENT, None);
+    loop {
+        tokio::time::sleep(TICK).await;
+        let directory = &service.network.directory;
+        let Some(reign) = established_reign(service) else {
+            directory.set_learners(BTreeSet::new());
+            continue;
+        };
+        let since = leads_since.filter(|(known, _)| *known == reign).map_or_else(|| Clock.now(), |(_, since)| since);
+        leads_since = Some((reign, since));
+        if let Some(found) = service.replica.lock().document(CLUSTER_KEY).filter(|found| found.revision != document.0) {
+            document = (found.revision, ClusterState::decode(&found.value).ok());
+        }
+        directory.record(&discovery::announcement(service));
+        directory.set_learners(service.membership().membership().learner_ids().collect());
+        let mut facts = facts(service, since);
+        facts.cluster = document.1.take();
+        // A document that cannot be decoded is of a later release.
+        let change = next_change(&facts).filter(|_| facts.cluster.is_some() || document.0 == Revision::ABSENT);
+        document.1 = facts.cluster.take();
+        // Other members get a membership entry only when it is on this disk, so a stuck disk would block the log.
+        let applied = service.replica.lock().applied().map_or(0, |applied| applied.index);
+        let is_disk_current = service.seat.durable.upto().is_some_and(|upto| upto.index + 1 >= applied);
+        if let Some(change) = change.filter(|_| is_disk_current) {
+            directory.set_learners(BTreeSet::new());
+            // The library may never respond if this member is deposed meanwhile. The next leader completes the change.
+            let _ = tokio::time::timeout(CHANGE_WITHIN, apply(service, &facts, change)).await;
+            service.seat.raft.runtime_config().elect(true);
+        }
+    }
+}
+
+/// Returns this member's term, if it leads and has applied all entries of earlier leaders.
+fn established_reign(service: &Service) -> Option<Reign> {
+    service.leads().ok()?;
+    let reign = service.seat.raft.server_metrics().borrow().vote.leader_id;
+    (service.replica.lock().applied()?.leader_id == reign).then_some(reign)
+}
+
+fn facts(service: &Service, leads_since: Time) -> Facts {
+    let (now, me, membership) = (Clock.now(), service.seat.store, service.membership());
+    let progress = service.seat.raft.data_metrics().borrow().clone();
+    let last = progress.last_log.map_or(0, |last| last.index);
+    let matched = |store: StoreId| progress.replication.as_ref()?.get(&store).copied().flatten();
+    let running = service.network.directory.live().into_iter().map(|(store, live)| {
+        let is_caught_up = store == me || matched(store).is_some_and(|matched| matched.index + LAG_MAX >= last);
+        let is_recent = now.since(live.since) < CATCH_UP_WITHIN;
+        (store, Running { site: live.site, ttl: live.ttl, is_caught_up, is_recent })
+    });
+    let replica = service.replica.lock();
+    Facts {
+        leader: me,
+        voter_sets: membership.membership().get_joint_config().clone(),
+        members: membership.nodes().map(|(store, site)| (*store, site.clone())).collect(),
+        running: running.collect(),
+        knows_who_runs: now.since(leads_since) >= LIVE_FOR,
+        cluster: None,
+        ttl_max: replica.is_extended().then(|| replica.ttl_max()),
+    }
+}
+
+async fn apply(service: &Service, facts: &Facts, change: Change) {
+    let names = |stores: &BTreeSet<StoreId>| {
+        let names: BTreeSet<_> = stores.iter().map(|store| facts.members[store].name.as_str()).collect();
+        names.into_iter().collect::<Vec<_>>().join(", ")
+    };
+    let (change, done) = match change {
+        Change::Extend(ttl_max) => {
+            let reply = service.propose(Command::Extend { ttl_max, leases: Vec::new() }).await;
+            return debug!(?reply, ?ttl_max, "proposed the longest lease");
+        }
+        Change::StepDown => return step_down(service, facts).await,
+        Change::SetMembers(sites) => {
+            let servers: Vec<_> = sites.values().map(|site| format!("{} at {}", site.name, site.addr)).collect();
+            (ChangeMembers::SetNodes(sites), format!("the control plane replicates to {}", servers.join(", ")))
+        }
+        Change::SetVoters(voters) => {
+            let done = format!("the control plane's voters are now {}", names(&voters));
+            (ChangeMembers::ReplaceAllVoters(voters), done)
+        }
+        Change::RemoveLearners(stores) => {
+            let done = format!("the control plane has removed its replica at {}", names(&stores));
+            (ChangeMembers::RemoveNodes(stores), done)
+        }
+    };
+    match service.seat.raft.change_membership(change, true).await {
+        Ok(_) => info!("{done}"),
+        Err(error) => debug!(%error, "a membership change did not complete; the leader will try again"),
+    }
+}
+
+/// Ends this member's term, and lets the others campaign first. The library cannot transfer the leadership.
+async fn step_down(service: &Service, facts: &Facts) {
+    let raft = &service.seat.raft;
+    let progress = raft.data_metrics().borrow().clone();
+    let matched = progress.replication.unwrap_or_default();
+    // This member would refuse its vote to a candidate with a shorter log.
+    let is_current = |store: &StoreId| *store != facts.leader && matched.get(store) == Some(&progress.last_log);
+    if !facts.voter_sets.iter().flatten().any(is_current) {
+        return;
+    }
+    raft.runtime_config().elect(false);
+    // A vote in the next term for the lowest id, which no member has. Every real candidate of that term supersedes it.
+    let term = raft.server_metrics().borrow().vote.leader_id.term;
+    let vote = raft.vote(VoteRequest::new(Vote::new(term + 1, 0), progress.last_log)).await;
+    if vote.is_ok_and(|response| response.vote_granted) {
+        info!("this server has stepped down as the control plane's leader, because it will stop being a voter");
+        tokio::time::sleep(service.options.times.election_max * 8).await;
+    }
+}

@@ -1,0 +1,85 @@
+//! Disaster recovery: turns the store of one stopped server into a new control plane, of which it is the only voter.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::PoisonError,
+};
+
+use star_control::{Versioned, document::CLUSTER_KEY};
+use star_core::Time;
+
+use crate::{
+    Member, RaftOptions, StartError,
+    replica::{Content, Predecessor, Replica},
+    store::{self, Identity, Opened},
+    types::{Group as _, LogId, Membership, Reign, Site, SnapshotMeta, StoreId, Types, store_id},
+};
+
+/// The control plane according to one server's log. Other servers may have had later entries.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct StoredPlane {
+    /// The cluster document.
+    pub document: Option<Versioned>,
+    /// The voters.
+    pub voters: Vec<Member>,
+}
+
+/// Reads the store of a stopped server.
+pub fn read(options: &RaftOptions) -> Result<StoredPlane, StartError> {
+    let (_, replica) = replay(options)?;
+    let membership = replica.membership().membership();
+    let sites = membership.voter_ids().filter_map(|voter| membership.get_node(&voter));
+    let mut voters: Vec<_> = sites.map(|site| Member::new(&site.name, &site.addr)).collect();
+    voters.sort();
+    Ok(StoredPlane { document: replica.document(CLUSTER_KEY).cloned(), voters })
+}
+
+/// Makes the stopped server the only voter of a plane with a new id, and with this cluster document. Returns the path of a copy of the
+/// old file.
+///
+/// Of the old plane's servers, only `survivors` can join the new one. The new plane treats every lease as held until the longest
+/// lease has passed. The caller must ensure that no majority of the old voters runs.
+pub fn rewrite(options: &RaftOptions, document: Versioned, survivors: &[String]) -> Result<PathBuf, StartError> {
+    let (old, replica) = replay(options)?;
+    let path = options.directory.join(Types::FILE);
+    let unusable = |why: String| StartError::Store { path: path.clone(), why };
+    let plane_id = replica.plane_id().ok_or_else(|| unusable("it has no Raft log".into()))?;
+    let random = || store::random().map_err(|error| unusable(error.to_string()));
+    let new = store_id(options.place(), random()?);
+    let ttl_max = replica.ttl_max().max(options.ttl_max);
+    let identity = Identity { cluster: options.cluster.clone(), group: random()?, ttl_max };
+
+    let last = Some(LogId::new(Reign::new(1, new), 1));
+    let site = Site { name: options.me.clone(), addr: options.own_addr().to_owned() };
+    let voters = openraft::Membership::new(vec![BTreeSet::from([new])], BTreeMap::from([(new, site)]));
+    let membership = Membership::new(last, voters);
+    let predecessor = Predecessor { plane_id, survivors: survivors.to_vec() };
+    let content = replica.successor(membership.clone(), predecessor, ttl_max, document);
+    let meta = SnapshotMeta { last_log_id: last, last_membership: membership, snapshot_id: format!("recovery-{new}") };
+    store::replace_by_snapshot(options, (old, new), &identity, &(meta, content.encode().into()))
+}
+
+/// Applies the whole log. Its end may be uncommitted, but is a history that the plane could have had.
+fn replay(options: &RaftOptions) -> Result<(StoreId, Replica), StartError> {
+    let path = options.directory.join(Types::FILE);
+    if !path.exists() {
+        return Err(StartError::Store { path, why: "it does not exist".into() });
+    }
+    let (Opened { store, log, disk, snapshot, thread }, identity) = store::open_member(options, None)?;
+    let entries = log.shared().lock().unwrap_or_else(PoisonError::into_inner).entries.clone();
+    drop((log, disk));
+    thread.join().map_err(|_| StartError::System("the thread that writes the file panicked".into()))?;
+    let content = snapshot.map(|(_, content)| Content::decode(&content)).transpose();
+    let mut replica = match content.map_err(|why| StartError::Damaged { path, why })? {
+        Some(content) => Replica::restored(store, Time::ZERO, content),
+        None => Replica::new(store, identity.ttl_max, Time::ZERO),
+    };
+    for entry in entries.into_values() {
+        if replica.applied().is_none_or(|applied| entry.log_id.index > applied.index) {
+            replica.apply(Time::ZERO, entry);
+        }
+    }
+    Ok((store, replica))
+}

@@ -1,0 +1,170 @@
+//! Checks on random histories that no lease ends before its holder expects it, and that the check finds a bug in either rule.
+
+use openraft::EntryPayload;
+use proptest::{prelude::*, test_runner::TestRunner};
+use star_control::machine::Command;
+
+use super::*;
+use crate::{
+    replica::{Content, Replica},
+    types::{Entry, LogId, Proposal},
+};
+
+const TTL: Duration = Duration::from_micros(1);
+const HOLDER: Incarnation = Incarnation(1);
+
+#[derive(Clone, Copy, PartialEq)]
+enum Bug {
+    RenewalsAreNotLogged,
+    NewLeaderDoesNotExtend,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    Pass(u64),
+    Acquire,
+    Renew,
+    /// Any entry that advances the log time.
+    Poll,
+    Commit,
+    /// The next member leads, starting from a snapshot. The entries in flight are committed or lost.
+    Elect(bool),
+}
+
+fn events() -> impl Strategy<Value = Vec<Event>> {
+    let event = prop_oneof![
+        5 => (1..700_u64).prop_map(Event::Pass),
+        2 => Just(Event::Acquire),
+        5 => Just(Event::Renew),
+        3 => Just(Event::Poll),
+        8 => Just(Event::Commit),
+        1 => any::<bool>().prop_map(Event::Elect),
+    ];
+    prop::collection::vec(event, 0..150)
+}
+
+struct World {
+    bug: Option<Bug>,
+    now: Time,
+    term: u64,
+    index: u64,
+    leader: Replica,
+    /// Proposals, each with the time of its request.
+    in_flight: Vec<(Proposal, Time)>,
+    /// Until when the holder relies on its lease.
+    promised: Time,
+}
+
+impl World {
+    fn propose(&mut self, command: Command) {
+        let (renewals, proposal) = self.leader.proposals(self.now, command);
+        let renewals = renewals.filter(|_| self.bug != Some(Bug::RenewalsAreNotLogged));
+        self.in_flight.extend(renewals.into_iter().chain([proposal]).map(|proposal| (proposal, self.now)));
+    }
+
+    fn apply(&mut self, payload: EntryPayload<crate::types::Types>) -> Option<Answer> {
+        self.index += 1;
+        let log_id = LogId::new(Reign::new(self.term, self.term), self.index);
+        self.leader.apply(self.now, Entry { log_id, payload })
+    }
+
+    fn commit(&mut self) {
+        let (proposal, sent) = self.in_flight.remove(0);
+        let asks_for_lease = matches!(proposal.command, Command::Acquire { .. } | Command::Renew { .. });
+        let answer = self.apply(EntryPayload::Normal(proposal));
+        if asks_for_lease && matches!(answer, Some(Answer::Acquired(Acquired::Held) | Answer::Renewed(Renewed::Held))) {
+            self.promised = self.promised.max(sent + TTL);
+        }
+    }
+
+    fn elect(&mut self) {
+        self.term += 1;
+        let content = Content::decode(&self.leader.content().encode()).expect("a snapshot");
+        self.leader = Replica::restored(self.term, self.now, content);
+        self.in_flight.clear();
+        self.apply(EntryPayload::Blank);
+        if let Some(extension) =
+            self.leader.extension.as_mut().filter(|_| self.bug == Some(Bug::NewLeaderDoesNotExtend))
+        {
+            extension.durations.reign = Some(Reign::new(self.term, self.term));
+        }
+    }
+
+    fn new(bug: Option<Bug>) -> Self {
+        let leader = Replica::new(0, TTL, Time::ZERO);
+        let mut world =
+            Self { bug, now: Time::ZERO, term: 0, index: 0, leader, in_flight: vec![], promised: Time::ZERO };
+        world.elect();
+        world.propose(Command::Extend { ttl_max: TTL, leases: vec![] });
+        world
+    }
+}
+
+#[test]
+fn an_election_does_not_look_like_a_renewal() {
+    let mut world = World::new(None);
+    world.propose(Command::Acquire { name: "s".into(), holder: HOLDER, ttl: TTL });
+    (0..2).for_each(|_| world.commit());
+    let remaining = |world: &mut World| match world.leader.read(world.now, Command::Leases) {
+        Some(Answer::Leases(leases)) => leases[0].remaining,
+        other => panic!("{other:?}"),
+    };
+    world.now = Time(600);
+    let before = remaining(&mut world);
+    world.elect();
+    world.propose(Command::Leases);
+    world.commit();
+    world.now = Time(1100);
+    assert!(remaining(&mut world) <= before);
+    assert!(world.leader.read(world.now, Command::Renew { name: "s".into(), holder: HOLDER, ttl: TTL }).is_some());
+    assert_eq!(remaining(&mut world), TTL);
+}
+
+/// Returns whether the log kept the lease for as long as its holder relied on it.
+fn is_safe(events: &[Event], bug: Option<Bug>) -> bool {
+    let mut world = World::new(bug);
+    events.iter().all(|event| {
+        let renew = Command::Renew { name: "s".into(), holder: HOLDER, ttl: TTL };
+        match *event {
+            Event::Pass(nanoseconds) => world.now = Time(world.now.0 + nanoseconds),
+            Event::Acquire => world.propose(Command::Acquire { name: "s".into(), holder: HOLDER, ttl: TTL }),
+            Event::Renew if world.leader.read(world.now, renew.clone()).is_some() => world.promised = world.now + TTL,
+            Event::Renew => world.propose(renew),
+            Event::Poll => world.propose(Command::Leases),
+            Event::Commit if world.in_flight.is_empty() => {}
+            Event::Commit => world.commit(),
+            Event::Elect(keeps_entries) => {
+                while keeps_entries && !world.in_flight.is_empty() {
+                    world.commit();
+                }
+                world.elect();
+            }
+        }
+        world.promised <= world.now || world.leader.machine.lease_end("s", HOLDER).is_some()
+    })
+}
+
+fn finds_early_end(bug: Option<Bug>) -> Option<String> {
+    let config =
+        ProptestConfig { cases: 3000, failure_persistence: None, max_shrink_iters: 200, ..ProptestConfig::default() };
+    let result = TestRunner::new(config).run(&events(), |events| {
+        prop_assert!(is_safe(&events, bug));
+        Ok(())
+    });
+    result.err().map(|error| error.to_string())
+}
+
+#[test]
+fn no_lease_ends_early() {
+    assert_eq!(finds_early_end(None), None);
+}
+
+#[test]
+fn a_leader_that_does_not_log_its_renewals_is_caught() {
+    assert!(finds_early_end(Some(Bug::RenewalsAreNotLogged)).is_some());
+}
+
+#[test]
+fn a_new_leader_that_does_not_extend_leases_is_caught() {
+    assert!(finds_early_end(Some(Bug::NewLeaderDoesNotExtend)).is_some());
+}

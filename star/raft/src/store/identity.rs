@@ -1,0 +1,140 @@
+//! Opens a control-plane member's store, and finds out which plane it belongs to. The configuration decides that only for an empty
+//! store, so addresses and the lease may change later.
+
+use std::{fs, path::PathBuf, time::Duration};
+
+use openraft::EntryPayload;
+use redb::Database;
+use serde::{Deserialize, Serialize};
+
+use super::{FACTS, Kept, LOG, Log, Opened, encoded, fact, file::Place, read, read_log, text};
+use crate::{
+    options::{Member, RaftOptions, StartError, group_number},
+    replica::Content,
+    types::{Group as _, Site, StoreId, Types, Vote},
+};
+
+/// The longest lease that is tried for a store of an older release.
+const TTL_MS_MAX: u64 = 600_000;
+
+/// What all members of a plane have in common, from its bootstrap on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    pub(crate) cluster: String,
+    /// Sent with every Raft call. See [`group_number`].
+    pub(crate) group: u64,
+    /// The longest lease before the first entry of the log.
+    pub(crate) ttl_max: Duration,
+}
+
+fn place(options: &RaftOptions) -> Place {
+    Place { path: options.directory.join(Types::FILE), disk: options.slow_disk.clone() }
+}
+
+/// Opens or creates the store. An empty one gets the identity `joins`, or else that of the configuration.
+pub(crate) fn open_member(options: &RaftOptions, joins: Option<Identity>) -> Result<(Opened, Identity), StartError> {
+    let files = place(options);
+    let configured = Identity { cluster: options.cluster.clone(), group: options.plane(), ttl_max: options.ttl_max };
+    let database = match files.open()? {
+        Some(database) => database,
+        None => files.found(configured.group, options.place())?,
+    };
+    let damaged = |why: String| files.damaged(why);
+    let required = |name: &str| fact::<u64>(&database, name)?.ok_or_else(|| format!("it has no {name} id"));
+    let (store, group) = (required("store").map_err(damaged)?, required("plane").map_err(damaged)?);
+    let stored = fact::<Identity>(&database, "identity").map_err(damaged)?;
+    let snapshot = fact::<Kept>(&database, "snapshot").map_err(damaged)?;
+    let log = read_log::<Types>(&database, store).map_err(damaged)?;
+    let sites = sites(&log, snapshot.as_ref());
+    let identity = match stored.clone() {
+        _ if !log.is_founded() && snapshot.is_none() => Some(joins.unwrap_or(configured)),
+        Some(stored) => Some(stored),
+        None if group == configured.group => Some(configured),
+        None => identity_of_older_release(&options.cluster, group, &sites, snapshot.as_ref()),
+    };
+    let is_of_other_server = sites.iter().any(|(id, site)| *id == store && site.name != options.me);
+    let Some(identity) = identity.filter(|identity| identity.cluster == options.cluster && !is_of_other_server) else {
+        return Err(StartError::OtherPlane { path: files.path });
+    };
+    if stored.as_ref() != Some(&identity) {
+        write_facts(&database, &identity_facts(&identity)).map_err(|why| files.unusable(why))?;
+    }
+    Ok((read(files, database, identity.group)?, identity))
+}
+
+/// Returns the latest members, in the order of their store ids.
+fn sites(log: &Log, snapshot: Option<&Kept>) -> Vec<(StoreId, Site)> {
+    let logged = log.entries.values().rev().find_map(|entry| match &entry.payload {
+        EntryPayload::Membership(membership) => Some(membership),
+        _ => None,
+    });
+    let membership = logged.or(snapshot.map(|(meta, _)| meta.last_membership.membership()));
+    membership.into_iter().flat_map(|membership| membership.nodes()).map(|(id, site)| (*id, site.clone())).collect()
+}
+
+/// Older releases stored only the hash of the configuration. Their members never changed, so only the lease is unknown.
+fn identity_of_older_release(
+    cluster: &str,
+    group: u64,
+    sites: &[(StoreId, Site)],
+    snapshot: Option<&Kept>,
+) -> Option<Identity> {
+    let members: Vec<_> = sites.iter().map(|(_, site)| Member::new(&site.name, &site.addr)).collect();
+    let of_snapshot = snapshot.and_then(|(_, content)| Content::decode(content).ok()).map(|content| content.ttl_max());
+    let mut ttls = of_snapshot.into_iter().chain((1..=TTL_MS_MAX).map(Duration::from_millis));
+    let ttl_max = ttls.find(|ttl| group_number(cluster, &members, *ttl) == group)?;
+    Some(Identity { cluster: cluster.to_owned(), group, ttl_max })
+}
+
+fn identity_facts(identity: &Identity) -> Vec<(&'static str, Vec<u8>)> {
+    vec![("plane", encoded(&identity.group)), ("identity", encoded(identity))]
+}
+
+fn write_facts(database: &Database, facts: &[(&str, Vec<u8>)]) -> Result<(), String> {
+    let write = database.begin_write().map_err(text)?;
+    {
+        write.open_table(LOG).map_err(text)?;
+        let mut table = write.open_table(FACTS).map_err(text)?;
+        for (name, value) in facts {
+            table.insert(*name, value.as_slice()).map_err(text)?;
+        }
+    }
+    write.commit().map_err(text)
+}
+
+/// Copies a closed store to a name that nothing reads, and returns that name.
+fn keep_copy(files: &Place, store: StoreId) -> Result<PathBuf, StartError> {
+    let copy = files.path.with_added_extension(format!("before-recovery-{store:016x}"));
+    let copied = fs::copy(&files.path, &copy).and_then(|_| fs::File::open(&copy)?.sync_all());
+    copied.map_err(|error| files.unusable(error))?;
+    Ok(copy)
+}
+
+/// Replaces a closed store by an empty one, and returns the path of the old one.
+pub(crate) fn replace_by_empty(options: &RaftOptions, old: StoreId) -> Result<PathBuf, StartError> {
+    let files = place(options);
+    let copy = keep_copy(&files, old)?;
+    files.found(options.plane(), options.place())?;
+    Ok(copy)
+}
+
+/// Replaces a closed store by one that has only this snapshot, and returns the path of the old one.
+pub(crate) fn replace_by_snapshot(
+    options: &RaftOptions,
+    (old, new): (StoreId, StoreId),
+    identity: &Identity,
+    snapshot: &Kept,
+) -> Result<PathBuf, StartError> {
+    let files = place(options);
+    let copy = keep_copy(&files, old)?;
+    let last = snapshot.0.last_log_id.unwrap_or_default();
+    let mut facts = identity_facts(identity);
+    facts.extend([
+        ("store", encoded(&new)),
+        ("vote", encoded(&Vote::new(last.leader_id.term, new))),
+        ("purged", encoded(&last)),
+        ("snapshot", encoded(snapshot)),
+    ]);
+    files.make(|database| write_facts(database, &facts)).map_err(|why| files.unusable(why))?;
+    Ok(copy)
+}
