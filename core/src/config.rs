@@ -4,6 +4,7 @@
 //! written once, in the fields of the sections; the project's `config.toml` is the sample.
 
 mod check;
+mod cluster_section;
 mod layers;
 mod level;
 mod paths;

@@ -191,6 +191,15 @@ fn errors_say_which_line_which_key_and_what_is_allowed() {
 }
 
 #[test]
+fn zones_in_the_list_of_servers_are_read_and_written() {
+    let text = r#"cluster.servers = [{ name = "a", addr = "h:1", zone = "east" }, { name = "b", addr = "h:2" }]"#;
+    let config = load(text, &[("STAR_SERVER__ZONE", "1")], &[]).unwrap();
+    assert_eq!(Vec::from_iter(config.cluster.zones.clone()), owned(&[("a", "east")]));
+    assert_eq!(config.server.zone, "1");
+    assert_eq!(toml::Table::try_from(&config).unwrap().try_into::<Config>().unwrap(), config);
+}
+
+#[test]
 fn values_that_do_not_go_together_are_refused() {
     for (text, parts) in [
         (
@@ -205,7 +214,12 @@ fn values_that_do_not_go_together_are_refused() {
         ("[cluster]\nservers = [{name = \"a\", addr = \"h\"}]", &["not host:port"]),
         ("[cluster]\nname = \"a/b\"", &["FILE:2: cluster.name:"]),
         ("[cluster]\nstars = 0", &["FILE:2: cluster.stars: 0 is not between 1 and 1024"]),
-        ("[cluster]\nreplicas = 6", &["FILE:2: cluster.replicas: 6 replicas", "cluster's 5 servers"]),
+        ("[cluster]\nreplicas = 65", &["FILE:2: cluster.replicas: 65 is not between 0 and 64"]),
+        ("[server]\nzone = \"east \"", &["FILE:2: server.zone: \"east \" is not a zone name"]),
+        (
+            "[cluster]\nservers = [{name = \"a\", addr = \"h:1\", zone = \"a,b\"}]",
+            &["FILE:2: cluster.servers: \"a,b\" is not a zone name"],
+        ),
         (
             "[control]\nlease_drift_margin_ms = 301",
             &["FILE:2: control.lease_drift_margin_ms: 301 is not between 2 and 300"],

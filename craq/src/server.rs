@@ -82,6 +82,7 @@ impl CraqServer {
         let host = HostOptions {
             name,
             addr: None,
+            zone: String::new(),
             cluster,
             incarnation,
             store_path,

@@ -32,13 +32,9 @@ impl Config {
             format!("{listen:?} is neither a host nor host:port, such as 0.0.0.0 or 10.0.0.5:7000")
         })?;
         range("cluster.stars", cluster.stars, 1..=1024)?;
-        let servers = cluster.servers.len();
-        ensure("cluster.replicas", usize::from(cluster.replicas) <= servers, || {
-            format!(
-                "{} replicas exceed the cluster's {servers} servers; use 1 to {servers}, or 0 for all",
-                cluster.replicas
-            )
-        })
+        range("cluster.replicas", cluster.replicas, 0..=64)?;
+        cluster.zones.values().try_for_each(|zone| check_zone("cluster.servers", zone))?;
+        check_zone("server.zone", &self.server.zone)
     }
 
     fn check_limits(&self) -> Result<(), Fault> {
@@ -74,7 +70,7 @@ impl Config {
         let (writers, cluster) = (self.server.writers, &self.cluster);
         range("server.writers", writers, 1..=64)?;
         let servers = cluster.servers.len();
-        let members = if cluster.replicas == 0 { servers } else { cluster.replicas.into() };
+        let members = if cluster.replicas == 0 { servers } else { servers.min(cluster.replicas.into()) };
         let places = usize::from(cluster.stars) * members;
         ensure("server.writers", writers == 1 || writers * servers <= places, || {
             format!(
@@ -162,6 +158,13 @@ fn is_place(listen: &str) -> bool {
     let (host, port) = split(listen);
     let is_host = host.parse::<IpAddr>().is_ok() || !host.is_empty() && !host.contains([':', '/', '[', ' ']);
     is_host && port != Some(0)
+}
+
+fn check_zone(key: &'static str, zone: &str) -> Result<(), Fault> {
+    let is_plain = zone.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.".contains(letter));
+    ensure(key, is_plain && zone.len() <= 64, || {
+        format!("{zone:?} is not a zone name; use up to 64 letters a-z, A-Z, digits, -, _ or ., such as \"eu-west-1a\"")
+    })
 }
 
 fn check_servers(servers: &[ServerInfo]) -> Result<(), String> {

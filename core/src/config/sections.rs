@@ -1,27 +1,29 @@
 //! The sections with their keys. Sizes are in bytes and durations in milliseconds; both may be written with a unit.
 
-use std::{path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::units;
+use super::{cluster_section::ClusterSection, units};
 pub use crate::store::{GroupAccess, ReaderIo};
 use crate::{cluster::ServerInfo, network::ClientOptions, server};
 
 /// `[cluster]`: the cluster and its servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(from = "ClusterSection", into = "ClusterSection")]
 pub struct ClusterConfig {
     /// Names the cluster; servers of different clusters refuse each other.
     pub name: String,
     /// The servers. The first 5, 3 or 1 keep the embedded control plane.
     pub servers: Vec<ServerInfo>,
+    /// The zones that the entries of `servers` name, by server name.
+    pub zones: BTreeMap<String, String>,
     /// Where a server listens, if not at its address: a host, or `host:port` where one server runs with this configuration.
     /// Empty: at its address.
     pub listen: String,
     /// Replication groups, 1 to 1024; fixed when the cluster is made.
     pub stars: u16,
-    /// Members of each star; 0 for all servers.
+    /// Members of each star; 0 for all servers. With fewer servers, all are members.
     pub replicas: u16,
 }
 
@@ -29,7 +31,7 @@ impl Default for ClusterConfig {
     fn default() -> Self {
         let server = |(name, port)| ServerInfo::new(name, format!("127.0.0.1:{port}"));
         let servers = ["a", "b", "c", "d", "e"].into_iter().zip(7000..).map(server).collect();
-        Self { name: "star".to_owned(), servers, listen: String::new(), stars: 8, replicas: 0 }
+        Self { name: "star".to_owned(), servers, zones: BTreeMap::new(), listen: String::new(), stars: 8, replicas: 0 }
     }
 }
 
@@ -109,6 +111,8 @@ impl LimitsConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServerConfig {
+    /// The server's zone (failure domain). Empty: its entry in [`ClusterConfig::zones`], or else the host of its address.
+    pub zone: String,
     /// Threads that write, each for stars of its own.
     pub writers: usize,
     /// Threads that answer reads, beside those that write; 0 for one for every two processors.
@@ -119,7 +123,7 @@ pub struct ServerConfig {
 
 impl Default for ServerConfig {
     fn default() -> Self {
-        Self { writers: 1, readers: 0, reader_io: ReaderIo::default() }
+        Self { zone: String::new(), writers: 1, readers: 0, reader_io: ReaderIo::default() }
     }
 }
 

@@ -77,6 +77,41 @@ fn the_backup_examples_work() {
 }
 
 #[test]
+fn the_zones_examples_work() {
+    const PAGE: &str = "docs/operate/zones.md";
+    let place = Place::new(6);
+    let localized = |language: &str| {
+        let hosts = ["1.1", "2.1", "3.1", "1.2", "2.2", "3.2"].into_iter().zip(&place.addrs);
+        hosts.fold(blocks(PAGE, language).concat(), |text, (host, addr)| {
+            text.replace(&format!("10.0.{host}:7000"), addr)
+        })
+    };
+    let store = "[store]\ndirectory = \"stores\"\ncapacity_bytes = \"64 MiB\"\n";
+    fs::write(place.path().join("config.toml"), localized("toml") + store).expect("a file");
+    let program = support::star(place.path(), &[]);
+    let start = |command: &str| {
+        let mut server = Command::new("env");
+        server
+            .arg("-i")
+            .args(command.split(' ').map(|word| if word == "star" { program.get_program() } else { word.as_ref() }));
+        server.current_dir(place.path()).stderr(std::process::Stdio::null()).spawn().expect("env runs")
+    };
+    let commands = localized("sh");
+    let (serve, add) = commands.trim_end().split_once('\n').expect("two commands");
+    let mut running = Running(["a", "b", "c", "d"].map(|name| start(&format!("star serve --name {name}"))).into());
+    running.0.push(start(serve));
+    support::wait_until("the cluster serves", || place.run(&["set", "key", "value"]).code == Some(0));
+    running.0.push(start(add));
+    let example = localized("console");
+    let (command, expected) = example.trim_start_matches("$ ").split_once('\n').expect("a command and its output");
+    support::wait_until("the list is as on the page", || {
+        let output = shell(&place, command);
+        let has_line = |pattern| output.lines().any(|line| is_match(pattern, line.trim()));
+        expected.lines().all(has_line)
+    });
+}
+
+#[test]
 fn the_deployment_configuration_is_valid() {
     let directory = tempfile::tempdir().expect("a directory");
     fs::write(directory.path().join("config.toml"), &blocks("docs/operate/deploy.md", "toml")[0]).expect("a file");

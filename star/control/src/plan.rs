@@ -12,6 +12,7 @@ mod reach;
 mod recovery;
 mod register;
 mod resume;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +36,10 @@ pub use register::{
 pub use resume::chronicled;
 use star_core::ids::{Epoch, ServerId, StarId};
 
-use self::recovery::{last_holders::drop_stale_log_ends, permit::Permit};
+use self::{
+    recovery::{last_holders::drop_stale_log_ends, permit::Permit},
+    zones::Zones,
+};
 use crate::{
     plane::Lease,
     view::{ClusterState, ServerRecord, View},
@@ -84,6 +88,7 @@ pub fn alive(state: &ClusterState, leases: &[Lease]) -> BTreeSet<ServerId> {
 /// * Where living members do not reach each other, as few as possible are asked to leave; so are members that are to
 ///   stop or to be drained, and those that a star has too many. They take themselves out, see [`advanced`].
 /// * A living server that a star lacks becomes its learner; how it goes on from there is up to itself, see [`advanced`].
+/// * The members of each star are spread evenly over the zones.
 pub fn plan(state: &ClusterState, wanted: &PlanConfig, alive: &BTreeSet<ServerId>) -> Option<ClusterState> {
     let mut next = state.clone();
     if next.stars.is_empty() {
@@ -112,10 +117,12 @@ pub fn plan(state: &ClusterState, wanted: &PlanConfig, alive: &BTreeSet<ServerId
         }
     }
     if wanted.follow_alive {
-        join::add_learners(&mut next, wanted.replicas, alive);
-        moves::let_go(&mut next, wanted.replicas, alive);
+        let zones = Zones::new(state, alive);
+        join::add_learners(&mut next, wanted.replicas, &zones, alive);
+        moves::let_go(&mut next, wanted.replicas, &zones, alive);
+        moves::spread_over_zones(&mut next, &zones, alive);
         if next == *state {
-            moves::spread_members(&mut next, wanted.replicas, alive);
+            moves::spread_members(&mut next, wanted.replicas, &zones, alive);
         }
         if next == *state {
             join::spread_leaders(&mut next, alive);
@@ -240,14 +247,14 @@ fn found(state: &mut ClusterState, star: usize, replicas: Option<usize>, alive: 
     // The leader first: whoever leads the fewest stars, so that the members chosen never leave only busy ones to lead.
     let leader = able.iter().copied().min_by_key(|id| (led.get(id).copied().unwrap_or(0), held(*id), *id));
     let Some(leader) = leader else { return };
-    let mut others: Vec<ServerId> = able.into_iter().filter(|id| *id != leader).collect();
-    others.sort_by_key(|id| (held(*id), *id));
-    let mut members = vec![leader];
-    for other in others {
-        let fits = |member: &ServerId| state.reach(*member, other) && !state.share_machine(*member, other);
-        if members.iter().all(fits) && members.len() < replicas.unwrap_or(usize::MAX).max(1) {
-            members.push(other);
-        }
+    let zones = Zones::new(state, alive);
+    let (mut others, mut members) = (able, Vec::new());
+    let mut chosen = Some(leader);
+    while let Some(member) = chosen {
+        members.push(member);
+        others.retain(|other| state.reach(member, *other) && !state.share_machine(member, *other));
+        let best = others.iter().copied().min_by_key(|id| (zones.count(&members, *id), held(*id), *id));
+        chosen = best.filter(|_| members.len() < replicas.unwrap_or(usize::MAX));
     }
     members.sort();
     let epoch = state.stars[star].epoch.next();

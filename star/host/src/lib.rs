@@ -44,6 +44,8 @@ pub struct HostOptions {
     pub name: String,
     /// Where others find it, if not where it listens: `host:port`.
     pub addr: Option<String>,
+    /// Its zone: see [`ServerRecord::zone`].
+    pub zone: String,
     /// The cluster's name; the same at all servers.
     pub cluster: String,
     /// The name of its life; see [`new_incarnation`].
@@ -381,6 +383,7 @@ impl Run {
             knows_letters: true,
             level: ServerRecord::LEVEL,
             durable: options.is_durable,
+            zone: options.zone.clone(),
             machine: options.company.machine.clone(),
             standing: if options.company.retires { Standing::Draining } else { Standing::Active },
             claims: options.claims.clone(),

@@ -27,6 +27,8 @@ pub struct ServerOptions {
     pub addr: String,
     /// The address to bind, as a host or `host:port`. If it is empty, the server binds `addr`.
     pub listen: String,
+    /// The server's zone (failure domain). If it is empty, the zone is the host of `addr`.
+    pub zone: String,
     /// The cluster's name; the same at all servers.
     pub cluster: String,
     /// The settings of the replication protocol. The server fills in its own identity.
@@ -88,6 +90,10 @@ impl ServerOptions {
             name: name.to_owned(),
             addr: servers[index].addr.clone(),
             listen: cluster.listen.clone(),
+            zone: match config.server.zone.as_str() {
+                "" => cluster.zones.get(name).cloned().unwrap_or_default(),
+                zone => zone.to_owned(),
+            },
             cluster: cluster.name.clone(),
             node: NodeConfig {
                 key_bytes_max: limits.key_bytes_max as usize,

@@ -80,6 +80,7 @@ impl PreparedServer {
         let host = HostOptions {
             name: options.name,
             addr,
+            zone: options.zone,
             cluster: options.cluster,
             incarnation,
             store_path: options.store_path,

@@ -34,6 +34,9 @@ pub(crate) struct ServeArgs {
     /// Address to bind instead of the server's configured one: HOST:PORT or HOST [default: cluster.listen]
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
+    /// The server's zone (failure domain); replicas are spread over zones [default: server.zone]
+    #[arg(long)]
+    zone: Option<String>,
     /// Accept data loss: replace an unusable store, and recover without missing servers. Objects that no running server holds
     /// are lost
     #[arg(long)]
@@ -45,7 +48,8 @@ pub(crate) struct ServeArgs {
 
 pub(crate) fn run(global: &GlobalArgs, args: &ServeArgs) -> CliResult {
     let listen = args.listen.iter().map(|listen| ("cluster.listen".to_owned(), listen.clone()));
-    let Located { config, notes } = settings::locate(global, &listen.collect::<Vec<_>>())?;
+    let zone = args.zone.iter().map(|zone| ("server.zone".to_owned(), zone.clone()));
+    let Located { config, notes } = settings::locate(global, &listen.chain(zone).collect::<Vec<_>>())?;
     let lose_objects = args.lose_objects;
     let run = || {
         serve(&config, &args.name, args.until_stdin_closes, || {

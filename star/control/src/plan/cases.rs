@@ -154,7 +154,7 @@ pub(super) fn settle(
     wanted: &PlanConfig,
     alive: &BTreeSet<ServerId>,
 ) -> (ClusterState, usize) {
-    for steps in 0..200 {
+    for steps in 0..200.max(40 * state.stars.len()) {
         let lives = |view: &&View| view.holders().any(|id| alive.contains(&id));
         let ready: Vec<_> = state.stars.iter().filter(lives).map(|view| (view.star, view.epoch)).collect();
         let own = alive.iter().find_map(|id| advanced(&state, *id, &ready, alive));
@@ -312,6 +312,7 @@ fn the_table_in_the_document_is_what_the_planner_does() {
             panic!("a row has 6 cells: {line}")
         };
         let mut state = cluster(4, 1);
+        state.servers.iter_mut().for_each(|server| server.level = ServerRecord::LEVEL);
         let mut alive = ids(0b1111, 4);
         for word in servers.split(", ").filter(|word| !word.is_empty()) {
             let (id, what) = word.split_once(' ').expect("a server and what is with it");
@@ -320,6 +321,8 @@ fn the_table_in_the_document_is_what_the_planner_does() {
                 "dead" => drop(alive.remove(&ServerId(id))),
                 "stops" => state.servers[usize::from(id)].standing = Standing::Stopping,
                 "drains" => state.servers[usize::from(id)].standing = Standing::Draining,
+                "old" => state.servers[usize::from(id)].level = 1,
+                _ if what.starts_with("in ") => state.servers[usize::from(id)].zone = what[3..].to_owned(),
                 _ if what.starts_with("with ") => state.servers[usize::from(id)].machine = format!("s{}", &what[5..]),
                 other => panic!("{other:?} is nothing that a server can be"),
             }

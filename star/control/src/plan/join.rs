@@ -13,6 +13,7 @@ use super::{
     named, places,
     reach::reaches_all_that_stay,
     wanted_members,
+    zones::Zones,
 };
 use crate::view::ClusterState;
 
@@ -22,8 +23,14 @@ pub(super) fn takes_replicas(state: &ClusterState, id: ServerId) -> bool {
 }
 
 /// Makes learners of living servers, where a star has fewer members than it should. Where that is only because members
-/// are to be drained, few stars at a time: they have their copies meanwhile. One server of a machine is enough.
-pub(super) fn add_learners(state: &mut ClusterState, replicas: Option<usize>, alive: &BTreeSet<ServerId>) {
+/// are to be drained, few stars at a time: they have their copies meanwhile. One server of a machine is enough. Learners come from
+/// the zones with the fewest members.
+pub(super) fn add_learners(
+    state: &mut ClusterState,
+    replicas: Option<usize>,
+    zones: &Zones,
+    alive: &BTreeSet<ServerId>,
+) {
     let wanted = wanted_members(state, replicas, alive);
     for star in 0..state.stars.len() {
         let view = &state.stars[star];
@@ -45,14 +52,14 @@ pub(super) fn add_learners(state: &mut ClusterState, replicas: Option<usize>, al
         let fits =
             |id: &ServerId| takes_replicas(state, *id) && is_alone(*id) && reaches_all_that_stay(state, view, *id);
         let mut candidates: Vec<ServerId> = alive.difference(&present).copied().filter(fits).collect();
-        candidates.sort_by_key(|id| (held.get(id).copied().unwrap_or(0), *id));
+        candidates.retain(|id| view.learners.iter().all(|learner| state.reach(*learner, *id)));
         let mut learners: Vec<ServerId> = Vec::new();
-        for one in candidates {
-            let reaches_learners = view.learners.iter().chain(&learners).all(|other| state.reach(*other, one));
-            let is_alone = !learners.iter().any(|other| state.share_machine(*other, one));
-            if reaches_learners && is_alone && learners.len() < room {
-                learners.push(one);
-            }
+        while learners.len() < room {
+            let planned = [active.as_slice(), &learners].concat();
+            let rank = |id: &ServerId| (zones.count(&planned, *id), held.get(id).copied().unwrap_or(0), *id);
+            let Some(learner) = candidates.iter().copied().min_by_key(rank) else { break };
+            learners.push(learner);
+            candidates.retain(|id| state.reach(learner, *id) && !state.share_machine(learner, *id));
         }
         if !learners.is_empty() {
             let view = &mut state.stars[star];

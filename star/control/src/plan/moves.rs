@@ -10,6 +10,7 @@ use star_core::ids::ServerId;
 
 use super::{
     ask_to_leave, join::takes_replicas, leaderships, machines, places, reach::reaches_all_that_stay, wanted_members,
+    zones::Zones,
 };
 use crate::view::{ClusterState, Standing, View};
 
@@ -30,7 +31,7 @@ pub(super) fn may_move(state: &ClusterState, star: usize, alive: &BTreeSet<Serve
 
 /// Asks members to leave that a star can do without: one that is drained, or one too many, of the star or of a machine. Nobody
 /// leaves while somebody is on the way in, so a star never has fewer whole copies than it should for that.
-pub(super) fn let_go(state: &mut ClusterState, replicas: Option<usize>, alive: &BTreeSet<ServerId>) {
+pub(super) fn let_go(state: &mut ClusterState, replicas: Option<usize>, zones: &Zones, alive: &BTreeSet<ServerId>) {
     let wanted = wanted_members(state, replicas, alive);
     for star in 0..state.stars.len() {
         let view = &state.stars[star];
@@ -44,8 +45,8 @@ pub(super) fn let_go(state: &mut ClusterState, replicas: Option<usize>, alive: &
         let has_neighbour = |id: &ServerId| staying.iter().any(|one| one != id && state.share_machine(*one, *id));
         let neighbours: Vec<ServerId> = staying.iter().copied().filter(has_neighbour).collect();
         let going = match machines(state, staying.iter().copied()).cmp(&wanted) {
-            _ if !neighbours.is_empty() => one_too_many(state, view, &neighbours, &led),
-            Ordering::Greater => one_too_many(state, view, &view.members, &led),
+            _ if !neighbours.is_empty() => one_too_many(state, view, &neighbours, zones, &led),
+            Ordering::Greater => one_too_many(state, view, &view.members, zones, &led),
             Ordering::Equal => view.members.iter().copied().find(drained),
             Ordering::Less => None,
         };
@@ -55,24 +56,58 @@ pub(super) fn let_go(state: &mut ClusterState, replicas: Option<usize>, alive: &
     }
 }
 
-/// Of these members one that is drained, else the one that is in the most views; rather not the leader.
+/// Of these members one that is drained, else of the zones with the most members the one that is in the most views; rather not the
+/// leader.
 fn one_too_many(
     state: &ClusterState,
     view: &View,
     members: &[ServerId],
+    zones: &Zones,
     led: &BTreeMap<ServerId, usize>,
 ) -> Option<ServerId> {
     let held = places(state);
     let key = |id: &ServerId| {
         let (held, led) = (held.get(id).copied().unwrap_or(0), led.get(id).copied().unwrap_or(0));
-        (state.is_active(*id), Reverse(held), *id == view.leader, led, Reverse(*id))
+        (state.is_active(*id), Reverse(zones.count(members, *id)), Reverse(held), *id == view.leader, led, Reverse(*id))
     };
     members.iter().copied().min_by_key(key)
 }
 
+/// Repairs an uneven spread: adds a learner from a zone that has at least two members fewer than another. Once it serves, [`let_go`]
+/// takes a member from the zone with the most.
+pub(super) fn spread_over_zones(state: &mut ClusterState, zones: &Zones, alive: &BTreeSet<ServerId>) {
+    for star in 0..state.stars.len() {
+        let view = &state.stars[star];
+        let members = view.members.as_slice();
+        let largest = zones.largest_count(members);
+        let improves = |id: &ServerId| zones.count(members, *id) + 2 <= largest;
+        let fits = |id: &ServerId| {
+            let is_alone = !members.iter().any(|member| state.share_machine(*member, *id));
+            is_alone && takes_replicas(state, *id) && reaches_all_that_stay(state, view, *id)
+        };
+        let candidates: Vec<ServerId> = alive.iter().copied().filter(improves).filter(fits).collect();
+        let is_idle = view.is_settled() && members.iter().all(|id| alive.contains(id));
+        if candidates.is_empty() || !is_idle || !may_move(state, star, alive) {
+            continue;
+        }
+        let held = places(state);
+        let rank = |id: &ServerId| (zones.count(members, *id), held.get(id).copied().unwrap_or(0), *id);
+        let learner = candidates.into_iter().min_by_key(rank);
+        let view = &mut state.stars[star];
+        view.epoch = view.epoch.next();
+        view.learners.extend(learner);
+    }
+}
+
 /// Has a server that is in few views learn one of a server that is in at least two more, which then is one too many. In a view
 /// with a member of its own machine it can only take that one's place. One move at a time, and only while nobody is on the way.
-pub(super) fn spread_members(state: &mut ClusterState, replicas: Option<usize>, alive: &BTreeSet<ServerId>) {
+/// No move makes the spread over zones worse.
+pub(super) fn spread_members(
+    state: &mut ClusterState,
+    replicas: Option<usize>,
+    zones: &Zones,
+    alive: &BTreeSet<ServerId>,
+) {
     if state.stars.iter().any(|view| is_moving(view, alive)) {
         return;
     }
@@ -87,7 +122,9 @@ pub(super) fn spread_members(state: &mut ClusterState, replicas: Option<usize>, 
         let rich = |view: &View| match view.members.iter().find(is_neighbour) {
             Some(neighbour) => count(*neighbour),
             // Else every machine has a member already.
-            None if replicas.is_some() => view.members.iter().map(|id| count(*id)).max().unwrap_or(0),
+            None if replicas.is_some() => {
+                zones.replaceable(&view.members, least).into_iter().map(count).max().unwrap_or(0)
+            }
             None => 0,
         };
         let fits = |view: &&View| {

@@ -1,6 +1,8 @@
 //! That a cluster comes to rest where it should, from whatever it may have gone through: once all servers live and reach
 //! each other, every star gets its members, all of them serving, and members and leaders are spread.
 
+use std::cmp::Ordering;
+
 use star_core::ids::Incarnation;
 
 use super::{
@@ -12,6 +14,29 @@ use crate::{agent::next_handover_step, view::Standing};
 
 fn all(servers: u16) -> BTreeSet<ServerId> {
     (0..servers).map(ServerId).collect()
+}
+
+fn zone(state: &ClusterState, id: ServerId) -> &str {
+    state.server(id).expect("it is known").zone_name()
+}
+
+/// Counts the pairs of members that share a zone. The spread is even when this is as low as possible.
+fn pairs_in_one_zone(state: &ClusterState, members: &[ServerId]) -> usize {
+    let pairs = members.iter().flat_map(|one| members.iter().map(move |other| (*one, *other)));
+    pairs.filter(|(one, other)| one < other && zone(state, *one) == zone(state, *other)).count()
+}
+
+/// Returns how the pairs in one zone change if `newcomer` replaces `member`.
+fn spread_after(state: &ClusterState, view: &View, newcomer: ServerId, member: ServerId) -> Ordering {
+    let after: Vec<ServerId> = view.members.iter().map(|id| if *id == member { newcomer } else { *id }).collect();
+    pairs_in_one_zone(state, &after).cmp(&pairs_in_one_zone(state, &view.members))
+}
+
+fn check_zones(state: &ClusterState, view: &View, able: &[ServerId]) {
+    for other in able.iter().filter(|id| !view.members.iter().any(|member| state.share_machine(*member, **id))) {
+        let improves = view.members.iter().any(|member| spread_after(state, view, *other, *member).is_lt());
+        assert!(!improves, "{other} would improve the spread of {view:?} over the zones of {:?}", state.servers);
+    }
 }
 
 /// What must hold of a cluster at rest in which all that live reach each other, and none stops: every star that has its
@@ -29,6 +54,7 @@ fn check_rest(start: &ClusterState, end: &ClusterState, replicas: Option<usize>,
         assert!(view.is_settled() && view.members.len() == copies, "{}", case());
         assert!(view.members.iter().all(|id| able.contains(id)), "who is to leave stays: {}", case());
         assert_eq!(machines(end, view.members.iter().copied()), copies, "two are on one machine: {}", case());
+        check_zones(end, view, &able);
     }
     if end.stars.iter().any(|view| waits(&view)) {
         return;
@@ -38,13 +64,14 @@ fn check_rest(start: &ClusterState, end: &ClusterState, replicas: Option<usize>,
     // Where servers share machines, not everybody can take everybody's place.
     let can_replace = |view: &View, one: ServerId, other: ServerId| {
         let is_neighbour = |id: &ServerId| end.share_machine(*id, one);
-        view.members.iter().find(|id| is_neighbour(id)).map_or(copies < all_machines, |neighbour| *neighbour == other)
+        let is_free = copies < all_machines && spread_after(end, view, one, other).is_le();
+        view.members.iter().find(|id| is_neighbour(id)).map_or(is_free, |neighbour| *neighbour == other)
     };
     for (one, view) in able.iter().flat_map(|id| end.stars.iter().map(move |view| (*id, view))) {
         let most = view.members.iter().filter(|other| can_replace(view, one, **other)).map(|id| of(&held, id)).max();
         assert!(most.unwrap_or(0) <= of(&held, &one) + 1, "{one} could take a place: {}", case());
     }
-    if all_machines == able.len() {
+    if all_machines == able.len() && able.iter().all(|id| zone(end, *id) == zone(end, able[0])) {
         let (least, most) = (able.iter().map(|id| of(&held, id)).min(), able.iter().map(|id| of(&held, id)).max());
         assert!(most.unwrap_or(0) - least.unwrap_or(0) <= 1, "members are not spread: {}", case());
     }
@@ -218,6 +245,103 @@ fn whatever_happened_those_that_live_settle_without_the_dead() {
         let (one, servers) = (walk.any(), all(walk.state.servers.len() as u16));
         servers.into_iter().filter(|id| *id == one || walk.below(3) > 0).collect()
     });
+}
+
+/// Creates a cluster of 4 to 12 servers in up to 4 random zones. In every third one, two servers share each machine.
+fn walk_with_zones(seed: u16) -> Walk {
+    let (servers, stars) = (4 + seed % 9, 1 + seed / 9 % 8);
+    let config = PlanConfig { initial_servers: servers.into(), ..wanted(stars, None) };
+    let (state, alive) = (cluster(servers, stars), all(servers));
+    let mut walk = Walk { state, alive, ending: BTreeSet::new(), config, dice: seed.into() };
+    walk.config.replicas = [None, Some(1), Some(2), Some(3), Some(3), Some(4), Some(5)][walk.below(7)];
+    let (zones, on_each_machine) = (2 + walk.below(3), [1, 1, 2][walk.below(3)]);
+    for first in (0..usize::from(servers)).step_by(on_each_machine) {
+        let zone = format!("z{}", walk.below(zones));
+        for (thread, server) in walk.state.servers.iter_mut().skip(first).take(on_each_machine).enumerate() {
+            (server.zone, server.level) = (zone.clone(), ServerRecord::LEVEL);
+            if thread > 0 {
+                server.machine = format!("s{first}");
+            }
+        }
+    }
+    walk.state = plan(&walk.state, &walk.config, &walk.alive).expect("first views");
+    walk
+}
+
+impl Walk {
+    fn settle_and_check(&mut self) {
+        let (end, _) = settle(self.state.clone(), &self.config, &self.alive);
+        check_rest(&self.state, &end, self.config.replicas, &self.alive);
+        self.state = end;
+    }
+
+    /// Plans until nothing changes, and checks that no step costs a star a copy or a zone.
+    fn check_moves_copy_first(&self) {
+        let (mut state, alive) = (self.state.clone(), &self.alive);
+        let zones =
+            |state: &ClusterState, view: &View| view.serving().map(|id| zone(state, id)).collect::<BTreeSet<_>>().len();
+        for _ in 0..1_000 {
+            let ready: Vec<_> = state.stars.iter().map(|view| (view.star, view.epoch)).collect();
+            let own = alive.iter().find_map(|id| advanced(&state, *id, &ready, alive));
+            let Some(next) = own.or_else(|| plan(&state, &self.config, alive)) else { return };
+            for (before, now) in self.state.stars.iter().zip(&next.stars) {
+                assert!(now.serving().count() >= before.serving().count(), "{before:?} became {now:?}");
+                assert!(zones(&next, now) >= zones(&next, before), "{before:?} became {now:?}");
+            }
+            state = next;
+        }
+        panic!("it never settles: {state:?}");
+    }
+}
+
+#[test]
+fn members_are_spread_over_random_zones_at_first_and_after_whatever_happened() {
+    for seed in 0..1_500 {
+        let mut walk = walk_with_zones(seed);
+        let servers = walk.alive.clone();
+        let able: Vec<ServerId> = servers.iter().copied().collect();
+        walk.state.stars.iter().for_each(|view| check_zones(&walk.state, view, &able));
+        for _ in 0..seed % 300 {
+            walk.happens();
+        }
+        settle(walk.state.clone(), &walk.config, &walk.alive);
+        walk.heal(&servers);
+        walk.settle_and_check();
+    }
+}
+
+#[test]
+fn members_are_spread_again_after_a_zone_fails_and_returns_and_after_a_drain() {
+    for seed in 0..1_500 {
+        let mut walk = walk_with_zones(seed);
+        let (servers, failed, drained) = (walk.alive.clone(), walk.any(), walk.any());
+        walk.alive.retain(|id| zone(&walk.state, *id) != zone(&walk.state, failed));
+        walk.settle_and_check();
+        walk.alive = servers;
+        walk.check_moves_copy_first();
+        walk.settle_and_check();
+        walk.state = marked(&walk.state, drained, Standing::Draining).expect("a change");
+        walk.settle_and_check();
+    }
+}
+
+#[test]
+fn one_zone_and_a_zone_for_each_server_give_the_plans_of_a_release_without_zones() {
+    for seed in 0..300 {
+        let with = |level: u32, zone: fn(&ServerRecord) -> String| {
+            let mut walk = walk_with_zones(seed);
+            walk.state.stars.clear();
+            for server in &mut walk.state.servers {
+                (server.zone, server.level, server.machine) = (zone(server), level, String::new());
+            }
+            walk.state = plan(&walk.state, &walk.config, &walk.alive).expect("first views");
+            (0..200).for_each(|_| walk.happens());
+            settle(walk.state, &walk.config, &walk.alive).0.stars
+        };
+        let released = with(1, |server| server.zone.clone());
+        assert_eq!(with(ServerRecord::LEVEL, |_| "one".into()), released, "seed {seed}");
+        assert_eq!(with(ServerRecord::LEVEL, |server| server.name.clone()), released, "seed {seed}");
+    }
 }
 
 #[test]

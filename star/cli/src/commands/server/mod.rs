@@ -165,7 +165,8 @@ async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
     let plane = star::control_plane(config)?;
     let (_, state) = state(&plane).await?;
     let leases = plane.leases().await?;
-    let header = ["server", "address", "standing", "lease", "views", "leads", "joining/leaving", "cannot reach"];
+    let header =
+        ["server", "address", "standing", "lease", "views", "leads", "joining/leaving", "cannot reach", "zone"];
     let mut table = output::table(&header, &[4, 5, 6]);
     let mut servers = Vec::new();
     for server in state.servers.iter().filter(|one| one.standing != Standing::Removed) {
@@ -184,10 +185,11 @@ async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
             part.leads.to_string(),
             part.moving.to_string(),
             if unreachable.is_empty() { "-".to_owned() } else { unreachable.join(" ") },
+            server.zone_name().to_owned(),
         ]);
         servers.push(json!({
             "name": server.name, "addr": server.addr, "standing": standing, "lease": holds, "views": part.views,
-            "leads": part.leads, "moving": part.moving, "unreachable": unreachable,
+            "leads": part.leads, "moving": part.moving, "unreachable": unreachable, "zone": server.zone_name(),
         }));
     }
     if global.json {

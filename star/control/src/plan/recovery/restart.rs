@@ -94,7 +94,7 @@ pub(in crate::plan) fn is_in_view(state: &ClusterState, id: ServerId, star: Star
 /// Restores the fields of a server's record that a server of an older release has dropped.
 pub fn restore_dropped_fields(state: &ClusterState, me: &ServerRecord) -> Option<ClusterState> {
     let is_dropped = |record: &ServerRecord| {
-        (&record.machine, record.level, record.durable) != (&me.machine, me.level, me.durable)
+        (&record.machine, &record.zone, record.level, record.durable) != (&me.machine, &me.zone, me.level, me.durable)
             // Another process was started under this name, and did not register.
             || record.returning.is_some()
     };
@@ -102,6 +102,7 @@ pub fn restore_dropped_fields(state: &ClusterState, me: &ServerRecord) -> Option
         let mut next = state.clone();
         let record = &mut next.servers[usize::from(me.id.0)];
         (record.machine, record.level, record.durable) = (me.machine.clone(), me.level, me.durable);
+        record.zone.clone_from(&me.zone);
         record.returning = None;
         return Some(next);
     }
@@ -196,6 +197,14 @@ mod tests {
         assert_eq!(restore_dropped_fields(&next, &b), None);
         state.servers[1].machine = "a".into();
         assert_eq!(next, state, "nothing else changes");
+    }
+
+    #[test]
+    fn a_dropped_zone_is_restored() {
+        let b = ServerRecord { id: ServerId(1), zone: "east".into(), ..record("b", 1) };
+        let next = restore_dropped_fields(&three_members(), &b).expect("the field was dropped");
+        assert_eq!(next.servers[1].zone_name(), "east");
+        assert_eq!(restore_dropped_fields(&next, &b), None);
     }
 
     #[test]

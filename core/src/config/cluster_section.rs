@@ -1,0 +1,53 @@
+//! `[cluster]` as it is written. An entry of `servers` may have a `zone`, which [`ClusterConfig`] keeps beside the list: programs
+//! construct [`ServerInfo`], so it cannot gain a field.
+
+use serde::{Deserialize, Serialize};
+
+use super::ClusterConfig;
+use crate::cluster::ServerInfo;
+
+#[derive(Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct ClusterSection {
+    name: String,
+    servers: Vec<ServerEntry>,
+    listen: String,
+    stars: u16,
+    replicas: u16,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a server such as { name = \"a\", addr = \"10.0.0.1:7000\" }")]
+struct ServerEntry {
+    name: String,
+    addr: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    zone: String,
+}
+
+impl Default for ClusterSection {
+    fn default() -> Self {
+        ClusterConfig::default().into()
+    }
+}
+
+impl From<ClusterConfig> for ClusterSection {
+    fn from(config: ClusterConfig) -> Self {
+        let ClusterConfig { name, servers, zones, listen, stars, replicas } = config;
+        let entry = |ServerInfo { name, addr }| {
+            let zone = zones.get(&name).cloned().unwrap_or_default();
+            ServerEntry { name, addr, zone }
+        };
+        Self { name, servers: servers.into_iter().map(entry).collect(), listen, stars, replicas }
+    }
+}
+
+impl From<ClusterSection> for ClusterConfig {
+    fn from(section: ClusterSection) -> Self {
+        let ClusterSection { name, servers, listen, stars, replicas } = section;
+        let with_zone = servers.iter().filter(|entry| !entry.zone.is_empty());
+        let zones = with_zone.map(|entry| (entry.name.clone(), entry.zone.clone())).collect();
+        let servers = servers.into_iter().map(|entry| ServerInfo::new(entry.name, entry.addr)).collect();
+        Self { name, servers, zones, listen, stars, replicas }
+    }
+}

@@ -1,0 +1,43 @@
+//! The zones (failure domains) of the servers, as the planner counts them.
+
+use std::collections::BTreeSet;
+
+use star_core::ids::ServerId;
+
+use crate::view::{ClusterState, ServerRecord};
+
+/// The first [`ServerRecord::level`] whose planner knows zones.
+const ZONES_LEVEL: u32 = 2;
+
+/// The number of each server's zone, by server id. Empty if zones are ignored.
+pub(super) struct Zones(Vec<usize>);
+
+impl Zones {
+    /// Numbers the zones. All servers count as one zone while an older server is alive: its planner would undo each move, and its
+    /// writes drop the zones from the records.
+    pub(super) fn new(state: &ClusterState, alive: &BTreeSet<ServerId>) -> Self {
+        if alive.iter().filter_map(|id| state.server(*id)).any(|server| server.level < ZONES_LEVEL) {
+            return Self(Vec::new());
+        }
+        let names: Vec<&str> = state.servers.iter().map(ServerRecord::zone_name).collect();
+        Self(names.iter().map(|name| names.iter().take_while(|other| *other != name).count()).collect())
+    }
+
+    /// Counts those of `servers` that are in the zone of server `id`.
+    pub(super) fn count(&self, servers: &[ServerId], id: ServerId) -> usize {
+        let zone = |id: ServerId| self.0.get(usize::from(id.0));
+        servers.iter().filter(|other| zone(**other) == zone(id)).count()
+    }
+
+    /// Counts those of `servers` that are in the zone with the most of them.
+    pub(super) fn largest_count(&self, servers: &[ServerId]) -> usize {
+        servers.iter().map(|id| self.count(servers, *id)).max().unwrap_or(0)
+    }
+
+    /// Returns the members that `newcomer` can replace: those of the zones that have the most members once it has joined.
+    pub(super) fn replaceable(&self, members: &[ServerId], newcomer: ServerId) -> Vec<ServerId> {
+        let joined = [members, &[newcomer]].concat();
+        let largest = self.largest_count(&joined);
+        members.iter().copied().filter(|id| self.count(&joined, *id) == largest).collect()
+    }
+}
