@@ -100,7 +100,7 @@ pub fn plan(state: &ClusterState, wanted: &PlanConfig, alive: &BTreeSet<ServerId
         forget_last_holders(&mut next, alive);
         take_out_the_dead(&mut next, alive);
         reach::give_way(&mut next, alive);
-        leave::stop(&mut next, alive);
+        leave::stop(&mut next, wanted.replicas, alive);
     }
     if alive.len() >= wanted.initial_servers.max(1) {
         // A disk that is mounted late would hide the new star.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use star_core::ids::{Epoch, ServerId, StarId};
 
-use super::{ask_to_leave, chronicled, leaderships, reach::reaches_all_that_stay};
+use super::{ask_to_leave, chronicled, leaderships, machines, reach::reaches_all_that_stay};
 use crate::view::{ClusterState, Standing, View};
 
 /// The state after a server took its next step in stars where it is ready for it: a learner becomes a joining member, a
@@ -73,16 +73,20 @@ pub fn stopped(state: &ClusterState, me: ServerId, alive: &BTreeSet<ServerId>) -
     let mut next = state.clone();
     let mut stopping = stopping(state);
     stopping.insert(me);
-    ask_all_to_leave(&mut next, &stopping, alive);
+    // Only the planner knows how many members a star must keep, so it decides about holders with a degraded disk.
+    ask_all_to_leave(&mut next, &stopping, alive, |id, _| id == me || is_ending(state, id));
     chronicled(state, next)
 }
 
 /// Has servers that are about to end, or whose disks are in trouble, leave all their views at once, where another serving member
-/// stays.
-pub(super) fn stop(state: &mut ClusterState, alive: &BTreeSet<ServerId>) {
+/// stays. A holder with a degraded disk leaves only if at least half of the wanted members serve without it.
+pub(super) fn stop(state: &mut ClusterState, replicas: Option<usize>, alive: &BTreeSet<ServerId>) {
     let stopping = stopping(state);
     if !stopping.is_empty() {
-        ask_all_to_leave(state, &stopping, alive);
+        let active = state.servers.iter().filter(|server| server.standing.is_active()).map(|server| server.id);
+        let wanted = machines(state, active).min(replicas.unwrap_or(usize::MAX));
+        let ending: BTreeSet<ServerId> = stopping.iter().copied().filter(|id| is_ending(state, *id)).collect();
+        ask_all_to_leave(state, &stopping, alive, |id, staying| ending.contains(&id) || 2 * staying >= wanted);
     }
 }
 
@@ -92,10 +96,20 @@ fn stopping(state: &ClusterState) -> BTreeSet<ServerId> {
 }
 
 pub(super) fn stops(state: &ClusterState, id: ServerId) -> bool {
-    state.is_ailing(id) || state.server(id).is_some_and(|server| server.standing == Standing::Stopping)
+    state.is_ailing(id) || is_ending(state, id)
 }
 
-fn ask_all_to_leave(state: &mut ClusterState, stopping: &BTreeSet<ServerId>, alive: &BTreeSet<ServerId>) {
+fn is_ending(state: &ClusterState, id: ServerId) -> bool {
+    state.server(id).is_some_and(|server| server.standing == Standing::Stopping)
+}
+
+/// `may_leave` decides for each holder, given the number of serving members that stay.
+fn ask_all_to_leave(
+    state: &mut ClusterState,
+    stopping: &BTreeSet<ServerId>,
+    alive: &BTreeSet<ServerId>,
+    may_leave: impl Fn(ServerId, usize) -> bool,
+) {
     for star in 0..state.stars.len() {
         let view = &mut state.stars[star];
         let learners = view.learners.len();
@@ -103,10 +117,11 @@ fn ask_all_to_leave(state: &mut ClusterState, stopping: &BTreeSet<ServerId>, ali
         if view.learners.len() < learners {
             view.epoch = view.epoch.next();
         }
-        let goes = |id: &ServerId| stopping.contains(id) && !view.leaving.contains(id);
+        let staying = view.serving().filter(|id| alive.contains(id) && !stopping.contains(id)).count();
+        let is_spare = |id: &ServerId| view.joining.contains(id) || may_leave(*id, staying);
+        let goes = |id: &ServerId| stopping.contains(id) && !view.leaving.contains(id) && is_spare(id);
         let going: BTreeSet<ServerId> = view.members.iter().copied().filter(goes).collect();
-        let stays = view.serving().any(|id| alive.contains(&id) && !stopping.contains(&id));
-        if !going.is_empty() && stays {
+        if !going.is_empty() && staying > 0 {
             let led = leaderships(state);
             ask_to_leave(state, star, &going, &led);
         }
