@@ -59,7 +59,7 @@ impl Machines {
             let is_whole =
                 |star: &Value| star["members"].as_array().map(Vec::len) == Some(count) && star["joining"] == json!([]);
             let up: Vec<_> = servers.iter().filter(|server| server["state"] == "up").collect();
-            let votes = |server: &&&Value| {
+            let is_member = |server: &&&Value| {
                 let client = server["addr"]
                     .as_str()
                     .and_then(|addr| BlockingClient::connect(&[addr.to_owned()], Options::one_server()).ok());
@@ -71,7 +71,7 @@ impl Machines {
             up.len() == count
                 && !stars.is_empty()
                 && stars.iter().all(is_whole)
-                && up.iter().filter(votes).count() == voters
+                && up.iter().filter(is_member).count() == voters
         });
     }
 }
