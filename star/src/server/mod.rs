@@ -7,6 +7,7 @@ mod plane;
 mod prepared;
 mod readers;
 mod retirement;
+mod trouble;
 mod writers;
 
 use std::{net::TcpListener, sync::Arc};
@@ -120,9 +121,10 @@ impl Drop for StarServer {
 fn companions(server: &mut Server<Node>, plane: ControlPlane, retirement: Option<Retirement>) -> Companions {
     server.serve_local(Box::<local::StoreService>::default());
     let (report_trouble, trouble) = watch::channel(None);
+    let mut warnings = trouble::Trouble::default();
     let mut known: Option<Arc<ClusterState>> = None;
     let listener = move |event: &ControlEvent| {
-        plane::note(&report_trouble, event);
+        report_trouble.send_replace(warnings.update(event));
         if let ControlEvent::Cluster(cluster) = event {
             tell_of_full_stops(known.as_deref(), cluster);
             retirement.iter().for_each(|retirement| retirement.on_cluster_change(cluster));

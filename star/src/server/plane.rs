@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use star_control::{ControlEvent, Plane};
+use star_control::Plane;
 use star_core::{cluster::ServerInfo, config::Config, protocol::Input, server::Handle};
 use star_host::{ControlOptions, ControlPlane, HostError};
 use star_raft::{Member, MemberState};
@@ -88,18 +88,6 @@ fn founding(missing: &[String]) -> String {
 
 fn failed(why: &str) -> String {
     format!("this server's control-plane replica stopped: {why}; it restarts automatically once the cause is fixed")
-}
-
-/// Keeps what is wrong between the agent and the control plane, for people: `None` once it can be used again. That the lease
-/// is lost, say, is no end of the reason.
-pub(super) fn note(trouble: &watch::Sender<Option<String>>, event: &ControlEvent) {
-    match event {
-        ControlEvent::Waiting(why) | ControlEvent::Unreachable(why) => drop(trouble.send_replace(Some(why.clone()))),
-        ControlEvent::Answers => drop(trouble.send_replace(None)),
-        ControlEvent::Awaited(why) => drop(trouble.send_replace(why.clone())),
-        ControlEvent::Cluster(_) | ControlEvent::Lease { .. } | ControlEvent::LeaseLost | ControlEvent::Left { .. } => {
-        }
-    }
 }
 
 /// Tells the protocol, which answers for the server's status, what people should know of the control plane.
