@@ -30,12 +30,12 @@ fn row(name: &str, part: &Part) -> [String; 7] {
 /// What the table leaves out.
 pub(super) fn summary(report: &Report) -> String {
     let text = format!(
-        "{}, {} servers, {} s; {} reads from shared memory; {} errors",
+        "{}, {} servers, {} s; {} reads from shared memory; {}",
         report.system,
         report.servers,
         report.seconds,
         output::count(report.mapped_reads),
-        output::count(report.errors)
+        output::errors(report.errors)
     );
     let rate = report.open_loop.as_ref().map(|open_loop| rate(report, open_loop));
     let cpu = report.cpu_us_per_op.map(|us| format!("server CPU time: {} per operation", output::micros(us)));

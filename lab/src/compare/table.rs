@@ -80,7 +80,7 @@ fn speed(cell: &Cell) -> String {
         let _ = write!(text, ", {layout}");
     }
     if cell.errors() > 0 {
-        let _ = write!(text, ", {} errors ({})", output::count(cell.errors()), cell.error_codes().join(", "));
+        let _ = write!(text, ", {} ({})", output::errors(cell.errors()), cell.error_codes().join(", "));
     }
     text
 }

@@ -99,6 +99,11 @@ pub(crate) fn objects(number: u64) -> String {
     format!("{} {}", count(number), if number == 1 { "object" } else { "objects" })
 }
 
+/// Formats a number of errors: `1 error`, `3,004 errors`.
+pub fn errors(number: u64) -> String {
+    format!("{} {}", count(number), if number == 1 { "error" } else { "errors" })
+}
+
 /// Bytes as people say them: `12.3 MiB`.
 pub fn bytes(number: u64) -> String {
     bytesize::ByteSize(number).to_string()

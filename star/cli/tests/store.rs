@@ -93,7 +93,7 @@ fn damage_is_named_and_other_files_are_refused() {
     bad[at] ^= 1;
     fs::write(&path, &bad).expect("written");
     let damaged = run(directory.path(), &["store", "verify", "a"]).expect(1);
-    assert!(damaged.stdout.contains("2 objects intact, 1 errors"), "{damaged:#?}");
+    assert!(damaged.stdout.contains("2 objects intact, 1 error\n"), "{damaged:#?}");
     assert!(damaged.stdout.contains("an object that does not match its checksum"), "{damaged:#?}");
     let json = run(directory.path(), &["store", "verify", "a", "--json"]).expect(1).json();
     assert_eq!(json["damage"][0]["what"], "an object that does not match its checksum");

@@ -63,7 +63,7 @@ fn a_journal_is_shown_checked_and_dumped_and_not_changed() {
     bytes[4100] ^= 1;
     fs::write(&log, bytes).expect("written");
     let damaged = place.run(&["store", "verify"]).expect(1);
-    assert!(damaged.stdout.contains("log-1 is damaged: ") && damaged.stdout.contains(" 1 errors"), "{damaged:#?}");
+    assert!(damaged.stdout.contains("log-1 is damaged: ") && damaged.stdout.contains(" 1 error\n"), "{damaged:#?}");
     assert!(damaged.stderr.contains("repairs the rest from other servers"), "{damaged:#?}");
     assert_eq!(damaged.stdout.matches(" 0 errors").count(), 2, "{damaged:#?}");
     assert!(place.run(&["store", "stat", path]).expect(0).stdout.contains("damaged: "));

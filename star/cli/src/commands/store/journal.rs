@@ -263,7 +263,7 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
     } else {
         let objects = objects.map(|objects| format!("{} and ", output::objects(objects))).unwrap_or_default();
         let batches = output::count(batches);
-        output::line(format!("{path}: {objects}{batches} batches intact, {} errors", damage.len()))?;
+        output::line(format!("{path}: {objects}{batches} batches intact, {}", output::errors(damage.len() as u64)))?;
         damage.iter().try_for_each(|one| output::line(format!("  {one}")))?;
         if !stars.is_empty() {
             output::line(format!("  {}", lost_records(&stars)))?;

@@ -117,7 +117,7 @@ pub(super) fn verify(global: &GlobalArgs, path: &Path) -> CliResult {
         output::json_line(&line)?;
     } else {
         let count = output::objects(objects);
-        output::line(format!("{path}: {count} intact, {} errors", damage.len()))?;
+        output::line(format!("{path}: {count} intact, {}", output::errors(damage.len() as u64)))?;
         for one in damage.iter().take(DAMAGES_NAMED) {
             output::line(format!("  bucket {}: {}", one.bucket, one.what))?;
         }
