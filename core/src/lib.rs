@@ -11,6 +11,7 @@ pub mod collections;
 pub mod config;
 pub mod document;
 pub mod error;
+pub mod health;
 pub mod ids;
 pub mod key;
 #[cfg(feature = "server")]

@@ -26,6 +26,8 @@ pub enum Exit {
     NotFound = 3,
     /// The condition did not hold; nothing was changed.
     Conflict = 4,
+    /// `star status --check` found a problem, but every star is served.
+    Degraded = 5,
     /// Ctrl-C or SIGTERM ended the work early.
     Interrupted = 130,
 }

@@ -164,10 +164,9 @@ fn status_shows_no_leader_when_only_the_former_leader_is_left() {
     let others: Vec<usize> = (0..3).filter(|server| *server != leader).collect();
     others.iter().for_each(|server| cluster.kill(*server));
     wait_until("the survivor has no lease", || cluster.states()[leader] == "no lease");
-    assert_eq!(cluster.status()["plane"], json!({"backend": "embedded", "leader": null}));
+    assert_eq!(cluster.status()["plane"], json!({"backend": "embedded", "leader": null, "voters": ["a", "b", "c"]}));
     let (first, second) = (&cluster.place.names[others[0]], &cluster.place.names[others[1]]);
-    let wanted =
-        format!("1 of 3 control-plane servers is reachable, and a majority is needed; start {first} or {second}");
+    let wanted = format!("the control plane has no majority, as 1 of 3 voters works; start {first} or {second}");
     let text = cluster.place.run(&["status", "--connect", &cluster.place.addrs[leader]]).stdout;
     assert!(text.contains(&wanted) && !text.contains("led by"), "{text}");
 }

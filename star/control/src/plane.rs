@@ -77,7 +77,6 @@ pub struct Lease {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlaneError {
     /// No answer, or not in time. What was asked may or may not have been done: read again, then try again.
-    // `star status` reads the members' addresses from this text.
     #[error("the control plane at {plane} is unavailable: {why}")]
     Unreachable {
         /// Where it should be.

@@ -1,11 +1,12 @@
 //! `star status`: servers and stars.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, io, time::Duration};
 
 use clap::Args;
 use clap::builder::styling::Style;
 use serde::Serialize;
 use star_core::{
+    health::{Assessment, Level},
     status::ServerStatus,
     store::{JournalUsage, ReaderIo, ReadersUsage},
 };
@@ -19,17 +20,19 @@ use crate::{
 };
 
 const EXAMPLES: &str = "\
+The first line says that all is well and how many servers may fail, or what is wrong and what to do.
 Keys are sharded into stars, each with its own replicas (members) and leader.
 Server states:
   up          ready
   starting    has not received its stars' views (memberships) yet
   joining     does not serve all of its stars yet
   no lease    cannot serve reads until it renews its lease
-  no answer   the status request timed out
+  no answer   the status request timed out, or the server runs behind a blocked port
   down        not reachable
 `on disk` is the size of the journal (write-ahead log, snapshots and value files). `sync` is its recent sync latency.
 Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, and why a star is not served.
-Exit code 1: no server answers, or a star has lost all its members.";
+Exit code with --check: 0 all is well, 5 degraded, 1 some or all keys are unavailable.
+Exit code without it: 1 if no server answers or a star has lost all its members, and otherwise 0.";
 
 /// Shown for a server that responds without a version. Later releases report theirs.
 const UNREPORTED_VERSION: &str = "<= 0.1.1";
@@ -40,6 +43,9 @@ pub(crate) struct StatusArgs {
     /// Timeout for each request
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration)]
     timeout: Duration,
+    /// Exit with 0 only if all is well: with 5 if the cluster is degraded, and with 1 if keys are unavailable
+    #[arg(long)]
+    check: bool,
 }
 
 /// The output of `--json`.
@@ -48,7 +54,8 @@ struct Report<'a> {
     #[serde(flatten)]
     cluster: &'a ClusterStatus,
     #[serde(flatten)]
-    health: &'a Health,
+    details: &'a Health,
+    health: &'a Assessment,
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
@@ -57,18 +64,28 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let mut cluster = connection::runtime()?.block_on(status::gather(&known, args.timeout));
     // Those that were asked for by address are shown in any case.
     let strangers = if global.connect.is_empty() { cluster.take_out_strangers() } else { Vec::new() };
-    let health = Health::of(&cluster);
-    if global.json {
-        output::json_line(&Report { cluster: &cluster, health: &health })?;
+    cluster.sort_by_name();
+    let (health, details) = (cluster.assess(), Health::of(&cluster));
+    let printed = if global.json {
+        output::json_line(&Report { cluster: &cluster, details: &details, health: &health })
+    } else if strangers.is_empty() {
+        print(&cluster)
     } else {
-        print(&cluster)?;
-        if !strangers.is_empty() {
-            let strangers = strangers.join(" ");
-            output::line(format!("in the configuration, but not in this cluster: {strangers}"))?;
-        }
+        let strangers = format!("in the configuration, but not in this cluster: {}", strangers.join(" "));
+        print(&cluster).and_then(|()| output::line(strangers))
+    };
+    match printed {
+        // A closed pipe counts as success elsewhere, but `star status --check | head -1` must keep its exit code.
+        Err(error) if args.check && error.kind() == io::ErrorKind::BrokenPipe => {}
+        printed => printed?,
     }
     if cluster.servers.iter().any(|server| server.own.is_some()) {
-        return Ok(if health.has_lost_star() { Exit::Error } else { Exit::Done });
+        return Ok(match (args.check, health.level) {
+            (false, _) if details.has_lost_star() => Exit::Error,
+            (false, _) | (true, Level::Ok) => Exit::Done,
+            (true, Level::Degraded) => Exit::Degraded,
+            (true, _) => Exit::Error,
+        });
     }
     let addrs: Vec<&str> = known.iter().map(|(_, addr)| addr.as_str()).collect();
     let addrs = addrs.join(", ");
@@ -82,8 +99,13 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     Ok(Exit::Error)
 }
 
-/// Prints both tables, what there is to know of the control plane, and what is wrong with it.
-pub(super) fn print(cluster: &ClusterStatus) -> std::io::Result<()> {
+/// Prints the judgement, both tables, and the details of the control plane and of each server.
+pub(super) fn print(cluster: &ClusterStatus) -> io::Result<()> {
+    let health = cluster.assess();
+    let style = if health.level == Level::Ok { output::GOOD } else { output::BAD };
+    output::line(format!("{style}{}{style:#}", health.summary))?;
+    health.problems.iter().skip(1).try_for_each(|problem| output::line(format!("Also: {problem}.")))?;
+    output::line("")?;
     output::line(server_table(cluster).to_string())?;
     if !cluster.stars.is_empty() {
         output::line(star_table(cluster).to_string())?;
@@ -91,8 +113,7 @@ pub(super) fn print(cluster: &ClusterStatus) -> std::io::Result<()> {
     cluster.arriving.iter().try_for_each(|one| output::line(one.to_string()))?;
     if let Some(plane) = &cluster.plane {
         let led = plane.leader.as_ref().map(|leader| format!(", led by {leader}")).unwrap_or_default();
-        let outage = status::missing_majority(&cluster.servers).map(|why| format!("; {why}")).unwrap_or_default();
-        output::line(format!("control plane: {}{led}{outage}", plane.backend))?;
+        output::line(format!("control plane: {}{led}{}", plane.backend, voters(&health)))?;
     }
     if let Some(readers) = readers(cluster) {
         output::line(readers)?;
@@ -124,6 +145,15 @@ pub(super) fn print(cluster: &ClusterStatus) -> std::io::Result<()> {
     let noted = cluster.servers.iter().filter_map(|server| Some((&server.name, server.note.as_ref()?)));
     noted.into_iter().try_for_each(|(name, note)| output::line(format!("{name}: {note}")))?;
     Health::of(cluster).lines().into_iter().try_for_each(output::line)
+}
+
+/// Returns the clauses that list the control plane's voters, and those of them that do not work.
+fn voters(health: &Assessment) -> String {
+    let clause = |label: &str, names: Vec<&str>| {
+        if names.is_empty() { String::new() } else { format!("; {label}: {}", names.join(" ")) }
+    };
+    let failed = health.voters.iter().filter(|(_, works)| !**works).map(|(name, _)| name.as_str());
+    clause("voters", health.voters.keys().map(String::as_str).collect()) + &clause("not voting", failed.collect())
 }
 
 /// How the servers answer reads, which is nearly always the same way.
@@ -158,6 +188,10 @@ pub(super) fn server_table(cluster: &ClusterStatus) -> comfy_table::Table {
     }
     let numeric_columns = &[2, 5, 6, 7, 8, 9, 10][..header.len() - 4];
     header.push("version");
+    let zones = status::newest(&cluster.servers).filter(|state| {
+        state.present().zip(state.present().skip(1)).any(|(one, next)| one.zone_name() != next.zone_name())
+    });
+    header.extend(zones.map(|_| "zone"));
     let mut table = output::table(&header, numeric_columns);
     for server in &cluster.servers {
         let own = server.own.as_ref();
@@ -179,6 +213,7 @@ pub(super) fn server_table(cluster: &ClusterStatus) -> comfy_table::Table {
             row.push(of(|journal| format!("{:.1} ms", journal.sync_us as f64 / 1e3)));
         }
         row.push(server.version.clone().unwrap_or_else(|| of(|_| UNREPORTED_VERSION.to_owned())));
+        row.extend(zones.map(|state| state.server_named(&server.name).map_or("-", |one| one.zone_name()).to_owned()));
         table.add_row(row);
     }
     table

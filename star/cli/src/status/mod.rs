@@ -2,14 +2,15 @@
 
 mod arrivals;
 mod health;
-mod majority;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use serde::Serialize;
-use star_control::{ClusterState, Standing, View};
+use star_control::{ClusterState, ServerRecord, View};
 use star_core::{
-    ServerId, machine,
+    ServerId,
+    health::{Assessment, Probe, ProblemKind, assess, newest_state},
+    machine,
     message::{RequestBody, Response, ResponseBody},
     network::{ClientOptions, NetworkError, TcpClient},
     status::{Readiness, ServerStatus, server_version},
@@ -17,7 +18,7 @@ use star_core::{
 use tokio::task::JoinSet;
 
 pub use self::arrivals::Arrival;
-pub(crate) use self::{health::Health, majority::missing_majority};
+pub(crate) use self::health::Health;
 
 /// The cluster in the form of `star status --json`.
 #[derive(Clone, Debug, Serialize)]
@@ -39,9 +40,25 @@ pub struct PlaneLine {
     pub backend: String,
     /// The server that leads it, if it is embedded and somebody does.
     pub leader: Option<String>,
+    /// The servers that vote in it. Empty for Redis, and if all servers are 0.1.1 or older.
+    pub voters: Vec<String>,
 }
 
 impl ClusterStatus {
+    /// Judges the cluster.
+    pub fn assess(&self) -> Assessment {
+        assess_lines(&self.servers)
+    }
+
+    /// Sorts the servers by name, so that their order does not depend on which were asked first. `s2` comes before `s10`.
+    pub(crate) fn sort_by_name(&mut self) {
+        let split = |part: &str| {
+            let stem = part.trim_end_matches(|one: char| one.is_ascii_digit());
+            (stem.to_owned(), part[stem.len()..].parse::<u64>().ok(), part.to_owned())
+        };
+        self.servers.sort_by_cached_key(|line| line.name.split('.').map(split).collect::<Vec<_>>());
+    }
+
     /// A star that some server which is up does not serve, though nobody is on the way in or out.
     pub fn unserved_somewhere(&self) -> Option<u16> {
         let up = || self.servers.iter().filter(|server| server.state == UP);
@@ -50,18 +67,15 @@ impl ClusterStatus {
         self.stars.iter().find(lacks).map(|star| star.id)
     }
 
-    /// Takes out servers that are not part of the cluster that runs: they do not listen, and no server knows them. Returns
-    /// their names. A cluster has all of its servers when its stars get their first members, so before that all stay.
+    /// Takes out servers that are not part of the cluster that runs: they do not answer, and were removed or never joined.
+    /// Returns their names. A cluster has all of its servers when its stars get their first members, so before that all stay.
     pub fn take_out_strangers(&mut self) -> Vec<String> {
         if self.stars.is_empty() || self.stars.iter().any(|star| star.members.is_empty()) {
             return Vec::new();
         }
-        let knows = |line: &ServerLine| {
-            let mut records = states(&self.servers).flat_map(|cluster| &cluster.servers);
-            records.any(|record| record.name == line.name && record.addr == line.addr)
-        };
-        let is_stranger: Vec<bool> =
-            self.servers.iter().map(|line| line.own.is_none() && line.state == DOWN && !knows(line)).collect();
+        let Some(state) = newest(&self.servers) else { return Vec::new() };
+        let knows = |line: &ServerLine| state.present().any(|record| record.name == line.name);
+        let is_stranger: Vec<bool> = self.servers.iter().map(|line| line.own.is_none() && !knows(line)).collect();
         let mut strangers = Vec::new();
         for (line, is_stranger) in std::mem::take(&mut self.servers).into_iter().zip(is_stranger) {
             if is_stranger {
@@ -183,31 +197,49 @@ async fn status_and_version(client: &TcpClient) -> Result<(ServerStatus, Option<
 /// its address until it says its name.
 pub async fn gather(known: &[(String, String)], timeout: Duration) -> ClusterStatus {
     let mut lines = ask_all(known.to_vec(), timeout).await;
-    let others: Vec<_> = states(&lines)
-        .flat_map(|cluster| &cluster.servers)
-        .filter(|record| record.standing != Standing::Removed)
-        .filter(|record| !lines.iter().any(|line| line.name == record.name || line.addr == record.addr))
-        .map(|record| (record.name.clone(), record.addr.clone()))
-        .collect::<BTreeMap<_, _>>()
-        .into_iter()
-        .collect();
-    lines.extend(ask_all(others, timeout).await);
+    let is_asked = |record: &&ServerRecord| {
+        lines.iter().any(|line| line.addr == record.addr || (line.name == record.name && line.own.is_some()))
+    };
+    let others = newest(&lines).into_iter().flat_map(ClusterState::present).filter(|record| !is_asked(record));
+    let others: BTreeMap<_, _> = others.map(|record| (record.name.clone(), record.addr.clone())).collect();
+    for line in ask_all(others.into_iter().collect(), timeout).await {
+        // A server that has moved is shown at its registered address, and not at the configured one.
+        match lines.iter_mut().find(|known| known.name == line.name && known.own.is_none()) {
+            Some(known) => *known = line,
+            None => lines.push(line),
+        }
+    }
     name_silent(&mut lines);
     sort_by_machine(&mut lines);
-    let (stars, plane) = (stars(&lines), plane(&lines));
+    let health = assess_lines(&lines);
+    for problem in health.problems.iter().filter(|problem| problem.kind == ProblemKind::Blocked) {
+        lines.iter_mut().filter(|line| problem.servers.contains(&line.name)).for_each(|line| line.state = SILENT);
+    }
+    let (stars, plane) = (stars(&lines), plane(&lines, &health));
     let arriving = arrivals::arriving(&lines, &stars);
     ClusterStatus { servers: lines, stars, arriving, plane }
 }
 
+fn assess_lines(lines: &[ServerLine]) -> Assessment {
+    let probes = lines.iter().map(|line| {
+        let mut probe = Probe::new(&line.name, line.own.as_ref());
+        let noted = line.own.as_ref().filter(|_| line.note.is_some());
+        probe.has_lost_store = noted.is_some_and(|own| lost_store(own, &line.addr, line.pid).is_some());
+        probe
+    });
+    assess(&probes.collect::<Vec<_>>())
+}
+
 /// What most servers say of the control plane: one that is cut off may take another for its leader.
-fn plane(lines: &[ServerLine]) -> Option<PlaneLine> {
-    let mut votes: BTreeMap<PlaneLine, usize> = BTreeMap::new();
+fn plane(lines: &[ServerLine], health: &Assessment) -> Option<PlaneLine> {
+    let mut votes = BTreeMap::<_, usize>::new();
     for plane in lines.iter().filter_map(|line| line.own.as_ref()?.plane.as_ref()) {
-        *votes.entry(PlaneLine { backend: plane.backend.clone(), leader: plane.leader.clone() }).or_default() += 1;
+        *votes.entry((&plane.backend, &plane.leader)).or_default() += 1;
     }
-    let most = votes.into_iter().max_by_key(|(plane, votes)| (*votes, plane.leader.is_some()));
+    let ((backend, leader), _) = votes.into_iter().max_by_key(|((_, leader), votes)| (*votes, leader.is_some()))?;
     // A Raft leader that has lost its majority still reports itself as the leader.
-    most.map(|(plane, _)| PlaneLine { leader: plane.leader.filter(|_| missing_majority(lines).is_none()), ..plane })
+    let leader = leader.clone().filter(|_| !health.has(ProblemKind::NoMajority));
+    Some(PlaneLine { backend: backend.clone(), leader, voters: health.voters.keys().cloned().collect() })
 }
 
 /// Asks all at once; the answers come in the order of `servers`.
@@ -247,12 +279,21 @@ async fn ask_all(servers: Vec<(String, String)>, timeout: Duration) -> Vec<Serve
 
 /// What is wrong with a server, if anything is, and what to do.
 fn note(own: &ServerStatus, addr: &str, pid: Option<u32>) -> Option<String> {
-    let lost = pid.zip(own.store_path()).filter(|(pid, store)| machine::has_lost(*pid, Path::new(store)));
-    // A remote server's pid may also be that of a local server, as in containers.
-    let lost = lost.filter(|_| machine::is_local(addr));
-    let lost = lost.map(|(_, store)| machine::lost_store(Path::new(store)));
+    let lost = lost_store(own, addr, pid).map(machine::lost_store);
     let notes: Vec<String> = own.plane.iter().filter_map(|plane| plane.note.clone()).chain(lost).collect();
     (!notes.is_empty()).then(|| notes.join("; "))
+}
+
+/// Returns the path of a server's store file if that has been removed.
+fn lost_store<'a>(own: &'a ServerStatus, addr: &str, pid: Option<u32>) -> Option<&'a Path> {
+    let store = Path::new(own.store_path()?);
+    // A remote server's pid may also be that of a local server, as in containers.
+    (machine::has_lost(pid?, store) && machine::is_local(addr)).then_some(store)
+}
+
+/// Returns the most recent cluster state that any server reports.
+pub(crate) fn newest(lines: &[ServerLine]) -> Option<&ClusterState> {
+    newest_state(lines.iter().filter_map(|line| line.own.as_ref()))
 }
 
 fn states(lines: &[ServerLine]) -> impl Iterator<Item = &ClusterState> {
@@ -329,6 +370,25 @@ pub fn led_by(stars: &[StarLine], name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn servers_are_sorted_by_name_with_their_write_threads() {
+        let line = |name: &str| ServerLine {
+            name: name.to_owned(),
+            addr: String::new(),
+            pid: None,
+            state: DOWN,
+            version: None,
+            is_exposed: false,
+            note: None,
+            own: None,
+        };
+        let sorted = ["a", "a.2", "a.10", "a-b", "s2", "s2.1", "s10"];
+        let servers = sorted.into_iter().rev().map(line).collect();
+        let mut cluster = ClusterStatus { servers, stars: Vec::new(), arriving: Vec::new(), plane: None };
+        cluster.sort_by_name();
+        assert_eq!(cluster.servers.iter().map(|line| &line.name).collect::<Vec<_>>(), sorted);
+    }
 
     #[test]
     fn a_star_that_a_server_does_not_serve_is_found() {

@@ -1,0 +1,141 @@
+//! An index of the status responses of one cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Probe;
+use crate::{
+    status::{PlaneStatus, ServerStatus},
+    view::{ClusterState, ServerRecord, Standing, View},
+};
+
+/// Returns the most recent cluster state that these servers report. If they are of several clusters, the one with most servers wins.
+pub fn newest_state<'a>(statuses: impl Iterator<Item = &'a ServerStatus>) -> Option<&'a ClusterState> {
+    let known: Vec<_> = statuses.filter_map(|own| Some((own.lease_ms > 0, own.cluster.as_ref()?))).collect();
+    // A status has no revision. A server with a lease follows the control plane, and epochs only grow.
+    let newest = known.iter().max_by_key(|(has_lease, state)| {
+        let agreeing = known.iter().filter(|(_, other)| other.cluster == state.cluster).count();
+        (*has_lease, agreeing, state.stars.iter().map(|view| view.epoch.0).sum::<u64>(), state.servers.len())
+    });
+    newest.map(|(_, state)| *state)
+}
+
+/// The responses by server name, and the newest cluster state among them.
+pub(super) struct Cluster<'a> {
+    pub(super) probes: &'a [Probe<'a>],
+    pub(super) state: Option<&'a ClusterState>,
+    /// The responses, except those of `foreign`.
+    pub(super) answers: BTreeMap<&'a str, &'a ServerStatus>,
+    /// The servers that respond, but belong to another cluster.
+    pub(super) foreign: Vec<&'a str>,
+}
+
+impl<'a> Cluster<'a> {
+    pub(super) fn new(probes: &'a [Probe<'a>]) -> Self {
+        let state = newest_state(probes.iter().filter_map(|probe| probe.status));
+        let (mut answers, mut foreign) = (BTreeMap::new(), Vec::new());
+        for (name, own) in probes.iter().filter_map(|probe| Some((probe.name, probe.status?))) {
+            if own.cluster.as_ref().zip(state).is_some_and(|(its, ours)| its.cluster != ours.cluster) {
+                foreign.push(name);
+            } else {
+                answers.insert(name, own);
+            }
+        }
+        Self { probes, state, answers, foreign }
+    }
+
+    pub(super) fn views(&self) -> &'a [View] {
+        self.state.map_or(&[], |state| &state.stars)
+    }
+
+    /// Returns the records of the servers that are not removed.
+    pub(super) fn records(&self) -> impl Iterator<Item = &'a ServerRecord> + use<'a> {
+        self.state.into_iter().flat_map(ClusterState::present)
+    }
+
+    pub(super) fn record(&self, name: &str) -> Option<&'a ServerRecord> {
+        self.state?.server_named(name)
+    }
+
+    /// Returns the name of the server that runs this write thread.
+    pub(super) fn machine(&self, name: &'a str) -> &'a str {
+        self.record(name).map_or(name, ServerRecord::machine_name)
+    }
+
+    pub(super) fn plane(&self, name: &str) -> Option<&'a PlaneStatus> {
+        self.answers.get(name).copied()?.plane.as_ref()
+    }
+
+    pub(super) fn role(&self, name: &str) -> Option<&'a str> {
+        self.plane(name).map(|plane| plane.role.as_str())
+    }
+
+    pub(super) fn note(&self, name: &str) -> Option<&'a str> {
+        self.plane(name)?.note.as_deref()
+    }
+
+    /// Returns whether a server reports that it is a working voter.
+    pub(super) fn votes(&self, name: &str) -> bool {
+        self.role(name) == Some("member")
+    }
+
+    pub(super) fn has_lease(&self, name: &str) -> bool {
+        self.answers.get(name).is_some_and(|own| own.lease_ms > 0)
+    }
+
+    pub(super) fn has_any_lease(&self) -> bool {
+        self.answers.values().any(|own| own.lease_ms > 0)
+    }
+
+    /// Returns whether the registered incarnation of a server responds and holds a lease.
+    pub(super) fn is_alive(&self, record: &ServerRecord) -> bool {
+        let own = self.answers.get(record.name.as_str());
+        own.is_some_and(|own| own.lease_ms > 0 && own.incarnation == record.incarnation)
+    }
+
+    /// Returns whether every star has had members.
+    pub(super) fn is_created(&self) -> bool {
+        !self.views().is_empty() && self.views().iter().all(|view| !view.members.is_empty() || view.is_lost())
+    }
+
+    /// Returns the servers that should respond and do not. Once the cluster exists, its own list counts, and not the configuration.
+    pub(super) fn silent(&self) -> BTreeSet<&'a str> {
+        let is_created = self.is_created();
+        let configured = self.probes.iter().filter(|probe| !is_created && probe.status.is_none());
+        let names = self.records().map(|record| record.name.as_str()).chain(configured.map(|probe| probe.name));
+        names.filter(|name| !self.answers.contains_key(name)).collect()
+    }
+
+    /// Returns the live members that serve a star.
+    pub(super) fn replicas(&self, view: &View) -> Vec<&'a ServerRecord> {
+        view.serving().filter_map(|id| self.state?.server(id)).filter(|record| self.is_alive(record)).collect()
+    }
+
+    /// Returns the number of stars of which a server is a member or a learner.
+    pub(super) fn memberships(&self, record: &ServerRecord) -> usize {
+        self.views().iter().filter(|view| view.is_member(record.id) || view.learners.contains(&record.id)).count()
+    }
+
+    /// Returns whether a server was asked to drain, and has left all stars.
+    pub(super) fn is_drained(&self, record: &ServerRecord) -> bool {
+        record.standing == Standing::Draining && self.memberships(record) == 0
+    }
+
+    /// Returns whether a server that does not respond is known to run.
+    pub(super) fn is_blocked(&self, record: &ServerRecord) -> bool {
+        // Servers report only lease holders as unreachable, and the write threads of a process end together.
+        self.records().filter(|other| self.is_alive(other)).any(|other| {
+            other.unreachable.contains(&record.id)
+                || (other.machine_name() == record.machine_name() && other.pid == record.pid)
+        })
+    }
+
+    /// Returns the servers of each zone, without additional write threads.
+    pub(super) fn zones(&self) -> BTreeMap<String, Vec<String>> {
+        let mut zones = BTreeMap::<String, Vec<String>>::new();
+        for record in self.records().filter(|record| record.machine.is_empty()) {
+            zones.entry(record.zone_name().to_owned()).or_default().push(record.name.clone());
+        }
+        zones.values_mut().for_each(|names| names.sort());
+        zones
+    }
+}

@@ -1,0 +1,191 @@
+//! Finds the problems of single servers.
+
+use std::collections::BTreeSet;
+
+use super::{
+    Problem, ProblemKind,
+    cluster::Cluster,
+    quorum::Quorum,
+    text::{list, plural},
+};
+use crate::{
+    status::{Readiness, ServerStatus},
+    view::{ServerRecord, Standing},
+};
+
+/// Adds the servers' problems to `problems`, which holds the causes of an outage. Leaves out what only follows from another problem.
+pub(super) fn add(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problems: &mut Vec<Problem>) {
+    let has_outage = !problems.is_empty();
+    let is_voter = |name: &str| quorum.is_some_and(|quorum| quorum.is_reported && quorum.voters.contains(name));
+    if cluster.has_any_lease() && cluster.is_created() {
+        let unexplained = cluster.silent().into_iter().filter(|name| !is_named(problems, cluster.machine(name)));
+        let records = unexplained.filter_map(|name| cluster.record(name));
+        let expected: Vec<_> = records.filter(|record| !cluster.is_drained(record) || is_voter(&record.name)).collect();
+        problems.extend(silent(cluster, quorum, &expected));
+    }
+    for name in &cluster.foreign {
+        let cause = format!("{name} belongs to another cluster");
+        problems.push(Problem::new(ProblemKind::OtherCluster, &[name], cause, "check its address and configuration"));
+    }
+    for (name, own) in &cluster.answers {
+        problems.extend(member(cluster, name, is_voter(name) && !has_outage));
+        problems.extend(disk(cluster, name, own));
+    }
+    for probe in cluster.probes.iter().filter(|probe| probe.has_lost_store) {
+        let cause = format!("the store file of {} has been removed", probe.name);
+        problems.push(Problem::new(ProblemKind::StoreFile, &[probe.name], cause, "restart the servers one at a time"));
+    }
+    if has_outage {
+        return;
+    }
+    for (name, own) in &cluster.answers {
+        let is_explained = is_named(problems, name) || is_named(problems, cluster.machine(name));
+        if !is_explained {
+            problems
+                .extend(lease(cluster, name).or_else(|| link(cluster, name)).or_else(|| progress(cluster, name, own)));
+        }
+    }
+    problems.extend(quorum.and_then(|quorum| voters(cluster, quorum)));
+}
+
+fn is_named(problems: &[Problem], name: &str) -> bool {
+    problems.iter().any(|problem| problem.servers.iter().any(|server| server == name))
+}
+
+/// Returns the problems of servers that should respond and do not.
+fn silent(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, records: &[&ServerRecord]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let (blocked, others): (Vec<&ServerRecord>, Vec<_>) = records.iter().partition(|record| cluster.is_blocked(record));
+    if !blocked.is_empty() {
+        let names: Vec<&str> = blocked.iter().map(|record| record.name.as_str()).collect();
+        let cause = format!("{} {}, but cannot be reached", list(&names), plural(names.len(), "runs", "run"));
+        let action = format!("open {} in the firewall", list(blocked.iter().map(|record| &record.addr)));
+        problems.push(Problem::new(ProblemKind::Blocked, &names, cause, action));
+    }
+    // The other members of a star remove a server as soon as its lease has expired.
+    let is_member = |record: &ServerRecord| {
+        cluster.views().iter().any(|view| view.is_member(record.id) && !cluster.replicas(view).is_empty())
+    };
+    let members: BTreeSet<&str> = others.iter().filter(|one| is_member(one)).map(|one| one.machine_name()).collect();
+    let machines: BTreeSet<&str> = others.iter().map(|record| record.machine_name()).collect();
+    let (members, down): (Vec<&str>, Vec<&str>) = machines.into_iter().partition(|name| members.contains(name));
+    if !members.is_empty() {
+        let (does, it) = plural(members.len(), ("does", "it"), ("do", "them"));
+        let cause = format!("{} {does} not answer", list(&members));
+        let action = format!("restart {it}, or check the network from here to {it}");
+        problems.push(Problem::new(ProblemKind::Silent, &members, cause, action));
+    }
+    let (threads, down): (Vec<&str>, Vec<&str>) = down.into_iter().partition(|name| cluster.answers.contains_key(name));
+    for name in threads {
+        let cause = format!("a write thread of {name} is down");
+        problems.push(Problem::new(ProblemKind::Down, &[name], cause, format!("if this lasts, restart {name}")));
+    }
+    if !down.is_empty() {
+        // Removing a voter frees its place only if all servers can follow a membership change.
+        let is_voter = quorum.is_some_and(|quorum| down.iter().any(|name| quorum.voters.contains(name)));
+        let is_fixed = is_voter && !can_change_voters(cluster);
+        let action = match down.as_slice() {
+            _ if is_fixed => format!("restart {}", plural(down.len(), "it", "them")),
+            [name] => format!("restart it, or run `star server remove {name}`"),
+            _ => "restart them, or run `star server remove NAME` for each".to_owned(),
+        };
+        let cause = format!("{} {} down", list(&down), plural(down.len(), "is", "are"));
+        problems.push(Problem::new(ProblemKind::Down, &down, cause, action));
+    }
+    problems
+}
+
+fn can_change_voters(cluster: &Cluster<'_>) -> bool {
+    cluster.state.is_some_and(|state| state.level() >= 2)
+}
+
+/// Returns the problem of a server's control-plane member. Its write threads share that member.
+fn member(cluster: &Cluster<'_>, name: &str, should_vote: bool) -> Option<Problem> {
+    if cluster.record(name).is_some_and(|record| !record.machine.is_empty()) {
+        return None;
+    }
+    let note = cluster.note(name).unwrap_or("check its log");
+    let (cause, action) = match cluster.role(name)? {
+        "failed" => (format!("the control-plane member of {name} has failed"), "check its disk and its log"),
+        "stranger" => (format!("the control plane rejects the member of {name}"), note),
+        "member" => return None,
+        _ if should_vote => (format!("the voter {name} does not vote yet"), "wait, and if this lasts, check its log"),
+        _ => return None,
+    };
+    Some(Problem::new(ProblemKind::Member, &[name], cause, action))
+}
+
+fn disk(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem> {
+    let journal = own.journal?;
+    let (cause, action) = if journal.damaged_values + journal.damaged_files > 0 {
+        (format!("the journal of {name} is damaged"), "keep all servers running for the repair, and check its disk")
+    } else if journal.is_tight {
+        (format!("the disk of {name} is nearly full"), "delete objects, or other files on that disk")
+    } else if journal.is_slow {
+        (format!("the disk of {name} is slow"), "check its kernel log")
+    } else if cluster.record(name).is_some_and(|record| record.unreachable.contains(&record.id)) {
+        (format!("the disk of {name} was slow or nearly full"), "wait until the server rejoins its stars")
+    } else {
+        return None;
+    };
+    Some(Problem::new(ProblemKind::Disk, &[name], cause, action))
+}
+
+fn lease(cluster: &Cluster<'_>, name: &str) -> Option<Problem> {
+    let action = cluster.note(name).unwrap_or("wait, and if this lasts, check its network to the control plane");
+    let problem = || Problem::new(ProblemKind::NoLease, &[name], format!("{name} holds no lease"), action);
+    (!cluster.has_lease(name)).then(problem)
+}
+
+/// Returns the broken links between a server and others that respond.
+fn link(cluster: &Cluster<'_>, name: &str) -> Option<Problem> {
+    let record = cluster.record(name)?;
+    let is_cut = |other: &&ServerRecord| other.id != record.id && record.unreachable.contains(&other.id);
+    let cut = cluster.records().filter(is_cut).filter(|other| cluster.is_alive(other));
+    let mut names: Vec<&str> = cut.map(|other| other.name.as_str()).collect();
+    if names.is_empty() {
+        return None;
+    }
+    let cause = format!("{name} cannot reach {}", list(&names));
+    names.insert(0, name);
+    Some(Problem::new(ProblemKind::Link, &names, cause, "check the network and the firewall between them"))
+}
+
+/// Returns the problem of a server that holds a lease, but is not ready or has a warning.
+fn progress(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem> {
+    let is_ready = matches!(own.readiness(), Readiness::Ready { .. })
+        || cluster.record(name).is_some_and(|record| is_spare(cluster, record));
+    if !is_ready {
+        let action = cluster.note(name).unwrap_or("wait until it has caught up");
+        return Some(Problem::new(ProblemKind::Joining, &[name], format!("{name} is still joining its stars"), action));
+    }
+    Some(Problem::new(ProblemKind::Warning, &[name], format!("{name} reports a problem"), cluster.note(name)?))
+}
+
+/// Returns whether a server is in no star because the cluster, or its zone, has more servers than replicas.
+fn is_spare(cluster: &Cluster<'_>, record: &ServerRecord) -> bool {
+    let most = |zone: Option<&str>| {
+        let peers = cluster.records().filter(|other| zone.is_none_or(|zone| other.zone_name() == zone));
+        peers.map(|other| cluster.memberships(other)).max()
+    };
+    cluster.memberships(record) == 0 && (most(None) == Some(1) || most(Some(record.zone_name())) == Some(1))
+}
+
+/// Returns a problem of the set of voters.
+fn voters(cluster: &Cluster<'_>, quorum: &Quorum<'_>) -> Option<Problem> {
+    let action = |otherwise| if can_change_voters(cluster) { otherwise } else { "upgrade all servers" };
+    let is_removed = |name: &&str| cluster.record(name).is_some_and(|record| record.standing == Standing::Removed);
+    if let Some(name) = quorum.voters.iter().copied().find(is_removed).filter(|_| quorum.is_reported) {
+        let action = action("wait, and if this lasts, add a server with `star server add`");
+        return Some(Problem::new(
+            ProblemKind::Member,
+            &[name],
+            format!("{name} is removed, but still a voter"),
+            action,
+        ));
+    }
+    let active = cluster.records().filter(|record| record.machine.is_empty() && record.standing.is_active()).count();
+    let only = quorum.voters.first().filter(|_| quorum.voters.len() == 1 && active >= 3)?;
+    let cause = format!("{only} is the only voter among {active} servers");
+    Some(Problem::new(ProblemKind::OneVoter, &[], cause, action("wait until the control plane has added voters")))
+}

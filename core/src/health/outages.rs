@@ -1,0 +1,124 @@
+//! Finds out why stars are not served.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    Problem, ProblemKind,
+    cluster::Cluster,
+    quorum::Quorum,
+    text::{self, list, plural},
+};
+use crate::{ids::StarId, view::View};
+
+/// Returns the causes of an outage; nothing if every star is served.
+pub(super) fn find(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> Vec<Problem> {
+    if cluster.answers.is_empty() {
+        let action = "start the servers, or check their addresses";
+        return vec![Problem::new(ProblemKind::NoAnswer, &[], "no server answers", action)];
+    }
+    let total = founding(cluster).or_else(|| no_majority(cluster, quorum?)).or_else(|| starting(cluster, quorum));
+    if let Some(problem) = total {
+        return vec![problem];
+    }
+    // Without leases no star has a live replica, which says nothing about the stars themselves.
+    if !cluster.has_any_lease() && !cluster.views().iter().any(View::is_lost) {
+        let action = first_note(cluster).unwrap_or("check the control plane, and the network to it");
+        return vec![Problem::new(ProblemKind::NoControlPlane, &[], "no server holds a lease", action)];
+    }
+    unserved(cluster)
+}
+
+fn first_note<'a>(cluster: &Cluster<'a>) -> Option<&'a str> {
+    cluster.answers.keys().find_map(|name| cluster.note(name))
+}
+
+fn founding(cluster: &Cluster<'_>) -> Option<Problem> {
+    let founder = cluster.answers.keys().find(|name| cluster.role(name) == Some("founding"))?;
+    if cluster.has_any_lease() || cluster.answers.keys().any(|name| cluster.votes(name)) {
+        return None;
+    }
+    let action = cluster.note(founder).unwrap_or("start all servers");
+    Some(Problem::new(ProblemKind::Starting, &[], "the cluster is starting", action))
+}
+
+fn no_majority(cluster: &Cluster<'_>, quorum: &Quorum<'_>) -> Option<Problem> {
+    let missing: Vec<&str> = quorum.voters.iter().copied().filter(|name| !cluster.votes(name)).collect();
+    let (total, working) = (quorum.voters.len(), quorum.voters.len() - missing.len());
+    let needed = quorum.majority().saturating_sub(working);
+    // Without the cluster's state, the other voters' addresses are unknown, so they may not have been probed.
+    let were_probed = cluster.state.is_some() || cluster.probes.len() >= total;
+    // A lease shows that there was a majority a moment ago. The voters may only be unreachable from here.
+    if needed == 0 || cluster.has_any_lease() || !were_probed {
+        return None;
+    }
+    let cause = format!(
+        "the control plane has no majority, as {working} of {total} voters {}",
+        plural(working, "works", "work")
+    );
+    let verb = match missing.iter().filter(|name| cluster.answers.contains_key(*name)).count() {
+        0 => "start",
+        running if running == missing.len() => "repair",
+        _ => "start or repair",
+    };
+    let which = match needed {
+        1 => missing.join(" or "),
+        _ if needed == missing.len() => list(&missing),
+        _ => format!("{needed} of {}", list(&missing)),
+    };
+    let they = plural(missing.len(), "it is", "they are");
+    let action = format!("{verb} {which}; if {they} lost for good, see `star server recover`");
+    Some(Problem::new(ProblemKind::NoMajority, &missing, cause, action))
+}
+
+fn starting(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> Option<Problem> {
+    if cluster.is_created() {
+        return None;
+    }
+    let silent: Vec<&str> = cluster.silent().into_iter().collect();
+    let unseen = quorum.filter(|quorum| quorum.voters.iter().any(|name| !cluster.answers.contains_key(name)));
+    let action = match (first_note(cluster), unseen) {
+        (_, Some(quorum)) if cluster.state.is_none() && silent.is_empty() => {
+            format!("check that the voters {} run", list(&quorum.voters))
+        }
+        (Some(note), _) => note.to_owned(),
+        (None, _) if silent.is_empty() => "wait, and if this lasts, start all configured servers".to_owned(),
+        (None, _) => format!("start {}", list(&silent)),
+    };
+    Some(Problem::new(ProblemKind::Starting, &silent, "the cluster is starting", action))
+}
+
+/// Returns one problem for each group of stars that have no live replica for the same reason.
+fn unserved(cluster: &Cluster<'_>) -> Vec<Problem> {
+    let Some(state) = cluster.state else { return Vec::new() };
+    let mut groups = BTreeMap::<(Option<String>, BTreeSet<&str>), Vec<StarId>>::new();
+    for view in state.stars.iter().filter(|view| cluster.replicas(view).is_empty()) {
+        let holders: Vec<_> = view.holders().chain(view.last_holders.iter().copied()).collect();
+        let down = cluster.records().filter(|record| {
+            let is_silent = !cluster.answers.contains_key(record.name.as_str());
+            is_silent && !cluster.is_blocked(record)
+        });
+        let down = down.filter(|record| holders.contains(&record.id)).map(|record| record.machine_name());
+        groups.entry((state.why_blocked(view), down.collect())).or_default().push(view.star);
+    }
+    let problems = groups.into_iter().map(|((blocked, down), stars)| {
+        let subject = text::stars_are(&stars, state.stars.len());
+        let down: Vec<&str> = down.into_iter().collect();
+        let (cause, action) = match (blocked, down.as_slice()) {
+            (Some(why), _) => (format!("{subject} not served"), why),
+            (None, []) => {
+                let action = first_note(cluster).unwrap_or("wait, and if this lasts, check the members' logs");
+                (format!("{subject} not served"), action.to_owned())
+            }
+            (None, [name]) => (
+                format!("{subject} waiting for {name}, which is down"),
+                format!("start it; if it is lost for good, see `star server remove {name} --lose-objects`"),
+            ),
+            (None, names) => (
+                format!("{subject} waiting for {}, which are down", list(names)),
+                "start them; if they are lost for good, see `star server remove NAME --lose-objects`".to_owned(),
+            ),
+        };
+        Problem::new(ProblemKind::Unserved, &down, cause, action)
+    });
+    problems.collect()
+}

@@ -1,0 +1,82 @@
+//! Builds the summary sentence, and the phrases that problems share.
+
+use std::{collections::BTreeSet, fmt::Display};
+
+use super::{Level, Problem, cluster::Cluster, quorum::Quorum, tolerance::Tolerance};
+use crate::{ids::StarId, view::Standing};
+
+/// A sentence counts stars instead of listing them if there are more than this.
+const STARS_LISTED_MAX: usize = 8;
+
+/// Returns the sentence for a cluster with this worst problem.
+pub(super) fn summary(
+    cluster: &Cluster<'_>,
+    quorum: Option<&Quorum<'_>>,
+    tolerance: &Tolerance,
+    worst: Option<&Problem>,
+) -> String {
+    let Some(problem) = worst else {
+        return format!("All is well: {}{}.", healthy(cluster, tolerance), drains(cluster, quorum));
+    };
+    if problem.kind.level() == Level::Unavailable {
+        return format!("Unavailable: {problem}.");
+    }
+    let margin = match tolerance.servers {
+        0 => "one more failure can cause an outage".to_owned(),
+        count => format!("{count} more {} may fail", plural(count, "server", "servers")),
+    };
+    format!("Degraded: {}, and {margin}; {}.", problem.cause, problem.action)
+}
+
+fn healthy(cluster: &Cluster<'_>, tolerance: &Tolerance) -> String {
+    let up = cluster.answers.keys().map(|name| cluster.machine(name)).collect::<BTreeSet<_>>().len();
+    if up == 1 {
+        return "1 server is up, but it must not fail, as it is the only one".to_owned();
+    }
+    if let Some(limit) = &tolerance.server_limit {
+        return format!("{up} servers are up, but a single failure can cause an outage, as {limit}");
+    }
+    let zones = match &tolerance.zone_limit {
+        _ if cluster.zones().len() < 2 => String::new(),
+        None => ", or any one zone".to_owned(),
+        Some(limit) => format!(", but {limit}"),
+    };
+    format!("{up} servers are up, and any {} of them may fail{zones}", tolerance.servers)
+}
+
+/// Returns a clause on the servers that are being drained, and one on those that may be stopped.
+fn drains(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> String {
+    let asked = cluster.records().filter(|record| record.machine.is_empty() && record.standing == Standing::Draining);
+    let (drained, draining): (Vec<&str>, Vec<&str>) = asked.map(|record| record.name.as_str()).partition(|name| {
+        let mut threads = cluster.records().filter(|record| record.machine_name() == *name);
+        threads.all(|record| cluster.is_drained(record)) && !quorum.is_some_and(|quorum| quorum.voters.contains(name))
+    });
+    let clause = |names: &[&str], state: &str| match names.len() {
+        0 => String::new(),
+        count => format!("; {} {} {state}", list(names), plural(count, "is", "are")),
+    };
+    clause(&draining, "draining") + &clause(&drained, "drained")
+}
+
+pub(super) fn plural<T>(count: usize, one: T, many: T) -> T {
+    if count == 1 { one } else { many }
+}
+
+/// Formats a list: `a`, `a and b`, `a, b and c`.
+pub(super) fn list(items: impl IntoIterator<Item = impl Display>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    match items.as_slice() {
+        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        _ => items.concat(),
+    }
+}
+
+/// Formats some of `total` stars as a subject with its verb: `star 3 is`, `stars 1 and 3 are`, `all stars are`.
+pub(super) fn stars_are(stars: &[StarId], total: usize) -> String {
+    match stars {
+        [star] => format!("star {star} is"),
+        _ if stars.len() == total => "all stars are".to_owned(),
+        _ if stars.len() > STARS_LISTED_MAX => format!("{} of {total} stars are", stars.len()),
+        _ => format!("stars {} are", list(stars)),
+    }
+}

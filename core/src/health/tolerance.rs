@@ -1,0 +1,50 @@
+//! Computes which failures a cluster survives: every star must keep a replica, and the embedded control plane its majority.
+
+use std::collections::BTreeSet;
+
+use super::{cluster::Cluster, quorum::Quorum, text};
+use crate::view::{ServerRecord, View};
+
+/// The failures that a cluster survives now.
+pub(super) struct Tolerance {
+    /// How many servers may fail at once.
+    pub(super) servers: usize,
+    /// Why `servers` is 0, if it is.
+    pub(super) server_limit: Option<String>,
+    /// Why some zone must not fail; `None` if any one may.
+    pub(super) zone_limit: Option<String>,
+}
+
+impl Tolerance {
+    pub(super) fn of(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> Self {
+        let domains = |view: &View, domain: fn(&ServerRecord) -> &str| -> BTreeSet<&str> {
+            cluster.replicas(view).into_iter().map(domain).collect()
+        };
+        let stars_are = |is_meant: &dyn Fn(&View) -> bool| {
+            let stars: Vec<_> = cluster.views().iter().filter(|view| is_meant(view)).map(|view| view.star).collect();
+            (!stars.is_empty()).then(|| text::stars_are(&stars, cluster.views().len()))
+        };
+        let copies = |view: &View| domains(view, ServerRecord::machine_name).len();
+        // A voter without a lease is probably cut off from the others.
+        let voters = quorum.iter().flat_map(|quorum| &quorum.voters).copied();
+        let voters: Vec<&str> = voters.filter(|name| cluster.votes(name) && cluster.has_lease(name)).collect();
+
+        let spare_copies = cluster.views().iter().map(copies).min().unwrap_or_default().saturating_sub(1);
+        let spare_voters = quorum.map_or(usize::MAX, |quorum| voters.len().saturating_sub(quorum.majority()));
+        let server_limit = stars_are(&|view| copies(view) <= 1)
+            .map(|stars| format!("{stars} on only one server"))
+            .or_else(|| (spare_voters == 0).then(|| format!("the control plane needs {}", text::list(&voters))));
+
+        let zones = cluster.zones();
+        let star_limit = zones.keys().find_map(|zone| {
+            let stars = stars_are(&|view| domains(view, ServerRecord::zone_name).into_iter().eq([zone.as_str()]))?;
+            Some(format!("{stars} only in zone {zone}"))
+        });
+        let voter_limit = zones.keys().find_map(|zone| {
+            let is_outside = |name: &&&str| cluster.record(name).is_some_and(|record| record.zone_name() != zone);
+            let is_needed = voters.iter().filter(is_outside).count() < quorum?.majority();
+            is_needed.then(|| format!("the control plane needs zone {zone} for its majority"))
+        });
+        Self { servers: spare_copies.min(spare_voters), server_limit, zone_limit: star_limit.or(voter_limit) }
+    }
+}

@@ -1,0 +1,124 @@
+//! Tests the first sentence of `star status`, and the exit codes of `--check`, while real servers fail.
+
+mod support;
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use support::{Place, Running, signal, wait_until};
+
+/// Waits until `star status --check` begins with this sentence, and returns its exit code.
+#[track_caller]
+fn check(place: &Place, sentence: &str) -> Option<i32> {
+    let (mut code, mut shown) = (None, String::new());
+    wait_until(sentence, || {
+        let run = place.run(&["status", "--check"]);
+        assert_ne!(run.code, Some(2), "{run:#?}");
+        let first = run.stdout.lines().next().unwrap_or_default();
+        if first != shown {
+            println!("{}", run.stdout);
+            first.clone_into(&mut shown);
+        }
+        code = run.code;
+        first == sentence
+    });
+    code
+}
+
+fn status(place: &Place) -> Value {
+    place.run(&["status", "--json"]).json()
+}
+
+#[test]
+fn check_follows_a_cluster_that_loses_its_majority_and_recovers() {
+    let place = Place::new(3);
+    let mut servers = Running::serve(&place);
+    assert_eq!(check(&place, "All is well: 3 servers are up, and any 1 of them may fail."), Some(0));
+    let text = place.run(&["status"]).expect(0).stdout;
+    assert!(text.contains("; voters: a b c\n") && !text.contains("zone"), "{text}");
+    let from_c = place.run(&["status", "--json", "--connect", &place.addrs[2]]).json();
+    let rows = from_c["servers"].as_array().expect("servers");
+    assert_eq!(rows.iter().map(|row| &row["name"]).collect::<Vec<_>>(), ["a", "b", "c"]);
+    assert_eq!(from_c["plane"]["voters"], json!(["a", "b", "c"]));
+
+    servers.kill_last();
+    let degraded =
+        "Degraded: c is down, and one more failure can cause an outage; restart it, or run `star server remove c`.";
+    assert_eq!(check(&place, degraded), Some(5));
+    assert!(place.run(&["status"]).expect(0).stdout.contains("; voters: a b c; not voting: c\n"));
+
+    servers.kill_last();
+    let outage = "Unavailable: the control plane has no majority, as 1 of 3 voters works; start b or c; if they are lost for \
+                  good, see `star server recover`.";
+    assert_eq!(check(&place, outage), Some(1));
+    assert!(!place.run(&["status"]).expect(0).stdout.contains("led by"));
+    let health = &place.run(&["status", "--check", "--json"]).expect(1).json()["health"];
+    assert_eq!((&health["level"], &health["summary"]), (&json!("unavailable"), &json!(outage)));
+    assert_eq!((&health["problems"][0]["kind"], &health["servers_may_fail"]), (&json!("no_majority"), &json!(0)));
+
+    let (reader, closed) = std::io::pipe().expect("a pipe");
+    drop(reader);
+    let piped = support::star(place.path(), &["status", "--check"]).stdout(closed).status().expect("the program runs");
+    assert_eq!(piped.code(), Some(1), "a closed pipe does not hide the outage");
+
+    servers.start_last(&place);
+    assert_eq!(check(&place, &degraded.replace("c is", "b is").replace("remove c", "remove b")), Some(5));
+}
+
+#[test]
+fn one_server_is_healthy_without_a_margin() {
+    let place = Place::new(1).with("[server]\nwriters = 2\n[limits]\nvalue_bytes_max = \"1 MiB\"");
+    assert_eq!(check(&place, "Unavailable: no server answers; start the servers, or check their addresses."), Some(1));
+    let _server = Running::serve(&place);
+    assert_eq!(check(&place, "All is well: 1 server is up, but it must not fail, as it is the only one."), Some(0));
+}
+
+#[test]
+fn a_removed_server_in_the_configuration_is_no_fault() {
+    let place = Place::new(4);
+    let mut servers = Running::serve(&place);
+    place.run(&["server", "drain", "d"]).expect(0);
+    servers.kill_last();
+    assert_eq!(check(&place, "All is well: 3 servers are up, and any 1 of them may fail; d is drained."), Some(0));
+    wait_until("d is removed", || place.run(&["server", "remove", "d"]).code == Some(0));
+    assert_eq!(check(&place, "All is well: 3 servers are up, and any 1 of them may fail."), Some(0));
+    wait_until("d has no row", || {
+        place.run(&["status"]).stdout.contains("in the configuration, but not in this cluster: d")
+    });
+}
+
+#[test]
+fn a_server_is_asked_at_its_registered_address_if_the_configured_one_is_out_of_date() {
+    let place = Place::new(3);
+    let _servers = Running::serve(&place);
+    let config = std::fs::read_to_string(place.path().join("config.toml")).expect("the configuration");
+    let unused = format!("127.0.0.1:{}", star_test_support::free_port());
+    std::fs::write(place.path().join("config.toml"), config.replace(&place.addrs[2], &unused)).expect("a file");
+    assert_eq!(check(&place, "All is well: 3 servers are up, and any 1 of them may fail."), Some(0));
+    let status = status(&place);
+    assert_eq!((&status["servers"][2]["addr"], &status["servers"][3]), (&json!(place.addrs[2]), &Value::Null));
+}
+
+#[test]
+fn waiting_stars_are_still_reported_after_an_outage_of_the_control_plane() {
+    let place = Place::new(3);
+    let mut servers = Running::serve_with(&place, |_, command| {
+        command.args(["--set", "cluster.replicas=1"]);
+    });
+    let is_reported = || {
+        let status = status(&place);
+        let has = |text: &Value, part| text.as_str().is_some_and(|text| text.contains(part));
+        has(&status["servers"][0]["note"], "waiting for servers that are down: c")
+            && has(&status["health"]["summary"], "waiting for c, which is down; start it")
+    };
+    servers.kill_last();
+    wait_until("a names the server that the stars wait for", is_reported);
+    place.run(&["status", "--check"]).expect(1);
+
+    signal(servers.0[1].id(), Signal::STOP);
+    wait_until("a reports the control plane instead", || {
+        let status = place.run(&["status", "--json", "--timeout", "300ms"]).json();
+        status["servers"][0]["note"].as_str().is_some_and(|note| note.contains("control plane"))
+    });
+    signal(servers.0[1].id(), Signal::CONT);
+    wait_until("a names that server again", is_reported);
+}
