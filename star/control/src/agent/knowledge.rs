@@ -125,6 +125,13 @@ impl Knowledge {
         }
     }
 
+    /// Withdraws a part's trouble if that was only a missing response. An unusable response stays reported.
+    pub(super) fn clear_unanswered(&mut self, part: Part) {
+        if self.troubled.get(&part) == Some(&Trouble::Unanswered) {
+            self.fine(part);
+        }
+    }
+
     /// Tells the server when the first part is in trouble, for the others will be too; and when the gravest trouble is
     /// another one, because people must be told to act, or no more. A Redis that was away and comes back without what it
     /// knew is both, one after the other.

@@ -248,6 +248,8 @@ pub struct Agent {
     keeping: Keeping,
     /// When it asks for changes of the views again.
     follow_at: Time,
+    /// When it last began to wait for a change of the views.
+    follows_since: Time,
     tending: Tending,
     handover: Handover,
 }
@@ -271,6 +273,7 @@ impl Agent {
             registration: Registration::default(),
             keeping: Keeping::new(lease),
             follow_at: Time::ZERO,
+            follows_since: Time::ZERO,
             tending: Tending::new(lease),
             handover: Handover::NotStarted,
         }
@@ -327,8 +330,13 @@ impl Agent {
             Stage::Registers => self.register(now, report),
             Stage::Works => {
                 if now >= self.follow_at {
-                    self.follow_at = NEVER;
+                    (self.follow_at, self.follows_since) = (NEVER, now);
                     self.ask(Purpose::FollowViews, Call::Changed(self.knowledge.revision()), None);
+                }
+                // That call returns only when the views change, which may be never. It works if it has not failed for a lease.
+                let is_following = self.follow_at == NEVER && now.since(self.follows_since) >= self.config.lease.ttl;
+                if is_following && self.knowledge.holds_lease(now) {
+                    self.knowledge.clear_unanswered(knowledge::Part::Views);
                 }
                 self.keep_lease(now, report)?;
                 self.tend_views(now, report);
