@@ -51,12 +51,14 @@ impl ClusterStatus {
     }
 
     /// Sorts the servers by name, so that their order does not depend on which were asked first. `s2` comes before `s10`.
+    /// Servers that are known only by their address come last.
     pub(crate) fn sort_by_name(&mut self) {
         let split = |part: &str| {
             let stem = part.trim_end_matches(|one: char| one.is_ascii_digit());
             (stem.to_owned(), part[stem.len()..].parse::<u64>().ok(), part.to_owned())
         };
-        self.servers.sort_by_cached_key(|line| line.name.split('.').map(split).collect::<Vec<_>>());
+        self.servers
+            .sort_by_cached_key(|line| (line.name == line.addr, line.name.split('.').map(split).collect::<Vec<_>>()));
     }
 
     /// A star that some server which is up does not serve, though nobody is on the way in or out.
