@@ -2,6 +2,9 @@
 //!
 //! Each socket has a multishot receive, which fills buffers from a ring of provided buffers until it is cancelled. Sends do not block, so
 //! each has ended when the call that submits it returns. Only failed or short sends produce a completion.
+//!
+//! Since Linux 6.1.39, a thread that waits in the ring while requests are pending counts as iowait. Linux 6.15 has a flag that turns this
+//! off. On older kernels an idle thread waits in `poll` instead.
 
 use std::{fmt, io, net::TcpStream, os::fd::AsRawFd, rc::Rc, sync::Arc, time::Duration};
 
@@ -11,7 +14,11 @@ use io_uring::{
     types::{self, CancelBuilder, Fixed, SubmitArgs, Timespec},
 };
 use memmap2::MmapMut;
-use rustix::{fd::OwnedFd, io::Errno};
+use rustix::{
+    event::{EventfdFlags, PollFd, PollFlags, eventfd, poll},
+    fd::OwnedFd,
+    io::Errno,
+};
 
 use tracing::error;
 
@@ -30,6 +37,9 @@ const CONNECTIONS_MAX: usize = 1 << 16;
 const SUBMISSION_ENTRIES: u32 = 1024;
 const COMPLETION_ENTRIES: u32 = 4096;
 
+/// A thread counts as idle after this long without a completion. A busy thread never pays for the extra system calls of `poll`.
+const IDLE_AFTER: Duration = Duration::from_millis(10);
+
 /// Tags in a request's `user_data`, above the slot number. A receive has no tag.
 const SEND: u64 = 1 << 32;
 const CANCEL: u64 = 1 << 33;
@@ -42,6 +52,10 @@ pub struct Uring {
     slots: Vec<Slot>,
     connections_max: usize,
     wakeup: Arc<OwnedFd>,
+    /// The eventfd through which the ring wakes an idle thread; `None` if the kernel has `NO_IOWAIT`.
+    idle_signal: Option<Rc<OwnedFd>>,
+    /// Whether the last wait ended without a completion.
+    is_idle: bool,
     completions: Vec<(u64, i32, u32)>,
     /// Slots whose receive is restarted after the buffers are recycled. Restarting earlier would starve the same slots each time.
     to_restart: Vec<usize>,
@@ -72,12 +86,15 @@ impl Uring {
             .build(SUBMISSION_ENTRIES)?;
         ring.submitter().register_files_sparse(connections_max as u32)?;
         let buffers = Buffers::new(&ring)?;
+        let idle_signal = if ring.params().is_feature_no_iowait() { None } else { Some(new_idle_signal()?) };
         let mut new = Self {
             ring,
             buffers,
             slots: Vec::new(),
             connections_max,
             wakeup,
+            idle_signal,
+            is_idle: false,
             completions: Vec::new(),
             to_restart: Vec::new(),
             large: Vec::new(),
@@ -116,7 +133,7 @@ impl Uring {
         let limit = Timespec::from(limit);
         let args = SubmitArgs::new().timespec(&limit);
         // Without the flag the kernel counts an idle reader thread as iowait.
-        let flags = if self.ring.params().is_feature_no_iowait() { EnterFlags::NO_IOWAIT } else { EnterFlags::empty() };
+        let flags = if self.idle_signal.is_none() { EnterFlags::NO_IOWAIT } else { EnterFlags::empty() };
         loop {
             match self.ring.submitter().submit_with_args_and_flags(usize::from(completions.is_empty()), &args, flags) {
                 Err(error) if !is_transient(&error) => return Err(error),
@@ -127,6 +144,48 @@ impl Uring {
                 return Ok(());
             }
             std::thread::yield_now();
+        }
+    }
+
+    /// Does the work of [`Self::submit_all`], but waits in the ring for at most [`IDLE_AFTER`], and for the rest in `poll`.
+    fn submit_all_and_poll(
+        &mut self,
+        signal: &OwnedFd,
+        limit: Duration,
+        completions: &mut Vec<(u64, i32, u32)>,
+    ) -> io::Result<()> {
+        if !self.is_idle {
+            self.submit_all(limit.min(IDLE_AFTER), completions)?;
+        }
+        if completions.is_empty() {
+            // Deferred task work signals a registered eventfd, but does not wake a poll of the ring itself.
+            self.ring.submitter().register_eventfd(signal.as_raw_fd())?;
+            let polled = self.poll_for_completions(signal, limit, completions);
+            self.ring.submitter().unregister_eventfd()?;
+            let _ = rustix::io::read(signal, &mut [0; 8]);
+            polled?;
+        }
+        self.is_idle = completions.is_empty();
+        Ok(())
+    }
+
+    fn poll_for_completions(
+        &mut self,
+        signal: &OwnedFd,
+        limit: Duration,
+        completions: &mut Vec<(u64, i32, u32)>,
+    ) -> io::Result<()> {
+        // Work that was queued before the eventfd was registered has not signalled it.
+        self.submit_all(Duration::ZERO, completions)?;
+        if !completions.is_empty() {
+            return Ok(());
+        }
+        // The kernel delays a signal that another eventfd causes, so `wakeup` is polled directly.
+        let mut files = [PollFd::new(signal, PollFlags::IN), PollFd::new(&*self.wakeup, PollFlags::IN)];
+        let limit = rustix::event::Timespec { tv_sec: limit.as_secs() as i64, tv_nsec: limit.subsec_nanos().into() };
+        match poll(&mut files, Some(&limit)) {
+            Ok(_) | Err(Errno::INTR) => self.submit_all(Duration::ZERO, completions),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -208,7 +267,10 @@ impl Sockets for Uring {
 
     fn wait(&mut self, limit: Duration, on_event: &mut dyn FnMut(Event<'_>)) -> io::Result<()> {
         let mut completions = std::mem::take(&mut self.completions);
-        self.submit_all(limit, &mut completions)?;
+        match self.idle_signal.clone() {
+            None => self.submit_all(limit, &mut completions)?,
+            Some(signal) => self.submit_all_and_poll(&signal, limit, &mut completions)?,
+        }
         for (user_data, result, flags) in completions.drain(..) {
             let slot = user_data as u32 as usize;
             if user_data & SEND != 0 {
@@ -254,6 +316,10 @@ impl Drop for Uring {
             }
         }
     }
+}
+
+fn new_idle_signal() -> io::Result<Rc<OwnedFd>> {
+    Ok(Rc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?))
 }
 
 /// Whether a call can be repeated: it timed out, was interrupted by a signal, or completions must be reaped first.
@@ -314,3 +380,6 @@ impl Buffers {
         std::mem::forget(Rc::clone(&self.memory));
     }
 }
+
+#[cfg(test)]
+mod tests;
