@@ -7,6 +7,7 @@
 mod blocked_stars;
 mod bug;
 mod error;
+mod expired_peers;
 mod handover;
 mod keep;
 mod knowledge;

@@ -13,7 +13,7 @@ use star_core::{
 
 use super::{
     Agent, AgentError, Answer, Bug, Call, ControlEvent, NEVER, Purpose, ServerReport, blocked_stars::BlockedStars, bug,
-    knowledge::Part, leases, outcome,
+    expired_peers::ExpiredPeers, knowledge::Part, leases, outcome,
 };
 use crate::{
     lease::LeaseConfig,
@@ -31,6 +31,7 @@ use crate::{
 pub(super) struct Tending {
     reach: ReachKeeper,
     blocked: BlockedStars,
+    expired: ExpiredPeers,
     calm: Option<Calm>,
     /// Until when others are given time to come back.
     pub(super) grace_until: Time,
@@ -55,6 +56,7 @@ impl Tending {
         Self {
             reach: ReachKeeper::new(lease),
             blocked: BlockedStars::default(),
+            expired: ExpiredPeers::default(),
             calm: None,
             grace_until: Time::ZERO,
             knows_others_at: NEVER,
@@ -149,6 +151,7 @@ impl Agent {
     fn propose(&mut self, now: Time, report: &ServerReport, asked: Time, leases: &[Lease]) {
         let Some((revision, state)) = self.knowledge.known() else { return };
         let (me, state, alive) = (self.me.id, Arc::clone(state), self.alive(state, leases));
+        self.tending.expired.update(me, &state, &alive);
         let has_journal = self.journal.is_some() || (self.me.journals && state.relies_on_journals());
         let may_withdraw = has_journal && now >= self.tending.knows_others_at;
         let newcomers = self.tending.newcomers(now, &state, self.config.lease.ttl);
