@@ -5,18 +5,23 @@
 
 mod check;
 mod cluster_section;
+mod discovery;
+mod home;
 mod layers;
 mod level;
 mod paths;
 mod sections;
 mod text;
-mod units;
+pub mod units;
+mod warnings;
 
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
 };
 
+pub use discovery::{FILE_VARIABLE, chosen_file, system_file};
+pub use home::expand_home;
 use layers::Layers;
 pub use paths::Located;
 use paths::Surroundings;
@@ -100,12 +105,22 @@ impl Config {
     /// The configuration of a file (`None`: of no file), the environment variables of `env` that begin with
     /// [`ENV_PREFIX`] and have `__` between section and key, and `overrides`: pairs of `section.key` and value, as
     /// flags give them. Later layers win. Values are written as in the file; quotes around strings may be left out.
+    /// A leading `~` in a path is the home directory, unless an earlier release left data in a directory named `~`.
     pub fn load(
         path: Option<&Path>,
         env: impl Iterator<Item = (String, String)>,
         overrides: &[(String, String)],
     ) -> Result<Self, ConfigError> {
-        Self::read(path, env, overrides).map(|(config, _)| config)
+        Self::load_with_warnings(path, env, overrides).map(|(config, _)| config)
+    }
+
+    /// Loads a configuration like [`Self::load`], and adds a sentence for each setting that is valid but probably a mistake.
+    pub fn load_with_warnings(
+        path: Option<&Path>,
+        env: impl Iterator<Item = (String, String)>,
+        overrides: &[(String, String)],
+    ) -> Result<(Self, Vec<String>), ConfigError> {
+        Self::read(path, &env.collect::<Vec<_>>(), overrides).map(|(config, _, warnings)| (config, warnings))
     }
 
     /// Like [`Self::load`], with absolute paths, as the programs `star` and `service_manager` need them: a start from another
@@ -121,34 +136,53 @@ impl Config {
         overrides: &[(String, String)],
     ) -> Result<Located, ConfigError> {
         let env: BTreeMap<_, _> = env.collect();
-        let (config, layers) = Self::read(path, env.clone().into_iter(), overrides)?;
+        let (config, layers, warnings) = Self::read(path, &Vec::from_iter(env.clone()), overrides)?;
         let surroundings = Surroundings {
             file: path,
             working_directory: &paths::working_directory()?,
             env: &env,
             is_given_outside: &|key| layers.is_given_outside(key),
         };
-        Ok(surroundings.locate(config))
+        let mut located = surroundings.locate(config);
+        located.notes.extend(warnings);
+        Ok(located)
     }
 
+    /// Returns the checked configuration, the origins of its keys, and warnings.
     fn read(
         path: Option<&Path>,
-        env: impl Iterator<Item = (String, String)>,
+        env: &[(String, String)],
         overrides: &[(String, String)],
-    ) -> Result<(Self, Layers), ConfigError> {
+    ) -> Result<(Self, Layers, Vec<String>), ConfigError> {
         let mut layers = Layers::default();
+        let variables: BTreeMap<_, _> = env.iter().cloned().collect();
         if let Some(path) = path {
-            layers.add_file(path)?;
+            let is_from_variable = variables.get(FILE_VARIABLE).is_some_and(|named| expand_home(named.into()) == path);
+            layers.add_file(path).map_err(|error| match error {
+                ConfigError::Unreadable { path, reason } if is_from_variable => {
+                    ConfigError::Unreadable { path, reason: format!("{reason}; {FILE_VARIABLE} names this file") }
+                }
+                other => other,
+            })?;
         }
         for (name, value) in env {
-            layers.add_variable(&name, &value)?;
+            layers.add_variable(name, value)?;
         }
         for (key, value) in overrides {
             layers.add_override(key, value)?;
         }
-        let config = layers.config()?;
-        config.check().map_err(|(key, reason)| layers.error(key, reason))?;
-        Ok((config, layers))
+        let mut config = layers.config()?;
+        let error = |(key, reason): check::Fault| layers.error(key, reason);
+        let mut warnings = home::expand_settings(&mut config, path, &variables, &layers).map_err(error)?;
+        if let Err((key, reason)) = config.check() {
+            // The shortest part of the list that has this fault ends with the server at fault.
+            let servers = &config.cluster.servers;
+            let is_at_fault = |last: &usize| check::check_servers(&servers[..=*last]).err().as_ref() == Some(&reason);
+            let element = (0..servers.len()).find(is_at_fault);
+            return Err(layers.error_in(key, element, reason));
+        }
+        warnings.extend(config.warnings());
+        Ok((config, layers, warnings))
     }
 
     /// Checks what no key can say by itself: that the values are in range and go together.

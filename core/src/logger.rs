@@ -60,7 +60,7 @@ pub fn init(config: &LogConfig, server: &str) -> Result<(), LogError> {
     };
     // An error says that the process has a log already.
     if set_up.is_ok() {
-        let file = std::env::var_os(FILE_VARIABLE).map(PathBuf::from);
+        let file = std::env::var_os(FILE_VARIABLE).map(PathBuf::from).map(crate::config::expand_home);
         lines::LINES.start(file.and_then(rotation::LogFile::of_stderr));
         lines::flush_at_end();
     }

@@ -150,13 +150,13 @@ fn a_listen_address_is_a_host_with_or_without_a_port() {
 fn errors_say_which_line_which_key_and_what_is_allowed() {
     for (text, parts) in [
         ("[limits]\n\nkey_bytes = 3\n", &["FILE:3: limits.key_bytes: unknown field", "`key_bytes_max`"][..]),
-        ("[limit]\nkey_bytes_max = 3\n", &["FILE:2: limit.key_bytes_max: unknown field `limit`", "`limits`"]),
+        ("[limit]\nkey_bytes_max = 3\n", &["FILE:1: limit: unknown field `limit`", "`limits`"]),
         ("\n[limit]\n", &["FILE:2: limit: unknown field `limit`", "`limits`"]),
         ("key_bytes_max = 3\n", &["FILE:1: key_bytes_max: unknown field", "`limits`"]),
         ("limits = 3\n", &["FILE:1: limits: invalid type"]),
         (
-            "[limits]\nvalue_bytes_max = \"64 MB\"\n",
-            &["FILE:2: limits.value_bytes_max: \"64 MB\" has the unknown unit MB", "MiB"],
+            "[limits]\nvalue_bytes_max = \"64 MX\"\n",
+            &["FILE:2: limits.value_bytes_max: \"64 MX\" has the unknown unit MX", "MiB"],
         ),
         ("[limits]\nvalue_bytes_max = -1\n", &["FILE:2: limits.value_bytes_max: -1 is not", "64 MiB"]),
         ("[control]\nlease_ttl_ms = \"1 fortnight\"\n", &["FILE:2: control.lease_ttl_ms:", "min"]),

@@ -51,7 +51,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let Cli { global, command } = Cli::parse();
+    let Cli { global, command } = star_cli::args::parse();
     match run(&global, command) {
         Ok(exit) => exit.into(),
         Err(error) => error.report(global.json).into(),

@@ -48,7 +48,7 @@ pub(crate) struct Cli {
 /// What every command takes.
 #[derive(Debug, Args)]
 pub(crate) struct GlobalArgs {
-    /// Configuration file [default: `config.toml` in the current directory, if it exists]
+    /// Configuration file [default: `$STAR_CONFIG`, `./config.toml` or `/etc/star/config.toml`]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Print one JSON object instead of text
@@ -109,7 +109,7 @@ pub(crate) struct StartArgs {
     #[arg(long, value_name = "PLANE", default_value = "auto")]
     pub(crate) control: ControlChoice,
     /// How long to wait until a service is ready
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = star_core::config::units::parse_duration)]
     pub(crate) timeout: Duration,
     /// Accept data loss: start the servers even if no store is known to hold all objects
     #[arg(long)]
@@ -120,7 +120,7 @@ pub(crate) struct StartArgs {
 #[derive(Debug, Args)]
 pub(crate) struct StopArgs {
     /// How long to wait after SIGTERM before killing a process [default: 5s, for Triton 30s]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = star_core::config::units::parse_duration)]
     pub(crate) grace: Option<Duration>,
 }
 

@@ -46,7 +46,7 @@ fn main() -> ExitCode {
 }
 
 async fn run(cli: &Cli) -> Result<u8, ServiceError> {
-    let file = cli.global.config.clone();
+    let file = cli.global.config.as_deref();
     let settings = match &cli.command {
         Command::Start { .. } | Command::KeepRedis { .. } | Command::TritonDirectory => Settings::load(file),
         Command::Stop { .. } | Command::Restart { .. } | Command::Status { .. } => Settings::load_running(file),

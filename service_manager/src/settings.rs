@@ -8,7 +8,7 @@ use std::{
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
-use star_core::config::{Backend, Config, FILE_NAME, Located};
+use star_core::config::{Backend, Config, Located, chosen_file, system_file};
 
 use crate::{
     error::ServiceError,
@@ -80,18 +80,16 @@ pub(crate) struct LocalServer {
 }
 
 impl Settings {
-    /// The configuration of `file` (without one: of `config.toml` in the working directory, if it is there) and of the
-    /// environment.
-    pub(crate) fn load(file: Option<PathBuf>) -> Result<Self, ServiceError> {
-        let file = file.or_else(|| Path::new(FILE_NAME).exists().then(|| PathBuf::from(FILE_NAME)));
-        Self::read(file, &[])
+    /// Loads the configuration of `file`, or else of the file that applies by default, and of the environment.
+    pub(crate) fn load(file: Option<&Path>) -> Result<Self, ServiceError> {
+        Self::read(chosen_file(file).or_else(system_file), &[])
     }
 
-    /// The same for services that may run already: where there is no configuration, that of the services which this user has
-    /// started from another directory.
-    pub(crate) fn load_running(file: Option<PathBuf>) -> Result<Self, ServiceError> {
+    /// The same for services that may run already: where the user has chosen no file, the configuration of the services
+    /// which this user has started from another directory. Those come before the machine's file.
+    pub(crate) fn load_running(file: Option<&Path>) -> Result<Self, ServiceError> {
         let settings = Self::load(file)?;
-        if settings.file.is_some() || env::var_os(DIRECTORY_VARIABLE).is_some() {
+        if chosen_file(file).is_some() || env::var_os(DIRECTORY_VARIABLE).is_some() {
             return Ok(settings);
         }
         let mut found = found::services();
@@ -105,6 +103,8 @@ impl Settings {
         }
         let place = file.as_ref().unwrap_or(&directory).display().to_string();
         let set = ("service.directory".to_owned(), serde_json::json!(directory).to_string());
+        // Services that run on defaults must not get the machine's file when they restart.
+        let file = file.or_else(|| system_file().map(|_| PathBuf::from("/dev/null")));
         let mut settings = Self::read(file, &[set])?;
         settings.notes.insert(0, format!("using the services of {place}"));
         Ok(settings)

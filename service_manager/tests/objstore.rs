@@ -376,6 +376,7 @@ fn what_runs_is_found_from_any_directory() {
     let place = Place::new(1);
     place.succeed(&["start", "objstore"]);
     let mut status = Command::new(env!("CARGO_BIN_EXE_service_manager"));
+    status.env_remove("STAR_CONFIG").env("TEST_STAR_SYSTEM_CONFIG", "");
     let status: Done = status.arg("status").current_dir("/").output().expect("it can be started").into();
     // Other tests have services as well: then it asks which ones are meant.
     let config = place.config().display().to_string();

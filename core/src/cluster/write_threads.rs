@@ -11,6 +11,12 @@ pub fn write_thread_name(first: &str, number: usize) -> String {
     format!("{first}.{number}")
 }
 
+/// Returns the port of write thread `number`, if the first is at `addr` and the ports are `step` apart. `None` above 65535.
+pub fn write_thread_port(addr: &str, number: usize, step: u16) -> Option<u16> {
+    let first: u16 = addr.rsplit_once(':')?.1.parse().ok()?;
+    first.checked_add(step.checked_mul(number.try_into().ok()?)?)
+}
+
 /// Finds the files or directories of a server's further write threads, by thread number. `first` is the path of the first thread's.
 pub fn write_thread_paths(first: &Path) -> io::Result<BTreeMap<usize, PathBuf>> {
     let (Some(directory), Some(name)) = (first.parent(), first.file_name().and_then(|name| name.to_str())) else {

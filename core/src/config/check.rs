@@ -1,6 +1,10 @@
 //! What no key can say by itself: ranges, and what must go together. Pure.
 
-use std::{collections::BTreeSet, net::IpAddr, ops::RangeInclusive};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    ops::RangeInclusive,
+};
 
 use super::{Backend, Config};
 use crate::{
@@ -10,7 +14,7 @@ use crate::{
 };
 
 /// The key at fault, and what is wrong with it.
-type Fault = (&'static str, String);
+pub(super) type Fault = (&'static str, String);
 
 impl Config {
     pub(super) fn check(&self) -> Result<(), Fault> {
@@ -62,7 +66,26 @@ impl Config {
         range("limits.connections_max", limits.connections_max, 1..=1_000_000)?;
         range("limits.requests_under_way_max", limits.requests_under_way_max, 1..=1_000_000)?;
         range("limits.partial_age_ms_max", limits.partial_age_ms_max, 100..=3_600_000)?;
-        self.check_threads()
+        self.check_threads()?;
+        self.check_writer_ports().map_err(|reason| ("server.writer_port_step", reason))
+    }
+
+    fn check_writer_ports(&self) -> Result<(), String> {
+        let step = self.server.writer_port_step;
+        let threads = if step == 0 { 1 } else { self.server.writers };
+        let mut taken = BTreeMap::new();
+        for number in 0..threads {
+            for server in &self.cluster.servers {
+                let name =
+                    if number == 0 { server.name.clone() } else { cluster::write_thread_name(&server.name, number) };
+                let port = cluster::write_thread_port(&server.addr, number, step)
+                    .ok_or_else(|| format!("{name} would need a port above 65535; use a smaller step"))?;
+                if let Some(other) = taken.insert((split(&server.addr).0, port), name.clone()).filter(|_| number > 0) {
+                    return Err(format!("{name} and {other} would share port {port}; use another step, such as 100"));
+                }
+            }
+        }
+        Ok(())
     }
 
     fn check_threads(&self) -> Result<(), Fault> {
@@ -167,7 +190,7 @@ fn check_zone(key: &'static str, zone: &str) -> Result<(), Fault> {
     })
 }
 
-fn check_servers(servers: &[ServerInfo]) -> Result<(), String> {
+pub(super) fn check_servers(servers: &[ServerInfo]) -> Result<(), String> {
     if servers.is_empty() {
         return Err("a cluster needs at least one server".to_owned());
     }

@@ -15,6 +15,8 @@ pub(super) struct Layers {
     entries: Table,
     /// What set each `section.key`.
     origins: BTreeMap<String, String>,
+    /// The file and line of each element, for each `section.key` that is a list in the file.
+    element_origins: BTreeMap<String, Vec<String>>,
     /// Each `section.key` that a variable or a flag set.
     outside: BTreeSet<String>,
 }
@@ -22,9 +24,9 @@ pub(super) struct Layers {
 impl Layers {
     pub(super) fn add_file(&mut self, path: &Path) -> Result<(), ConfigError> {
         let text = text::read(path).map_err(|reason| ConfigError::Unreadable { path: path.to_owned(), reason })?;
-        let line_at = |place: usize| 1 + text[..place].matches('\n').count();
+        let line_at = |place: usize| text::line_at(&text, place);
         let syntax = |error: toml::de::Error| {
-            let line = error.span().map_or(1, |span| line_at(span.start));
+            let line = error.span().map_or(1, |span| text::line_of_error(&text, span.start, error.message()));
             let oddity = text::oddity(text.lines().nth(line - 1).unwrap_or_default());
             ConfigError::Syntax { path: path.to_owned(), line, reason: format!("{}{oddity}", error.message()) }
         };
@@ -35,29 +37,50 @@ impl Layers {
         for (section, content) in places.get_ref() {
             let name = section.get_ref();
             lines.insert(name.to_string(), line_at(section.span().start));
-            for (key, _) in content.get_ref().as_table().into_iter().flatten() {
-                lines.insert(format!("{name}.{}", key.get_ref()), line_at(key.span().start));
+            for (key, value) in content.get_ref().as_table().into_iter().flatten() {
+                let full_key = format!("{name}.{}", key.get_ref());
+                lines.insert(full_key.clone(), line_at(key.span().start));
+                if let Some(list) = value.get_ref().as_array() {
+                    let origins = list.iter().map(|one| format!("{}:{}", path.display(), line_at(one.span().start)));
+                    self.element_origins.insert(full_key, origins.collect());
+                }
             }
         }
         let origin = |key: &str| format!("{}:{}", path.display(), lines.get(key).copied().unwrap_or(1));
         for (section, content) in table {
             match content {
-                Value::Table(keys) if !keys.is_empty() => {
+                Value::Table(keys) if is_section(&section) => {
                     for (key, value) in keys {
                         let path = format!("{section}.{key}");
+                        self.check_elements(&section, &key, &value)?;
                         // A number in quotes is a number where a text has no place.
                         let also = value.as_str().map(values).unwrap_or_default();
                         let meanings: Vec<Value> = std::iter::once(value).chain(also).collect();
                         self.add(&section, &key, &meanings, origin(&path))?;
                     }
                 }
-                // An empty section has a right to be there; nothing else may stand beside the sections.
+                // An unknown section, or a key outside all sections.
                 other => {
                     let alone = Table::from_iter([(section.clone(), other)]);
                     let checked = alone.try_into::<Config>();
                     checked.map_err(|error| entry_error(origin(&section), &section, &error))?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Checks the elements of a list one by one, so that an error names the element's line.
+    fn check_elements(&self, section: &str, key: &str, value: &Value) -> Result<(), ConfigError> {
+        let path = format!("{section}.{key}");
+        let parse = |list: Vec<Value>| {
+            let keys = Table::from_iter([(key.to_owned(), Value::Array(list))]);
+            Table::from_iter([(section.to_owned(), Value::Table(keys))]).try_into::<Config>()
+        };
+        // If the key takes no list, the fault is not that of an element.
+        let elements = value.as_array().filter(|_| parse(Vec::new()).is_ok()).into_iter().flatten();
+        for (element, origin) in elements.zip(self.element_origins.get(&path).into_iter().flatten()) {
+            parse(vec![element.clone()]).map_err(|error| entry_error(origin.clone(), &path, &error))?;
         }
         Ok(())
     }
@@ -119,9 +142,20 @@ impl Layers {
 
     /// An error about a key, with what set it.
     pub(super) fn error(&self, key: &str, reason: String) -> ConfigError {
-        let origin = self.origins.get(key).cloned().unwrap_or_else(|| "default value".to_owned());
+        self.error_in(key, None, reason)
+    }
+
+    /// An error about a key, or about the element of its list with this index.
+    pub(super) fn error_in(&self, key: &str, element: Option<usize>, reason: String) -> ConfigError {
+        let in_file = self.element_origins.get(key).filter(|_| !self.is_given_outside(key));
+        let origin = element.and_then(|index| in_file?.get(index)).or_else(|| self.origins.get(key));
+        let origin = origin.cloned().unwrap_or_else(|| "default value".to_owned());
         ConfigError::Entry { origin, key: key.to_owned(), reason }
     }
+}
+
+fn is_section(name: &str) -> bool {
+    Table::from_iter([(name.to_owned(), Value::Table(Table::new()))]).try_into::<Config>().is_ok()
 }
 
 /// What a bare text can mean: a TOML value, or a string without its quotes.

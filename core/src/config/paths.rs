@@ -122,7 +122,7 @@ fn holds_any(directory: &Path, names: &[&str]) -> bool {
     names.iter().any(|name| directory.join(name).exists())
 }
 
-fn is_same(one: &Path, other: &Path) -> bool {
+pub(super) fn is_same(one: &Path, other: &Path) -> bool {
     one == other
         || fs::canonicalize(one).ok().is_some_and(|one| fs::canonicalize(other).is_ok_and(|other| one == other))
 }

@@ -115,6 +115,8 @@ pub struct ServerConfig {
     pub zone: String,
     /// Threads that write, each for stars of its own.
     pub writers: usize,
+    /// The distance between the ports of a server's write threads; 0 for free ports, which the server remembers.
+    pub writer_port_step: u16,
     /// Threads that answer reads, beside those that write; 0 for one for every two processors.
     pub readers: usize,
     /// How these threads wait for their sockets.
@@ -123,7 +125,7 @@ pub struct ServerConfig {
 
 impl Default for ServerConfig {
     fn default() -> Self {
-        Self { zone: String::new(), writers: 1, readers: 0, reader_io: ReaderIo::default() }
+        Self { zone: String::new(), writers: 1, writer_port_step: 0, readers: 0, reader_io: ReaderIo::default() }
     }
 }
 

@@ -21,6 +21,20 @@ pub(super) fn read(path: &Path) -> Result<String, String> {
     text.ok_or_else(|| "the file is not in UTF-8; save it as UTF-8".to_owned())
 }
 
+/// Returns the line of the byte at `place`, counted from 1. The end of the text belongs to its last line.
+pub(super) fn line_at(text: &str, place: usize) -> usize {
+    let before = text.bytes().take(place.min(text.len().saturating_sub(1)));
+    1 + before.filter(|byte| *byte == b'\n').count()
+}
+
+/// Returns the line to correct for a syntax error at `place`. The parser notices a missing comma or bracket only at what follows.
+pub(super) fn line_of_error(text: &str, place: usize, message: &str) -> usize {
+    let is_noticed_late = ["missing comma", "unclosed"].iter().any(|start| message.starts_with(start));
+    let before = text.get(..place).filter(|_| is_noticed_late).unwrap_or_default();
+    let has_content = |(_, line): &(usize, &str)| !line.trim().is_empty() && !line.trim().starts_with('#');
+    before.lines().enumerate().filter(has_content).last().map_or_else(|| line_at(text, place), |(index, _)| index + 1)
+}
+
 /// What a line has that looks like something else; the end of an error about it.
 pub(super) fn oddity(line: &str) -> &'static str {
     if line.trim_start().starts_with("```") {

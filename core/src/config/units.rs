@@ -1,66 +1,112 @@
-//! Sizes and durations, written with a unit or as a bare number.
+//! The parsers of sizes and durations, for settings and flags alike.
+
+use std::{ops::RangeInclusive, time::Duration};
 
 use serde::{Deserialize, Deserializer, de::Error};
 use toml::Value;
 
-const SIZES: &[(&str, u64)] = &[("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
+const SIZE: &str = r#"a size such as "64 MiB", "1.5 GiB" or "2 GB""#;
+const DURATION: &str = r#"a duration such as "600 ms", "0.6 s" or "10 min""#;
 
-const DURATIONS: &[(&str, u64)] = &[("ms", 1), ("s", 1_000), ("min", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
-
-/// A number of bytes, from a whole number or a text such as `"64 MiB"`.
-pub(super) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    number(deserializer, SIZES, r#"a whole number of bytes, or one with B, KiB, MiB, GiB or TiB, such as "64 MiB""#)
+/// Parses a number of bytes, with an optional unit in either case. `K`, `KB`, `M`, `MB` … are powers of 1000, and `Ki`, `KiB`,
+/// `Mi`, `MiB` … powers of 1024. The result is rounded down to whole bytes.
+///
+/// ```
+/// use star_core::config::units::parse_size;
+/// assert_eq!(parse_size("1.5 GiB"), Ok(3 << 29));
+/// assert_eq!(parse_size("512M"), Ok(512_000_000));
+/// ```
+pub fn parse_size(text: &str) -> Result<u64, String> {
+    if let Ok(bytes) = text.trim().parse() {
+        return Ok(bytes);
+    }
+    let invalid = || format!("{text:?} is not {SIZE}");
+    let number = text.trim().trim_end_matches(char::is_alphabetic);
+    let unit = &text.trim()[number.len()..];
+    let (whole, fraction) = number.trim_end().split_once('.').unwrap_or((number.trim_end(), ""));
+    let digits: u128 = format!("{whole}{fraction}").parse().map_err(|_| invalid())?;
+    if unit.is_empty() || !fraction.bytes().all(|digit| digit.is_ascii_digit()) {
+        return Err(invalid());
+    }
+    let factor = size_factor(unit).ok_or_else(|| format!("{text:?} has the unknown unit {unit}; use {SIZE}"))?;
+    let scale = 10_u128.checked_pow(fraction.len() as u32);
+    match digits.checked_mul(factor).zip(scale).and_then(|(scaled, scale)| u64::try_from(scaled / scale).ok()) {
+        None => Err(format!("{text:?} is too large")),
+        // Several settings take 0 for "no limit", so a size must not become 0 by rounding.
+        Some(0) if digits > 0 => Err(format!("{text:?} is less than one byte")),
+        Some(bytes) => Ok(bytes),
+    }
 }
 
-/// A number of milliseconds, from a whole number or a text such as `"600 ms"`.
-pub(super) fn milliseconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    number(deserializer, DURATIONS, r#"a whole number of milliseconds, or one with ms, s, min, h or d, such as "5 s""#)
+fn size_factor(unit: &str) -> Option<u128> {
+    let unit = unit.to_ascii_lowercase();
+    let prefix = unit.strip_suffix('b').unwrap_or(&unit);
+    if prefix.is_empty() {
+        return Some(1);
+    }
+    let (letter, base) = prefix.strip_suffix('i').map_or((prefix, 1000_u128), |letter| (letter, 1024));
+    let place = ["k", "m", "g", "t", "p", "e"].iter().position(|known| *known == letter)?;
+    Some(base.pow(place as u32 + 1))
 }
 
-fn number<'de, D: Deserializer<'de>>(deserializer: D, units: &[(&str, u64)], wanted: &str) -> Result<u64, D::Error> {
-    let value = Value::deserialize(deserializer)?;
-    let number = match &value {
-        Value::Integer(number) => u64::try_from(*number).ok(),
-        Value::String(text) => parse(text, units),
-        _ => None,
-    };
-    number.ok_or_else(|| {
-        D::Error::custom(match value.as_str().and_then(|text| unknown_unit(text, units)) {
-            Some(unit) => format!("{value} has the unknown unit {unit}; use {wanted}"),
-            None => format!("{value} is not {wanted}"),
-        })
+/// Parses a duration with units, such as `600 ms`, `0.6s` or `1h 30min`.
+///
+/// ```
+/// use star_core::config::units::parse_duration;
+/// assert_eq!(parse_duration("0.6s"), Ok(std::time::Duration::from_millis(600)));
+/// ```
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    let zero = if text.trim().starts_with('.') { "0" } else { "" };
+    let typed = format!("{zero}{}", text.trim());
+    let parsed = humantime::parse_duration(&typed);
+    parsed.or_else(|error| humantime::parse_duration(&typed.to_lowercase()).map_err(|_| error)).map_err(|error| {
+        match error {
+            humantime::DurationError::UnknownUnit { unit, .. } if !unit.is_empty() => {
+                format!("{text:?} has the unknown unit {unit}; use {DURATION}")
+            }
+            _ => format!("{text:?} is not {DURATION}"),
+        }
     })
 }
 
-/// Returns the word that follows a whole number, if it is none of `units`.
-fn unknown_unit<'a>(text: &'a str, units: &[(&str, u64)]) -> Option<&'a str> {
-    let rest = text.trim_start_matches(|letter: char| letter.is_ascii_digit());
-    let unit = rest.trim();
-    let is_word = !unit.is_empty() && unit.chars().all(char::is_alphabetic);
-    (rest.len() < text.len() && is_word && units.iter().all(|(name, _)| *name != unit)).then_some(unit)
-}
-
-fn parse(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let (_, factor) = units.iter().find(|(name, _)| *name == unit.trim())?;
-    number.parse::<u64>().ok()?.checked_mul(*factor).filter(|number| i64::try_from(*number).is_ok())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn numbers_have_units() {
-        for (text, number) in [("64 MiB", Some(64 << 20)), ("1KiB", Some(1024)), ("7 B", Some(7)), ("0 B", Some(0))] {
-            assert_eq!(parse(text, SIZES), number, "{text}");
-        }
-        for text in ["", "MiB", "1 MB", "1.5 MiB", "-1 B", "1", "1 mib", "9999999 TiB", "1 MiB x"] {
-            assert_eq!(parse(text, SIZES), None, "{text}");
-        }
-        for (text, number) in [("600 ms", Some(600)), ("5 s", Some(5_000)), ("10 min", Some(600_000)), ("1 m", None)] {
-            assert_eq!(parse(text, DURATIONS), number, "{text}");
-        }
+/// Returns the parser of a flag that counts seconds. It takes a bare number or a duration, within `range`.
+pub fn seconds_in(range: RangeInclusive<f64>) -> impl Fn(&str) -> Result<f64, String> + Clone {
+    move |text| {
+        let seconds = text.parse::<f64>().or_else(|_| parse_duration(text).map(|duration| duration.as_secs_f64()))?;
+        let wrong = || format!("expected {} to {} seconds", range.start(), range.end());
+        range.contains(&seconds).then_some(seconds).ok_or_else(wrong)
     }
+}
+
+/// Returns the parser of a flag that counts whole seconds. It takes a bare number or a duration, within `range`.
+pub fn whole_seconds_in(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, String> + Clone {
+    let parse = seconds_in(*range.start() as f64..=*range.end() as f64);
+    move |text| match parse(text)? {
+        seconds if seconds.fract() > 0.0 => Err("expected a whole number of seconds".to_owned()),
+        seconds => Ok(seconds as u64),
+    }
+}
+
+/// Deserializes a number of bytes, from a whole number or a text such as `"64 MiB"`.
+pub(super) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    setting(&Value::deserialize(deserializer)?, SIZE, |text| parse_size(text).map(u128::from)).map_err(D::Error::custom)
+}
+
+/// Deserializes a number of milliseconds, from a whole number or a text such as `"600 ms"`.
+pub(super) fn milliseconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    let parse = |text: &str| match parse_duration(text)? {
+        duration if duration.subsec_nanos().is_multiple_of(1_000_000) => Ok(duration.as_millis()),
+        _ => Err(format!("{text:?} is not a whole number of milliseconds")),
+    };
+    setting(&Value::deserialize(deserializer)?, DURATION, parse).map_err(D::Error::custom)
+}
+
+fn setting(value: &Value, wanted: &str, parse: impl Fn(&str) -> Result<u128, String>) -> Result<u64, String> {
+    let number = match value {
+        Value::Integer(number) if *number >= 0 => *number,
+        // `star config` writes the number as a TOML integer, which has a sign bit.
+        Value::String(text) => i64::try_from(parse(text)?).map_err(|_| format!("{value} is too large"))?,
+        _ => return Err(format!("{value} is not {wanted}")),
+    };
+    Ok(number as u64)
 }

@@ -6,7 +6,10 @@ use std::{
 };
 
 use crate::{Coordinator, CoordinatorOptions};
-use clap::Args;
+use clap::{
+    Args,
+    builder::{PathBufValueParser, TypedValueParser},
+};
 use star_control::LeaseConfig;
 use star_core::server::{Limits, bind};
 
@@ -20,7 +23,7 @@ pub struct CoordinatorArgs {
     #[arg(long, default_value = "127.0.0.1")]
     ip: IpAddr,
     /// The directory for its state; each port gets a subdirectory
-    #[arg(long, value_name = "DIRECTORY", default_value = "/dev/shm/craq")]
+    #[arg(long, value_name = "DIRECTORY", default_value = "/dev/shm/craq", value_parser = PathBufValueParser::new().map(star_core::config::expand_home))]
     directory: PathBuf,
 }
 

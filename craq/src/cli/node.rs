@@ -9,7 +9,10 @@ use crate::{
     Coordinator, CraqOptions, CraqServer,
     protocol::{Acks, NodeConfig, Reads},
 };
-use clap::{Args, ValueEnum};
+use clap::{
+    Args, ValueEnum,
+    builder::{PathBufValueParser, TypedValueParser},
+};
 use star_control::{LeaseConfig, PlanConfig};
 use star_core::{
     Incarnation, ServerId,
@@ -43,10 +46,10 @@ pub struct NodeArgs {
     #[arg(long, default_value = "apportioned")]
     reads: ReadsArg,
     /// The capacity of the store, in bytes
-    #[arg(long, value_name = "BYTES", default_value_t = 256 << 20)]
+    #[arg(long, value_name = "BYTES", default_value_t = 256 << 20, value_parser = star_core::config::units::parse_size)]
     capacity: u64,
     /// The directory of the shared-memory store
-    #[arg(long, value_name = "DIRECTORY", default_value = "/dev/shm/craq")]
+    #[arg(long, value_name = "DIRECTORY", default_value = "/dev/shm/craq", value_parser = PathBufValueParser::new().map(star_core::config::expand_home))]
     directory: PathBuf,
     /// Let any client inject faults, such as cut links. For tests only
     #[arg(long)]

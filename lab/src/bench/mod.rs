@@ -19,7 +19,7 @@ use star_cli::{
     signals::Signals,
     status::{self, ClusterStatus, StarLine},
 };
-use star_core::status::ServerStatus;
+use star_core::{config::units, status::ServerStatus};
 use star_objstore::Reader;
 
 use crate::peers::{CraqLayout, Group, Peer, Wanted};
@@ -50,7 +50,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     servers: u16,
     /// How long to measure
-    #[arg(long, default_value_t = 10.0, value_parser = seconds)]
+    #[arg(long, default_value_t = 10.0, value_parser = units::seconds_in(0.000_001..=86_400.0))]
     seconds: f64,
     /// The number of clients, each with its own connection
     #[arg(long, value_name = "COUNT", default_value_t = 64)]
@@ -72,8 +72,8 @@ pub(crate) struct BenchArgs {
     /// How keys are chosen
     #[arg(long, default_value = "uniform")]
     distribution: DistributionArg,
-    /// The length of each value, in bytes
-    #[arg(long, value_name = "BYTES", default_value_t = 100)]
+    /// The length of each value, in bytes or with a unit
+    #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = size)]
     value_size: usize,
     /// The transport for reads
     #[arg(long, value_name = "WAY", default_value = "auto")]
@@ -155,9 +155,8 @@ enum WritesTo {
     Any,
 }
 
-fn seconds(text: &str) -> Result<f64, String> {
-    let seconds = text.parse().ok().filter(|seconds| *seconds > 0.0 && *seconds <= 86_400.0);
-    seconds.ok_or_else(|| "it must be more than 0 and at most 86400".to_owned())
+fn size(text: &str) -> Result<usize, String> {
+    units::parse_size(text).map(|bytes| bytes as usize)
 }
 
 fn rate(text: &str) -> Result<f64, String> {

@@ -82,7 +82,7 @@ pub(super) enum ControlArg {
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ChaosArgs {
     /// How long to inject faults; recovery and checking take a little longer
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=7 * 86_400))]
+    #[arg(long, default_value_t = 60, value_parser = star_core::config::units::whole_seconds_in(1..=7 * 86_400))]
     seconds: u64,
     /// Stop after this many faults, however long that takes
     #[arg(long, value_name = "COUNT", conflicts_with = "seconds", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
@@ -103,7 +103,7 @@ pub(crate) struct ChaosArgs {
     #[arg(long)]
     little_memory: bool,
     /// How long the fault `busy` overloads a server
-    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = star_core::config::units::whole_seconds_in(1..=3600))]
     busy_seconds: u64,
     /// The random seed that selects faults and servers. Timing also affects a run, so it does not repeat exactly
     #[arg(long)]

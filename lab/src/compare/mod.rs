@@ -60,7 +60,7 @@ pub(crate) struct CompareArgs {
     )]
     servers: Vec<u16>,
     /// How long to measure each workload in each round
-    #[arg(long, default_value_t = 2.0, value_parser = seconds)]
+    #[arg(long, default_value_t = 2.0, value_parser = star_core::config::units::seconds_in(0.1..=3600.0))]
     seconds: f64,
     /// How many times to repeat all measurements
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=99))]
@@ -99,11 +99,6 @@ impl CompareArgs {
     fn layouts(&self, system: SystemArg) -> Vec<Option<CraqLayout>> {
         if system == SystemArg::Craq { self.craq_layouts.iter().copied().map(Some).collect() } else { vec![None] }
     }
-}
-
-fn seconds(text: &str) -> Result<f64, String> {
-    let seconds = text.parse().ok().filter(|seconds| *seconds >= 0.1 && *seconds <= 3600.0);
-    seconds.ok_or_else(|| "it must be from 0.1 to 3600".to_owned())
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &CompareArgs) -> CliResult {

@@ -24,7 +24,7 @@ pub struct ClientArgs {
     #[command(flatten)]
     servers: ServersArgs,
     /// How long to retry each command, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 10)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = star_core::config::units::whole_seconds_in(0..=u64::MAX))]
     timeout: u64,
 }
 

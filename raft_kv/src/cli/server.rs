@@ -3,7 +3,10 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use clap::Args;
+use clap::{
+    Args,
+    builder::{PathBufValueParser, TypedValueParser},
+};
 use star_core::{config::LogConfig, signals::Signals};
 
 use super::ServersArgs;
@@ -26,10 +29,10 @@ pub struct ServerArgs {
     #[command(flatten)]
     pub(super) servers: ServersArgs,
     /// The directory for Raft logs; each server uses a subdirectory named after its port
-    #[arg(long, value_name = "DIRECTORY", default_value = "raft-data")]
+    #[arg(long, value_name = "DIRECTORY", default_value = "raft-data", value_parser = PathBufValueParser::new().map(star_core::config::expand_home))]
     directory: PathBuf,
     /// The maximum total size of keys and values; must be equal on all servers
-    #[arg(long, value_name = "BYTES", default_value_t = 256 << 20)]
+    #[arg(long, value_name = "BYTES", default_value_t = 256 << 20, value_parser = star_core::config::units::parse_size)]
     capacity: u64,
     /// Allow failProcess, failLink and fixLink
     #[arg(long)]

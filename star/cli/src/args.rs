@@ -1,15 +1,19 @@
 //! What several commands take.
 
-use std::{path::PathBuf, time::Duration};
+use std::{any::TypeId, path::PathBuf, time::Duration};
 
-use clap::{Args, ValueEnum};
+use clap::{
+    Arg, Args, Command, Parser, ValueEnum,
+    builder::{PathBufValueParser, TypedValueParser},
+};
+use star_core::config::expand_home;
 
 use crate::error::CliError;
 
 /// What every command takes.
 #[derive(Clone, Debug, Args)]
 pub struct GlobalArgs {
-    /// Configuration file [default: `config.toml` in the current directory, if it exists]
+    /// Configuration file [default: `$STAR_CONFIG`, `./config.toml` or `/etc/star/config.toml`]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Global options")]
     pub config: Option<PathBuf>,
     /// Override one setting of the file and the environment; can be repeated
@@ -45,7 +49,7 @@ impl GlobalArgs {
 #[derive(Clone, Debug, Args)]
 pub struct ConnectArgs {
     /// How long to retry before failing
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = star_core::config::units::parse_duration)]
     pub timeout: Duration,
     /// How to read objects: from a local server's shared memory, or over TCP
     #[arg(long, value_name = "WAY", default_value = "auto")]
@@ -71,6 +75,20 @@ impl From<TransportArg> for star::Transport {
             TransportArg::Shm => Self::Shm,
         }
     }
+}
+
+/// Parses this program's command line, and expands `~` in every path. A shell leaves it in `--flag=~/file` and in quotes.
+pub fn parse<T: Parser>() -> T {
+    let mut command = expanding_home(T::command());
+    T::from_arg_matches(&command.get_matches_mut()).unwrap_or_else(|error| error.format(&mut command).exit())
+}
+
+fn expanding_home(command: Command) -> Command {
+    let expanding = |arg: Arg| {
+        let is_path = arg.get_value_parser().type_id() == TypeId::of::<PathBuf>();
+        if is_path { arg.value_parser(PathBufValueParser::new().map(expand_home)) } else { arg }
+    };
+    command.mut_args(expanding).mut_subcommands(expanding_home)
 }
 
 /// `section.key=value`.

@@ -26,7 +26,6 @@ mod value;
 
 use std::process::ExitCode;
 
-use clap::Parser;
 pub use commands::completions::CompletionsArgs;
 pub use judgement::Judgement;
 pub use star_core::signals;
@@ -36,7 +35,7 @@ pub fn main() -> ExitCode {
     let (json, ended) = if laboratory::is_asked_for_help() {
         (false, laboratory::run())
     } else {
-        let cli = command_line::Cli::parse();
+        let cli: command_line::Cli = args::parse();
         (cli.global.json, commands::run(cli))
     };
     match ended {

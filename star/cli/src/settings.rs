@@ -1,17 +1,16 @@
 //! The configuration, from its file, the environment and the command line.
 
-use std::path::{Path, PathBuf};
+use std::{fs::File, path::PathBuf};
 
-use star_core::config::{Config, ConfigError, ENV_PREFIX, Located};
+use star_core::config::{Config, ConfigError, ENV_PREFIX, Located, chosen_file, system_file};
 
 use crate::args::GlobalArgs;
 
-/// The file that is taken if none is named.
-const FILE_HERE: &str = "config.toml";
-
 /// The file that the configuration comes from, if any.
 pub fn file(args: &GlobalArgs) -> Option<PathBuf> {
-    args.config.clone().or_else(|| Path::new(FILE_HERE).exists().then(|| PathBuf::from(FILE_HERE)))
+    // The machine's file may be readable only by the server's user, and a client with --connect does not need it.
+    let is_of_use = |file: &PathBuf| args.connect.is_empty() || File::open(file).is_ok();
+    chosen_file(args.config.as_deref()).or_else(|| system_file().filter(is_of_use))
 }
 
 /// Returns whether the servers are the defaults because there is no configuration file.
@@ -35,9 +34,9 @@ pub fn locate(args: &GlobalArgs, own: &[(String, String)]) -> Result<Located, Co
     Config::locate(file(args).as_deref(), variables(), &overrides)
 }
 
-/// The configuration with its paths as they are written.
-pub fn as_written(args: &GlobalArgs) -> Result<Config, ConfigError> {
-    Config::load(file(args).as_deref(), variables(), &args.overrides)
+/// The configuration with its relative paths as they are written, and warnings about it.
+pub fn as_written(args: &GlobalArgs) -> Result<(Config, Vec<String>), ConfigError> {
+    Config::load_with_warnings(file(args).as_deref(), variables(), &args.overrides)
 }
 
 fn variables() -> impl Iterator<Item = (String, String)> {

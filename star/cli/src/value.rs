@@ -13,7 +13,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use star::Object;
-use star_core::{Version, store::Encoding};
+use star_core::{Version, config::expand_home, store::Encoding};
 
 use crate::{error::CliError, output};
 
@@ -38,7 +38,7 @@ pub(crate) fn read(word: Option<&str>, bytes_max: u64) -> Result<Bytes, CliError
         Some("-") => read_all(io::stdin().lock(), None, bytes_max, "stdin"),
         Some(word) => match word.strip_prefix('@') {
             Some(rest) if rest.starts_with('@') => Ok(Bytes::copy_from_slice(rest.as_bytes())),
-            Some(path) => read_file(Path::new(path), bytes_max),
+            Some(path) => read_file(&expand_home(path.into()), bytes_max),
             None => Ok(Bytes::copy_from_slice(word.as_bytes())),
         },
     }
@@ -59,8 +59,9 @@ pub(crate) fn large_file(word: Option<&str>, bytes_max: u64) -> Result<Option<La
     };
     // Whatever is no such file is read as others are, or refused as they are. A pipe must not be opened twice.
     let is_large = |found: &Metadata| found.is_file() && (ROOM_BYTES_MIN..=bytes_max).contains(&found.len());
-    let Some(found) = fs::metadata(path).ok().filter(is_large) else { return Ok(None) };
-    let file = File::open(path).map_err(|error| CliError::from(error).context(format!("cannot read {path}")))?;
+    let place = expand_home(path.into());
+    let Some(found) = fs::metadata(&place).ok().filter(is_large) else { return Ok(None) };
+    let file = File::open(place).map_err(|error| CliError::from(error).context(format!("cannot read {path}")))?;
     Ok(Some(LargeFile { file, length: found.len() as usize, name: path.to_owned() }))
 }
 

@@ -125,7 +125,7 @@ fn the_connection_hint_depends_on_the_addresses() {
 
 #[test]
 fn star_config_names_an_unknown_unit_and_does_not_recommend_itself() {
-    let wrong = Place::new(1).run(&["config", "--set", "store.capacity_bytes=512 MB"]).expect(2);
-    assert!(wrong.stderr.contains("unknown unit MB") && wrong.stderr.contains("MiB"), "{wrong:#?}");
+    let wrong = Place::new(1).run(&["config", "--set", "store.capacity_bytes=512 MX"]).expect(2);
+    assert!(wrong.stderr.contains("unknown unit MX") && wrong.stderr.contains("MiB"), "{wrong:#?}");
     assert!(!wrong.stderr.contains("hint:"), "{wrong:#?}");
 }

@@ -37,6 +37,7 @@ fn shell(place: &Place, command: &str) -> String {
     let path = format!("{}:{}", programs.display(), std::env::var("PATH").expect("PATH is set"));
     let mut shell = Command::new("sh");
     shell.args(["-c", &format!("exec 2>&1; {command}")]).current_dir(place.path()).env_clear().env("PATH", path);
+    shell.env("TEST_STAR_SYSTEM_CONFIG", "");
     Run::of(&shell.output().expect("sh runs")).stdout
 }
 

@@ -17,6 +17,8 @@ import starstore
 
 #: The program `star`.
 STAR = os.environ.get("STAR_PROGRAM", "star")
+# The tests' servers must not read the configuration of this user or machine.
+os.environ.update(STAR_CONFIG="", TEST_STAR_SYSTEM_CONFIG="")
 
 
 def free_ports(count: int) -> int:

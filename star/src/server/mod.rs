@@ -4,6 +4,7 @@ mod journal;
 mod local;
 mod options;
 mod plane;
+mod ports;
 mod prepared;
 mod readers;
 mod retirement;
@@ -23,7 +24,7 @@ pub use self::{
     options::{ServerOptions, StartError},
     plane::control_plane,
 };
-use self::{prepared::PreparedServer, retirement::Retirement, writers::WriteThread};
+use self::{ports::Ports, prepared::PreparedServer, retirement::Retirement, writers::WriteThread};
 use crate::protocol::StarNode;
 
 type Node = StarNode<MappedStore>;
@@ -55,13 +56,14 @@ impl StarServer {
         }
         let (control, cluster, ttl) = (options.control.clone(), options.cluster.clone(), options.lease.ttl);
         let shared_settings = plane::shared_settings(&options);
-        let mut writers = writers::plan(options)?.into_iter();
-        let first = writers.next().expect("a server has at least one write thread");
+        let mut ports = Ports::read(&options);
+        let mut writers = writers::plan(options)?;
+        let first = writers.remove(0);
+        let listeners = ports.bind(&mut writers, bound)?;
         let mut plane = plane::join(&first.options, bound, shared_settings)?;
-        plane.is_shared = writers.len() > 0;
+        plane.is_shared = !writers.is_empty();
         let mut all = Vec::new();
-        for mut writer in writers {
-            let listener = writer.options.bind_sibling(bound)?;
+        for (listener, writer) in listeners.into_iter().zip(writers) {
             all.push((listener, writer, plane.beside(&control, &cluster, ttl)?));
         }
         all.insert(0, (listener, first, plane));
@@ -73,7 +75,10 @@ impl StarServer {
             let (machine, retires, failure) = (machine.clone(), *retires, failure.clone());
             PreparedServer::new(listener, writer, plane, Company { machine, retires, failure, ..Company::default() })
         };
-        for one in all.into_iter().map(prepare).collect::<Result<Vec<_>, _>>()? {
+        let prepared = all.into_iter().map(prepare).collect::<Result<Vec<_>, _>>()?;
+        // Only now is it certain that no other process runs as this server.
+        ports.save();
+        for one in prepared {
             server.hosts.push(one.start()?);
         }
         Ok(server)

@@ -37,6 +37,10 @@ pub struct ServerOptions {
     pub limits: Limits,
     /// The number of write threads; 0 means 1. Each has its own stars, and a share of the memory, reader threads and limits.
     pub writers: usize,
+    /// The distance between the ports of the write threads, counted from the port of `addr`; 0 means free ports.
+    pub writer_port_step: u16,
+    /// The file in which the server remembers the ports of its write threads; with `None`, free ports change at each start.
+    pub ports_file: Option<PathBuf>,
     /// The number of reader threads; 0 means one for every two CPUs.
     pub readers: usize,
     /// The I/O mechanism of the reader threads.
@@ -111,6 +115,8 @@ impl ServerOptions {
             },
             limits: limits.server(),
             writers: config.server.writers,
+            writer_port_step: config.server.writer_port_step,
+            ports_file: Some(config.control_directory().join(&cluster.name).join(format!("{name}.ports"))),
             readers: config.server.readers,
             reader_io: config.server.reader_io,
             store_path: config.store.directory.join(&cluster.name).join(name),

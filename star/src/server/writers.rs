@@ -2,17 +2,13 @@
 //! a start with more of them.
 //!
 //! The cluster sees each write thread as a separate server. The first has the configured name and address. The others are named `a.1`,
-//! `a.2` …, which are not valid names in a configuration, and listen on ports that the kernel picks.
+//! `a.2` …, which are not valid names in a configuration, and have their own ports.
 
-use std::{
-    collections::BTreeSet,
-    net::{SocketAddr, TcpListener},
-    path::Path,
-};
+use std::{collections::BTreeSet, path::Path};
 
 use star_core::{
     cluster::{write_thread_name, write_thread_paths},
-    server::{bind, make_room},
+    server::make_room,
 };
 use star_host::HostError;
 use star_objstore::journal::has_recoverable_data;
@@ -26,6 +22,8 @@ const COPY_BYTES_MIN: u64 = 64 << 10;
 #[derive(Debug)]
 pub(super) struct WriteThread {
     pub(super) options: ServerOptions,
+    /// The thread's number; 0 for the first.
+    pub(super) number: usize,
     /// The name of the first write thread; empty for that thread itself.
     pub(super) machine: String,
     /// Whether the thread is surplus: it starts only to hand over its stars, and then stops permanently.
@@ -42,12 +40,14 @@ pub(super) fn plan(mut options: ServerOptions) -> Result<Vec<WriteThread>, Start
         let machine = options.name.clone();
         WriteThread {
             options: divide_resources(&options, threads).for_sibling(number),
+            number,
             machine,
             retires: number >= count,
         }
     };
     let others: Vec<WriteThread> = others.map(other).collect();
-    let first = WriteThread { options: divide_resources(&options, count), machine: String::new(), retires: false };
+    let first =
+        WriteThread { options: divide_resources(&options, count), number: 0, machine: String::new(), retires: false };
     Ok(std::iter::once(first).chain(others).collect())
 }
 
@@ -85,18 +85,6 @@ impl ServerOptions {
         }
         self.name = name;
         self
-    }
-
-    /// Binds an ephemeral port on the IP address of the `first` write thread, and updates the advertised address.
-    pub(super) fn bind_sibling(&mut self, first: SocketAddr) -> Result<TcpListener, StartError> {
-        let is_advertised = self.told_addr(first).is_some();
-        let listener = bind(&SocketAddr::new(first.ip(), 0).to_string())?;
-        let bound = listener.local_addr().map_err(HostError::from)?;
-        self.addr = match self.addr.rsplit_once(':').filter(|_| is_advertised) {
-            Some((host, _)) => format!("{host}:{}", bound.port()),
-            None => bound.to_string(),
-        };
-        Ok(listener)
     }
 }
 

@@ -27,7 +27,8 @@ Examples:
 pub(crate) struct ConfigArgs {}
 
 pub(crate) fn run(global: &GlobalArgs) -> CliResult {
-    let config = settings::as_written(global).map_err(|error| CliError::from(error).without_hint())?;
+    let (config, warnings) = settings::as_written(global).map_err(|error| CliError::from(error).without_hint())?;
+    warnings.iter().for_each(|warning| output::note(format!("warning: {warning}")));
     if global.json {
         output::json_line(&config)?;
     } else {

@@ -29,7 +29,7 @@ pub(crate) struct FaultArgs {
     #[arg(long, value_name = "SERVER", global = true, required = false)]
     at: Option<String>,
     /// Timeout for each request
-    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration, global = true)]
+    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = star_core::config::units::parse_duration, global = true)]
     timeout: Duration,
 }
 

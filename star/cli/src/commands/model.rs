@@ -285,7 +285,8 @@ async fn infer(
     let mut values = Vec::new();
     for (input, text) in inputs {
         let value = if let Some(path) = text.strip_prefix('@') {
-            let bytes = std::fs::read(path).map_err(|error| CliError::new(format!("cannot read {path}: {error}")))?;
+            let bytes = std::fs::read(star_core::config::expand_home(path.into()))
+                .map_err(|error| CliError::new(format!("cannot read {path}: {error}")))?;
             Input::of_file(path, bytes).map_err(failed)?
         } else if let Some(key) = text.strip_prefix("star:") {
             stored(global, (name, input, key), triton, connect).await?

@@ -57,7 +57,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServeArgs) -> CliResult {
                 info!("read the configuration file {}", std::path::absolute(&file).unwrap_or(file).display());
             } else {
                 info!(
-                    "found no config.toml in the working directory, so the defaults apply; name a file with --config"
+                    "found no config.toml in the working directory or in /etc/star, so the defaults apply; name a file with --config"
                 );
             }
             notes.iter().for_each(|note| warn!("{note}"));

@@ -41,7 +41,7 @@ const UNREPORTED_VERSION: &str = "<= 0.1.1";
 #[command(after_help = EXAMPLES)]
 pub(crate) struct StatusArgs {
     /// Timeout for each request
-    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = star_core::config::units::parse_duration)]
     timeout: Duration,
     /// Exit with 0 only if all is well: with 5 if the cluster is degraded, and with 1 if keys are unavailable
     #[arg(long)]

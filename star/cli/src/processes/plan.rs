@@ -82,6 +82,7 @@ impl Plan {
             let mut all = vec![
                 set("cluster.name", &format!("{what}-{}", std::process::id())),
                 ("cluster.replicas".to_owned(), "0".to_owned()),
+                ("server.writer_port_step".to_owned(), "0".to_owned()),
                 set("control.backend", "embedded"),
                 set("service.directory", &records.path().to_string_lossy()),
             ];

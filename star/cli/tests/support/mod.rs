@@ -28,6 +28,7 @@ pub(crate) fn star(directory: &Path, args: &[&str]) -> Command {
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("STAR_")) {
         command.env_remove(name);
     }
+    command.env("TEST_STAR_SYSTEM_CONFIG", "");
     command
 }
 

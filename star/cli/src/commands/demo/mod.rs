@@ -15,14 +15,13 @@ use std::{
     time::Duration,
 };
 
-use bytesize::ByteSize;
 use clap::Args;
 use load::Load;
 use progress::Progress;
 use proof::{Check, Proof};
 use report::DemoReport;
 use shared::Shared;
-use star_core::config::{Config, SyncMode};
+use star_core::config::{Config, SyncMode, units};
 use star_history::linearizable::wgl;
 use tokio::task::LocalSet;
 use tree::Tree;
@@ -62,28 +61,21 @@ pub(crate) struct DemoArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=16))]
     servers: u16,
     /// Duration of the load of overwrites, deletes and reads
-    #[arg(long, default_value_t = 8.0, value_parser = seconds)]
+    #[arg(long, default_value_t = 8.0, value_parser = units::seconds_in(0.0..=3600.0))]
     seconds: f64,
     /// Maximum total size of the files; files that exceed it are skipped and reported
-    #[arg(long, value_name = "SIZE", default_value = "256MiB")]
-    limit: ByteSize,
+    #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = units::parse_size)]
+    limit: u64,
     /// Run without journals, and skip the restart
     #[arg(long)]
     memory_only: bool,
-}
-
-fn seconds(text: &str) -> Result<f64, String> {
-    match text.parse() {
-        Ok(seconds) if (0.0..=3600.0).contains(&seconds) => Ok(seconds),
-        _ => Err("expected a number from 0 to 3600".to_owned()),
-    }
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &DemoArgs) -> CliResult {
     let config = settings::load(global)?;
     let root = args.directory.clone().map_or_else(checkout, Ok)?;
     let progress = Progress::new();
-    let tree = Rc::new(Tree::read(&root, &config.limits, args.limit.0)?);
+    let tree = Rc::new(Tree::read(&root, &config.limits, args.limit)?);
     progress::done(&format!(
         "{} holds {}, {}",
         root.display(),

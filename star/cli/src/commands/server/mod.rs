@@ -71,7 +71,7 @@ enum What {
         #[arg(long)]
         no_wait: bool,
         /// How long to wait
-        #[arg(long, value_name = "TIME", default_value = "10min", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "TIME", default_value = "10min", value_parser = star_core::config::units::parse_duration)]
         timeout: Duration,
     },
     /// Remove a server that is drained and stopped
