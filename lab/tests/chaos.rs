@@ -95,6 +95,23 @@ fn nothing_is_lost_with_two_write_threads_in_each_process() {
 }
 
 #[test]
+fn nothing_is_lost_when_voters_lose_their_disks_and_members_change() {
+    let report = chaos(&["--failures", "4", "--servers", "5", "--faults", "wipe,replace,resize,all"]);
+    for kind in ["lost disk", "replaced", "shrunk and grown", "all servers"] {
+        assert_eq!(had(&report, kind), 1, "{kind}: {report:#}");
+    }
+}
+
+#[test]
+fn faults_that_change_members_name_their_requirements() {
+    let place = Place::new(1);
+    for (servers, faults, why) in [("2", "wipe", "at least 3 servers"), ("3", "disk,replace", "use separate runs")] {
+        let refused = place.run(&["chaos", "--servers", servers, "--faults", faults]).expect(2);
+        assert!(refused.stderr.contains(why), "{refused:#?}");
+    }
+}
+
+#[test]
 fn the_power_fault_names_its_requirements() {
     let place = Place::new(1);
     // Without `unshare` on the path, no user can mount the disk.

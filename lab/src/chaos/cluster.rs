@@ -2,7 +2,7 @@
 //!
 //! Faults are had by processes. With several write threads each is as many servers, and all of them have the fault.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use star_cli::{
     args::GlobalArgs,
@@ -66,6 +66,10 @@ pub(super) struct Cluster {
     pub(super) syncs_soon: bool,
     /// The first server of each process.
     pub(super) servers: Vec<ServerInfo>,
+    /// How many server names have been used, including those of removed servers.
+    pub(super) names_used: usize,
+    /// The directories that hold the servers' stores, journals and control-plane replicas.
+    pub(super) directories: [PathBuf; 3],
     /// How many servers a process has.
     writers: usize,
     /// How long a server may answer reads after the control plane last heard of it.
@@ -111,7 +115,23 @@ impl Cluster {
         let disk = if faults.contains(&Kind::Disk) { small_disk(&config) } else { None };
         let syncs_soon = config.journal.sync == SyncMode::Soon;
         let (snapshots, processes) = (Snapshots::new(config.journal_directory()), Processes::start(plan)?);
-        Ok((Self { processes, redis, disk, power_disk, snapshots, syncs_soon, servers, writers, lease }, config))
+        let directories = [config.store.directory.clone(), config.journal_directory(), config.control_directory()]
+            .map(|directory| directory.join(&config.cluster.name));
+        let names_used = servers.len();
+        let cluster = Self {
+            processes,
+            redis,
+            disk,
+            power_disk,
+            snapshots,
+            syncs_soon,
+            servers,
+            names_used,
+            directories,
+            writers,
+            lease,
+        };
+        Ok((cluster, config))
     }
 
     /// The disk of the fault `power`.

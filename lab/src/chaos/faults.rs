@@ -58,9 +58,20 @@ pub(super) enum Kind {
     /// Overload a server for --busy-seconds, with continuous requests and a spinning thread on every core. Not a
     /// default. No server should be removed from a view
     Busy,
+    /// Kill a voter of the control plane, delete all its files, and start it again. Not a default
+    Wipe,
+    /// Drain or kill a voter, remove it, and add a server with a new name and address. Not a default
+    Replace,
+    /// Shrink the cluster to three servers (from three: to one), then grow it again with new servers. Not a default
+    Resize,
 }
 
 impl Kind {
+    /// Returns whether the fault deletes a server's files, and so changes the members of the control plane.
+    pub(super) fn changes_members(self) -> bool {
+        matches!(self, Self::Wipe | Self::Replace | Self::Resize)
+    }
+
     /// Whether all servers are away at once, so that their objects are in their stores alone.
     pub(super) fn stops_all(self) -> bool {
         matches!(self, Self::All | Self::Again | Self::Staggered | Self::Paused)
@@ -93,6 +104,9 @@ impl Chaos<'_> {
             Kind::Disk => self.disk().await,
             Kind::Power => self.power().await,
             Kind::Busy => self.busy().await,
+            Kind::Wipe => self.wipe().await,
+            Kind::Replace => self.replace().await,
+            Kind::Resize => self.resize().await,
         }
     }
 

@@ -33,6 +33,10 @@ pub(super) enum Phase {
     PowerFailed,
     PowerBack,
     Busy,
+    Wiped,
+    Rebuilt,
+    Replaced,
+    Resized,
 }
 
 impl Phase {
@@ -76,6 +80,10 @@ impl Phase {
             Self::PowerFailed => "power failure of all servers",
             Self::PowerBack => "  after power is back",
             Self::Busy => "a server saturated",
+            Self::Wiped => "lost disk: one server",
+            Self::Rebuilt => "  after it starts without files",
+            Self::Replaced => "a server replaced",
+            Self::Resized => "cluster shrunk and grown",
         }
     }
 
@@ -90,6 +98,7 @@ impl Phase {
                 | Self::ControlBack
                 | Self::DiskBack
                 | Self::PowerBack
+                | Self::Rebuilt
         )
     }
 }

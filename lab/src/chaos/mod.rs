@@ -7,6 +7,7 @@ mod cluster;
 mod disk;
 mod faults;
 mod gaps;
+mod membership;
 mod power;
 mod power_disk;
 mod process_reader;
@@ -52,6 +53,7 @@ Examples:
   star chaos --faults all,again,staggered     do all objects survive when every server is killed?
   star chaos --faults power --failures 200    does every acknowledged write survive a power failure?
   star chaos --faults power --set journal.sync=soon   are only the writes of the last 0.1 s lost?
+  star chaos --faults wipe,replace,resize     does the cluster survive lost disks and new members?
   star chaos --little-memory                  the default faults, with most values evicted to disk
   star chaos --faults busy --busy-seconds 60  does an overloaded server stay in its views?
   star chaos --set server.writers=2           the default faults, with two write threads per process
@@ -124,6 +126,17 @@ impl ChaosArgs {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &ChaosArgs) -> CliResult {
+    if args.faults.iter().any(|kind| kind.changes_members()) {
+        if usize::from(args.servers) < membership::SERVERS_MIN {
+            let error = CliError::usage("the faults `wipe`, `replace` and `resize` need at least 3 servers");
+            return Err(error.hint("raise --servers"));
+        }
+        if args.faults.contains(&Kind::Disk) {
+            let text =
+                "the fault `disk` mounts a server's directory, which `wipe`, `replace` and `resize` would delete";
+            return Err(CliError::usage(text).hint("use separate runs"));
+        }
+    }
     if args.faults.contains(&Kind::Power) {
         if args.faults.contains(&Kind::Disk) {
             let text =

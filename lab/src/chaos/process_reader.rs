@@ -19,14 +19,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The TCP clients and store mappings that read from one process.
 pub(super) struct ProcessReader {
-    /// The name of the process's first server.
-    pub(super) name: String,
-    /// The names of all its servers.
-    servers: Vec<String>,
+    /// The names of the process's servers.
+    servers: RefCell<Vec<String>>,
     clients: RefCell<Clients>,
     /// Notified when `clients` is replaced.
     reconnected: Notify,
-    stores: Vec<Store>,
+    stores: RefCell<Vec<Store>>,
 }
 
 /// Clients that connect only to the servers of one process.
@@ -47,21 +45,33 @@ impl ProcessReader {
     /// Connects to the process whose first server is `name`. The cluster must be healthy.
     pub(super) async fn new(name: &str, cluster: &ClusterStatus, config: &Config) -> Result<Self, CliError> {
         let servers = server_names(name, config.server.writers);
-        let path = |server: &String| line_of(cluster, server)?.own.as_ref().and_then(ServerStatus::store_path);
-        let store = |path: &str| Store { path: path.to_owned(), reader: RefCell::new(None) };
         Ok(Self {
-            name: name.to_owned(),
             clients: RefCell::new(Clients::connect(addrs(&servers, cluster), config).await?),
             reconnected: Notify::new(),
-            stores: servers.iter().filter_map(path).map(store).collect(),
-            servers,
+            stores: RefCell::new(stores(&servers, cluster)),
+            servers: RefCell::new(servers),
         })
+    }
+
+    /// Returns the name of the process's first server.
+    pub(super) fn name(&self) -> String {
+        self.servers.borrow()[0].clone()
+    }
+
+    /// Reads from another process, as soon as [`Self::update_addrs`] finds it. `name` is its first server.
+    pub(super) fn switch_to(&self, name: &str) {
+        self.servers.replace_with(|old| server_names(name, old.len()));
+        self.stores.take();
     }
 
     /// Reconnects if the servers' addresses have changed and all of them respond.
     pub(super) async fn update_addrs(&self, cluster: &ClusterStatus, config: &Config) -> Result<(), CliError> {
-        let addrs = addrs(&self.servers, cluster);
-        if addrs.len() == self.servers.len() && addrs != self.clients.borrow().addrs {
+        let servers = self.servers.borrow().clone();
+        if self.stores.borrow().len() < servers.len() {
+            self.stores.replace(stores(&servers, cluster));
+        }
+        let addrs = addrs(&servers, cluster);
+        if addrs.len() == servers.len() && addrs != self.clients.borrow().addrs {
             let clients = Clients::connect(addrs, config).await?;
             self.clients.replace(clients);
             self.reconnected.notify_waiters();
@@ -92,13 +102,14 @@ impl ProcessReader {
 
     /// Reads from shared memory. Only the store that holds the key's star can return a result.
     pub(super) fn get_mapped(&self, key: &str, buffer: &mut Vec<u8>) -> Answer {
-        let mut answers = self.stores.iter().map(|store| store.get(key, buffer));
+        let stores = self.stores.borrow();
+        let mut answers = stores.iter().map(|store| store.get(key, buffer));
         answers.find(|answer| !matches!(answer, Answer::Ask(_))).unwrap_or(Answer::Ask(Reason::NotServing))
     }
 
     /// Closes the mapped stores.
     pub(super) fn close_stores(&self) {
-        self.stores.iter().for_each(|store| drop(store.reader.take()));
+        self.stores.borrow().iter().for_each(|store| drop(store.reader.take()));
     }
 }
 
@@ -128,6 +139,12 @@ impl Store {
         }
         answer
     }
+}
+
+/// Returns the mapped stores of those `servers` that have reported one.
+fn stores(servers: &[String], cluster: &ClusterStatus) -> Vec<Store> {
+    let path = |server: &String| line_of(cluster, server)?.own.as_ref().and_then(ServerStatus::store_path);
+    servers.iter().filter_map(path).map(|path| Store { path: path.to_owned(), reader: RefCell::new(None) }).collect()
 }
 
 /// Returns the addresses of those `servers` that responded to the status request.

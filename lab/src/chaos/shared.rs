@@ -212,7 +212,7 @@ impl Shared {
         drop(record);
         if is_described {
             let found = found.map(|(value, version)| (String::from_utf8_lossy(value).into_owned(), version));
-            let (name, now) = (&self.servers[server].name, self.now());
+            let (name, now) = (self.servers[server].name(), self.now());
             self.surprise(format!("at {now}, server {name} returned {found:?} for the constant object {key:?}"));
         }
         is_right

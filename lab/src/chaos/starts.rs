@@ -123,7 +123,7 @@ impl Chaos<'_> {
         servers.iter().try_for_each(|server| self.cluster.processes.start_again(*server))
     }
 
-    fn any_order(&mut self) -> Vec<usize> {
+    pub(super) fn any_order(&mut self) -> Vec<usize> {
         let mut servers: Vec<usize> = self.servers().collect();
         for last in (1..servers.len()).rev() {
             servers.swap(last, self.random.below(last as u64 + 1) as usize);

@@ -31,12 +31,7 @@ impl Child {
         let program = laboratory::star().map_err(failed)?;
         let mut command = plan.host_of(info).command(program);
         command.args(["serve", "--name", &info.name, "--until-stdin-closes"]);
-        if let Some(config) = &plan.config {
-            command.arg("--config").arg(config);
-        }
-        for (key, value) in &plan.overrides {
-            command.arg("--set").arg(format!("{key}={value}"));
-        }
+        plan.configure(&mut command);
         if let Some(library) = &plan.preloaded {
             command.env("LD_PRELOAD", library);
         }

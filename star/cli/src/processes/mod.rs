@@ -18,6 +18,7 @@ use star_core::{Clock, Time, cluster::ServerInfo};
 
 use crate::{
     error::CliError,
+    laboratory,
     status::{self, ClusterStatus, ServerLine, UP},
 };
 
@@ -129,6 +130,34 @@ impl Processes {
     pub fn start_again(&mut self, server: usize) -> Result<(), CliError> {
         self.children[server] = Child::start(&self.plan, &self.plan.servers[server])?;
         Ok(())
+    }
+
+    /// Adds a server to the configured list at this index, and starts it. Other servers get the new list at their next start.
+    pub fn insert(&mut self, index: usize, server: ServerInfo) -> Result<(), CliError> {
+        self.plan.insert(index, server);
+        self.children.insert(index, Child::start(&self.plan, &self.plan.servers[index])?);
+        Ok(())
+    }
+
+    /// Takes a server off the configured list, and kills it if it still runs. Later servers move down by one index.
+    pub fn remove(&mut self, index: usize) {
+        self.children.remove(index);
+        self.plan.remove(index);
+    }
+
+    /// Runs a command of `star` with the servers' configuration. If it fails, the error has its stderr.
+    pub async fn run(&self, args: &[&str]) -> Result<(), CliError> {
+        let mut command = tokio::process::Command::new(laboratory::star()?);
+        self.plan.configure(command.args(args).kill_on_drop(true));
+        let output = command.output().await?;
+        if output.status.success() {
+            return Ok(());
+        }
+        Err(CliError::new(format!(
+            "`star {}` failed: {}",
+            args.join(" "),
+            String::from_utf8_lossy(&output.stderr).trim()
+        )))
     }
 
     /// Leaves the logs where they are when all servers have stopped.

@@ -10,6 +10,7 @@ use star_core::{
     config::{Backend, Config, StoreConfig},
 };
 
+use tokio::process::Command;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Host, own::OwnDirectory};
@@ -28,9 +29,9 @@ pub struct Plan {
     /// Where these run; those behind the last one, on this machine.
     hosts: Vec<Host>,
     /// The configuration file that each server reads.
-    pub(super) config: Option<PathBuf>,
+    config: Option<PathBuf>,
     /// Keys that are set over it.
-    pub(super) overrides: Vec<(String, String)>,
+    overrides: Vec<(String, String)>,
     pub(super) log_directory: PathBuf,
     /// A library that each server loads before all others.
     pub(super) preloaded: Option<PathBuf>,
@@ -180,6 +181,38 @@ impl Plan {
             keeps_logs: false,
             new_directories,
         })
+    }
+
+    /// Gives a command of `star` the servers' configuration.
+    pub(super) fn configure(&self, command: &mut Command) {
+        if let Some(config) = &self.config {
+            command.arg("--config").arg(config);
+        }
+        for (key, value) in &self.overrides {
+            command.arg("--set").arg(format!("{key}={value}"));
+        }
+    }
+
+    /// Adds a server on this machine to the configured list.
+    pub(super) fn insert(&mut self, index: usize, server: ServerInfo) {
+        self.hosts.resize(self.servers.len(), Host::default());
+        self.hosts.insert(index, Host::default());
+        self.servers.insert(index, server);
+        self.update_server_list();
+    }
+
+    /// Takes a server off the configured list.
+    pub(super) fn remove(&mut self, index: usize) {
+        self.hosts.resize(self.servers.len(), Host::default());
+        self.hosts.remove(index);
+        self.servers.remove(index);
+        self.update_server_list();
+    }
+
+    fn update_server_list(&mut self) {
+        let list = servers_override(&self.servers);
+        self.overrides.retain(|(key, _)| list.iter().all(|(replaced, _)| key != replaced));
+        self.overrides.extend(list);
     }
 
     /// Where a server runs.

@@ -1,0 +1,264 @@
+//! Tests that a cluster outlives all its machines. Under load it grows from one server to five, each server is replaced, it shrinks to
+//! three, and each of those is killed in turn. Only the operator's commands are used, and both checkers check the entire history.
+
+mod support;
+
+use std::{
+    fs::{self, File},
+    process::Stdio,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use rustix::process::Signal;
+use star::{BlockingClient, Options, Transport};
+use star_cli::status::{self, UP};
+use star_core::{Clock, status::PlaneStatus};
+use star_history::{
+    Done, History, Op,
+    linearizable::{Verdict, versions, wgl},
+};
+use star_test_support::{block_on, free_port};
+use support::{Running, pause, run, star, wait_until};
+use tempfile::TempDir;
+
+/// The keys that are overwritten all the time. They are enough for every star to have some.
+const HOT_KEYS: usize = 32;
+
+/// A server with its own address and disk. Dropping it kills the server, and deletes its files.
+struct Machine {
+    name: String,
+    addr: String,
+    process: Running,
+    disk: TempDir,
+}
+
+impl Machine {
+    /// Prepares a machine. Every configuration lists only the first server, `m0`, whose address is `first`.
+    fn new(number: usize, addr: String, first: &str) -> Self {
+        let disk = tempfile::tempdir().expect("a directory");
+        let path = disk.path().display();
+        let config = format!(
+            "[cluster]\nname = \"test\"\nservers = [{{ name = \"m0\", addr = \"{first}\" }}]\n\
+             [limits]\nvalue_bytes_max = \"1 MiB\"\n\
+             [store]\ndirectory = \"{path}/stores\"\ncapacity_bytes = \"16 MiB\"\n\
+             [control]\nlease_ttl_ms = 1000\n\
+             [service]\ndirectory = \"{path}/service\"\n"
+        );
+        fs::write(disk.path().join("config.toml"), config).expect("a file");
+        Self { name: format!("m{number}"), addr, process: Running(Vec::new()), disk }
+    }
+
+    fn start(&mut self, args: &[&str]) {
+        let log = File::options().create(true).append(true).open(self.disk.path().join("log")).expect("a file");
+        let mut command = star(self.disk.path(), args);
+        command.args(["--config", "config.toml"]).stdout(Stdio::null()).stderr(log);
+        self.process.0.push(command.spawn().expect("the program runs"));
+    }
+
+    fn join(&mut self, peer: &str) {
+        let (name, addr) = (self.name.clone(), self.addr.clone());
+        self.start(&["server", "add", &name, &addr, "--connect", peer]);
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let log = fs::read_to_string(self.disk.path().join("log")).unwrap_or_default();
+            let lines: Vec<&str> = log.lines().collect();
+            eprintln!("log of {}:\n{}", self.name, lines[lines.len().saturating_sub(20)..].join("\n"));
+        }
+    }
+}
+
+/// The machines of the cluster, the oldest first.
+struct Cluster {
+    machines: Vec<Machine>,
+    first_addr: String,
+    machines_used: usize,
+    /// The operator's working directory, which has no configuration.
+    operator: TempDir,
+}
+
+impl Cluster {
+    fn start() -> Self {
+        let first_addr = new_addr();
+        let mut first = Machine::new(0, first_addr.clone(), &first_addr);
+        first.start(&["serve", "--name", "m0"]);
+        Self {
+            machines: vec![first],
+            first_addr,
+            machines_used: 1,
+            operator: tempfile::tempdir().expect("a directory"),
+        }
+    }
+
+    fn add(&mut self) {
+        let mut machine = Machine::new(self.machines_used, new_addr(), &self.first_addr);
+        self.machines_used += 1;
+        machine.join(&self.machines[0].addr);
+        self.machines.push(machine);
+    }
+
+    fn drain_oldest(&mut self) {
+        let mut oldest = self.machines.remove(0);
+        let peer = &self.machines[0].addr;
+        run(self.operator.path(), &["server", "drain", &oldest.name, "--connect", peer, "--timeout", "1min"]).expect(0);
+        assert_eq!(oldest.process.end_first(Signal::TERM), Some(0));
+        self.remove(&oldest.name);
+    }
+
+    fn destroy_oldest(&mut self) {
+        let name = self.machines.remove(0).name.clone();
+        self.remove(&name);
+    }
+
+    /// Removes a stopped server. The command refuses while the server's lease lasts.
+    fn remove(&self, name: &str) {
+        wait_until(&format!("{name} is removed"), || {
+            run(self.operator.path(), &["server", "remove", name, "--connect", &self.machines[0].addr]).code == Some(0)
+        });
+    }
+
+    /// Waits until exactly these machines hold every star, and all of them are working voters. Their number must be 1, 3 or 5.
+    fn settle(&self) {
+        let known: Vec<_> = self.machines.iter().map(|machine| (machine.name.clone(), machine.addr.clone())).collect();
+        let names: Vec<&String> = self.machines.iter().map(|machine| &machine.name).collect();
+        let are_all = |found: &[String]| found.len() == names.len() && names.iter().all(|name| found.contains(name));
+        wait_until(&format!("{names:?} hold all stars and vote"), || {
+            let cluster = block_on(status::gather(&known, Duration::from_secs(5)));
+            let votes = |plane: &PlaneStatus| plane.role == "member" && are_all(&plane.voters);
+            let mut planes = cluster.servers.iter().map(|server| server.own.as_ref()?.plane.as_ref());
+            cluster.servers.len() == names.len()
+                && cluster.servers.iter().all(|server| server.state == UP)
+                && planes.all(|plane| plane.is_some_and(votes))
+                && !cluster.stars.is_empty()
+                && cluster.stars.iter().all(|star| are_all(&star.members) && star.on_the_way() == 0)
+        });
+    }
+}
+
+fn new_addr() -> String {
+    format!("127.0.0.1:{}", free_port())
+}
+
+fn connect(addr: &str, only_given: bool) -> BlockingClient {
+    let options = Options { transport: Transport::Tcp, only_given, ..Options::default() };
+    BlockingClient::connect(&[addr.to_owned()], options).expect("the server answers")
+}
+
+/// What the clients have done.
+#[derive(Default)]
+struct Record {
+    history: Mutex<History>,
+    /// The acknowledged keys that are written only once, so that no later write hides their loss. Each is its own value.
+    unique_keys: Mutex<Vec<String>>,
+}
+
+impl Record {
+    fn write(&self, client: &BlockingClient, key: &str, value: &str) -> bool {
+        let call = Clock.now();
+        let version = client.set(key, value.to_owned()).ok();
+        let (value, ret, ok) = (Some(value.as_bytes()), version.map(|_| Clock.now()), version.is_some());
+        let done = Done { client: 0, op: Op::Write, key, value, version, if_version: None, call, ret, ok };
+        self.history.lock().expect("no client panics").add(&done);
+        ok
+    }
+
+    /// Reads a key, and returns its value. `None` if the read fails.
+    fn read(&self, client: &BlockingClient, key: &str) -> Option<Vec<u8>> {
+        let call = Clock.now();
+        let (found, ret) = (client.get(key).ok()?, Some(Clock.now()));
+        let (value, version) = found.as_ref().map(|object| (object.value.as_ref(), object.version)).unzip();
+        let done = Done { client: 1, op: Op::Read, key, value, version, if_version: None, call, ret, ok: true };
+        self.history.lock().expect("no client panics").add(&done);
+        Some(value.unwrap_or_default().to_vec())
+    }
+
+    /// Does one round of a client's work.
+    fn work(&self, client: &BlockingClient, thread: usize, round: usize) {
+        let unique = format!("unique-{thread}-{round}");
+        if self.write(client, &unique, &unique) {
+            self.unique_keys.lock().expect("no client panics").push(unique.clone());
+        }
+        self.write(client, &hot_key(round * 7), &unique);
+        self.read(client, &hot_key(round * 5 + thread));
+    }
+
+    /// Waits until the clients have had 20 more writes acknowledged.
+    fn wait_for_progress(&self) {
+        let count = || self.unique_keys.lock().expect("no client panics").len();
+        let before = count();
+        wait_until("the clients make progress", || count() >= before + 20);
+    }
+}
+
+fn hot_key(number: usize) -> String {
+    format!("hot-{}", number % HOT_KEYS)
+}
+
+#[test]
+fn no_write_is_lost_while_every_machine_is_replaced() {
+    let mut cluster = Cluster::start();
+    cluster.settle();
+    // The clients know only the first address, and must follow the cluster. They end when `running` is dropped.
+    let (record, running) = (Arc::new(Record::default()), Arc::new(()));
+    let start_client = |thread| {
+        let (client, record, running) = (connect(&cluster.first_addr, false), record.clone(), Arc::downgrade(&running));
+        std::thread::spawn(move || {
+            for round in (0..usize::MAX).take_while(|_| running.strong_count() > 0) {
+                record.work(&client, thread, round);
+                pause();
+            }
+        })
+    };
+    let threads: Vec<_> = (0..2).map(start_client).collect();
+    record.wait_for_progress();
+
+    (0..4).for_each(|_| cluster.add());
+    cluster.settle();
+    for number in 0..5 {
+        record.wait_for_progress();
+        if number % 2 == 0 {
+            cluster.destroy_oldest();
+        } else {
+            cluster.drain_oldest();
+        }
+        cluster.add();
+        cluster.settle();
+    }
+    assert_eq!(cluster.machines[0].name, "m5", "no original machine is left");
+    (0..2).for_each(|_| cluster.drain_oldest());
+
+    for victim in 0..3 {
+        cluster.settle();
+        cluster.machines[victim].process.kill_last();
+        let peer = cluster.machines[(victim + 1) % 3].addr.clone();
+        let client = connect(&peer, false);
+        for key in (0..HOT_KEYS).map(hot_key) {
+            wait_until("every star accepts writes", || record.write(&client, &key, &format!("at {}", Clock.now().0)));
+        }
+        record.wait_for_progress();
+        if victim < 2 {
+            cluster.machines[victim].join(&peer);
+        }
+    }
+
+    drop(running);
+    threads.into_iter().for_each(|thread| thread.join().expect("no client panics"));
+    let unique_keys = record.unique_keys.lock().expect("no client panics");
+    for machine in &cluster.machines[..2] {
+        let client = connect(&machine.addr, true);
+        for key in unique_keys.iter() {
+            let is_kept = |value: &Vec<u8>| assert_eq!(value, key.as_bytes(), "{key} at {}", machine.name);
+            wait_until("a read is answered", || record.read(&client, key).inspect(is_kept).is_some());
+        }
+        for key in (0..HOT_KEYS).map(hot_key) {
+            wait_until("a read is answered", || record.read(&client, &key).is_some());
+        }
+    }
+    let history = record.history.lock().expect("no client panics");
+    assert_eq!(versions::check(&history), Verdict::Linearizable);
+    assert_eq!(wgl::check(&history, wgl::STATES_MAX), Verdict::Linearizable);
+}
