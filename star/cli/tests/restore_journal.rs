@@ -100,6 +100,8 @@ fn the_journal_of_the_last_machine_restores_all_objects_and_stays_unchanged() {
 
     kill_all(servers);
     let before = files(&saved);
+    let dump = old.run(&["store", "dump", &saved]).expect(0).stdout;
+    assert!(dump.starts_with("1\t6\tjson\n"), "the last acknowledged write is in the dump: {dump}");
     let restored = new.run(&["restore", &saved]).expect(0);
     assert_eq!(restored.stdout, "40 objects restored, 0 unchanged\n");
     assert!(restored.stderr.contains("other servers may have later writes: b, c."), "{restored:#?}");

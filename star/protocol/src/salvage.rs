@@ -137,6 +137,18 @@ impl Source {
     }
 }
 
+/// Applies the logged writes of intact stars that the journal does not record as committed, and returns the objects.
+///
+/// A journal records a commit only along with a later record, so these writes may have been acknowledged.
+pub fn with_logged_writes(mut node: StarNode<MemoryStore>) -> MemoryStore {
+    node.each_replica(&mut crate::journal::NoEffects, |replica, cx| {
+        if replica.log_repair.is_none() {
+            replica.commit_to(cx, replica.ready);
+        }
+    });
+    node.into_store()
+}
+
 /// Returns the servers that have every acknowledged write of a view, even if all of them have stopped.
 fn holders(view: &View) -> impl Iterator<Item = ServerId> {
     let members = if view.members.is_empty() { &view.last_holders } else { &view.members };

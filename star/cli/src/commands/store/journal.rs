@@ -9,7 +9,7 @@ use std::{
 };
 
 use serde_json::json;
-use star::protocol::{NodeConfig, Recovered, StarNode};
+use star::protocol::{NodeConfig, Recovered, StarNode, salvage::with_logged_writes};
 use star_core::{
     Clock, Incarnation, ServerId,
     key::Key,
@@ -99,7 +99,8 @@ impl OfflineJournal {
         let entries = self.journal.objects().flat_map(|(_, objects)| objects).flatten();
         let stored = entries.filter(|entry| matches!(entry.body, Body::Stored(_)));
         let stored = stored.map(|entry| (entry.key.clone(), entry)).collect();
-        Ok(Contents { journal: &self.journal, store: node.into_store(), stored, damaged_stars })
+        let uncommitted = node.store().dirty_keys().cloned().collect();
+        Ok(Contents { journal: &self.journal, store: with_logged_writes(node), stored, damaged_stars, uncommitted })
     }
 
     fn damaged(&self, what: String) -> JournalError {
@@ -115,6 +116,8 @@ struct Contents<'j> {
     stored: BTreeMap<Key, Entry<'j>>,
     /// The stars that have lost records.
     damaged_stars: Vec<u16>,
+    /// The keys whose last write is logged, but not recorded as committed.
+    uncommitted: Vec<Key>,
 }
 
 impl Contents<'_> {
@@ -306,10 +309,10 @@ pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult 
         let value = contents.value(key).ok_or_else(|| unreadable(key.as_str()))?;
         print_object(global, key.as_str(), &value, store.encoding_of(key).unwrap_or_default(), version)?;
     }
-    let uncommitted = store.dirty_keys().filter(|key| key.as_str().starts_with(prefix)).count() as u64;
+    let uncommitted = contents.uncommitted.iter().filter(|key| key.as_str().starts_with(prefix)).count() as u64;
     if uncommitted > 0 {
         output::note(format!(
-            "{} of the keys have a later write that this journal does not record as committed",
+            "the dump includes the last write of {} of the keys, although this journal does not record it as committed",
             output::count(uncommitted)
         ));
     }
