@@ -70,6 +70,8 @@ pub struct Counters {
     pub objects_kept: u64,
     /// Objects that were sent to this server when it caught up.
     pub objects_taken: u64,
+    /// Writes that this server delayed as leader, so that a learner could catch up.
+    pub writes_delayed: u64,
     /// Objects of an earlier time that were dropped because the star began anew.
     pub objects_dropped: u64,
     /// Stars that went on with what was in this server's store, after all their holders had ended.
@@ -119,6 +121,10 @@ pub struct StarStatus {
     pub sessions: usize,
     /// Who leads it.
     pub leader: ServerId,
+    /// While this server scans all keys of the star to catch up: how many objects it has copied or found to be current.
+    pub objects_scanned: Option<u64>,
+    /// While this server catches up: how many committed writes it has yet to fetch, as far as it knows.
+    pub writes_behind: u64,
 }
 
 /// What a server knows of its control plane.

@@ -101,7 +101,7 @@ fn is_zero(level: &u32) -> bool {
 
 impl ServerRecord {
     /// The feature level of this version. Level 1 repairs journals and values from other servers, and restores versions. Level 2
-    /// follows membership changes of the embedded control plane.
+    /// follows membership changes of the embedded control plane, and delays writes for learners.
     pub const LEVEL: u32 = 2;
 
     /// Returns its failure domain: the zone that it names, or else the host of its address.

@@ -19,7 +19,7 @@ use crate::{
 pub enum Since {
     /// The replica has the keys up to `after`, as they were at `begun` or later. `None`: it has no keys yet.
     Objects {
-        /// The last write that the first sender had applied when the copy began.
+        /// The replica still needs the objects of writes after this one. It starts as the last write that the first sender had applied.
         begun: Option<Seq>,
         /// The last key copied.
         after: Option<CompactString>,
@@ -99,6 +99,12 @@ impl CatchUp {
         } else {
             Since::Writes { after: committed, objects_after: committed }
         });
+        let since = since.clone();
+        (self.next_request_at(now, &since), since)
+    }
+
+    /// Returns the number of the next request, which is for `since` instead of the position reached.
+    pub fn next_request_at(&mut self, now: Time, since: &Since) -> u64 {
         if self.requested_since.as_ref() == Some(since) {
             self.repeats += 1;
         } else {
@@ -107,7 +113,17 @@ impl CatchUp {
             self.repeats = 0;
         }
         self.requested_at = Some(now);
-        (self.request_number, since.clone())
+        self.request_number
+    }
+
+    /// Returns the position in request `number`, if that is the latest request.
+    pub fn request(&self, number: u64) -> Option<&Since> {
+        self.requested_since.as_ref().filter(|_| self.is_latest(number))
+    }
+
+    /// Returns the position in the request that has no answer yet.
+    pub fn in_flight(&self) -> Option<&Since> {
+        self.requested_at.and(self.requested_since.as_ref())
     }
 
     /// Whether `number` is the number of the latest request.

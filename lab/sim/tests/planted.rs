@@ -8,7 +8,7 @@ use star_sim::{
 };
 
 /// A bug, where it shows, the words of a check that finds it, and how many seeds are enough.
-const STATED: [(Bug, Mode, &str, u64); 41] = [
+const STATED: [(Bug, Mode, &str, u64); 42] = [
     (Bug::Star(Star::AckBeforeDirty), Mode::Turnover, "not recorded as dirty", 5),
     (Bug::Star(Star::DirtyReadAtOnce), Mode::Turnover, "not linearizable", 10),
     (Bug::Star(Star::VersionReused), Mode::Turnover, "version monotone", 5),
@@ -26,6 +26,7 @@ const STATED: [(Bug, Mode, &str, u64); 41] = [
     (Bug::Star(Star::FoundingKeepsObjects), Mode::Loss, "clean means latest", 60),
     (Bug::Star(Star::JoiningServesReads), Mode::Churn, "not linearizable", 60),
     (Bug::Star(Star::ResurrectedByCatchUp), Mode::Churn, "clean means latest", 30),
+    (Bug::Star(Star::ChangesLostInScan), Mode::Churn, "clean means latest", 100),
     (Bug::Star(Star::StaleInstallAccepted), Mode::Turnover, "committed on all members", 300),
     (Bug::Star(Star::SessionsLostAtTakeover), Mode::Turnover, "exactly once", 60),
     (Bug::Star(Star::SessionsLostAtTakeover), Mode::Turnover, "and then", 100),

@@ -226,7 +226,7 @@ impl Replica {
             let after = (head.operation != Operation::Delete).then_some(version);
             cx.store.note_applying(self.star, seq, key, after);
             dirty_keys::apply(cx.store, &mut self.dirty, seq, (key, write.hint), write.place, version);
-            self.recent.push(seq, key, cx.config.sessions_max);
+            self.recent.push(seq, key, self.changes_retained(cx.config));
         } else if let Some(place) = write.place {
             cx.store.discard(place);
         }

@@ -219,11 +219,13 @@ pub enum Bug {
     WholeIgnored,
     /// A star that goes on with what is in a store takes every request for a new one.
     ResumedSessionsNew,
+    /// A learner advances over the changes that it fetches during its scan, without applying them.
+    ChangesLostInScan,
 }
 
 impl Bug {
     /// All of them.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 29] = [
         Self::OlderSourceTaken,
         Self::AckBeforeDirty,
         Self::DirtyReadAtOnce,
@@ -252,5 +254,6 @@ impl Bug {
         Self::EpochNotedLate,
         Self::WholeIgnored,
         Self::ResumedSessionsNew,
+        Self::ChangesLostInScan,
     ];
 }

@@ -81,6 +81,11 @@ impl<S: Store, E: Effects<Message>> Context<'_, S, E> {
         self.config.me
     }
 
+    /// Returns a server's feature level, which says which messages it decodes; 0 if it is unknown.
+    pub(crate) fn level_of(&self, server: ServerId) -> u32 {
+        self.shared.cluster.as_ref().and_then(|cluster| cluster.server(server)).map_or(0, |record| record.level)
+    }
+
     /// Whether this server may answer reads now.
     pub(crate) fn lease_valid(&self) -> bool {
         self.now < self.shared.lease_until || self.config.has_bug(super::Bug::LeaseIgnored)

@@ -63,9 +63,6 @@ impl Replica {
         mut changes: Changes,
         values: &Bytes,
     ) -> Option<Changes> {
-        if self.is_between_passes() {
-            return None; // A duplicate of that pass's last answer.
-        }
         let lacks_space = self.learns_without_space(cx.me(), cx.store);
         if self.skipped != Skipped::InThisPass && (!lacks_space || values.is_empty()) {
             return Some(changes);

@@ -7,7 +7,7 @@
 use compact_str::CompactString;
 use star_core::{
     collections::{Map, Set},
-    ids::StarId,
+    ids::{StarId, Version},
     key::Key,
     store::{Store, Summary, ValueFault},
 };
@@ -42,6 +42,13 @@ impl Offer {
             here.is_some_and(|here| !self.compares || (kept.version == here.version && kept.digest == here.digest));
         self.left -= usize::from(is_same && self.left > 0);
         is_same
+    }
+
+    /// Accepts the asker's object of this key without a comparison. Returns its version, or `None` if none was offered.
+    pub(crate) fn accept(&mut self, key: &Key) -> Option<Version> {
+        let version = self.kept.get(&key.hash())?.version;
+        self.left = self.left.saturating_sub(1);
+        Some(version)
     }
 
     /// Whether something was offered, and all of it was found to be the same.

@@ -15,9 +15,13 @@ use super::{
 };
 
 impl Replica {
-    /// Stamps a write that is complete here, unless it has a stamp. Only called at the leader, once installed.
+    /// Stamps a write that is complete here, unless it has a stamp or must wait for a learner. Only called at the leader, once installed.
     pub(crate) fn stamp<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
         let Some(write) = self.buffer.get(&id).filter(|write| write.seq.is_none()) else { return };
+        if self.write_limits.is_reached(self.log.last()) {
+            cx.shared.counters.writes_delayed += u64::from(self.write_limits.delay(id));
+            return;
+        }
         let (value_bytes, mut hint) = (u64::from(write.head.value_bytes), write.hint);
         let stamp = match self.sessions.judge(&write.head, cx.config.planted_bug()) {
             Standing::Done(outcome) => Stamp { write: id, outcome, repeat: true },

@@ -133,7 +133,7 @@ pub enum Body {
     /// A peer batch: one section per star in the tail (see `peer_batch`). Only for servers that advertise `knows_letters`. The message's
     /// own star and epoch mean nothing.
     Letter,
-    /// Asks for the receiver's salvaged log entries of a star without members (see `log_repair`). This message and those below go
+    /// Asks for the receiver's salvaged log entries of a star without members (see `log_repair`). This message and the next three go
     /// only to servers of level 1, and count in any epoch.
     AskFragments {
         /// The seq and epoch of the last write that the asker has got.
@@ -156,6 +156,11 @@ pub enum Body {
         version: Version,
         /// False if the sender has no readable copy of that version.
         is_found: bool,
+    },
+    /// From a learner to the leader: delay further writes, so that the learner can catch up. Only for servers of level 2.
+    WriteLimit {
+        /// The last seq that the leader may assign, until the limit is replaced or expires.
+        last: Seq,
     },
 }
 

@@ -18,7 +18,7 @@ use star_core::{
 };
 
 use super::{
-    catch_up::Question,
+    catch_up::{Question, Transfer, WriteLimits},
     config::Bug,
     context::{Context, Shared},
     disk_space::Skipped,
@@ -105,6 +105,8 @@ pub struct Replica {
     /// The last seq of the order with which this server installed its view.
     pub(crate) base: Seq,
     pub(crate) catch_up: CatchUp,
+    pub(crate) transfer: Transfer,
+    pub(crate) write_limits: WriteLimits,
     /// Something that this server said it had kept was not there: it offers nothing any more.
     pub(crate) offers_nothing: bool,
     pub(crate) skipped: Skipped,
@@ -206,6 +208,8 @@ impl Replica {
             progress: RetransmitTimer::default(),
             base: Seq(0),
             catch_up: CatchUp::default(),
+            transfer: Transfer::default(),
+            write_limits: WriteLimits::default(),
             offers_nothing: false,
             skipped: Skipped::Nothing,
             journaled: JournalProgress::default(),
@@ -287,7 +291,8 @@ impl Replica {
             Body::Finished { writes } => self.on_finished(cx, &writes),
             Body::CatchUp { ask, since, kept } => self.on_catch_up(cx, from, ask, since, &kept),
             Body::Changes { ask, changes } => self.on_changes(cx, ask, changes, &message.tail),
-            Body::TooOld { ask } => self.on_too_old(cx, ask),
+            Body::TooOld { ask } => self.on_too_old(cx, from, ask),
+            Body::WriteLimit { last } => self.on_write_limit(cx, from, last),
             Body::Hello { installed, ready } => self.on_hello(cx, from, installed, ready),
             Body::Sounding { origin, number } => self.on_sounding(cx, from, origin, number),
             Body::SlowLinks { from: senders } => cx.shared.slow.on_told(cx.now, from, &senders),
@@ -362,6 +367,7 @@ impl Replica {
     /// Some time has passed.
     pub(crate) fn on_tick<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.sessions.expire(cx.now, cx.config.session_age_max);
+        self.release_writes(cx);
         self.repair(cx);
         self.ask_reads_again(cx);
         self.tend_catch_up(cx);

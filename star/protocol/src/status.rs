@@ -86,6 +86,8 @@ impl<S: Store> StarNode<S> {
             dirty: replica.dirty.len(),
             sessions: replica.sessions.len(),
             leader: replica.view.leader,
+            objects_scanned: replica.objects_scanned(),
+            writes_behind: replica.writes_behind(),
         };
         let (mut counters, readers) = (self.shared.counters, self.store.readers_usage());
         counters.reads_clean += readers.map_or(0, |readers| readers.reads);

@@ -96,7 +96,7 @@ impl Replica {
         self.peers = view.members.iter().copied().filter(|other| *other != me && view.is_member(me)).collect();
         let knows = |peer| cx.shared.cluster.as_ref()?.server(peer).map(|server| server.knows_letters);
         self.peers_support_batches = self.peers.iter().all(|peer| knows(*peer) == Some(true));
-        self.restart_catch_up(me);
+        self.restart_catch_up(me, cx.now);
         self.update_resumability(me);
         if cx.config.has_bug(Bug::SessionsLostAtTakeover) {
             self.sessions = Sessions::default();

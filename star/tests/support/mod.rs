@@ -47,7 +47,7 @@ pub(crate) struct Net {
     pub(crate) now: u64,
     pub(crate) wire: VecDeque<(u16, u16, Message)>,
     /// Answers, by the number that [`Net::set`] or [`Net::get`] was given.
-    answers: Vec<(u64, ResponseBody, Bytes)>,
+    pub(crate) answers: Vec<(u64, ResponseBody, Bytes)>,
     pub(crate) state: ClusterState,
     pub(crate) loses: Loses,
 }

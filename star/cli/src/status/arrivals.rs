@@ -19,6 +19,11 @@ pub struct Arrival {
     /// How many it will have, as far as others know: exact where one of them serves the same stars, else reckoned from what
     /// they have on average.
     pub of: Option<u64>,
+    /// How many of them its scan of all keys has passed. An estimate, because a finished star counts as one of average size. `None` if no
+    /// scan is in progress.
+    pub checked: Option<u64>,
+    /// How many committed writes it has yet to fetch.
+    pub writes_behind: u64,
 }
 
 /// Who is on the way into which stars.
@@ -32,17 +37,23 @@ fn arrival(line: &ServerLine, lines: &[ServerLine], stars: &[StarLine]) -> Optio
     if enters.is_empty() {
         return None;
     }
-    let of = wanted(&serves.union(&enters).copied().collect(), lines, stars);
-    let (stored, copied) = (own.store.objects, own.counters.objects_taken + own.counters.objects_kept);
-    // A store of an earlier life counts as far as it was compared with what others have.
-    let objects = match own.counters.objects_kept {
-        _ if serves.is_empty() => copied,
-        0 => stored,
-        _ => stored.min(copied),
-    };
-    // What was changed meanwhile is copied again.
-    let objects = of.map_or(objects, |of| objects.min(of));
-    Some(Arrival { server: line.name.clone(), stars: enters.into_iter().collect(), objects, of })
+    let all: BTreeSet<u16> = serves.union(&enters).copied().collect();
+    let of = wanted(&all, lines, stars);
+    // The store's count survives restarts, and counts an object once however often it is copied. It may include outdated objects.
+    let objects = own.store.objects.min(of.unwrap_or(u64::MAX));
+    let entered = || own.stars.iter().filter(|star| enters.contains(&star.id.0));
+    let scanned: Vec<u64> = entered().filter_map(|star| star.objects_scanned).collect();
+    let finished = of.unwrap_or(0) * (all.len() - scanned.len()) as u64 / all.len() as u64;
+    let checked = (!scanned.is_empty()).then(|| objects.min(finished + scanned.iter().sum::<u64>()));
+    let writes_behind = entered().map(|star| star.writes_behind).sum();
+    Some(Arrival {
+        server: line.name.clone(),
+        stars: enters.into_iter().collect(),
+        objects,
+        of,
+        checked,
+        writes_behind,
+    })
 }
 
 /// The stars that a server serves, and those that it is on the way into.
@@ -76,8 +87,16 @@ impl std::fmt::Display for Arrival {
         let stars: Vec<String> = self.stars.iter().map(u16::to_string).collect();
         write!(f, "{} is joining stars {}: ", self.server, stars.join(" "))?;
         match self.of {
-            Some(of) => write!(f, "has {} of {} objects", output::count(self.objects), output::count(of)),
-            None => write!(f, "has {}", output::objects(self.objects)),
+            Some(of) => write!(f, "has {} of {} objects", output::count(self.objects), output::count(of))?,
+            None => write!(f, "has {}", output::objects(self.objects))?,
+        }
+        if let Some(checked) = self.checked.filter(|checked| *checked < self.objects) {
+            write!(f, ", {} checked", output::count(checked))?;
+        }
+        match self.writes_behind {
+            0 => Ok(()),
+            1 => f.write_str(", 1 write behind"),
+            writes => write!(f, ", {} writes behind", output::count(writes)),
         }
     }
 }
@@ -85,20 +104,20 @@ impl std::fmt::Display for Arrival {
 #[cfg(test)]
 mod tests {
     use star_core::{
-        status::{Counters, ServerStatus},
+        ids::StarId,
+        status::{ServerStatus, StarStatus},
         store::Usage,
     };
 
     use super::*;
     use crate::status::UP;
 
-    /// A server with so many objects in its store; and so many that it found in it, and took from others, in this life.
-    fn server(name: &str, objects: u64, [objects_kept, objects_taken]: [u64; 2]) -> ServerLine {
+    /// Returns a server with this many objects in its store.
+    fn server(name: &str, objects: u64) -> ServerLine {
         let own = ServerStatus {
             name: name.to_owned(),
             lease_ms: 500,
             store: Usage { objects, ..Usage::default() },
-            counters: Counters { objects_kept, objects_taken, ..Counters::default() },
             ..ServerStatus::default()
         };
         let (name, addr) = (name.to_owned(), String::new());
@@ -117,7 +136,7 @@ mod tests {
 
     #[test]
     fn a_new_server_is_compared_with_one_that_serves_the_same() {
-        let lines = [server("a", 40_000, [0, 0]), server("b", 40_000, [0, 0]), server("f", 12_000, [0, 12_000])];
+        let lines = [server("a", 40_000), server("b", 40_000), server("f", 12_000)];
         let stars = [star(0, "ab", "", "f"), star(1, "abf", "f", ""), star(2, "ab", "", "f")];
         assert_eq!(said(&lines, &stars), ["f is joining stars 0 1 2: has 12,000 of 40,000 objects"]);
         let here = [star(0, "abf", "", ""), star(1, "abf", "", ""), star(2, "ab", "", "f")];
@@ -127,22 +146,29 @@ mod tests {
     }
 
     #[test]
-    fn what_a_store_holds_of_an_earlier_life_counts_when_it_was_compared() {
+    fn outdated_objects_and_missing_writes_are_shown_beside_the_count() {
         let stars = [star(0, "a", "", "f"), star(1, "a", "", "f")];
-        let has = |objects, counts, stars: &[StarLine]| {
-            arriving(&[server("a", 1000, [0, 0]), server("f", objects, counts)], stars)[0].objects
+        let progress = |objects, scanned: [Option<u64>; 2], writes_behind| {
+            let mut learner = server("f", objects);
+            let own = |(objects_scanned, id)| StarStatus {
+                id: StarId(id),
+                objects_scanned,
+                writes_behind,
+                ..StarStatus::default()
+            };
+            learner.own.as_mut().expect("a status").stars = scanned.into_iter().zip(0..).map(own).collect();
+            said(&[server("a", 1000), learner], &stars)[0].replace("f is joining stars 0 1: ", "")
         };
-        assert_eq!(has(900, [0, 0], &stars), 0, "nothing was compared yet");
-        assert_eq!(has(900, [300, 50], &stars), 350);
-        assert_eq!(has(1000, [900, 150], &stars), 1000, "what was changed meanwhile is copied again");
-        let half = [star(0, "af", "", ""), star(1, "a", "", "f")];
-        assert_eq!(has(900, [500, 50], &half), 550);
-        assert_eq!(has(600, [0, 80], &half), 600, "it was there when the cluster began, and is to have one star more");
+        assert_eq!(progress(350, [Some(300), Some(50)], 0), "has 350 of 1,000 objects");
+        assert_eq!(progress(900, [Some(0), Some(0)], 0), "has 900 of 1,000 objects, 0 checked", "after a restart");
+        assert_eq!(progress(900, [Some(300), Some(50)], 0), "has 900 of 1,000 objects, 350 checked");
+        assert_eq!(progress(900, [None, Some(50)], 10), "has 900 of 1,000 objects, 550 checked, 20 writes behind");
+        assert_eq!(progress(1100, [None, None], 600), "has 1,000 of 1,000 objects, 1,200 writes behind");
     }
 
     #[test]
     fn where_nobody_serves_the_same_stars_the_number_is_reckoned() {
-        let lines = [server("a", 300, [0, 0]), server("b", 200, [0, 0]), server("f", 70, [0, 70])];
+        let lines = [server("a", 300), server("b", 200), server("f", 70)];
         let stars = [star(0, "a", "", "f"), star(1, "ab", "", ""), star(2, "ab", "", "f"), star(3, "b", "", "")];
         assert_eq!(arriving(&lines, &stars)[0].of, Some(166), "500 objects in six places, and two for f");
     }

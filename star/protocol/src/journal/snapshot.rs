@@ -48,7 +48,7 @@ impl Replica {
     pub(super) fn state(&self, config: &NodeConfig) -> State {
         // Results of later requests that came by catch-up have no position in this server's order yet.
         let last = if self.ready == self.committed { Seq(u64::MAX) } else { self.committed };
-        let mut remembered = self.sessions.changes(Seq(0), last);
+        let mut remembered = self.sessions.changes(Seq(0), last, usize::MAX);
         if config.has_bug(JournalBug::SnapshotLacksResults) {
             remembered.clear();
         }

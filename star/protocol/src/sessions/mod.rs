@@ -129,9 +129,10 @@ impl Sessions {
         self.clients.evicted()
     }
 
-    /// What has changed in `(after, committed]`, by the seq of its last change; all as settled at `committed`.
-    pub(crate) fn changes(&self, after: Seq, committed: Seq) -> Vec<(Seq, Change<'_>)> {
-        let texts = self.texts.after_seq(after).take_while(|done| done.seq <= committed);
+    /// What has changed in `(after, committed]`, by the seq of its last change; all as settled at `committed`. Has only the first
+    /// `texts_max` results of requests with a text.
+    pub(crate) fn changes(&self, after: Seq, committed: Seq, texts_max: usize) -> Vec<(Seq, Change<'_>)> {
+        let texts = self.texts.after_seq(after).take_while(|done| done.seq <= committed).take(texts_max);
         let texts = texts.map(|done| (done.seq, Change::Text(done)));
         let mut changes: Vec<_> = texts.chain(self.clients.changed_after(after)).collect();
         changes.sort_unstable_by_key(|(seq, _)| *seq);

@@ -1,0 +1,307 @@
+//! The requesting side of a catch-up: chooses the next request and its source, and advances with each answer.
+
+use bytes::Bytes;
+use star_core::{
+    ids::{Seq, ServerId},
+    protocol::Effects,
+    replication::catch_up::Since,
+    store::Store,
+};
+
+use super::write_limit::WriteBudget;
+use crate::{
+    config::Bug,
+    context::Context,
+    disk_space::Skipped,
+    kept,
+    message::{Body, Changed, Changes, Evicted, Message},
+    replica::Replica,
+};
+
+/// The number of scan parts without a new object that come between two parts of changes. One part of changes adds less than three parts
+/// to the rest of the scan: its entries, its bytes, and a last value of any size.
+const SCANS_PER_FOLLOW: u8 = 3;
+
+/// The state from which a learner chooses its requests. Only the speed of a catch-up depends on it, never its result.
+#[derive(Debug, Default)]
+pub(crate) struct Transfer {
+    /// The number of scan parts to request before the next changes.
+    scans_due: u8,
+    /// The number of objects that the scan has passed.
+    scanned: u64,
+    /// Whether requests go to the leader, because another member has dropped changes that this server needs.
+    asks_leader: bool,
+    budget: WriteBudget,
+}
+
+impl Transfer {
+    /// Adapts to a new view, in which this server may be a learner.
+    pub(super) fn on_view(&mut self, is_learner: bool) {
+        self.asks_leader = false;
+        if !is_learner {
+            self.budget = WriteBudget::default();
+        }
+    }
+}
+
+impl Replica {
+    /// Sends the next request, unless an answer is still to be expected.
+    pub(crate) fn tend_catch_up<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        if self.catch_up.is_due(cx.now, cx.config.repair_after)
+            && self.lacks_objects(cx.me())
+            && !self.awaits_space(cx.me(), cx.store)
+        {
+            self.request_next(cx);
+        }
+    }
+
+    /// Repeats the request in flight, or chooses between the scan and the changes.
+    fn request_next<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        let (follows, scan_waits) = match self.catch_up.in_flight() {
+            Some(request) => (matches!(request, Since::Writes { .. }), false),
+            None => {
+                let scan_waits = self.is_ahead_of_pace(cx);
+                (scan_waits || (self.transfer.scans_due == 0 && self.writes_behind() > 0), scan_waits)
+            }
+        };
+        match self.follow_request().filter(|_| follows && self.may_follow(cx)) {
+            Some(since) => {
+                let ask = self.catch_up.next_request_at(cx.now, &since);
+                self.send_request(cx, ask, since);
+            }
+            None if scan_waits => {}
+            None => self.ask_for_changes(cx),
+        }
+    }
+
+    /// Whether the scan must wait for the rate limit. A joining member has no limit, because writes wait for it.
+    fn is_ahead_of_pace<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+        self.is_scanning() && !self.catch_up.is_behind && cx.shared.copy_pace.must_wait(cx.now)
+    }
+
+    fn is_scanning(&self) -> bool {
+        matches!(self.catch_up.since, Some(Since::Objects { .. }))
+    }
+
+    /// Whether this is a learner that can keep up with writes. One that lacks disk space takes no values.
+    fn may_follow<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+        self.view.learners.contains(&cx.me()) && cx.store.has_disk_room() && self.skipped != Skipped::InThisPass
+    }
+
+    /// Returns the request for the next changes, if a scan is in progress.
+    fn follow_request(&self) -> Option<Since> {
+        self.copy_position().filter(|_| self.is_scanning()).map(|seq| Since::Writes { after: seq, objects_after: seq })
+    }
+
+    /// Returns the seq after which this server still needs the changed keys.
+    fn copy_position(&self) -> Option<Seq> {
+        match self.catch_up.since.as_ref()? {
+            Since::Objects { begun, .. } => *begun,
+            Since::Writes { objects_after, .. } => Some(*objects_after),
+        }
+    }
+
+    /// Returns the number of committed writes that this catch-up has yet to fetch, according to the answers so far.
+    pub(crate) fn writes_behind(&self) -> u64 {
+        self.copy_position().map_or(0, |position| self.catch_up.goal.0.saturating_sub(position.0))
+    }
+
+    /// Returns the number of objects that the scan has passed, if one is in progress.
+    pub(crate) fn objects_scanned(&self) -> Option<u64> {
+        self.is_scanning().then_some(self.transfer.scanned)
+    }
+
+    /// Requests the next part of the scan or, after the scan, the next changes.
+    pub(crate) fn ask_for_changes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        let (ask, since) = self.catch_up.next_request(cx.now, self.committed);
+        self.send_request(cx, ask, since);
+    }
+
+    fn send_request<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, ask: u64, since: Since) {
+        let Some(source) = self.source(cx.me()) else { return };
+        let kept = match &since {
+            Since::Objects { after, .. } if !self.offers_nothing => {
+                kept::offer(cx.store, cx.config, self.star, after.as_deref())
+            }
+            _ => Vec::new(),
+        };
+        self.send(cx, source, Body::CatchUp { ask, since, kept });
+    }
+
+    /// Whom to ask: when the leader waits for this server, the leader; else a member that has less to do, another one
+    /// from time to time, in case one does not answer.
+    fn source(&self, me: ServerId) -> Option<ServerId> {
+        let leader = self.view.leader;
+        let others: Vec<ServerId> = self.view.serving().filter(|one| *one != me && *one != leader).collect();
+        if self.catch_up.is_behind || self.transfer.asks_leader || others.is_empty() {
+            return (leader != me).then_some(leader);
+        }
+        self.catch_up.choose_source(me, &others)
+    }
+
+    /// Returns the request with this number, unless the catch-up has moved on since. An answer is valid only at its request's position.
+    fn open_request(&self, me: ServerId, ask: u64) -> Option<Since> {
+        let request = self.catch_up.request(ask).filter(|_| self.lacks_objects(me)).cloned();
+        request.clone().filter(|_| request == self.catch_up.since || request == self.follow_request())
+    }
+
+    /// Handles a source that has dropped the requested changes. A member that joined or restarted recently has few of them, so the scan
+    /// starts again only if the leader has dropped them too.
+    pub(crate) fn on_too_old<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        from: ServerId,
+        ask: u64,
+    ) {
+        if self.open_request(cx.me(), ask).is_none() {
+            return;
+        }
+        if from == self.view.leader {
+            self.forget_order(cx);
+            self.ask_for_changes(cx);
+        } else if !std::mem::replace(&mut self.transfer.asks_leader, true) {
+            self.request_next(cx);
+        }
+    }
+
+    /// Handles a part of what this server lacks.
+    pub(crate) fn on_changes<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        ask: u64,
+        changes: Changes,
+        values: &Bytes,
+    ) {
+        let Some(request) = self.open_request(cx.me(), ask) else { return };
+        let committed = changes.committed;
+        if self.has_recorded_beyond(committed) && !cx.config.has_bug(Bug::OlderSourceTaken) {
+            return; // The source has yet to apply what clients may know from here. It is asked again.
+        }
+        let before = self.copy_position();
+        let next = match (&request, self.is_scanning()) {
+            (Since::Objects { .. }, _) => self.take_scanned(cx, changes, values),
+            (Since::Writes { .. }, true) => self.take_followed(cx, changes, values),
+            (Since::Writes { .. }, false) => self.take_last_changes(cx, changes, values),
+        };
+        let Some(next) = next else { return };
+        self.record_source_early(cx, committed);
+        let is_complete = cx.config.has_bug(Bug::EarlyPromotion) || self.catch_up.is_complete(&next, committed);
+        let has_moved = !is_complete && self.catch_up.advance(next);
+        if is_complete {
+            self.now_exact(cx, committed);
+        }
+        let is_caught_up = self.writes_behind() == 0;
+        if is_caught_up {
+            self.transfer.asks_leader = false;
+            self.transfer.budget = WriteBudget::default();
+        } else if let (Since::Writes { .. }, Some(before), Some(position)) = (request, before, self.copy_position())
+            && (before < position && position < committed)
+        {
+            self.transfer.budget.add(position.0 - before.0, self.catch_up.goal);
+        }
+        // A learner that makes no progress lets its limit expire.
+        if let Some(position) = self.copy_position().filter(|_| (has_moved || is_caught_up) && self.may_follow(cx)) {
+            self.send_write_limit(cx, self.transfer.budget.limit(cx.config, position));
+        }
+        let has_more =
+            if self.is_scanning() { !self.is_ahead_of_pace(cx) || (has_moved && !is_caught_up) } else { has_moved };
+        if has_more {
+            self.request_next(cx);
+        }
+    }
+
+    /// Applies a part of the scan. Returns the next position, or `None` if the catch-up does not advance to it.
+    fn take_scanned<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        changes: Changes,
+        values: &Bytes,
+    ) -> Option<Since> {
+        if !kept::are_here(cx.store, cx.config, &changes.objects) {
+            self.catch_up.goal = self.catch_up.goal.max(changes.committed);
+            self.offers_nothing = true;
+            self.ask_for_changes(cx);
+            return None;
+        }
+        let changes = self.skip_values(cx, changes, values)?;
+        let (next, count) = (changes.next.clone(), changes.objects.len());
+        let new_bytes = new_bytes(cx.store, &changes.objects);
+        self.take_or_count(cx, changes, values)?;
+        cx.shared.copy_pace.took(cx.now, new_bytes, cx.config.copy_bytes_per_second);
+        let transfer = &mut self.transfer;
+        transfer.scanned += count as u64;
+        transfer.scans_due = if new_bytes > 0 { 0 } else { transfer.scans_due.saturating_sub(1) };
+        if matches!(next, Since::Writes { .. }) {
+            // The request results come next. They do not advance the position, so they would add nothing to the budget.
+            (transfer.scanned, transfer.budget) = (0, WriteBudget::default());
+        }
+        Some(next)
+    }
+
+    /// Applies changes between two parts of the scan. Returns the position of the scan, with a later seq.
+    fn take_followed<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        mut changes: Changes,
+        values: &Bytes,
+    ) -> Option<Since> {
+        let (Some(Since::Objects { after: key, .. }), Since::Writes { after, .. }) =
+            (&self.catch_up.since, &changes.next)
+        else {
+            return None;
+        };
+        let next = Since::Objects { begun: Some(*after), after: key.clone() };
+        if !self.may_follow(cx) {
+            return None; // The disk has filled up since the request.
+        }
+        self.catch_up.goal = self.catch_up.goal.max(changes.committed);
+        if !changes.objects.is_empty() && !cx.config.has_bug(Bug::ChangesLostInScan) {
+            // The request results and the list of recent changes start at the end of the scan.
+            (changes.remembered, changes.evicted) = (Vec::new(), Evicted::default());
+            changes.objects.iter_mut().for_each(|changed| changed.seq = Seq(0));
+            // `take_part` and the journal tell changes from a range of keys by this position.
+            let request = self.follow_request();
+            let scan = std::mem::replace(&mut self.catch_up.since, request);
+            let taken = self.take_or_count(cx, changes, values);
+            self.catch_up.since = scan;
+            taken?;
+        }
+        self.transfer.scans_due = SCANS_PER_FOLLOW;
+        Some(next)
+    }
+
+    /// Applies changes and request results after the scan. Returns the next position.
+    fn take_last_changes<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        changes: Changes,
+        values: &Bytes,
+    ) -> Option<Since> {
+        let Since::Writes { after, objects_after } = changes.next else { return None };
+        let changes = self.skip_values(cx, changes, values)?;
+        self.take_or_count(cx, changes, values)?;
+        // A source answers `TooOld` unless it has the changes from `objects_after` on.
+        Some(Since::Writes { after, objects_after: objects_after.max(after) })
+    }
+
+    /// Applies a part, or counts that the store is full. The part is then requested again.
+    fn take_or_count<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        changes: Changes,
+        values: &Bytes,
+    ) -> Option<()> {
+        let is_taken = self.take_part(cx, changes, values);
+        cx.shared.counters.no_space += u64::from(!is_taken);
+        is_taken.then_some(())
+    }
+}
+
+/// Returns the size of the values that the store lacks. Only these count towards the rate limit: writes could add others without end.
+fn new_bytes(store: &impl Store, objects: &[Changed]) -> usize {
+    let bytes = |changed: &Changed| {
+        let object = changed.object.filter(|object| !object.is_kept)?;
+        (store.look_up(&changed.key).0 != Some(object.version)).then_some(object.value_bytes as usize)
+    };
+    objects.iter().filter_map(bytes).sum()
+}

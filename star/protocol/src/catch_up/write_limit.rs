@@ -1,0 +1,191 @@
+//! Backpressure for catch-up: a learner limits how far the leader may order writes, so that they cannot outrun it.
+//!
+//! The leader holds a write beyond the limit without a stamp, as if it had arrived later. So safety does not depend on limits. A limit
+//! expires unless the learner renews it, which it does only when it makes progress.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use star_core::{
+    View,
+    collections::Set,
+    ids::{Seq, ServerId},
+    protocol::Effects,
+    store::Store,
+    time::Time,
+};
+
+use crate::{
+    config::NodeConfig,
+    context::Context,
+    message::{Body, Message, WriteId},
+    replica::{Buffered, Replica},
+};
+
+/// The least number of recent changes that members retain while a server joins, in full parts.
+pub(super) const RETAINED_PARTS: usize = 64;
+
+/// How far writes may get ahead of a learner that has caught up, in full parts. The other retained changes are a margin for a new leader,
+/// and for a source that is behind.
+const WINDOW_PARTS: usize = RETAINED_PARTS / 2;
+
+/// The bounds of a limit's lifetime, which is twice the longest time that the learner has needed for a part.
+const LIFETIME_MIN: Duration = Duration::from_millis(500);
+const LIFETIME_MAX: Duration = Duration::from_secs(4);
+
+/// The writes that a learner permits.
+#[derive(Debug, Default)]
+pub(super) struct WriteBudget {
+    /// Twice the last seq that is permitted, so that a single fetched write counts too. `None` unless the learner is behind.
+    doubled_limit: Option<u64>,
+}
+
+impl WriteBudget {
+    /// Records that the learner has fetched a full part with this many writes, and is still behind `committed`.
+    pub(super) fn add(&mut self, fetched: u64, committed: Seq) {
+        // Writes that were stamped before the limit arrived are not charged, or clients would wait until all of them are fetched.
+        self.doubled_limit = Some(self.doubled_limit.unwrap_or(0).max(2 * committed.0) + fetched);
+    }
+
+    /// Returns the last seq that the leader may assign. A learner that is behind permits one write for every two that it fetches.
+    pub(super) fn limit(&self, config: &NodeConfig, position: Seq) -> Seq {
+        match self.doubled_limit {
+            Some(doubled) => Seq(doubled / 2),
+            None => Seq(position.0.saturating_add(config.part_entries.saturating_mul(WINDOW_PARTS) as u64)),
+        }
+    }
+}
+
+/// The learners' limits at the leader, and the writes that wait for them.
+#[derive(Debug, Default)]
+pub(crate) struct WriteLimits {
+    by_learner: BTreeMap<ServerId, Limit>,
+    /// The lowest limit that has not expired.
+    lowest: Option<Seq>,
+    /// The waiting writes, in order of arrival. `[replication] buffer_bytes_max` at their origins bounds them.
+    waiting: VecDeque<WriteId>,
+    /// The same ids as `waiting`. Origins retransmit writes that wait.
+    waiting_ids: Set<WriteId>,
+}
+
+#[derive(Debug)]
+struct Limit {
+    last: Seq,
+    received_at: Time,
+    lifetime: Duration,
+}
+
+impl WriteLimits {
+    /// Whether the leader must not assign a seq after `last`.
+    #[inline]
+    pub(crate) fn is_reached(&self, last: Seq) -> bool {
+        self.lowest.is_some_and(|limit| last >= limit)
+    }
+
+    /// Queues a write. Returns false if it is already queued.
+    #[cold]
+    pub(crate) fn delay(&mut self, id: WriteId) -> bool {
+        let is_new = self.waiting_ids.insert(id);
+        self.waiting.extend(is_new.then_some(id));
+        is_new
+    }
+
+    /// Keeps the limits of servers that are still learners. The takeover decides which writes are stamped next.
+    pub(super) fn on_view(&mut self, view: &View, now: Time) {
+        self.by_learner.retain(|learner, _| view.learners.contains(learner));
+        (self.waiting, self.waiting_ids) = Default::default();
+        self.update(now);
+    }
+
+    fn set(&mut self, learner: ServerId, last: Seq, now: Time) {
+        let limit = self.by_learner.entry(learner).or_insert(Limit { last, received_at: now, lifetime: LIFETIME_MIN });
+        let interval = now.since(limit.received_at);
+        // A longer interval was a stall, not a slow part.
+        if interval <= LIFETIME_MAX {
+            limit.lifetime = (2 * interval).clamp(limit.lifetime, LIFETIME_MAX);
+        }
+        (limit.last, limit.received_at) = (last, now);
+    }
+
+    fn update(&mut self, now: Time) {
+        let valid = self.by_learner.values().filter(|limit| now.since(limit.received_at) < limit.lifetime);
+        self.lowest = valid.map(|limit| limit.last).min();
+    }
+
+    /// Dequeues the next write, if it may follow `last`.
+    fn release(&mut self, last: Seq) -> Option<WriteId> {
+        let is_reached = self.is_reached(last);
+        let id = self.waiting.pop_front_if(|_| !is_reached)?;
+        self.waiting_ids.remove(&id);
+        Some(id)
+    }
+}
+
+impl Replica {
+    /// Returns the number of recent changes to retain.
+    #[inline]
+    pub(crate) fn changes_retained(&self, config: &NodeConfig) -> usize {
+        if self.view.learners.is_empty() && self.view.joining.is_empty() {
+            return config.sessions_max;
+        }
+        config.sessions_max.max(config.part_entries.saturating_mul(RETAINED_PARTS))
+    }
+
+    /// Sends this learner's limit to the leader, if the leader can decode it.
+    pub(super) fn send_write_limit<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, last: Seq) {
+        if cx.level_of(self.view.leader) >= 2 {
+            self.send(cx, self.view.leader, Body::WriteLimit { last });
+        }
+    }
+
+    /// Handles a learner's limit at the leader.
+    pub(crate) fn on_write_limit<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        from: ServerId,
+        last: Seq,
+    ) {
+        if self.leads(cx.me()) && self.view.learners.contains(&from) {
+            self.write_limits.set(from, last, cx.now);
+            self.release_writes(cx);
+        }
+    }
+
+    /// Expires old limits, and stamps the waiting writes that the others permit.
+    pub(crate) fn release_writes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        self.write_limits.update(cx.now);
+        if self.write_limits.waiting.is_empty() || !self.installed || !self.leads(cx.me()) {
+            return;
+        }
+        while let Some(id) = self.write_limits.release(self.log.last()) {
+            // The write may have been dropped meanwhile, and a late copy of it may be incomplete.
+            if self.buffer.get(&id).is_some_and(Buffered::is_complete) {
+                self.stamp(cx, id);
+            }
+        }
+        self.advance(cx);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_outlasts_slow_parts_but_not_a_stall() {
+        let at = |ms: u64| Time(ms * 1_000_000);
+        let mut limits = WriteLimits::default();
+        // When the limit is renewed, and when it then expires.
+        for (renewed, expires) in
+            [(0, 500), (10, 510), (6_010, 6_510), (7_010, 9_010), (7_020, 9_020), (10_020, 14_020)]
+        {
+            limits.set(ServerId(2), Seq(7), at(renewed));
+            limits.update(at(expires - 1));
+            assert!(limits.is_reached(Seq(7)) && !limits.is_reached(Seq(6)), "{renewed}");
+            limits.update(at(expires));
+            assert!(!limits.is_reached(Seq(7)), "{renewed}");
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! Catch-up ends under any write load. The clients here write as fast as the leader permits, and far faster than the learner can copy.
+
+#[allow(dead_code, reason = "this test needs only a part of the shared helpers")]
+mod support;
+
+use std::{cell::Cell, collections::VecDeque, rc::Rc};
+
+use star::protocol::{Body, Message, NodeConfig, message::Since};
+use star_control::ServerRecord;
+use star_core::{
+    ids::ServerId,
+    message::ResponseBody,
+    protocol::{Input, TICK_MS},
+    store::MemoryStore,
+};
+use support::{Net, Node};
+
+const LEARNER: u16 = 2;
+const OBJECTS: u64 = 200;
+const PART_BYTES: usize = 256;
+const SMALL: usize = 10;
+const LARGE: usize = PART_BYTES + 1;
+/// The number of writes that the clients keep in flight.
+const IN_FLIGHT: u64 = 16;
+/// The simulated time in which every catch-up here must end.
+const DEADLINE_MS: u64 = 20_000;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Load {
+    Overwrite,
+    /// New keys in ascending order, in the middle of the old ones.
+    Append,
+    /// Like `Append`, but each key is deleted soon after.
+    Queue,
+}
+
+/// Two members and a learner. A message to or from the learner takes a millisecond, and other messages take no time.
+struct Cluster {
+    net: Net,
+    load: Load,
+    value_bytes: usize,
+    /// The most writes that start in a millisecond.
+    writes_per_ms: u64,
+    delayed: VecDeque<(u16, u16, Message)>,
+    ms: u64,
+    started: u64,
+    answered: u64,
+}
+
+impl Cluster {
+    fn new(load: Load, value_bytes: usize, copy_bytes_per_second: u64) -> Self {
+        let mut net = Net::new(3, 1, 1 << 30);
+        for node in &mut net.nodes {
+            let (part_entries, part_bytes, sessions_max) = (4, PART_BYTES, 8);
+            let config =
+                NodeConfig { part_entries, part_bytes, sessions_max, copy_bytes_per_second, ..node.config().clone() };
+            *node = Node::new(config, MemoryStore::new(1, 1 << 30));
+        }
+        net.state.servers.iter_mut().for_each(|server| server.level = ServerRecord::LEVEL);
+        net.view(0, &[0, 1], 0, &[], &[]);
+        net.tell_all();
+        net.run();
+        for number in 0..OBJECTS {
+            net.set(0, 0, &old_key(number), vec![0; value_bytes], &format!("old {number}"));
+            net.run();
+        }
+        assert_eq!(net.answers.drain(..).count() as u64, OBJECTS);
+        net.view(0, &[0, 1], 0, &[], &[LEARNER]);
+        net.tell_all();
+        let delayed = VecDeque::new();
+        let mut cluster = Self { net, load, value_bytes, writes_per_ms: 0, delayed, ms: 0, started: 0, answered: 0 };
+        // The members install the view before the first write.
+        cluster.run_one_ms();
+        Self { writes_per_ms: IN_FLIGHT, ..cluster }
+    }
+
+    fn write(&mut self) {
+        let number = self.started;
+        self.started += 1;
+        let origin = (number % 2) as u16;
+        let key = match self.load {
+            Load::Queue if number % 2 == 1 && number > 100 => {
+                return self.net.delete(origin, number, &format!("m{:08}", number - 101));
+            }
+            Load::Append | Load::Queue => format!("m{number:08}"),
+            Load::Overwrite => old_key(number * 37 % OBJECTS),
+        };
+        self.net.set(origin, number, &key, vec![number as u8; self.value_bytes], &format!("new {number}"));
+    }
+
+    fn run_one_ms(&mut self) {
+        for _ in 0..self.writes_per_ms.min(IN_FLIGHT - (self.started - self.answered)) {
+            self.write();
+        }
+        for (from, to, message) in std::mem::take(&mut self.delayed) {
+            self.net.step(to, Input::Message { from: ServerId(from), message });
+        }
+        while let Some((from, to, message)) = self.net.wire.pop_front() {
+            if from == LEARNER || to == LEARNER {
+                self.delayed.push_back((from, to, message));
+            } else {
+                self.net.step(to, Input::Message { from: ServerId(from), message });
+            }
+        }
+        for (_, answer, _) in self.net.answers.drain(..) {
+            assert!(matches!(answer, ResponseBody::Written { .. }), "{answer:?}");
+            self.answered += 1;
+        }
+        self.ms += 1;
+        self.net.now += 1_000_000;
+        if self.ms.is_multiple_of(TICK_MS) {
+            (0..3).for_each(|id| self.net.step(id, Input::Tick));
+        }
+    }
+
+    /// Runs until the condition holds. Returns the longest time in which no write was answered, in milliseconds.
+    #[track_caller]
+    fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) -> u64 {
+        let (mut answered_at, mut longest) = (self.ms, 0);
+        while !is_done(self) {
+            assert!(self.ms < DEADLINE_MS, "no end with {:?} and values of {} bytes", self.load, self.value_bytes);
+            let before = self.answered;
+            self.run_one_ms();
+            longest = longest.max(self.ms - answered_at);
+            if self.answered > before {
+                answered_at = self.ms;
+            }
+        }
+        longest
+    }
+
+    fn may_advance(&self) -> bool {
+        !self.net.nodes[usize::from(LEARNER)].may_advance().is_empty()
+    }
+
+    fn writes_delayed(&self) -> u64 {
+        self.net.nodes[0].counters().writes_delayed
+    }
+
+    /// Counts the messages for which `counts(from, body)` holds.
+    fn count(&mut self, counts: impl Fn(u16, &Body) -> bool + 'static) -> Rc<Cell<u64>> {
+        let count = Rc::new(Cell::new(0));
+        let counter = Rc::clone(&count);
+        self.net.loses = Box::new(move |from, _, message| {
+            counter.set(counter.get() + u64::from(counts(from, &message.body)));
+            false
+        });
+        count
+    }
+
+    /// Makes the learner a member under the same load, and compares it with the leader.
+    fn join(mut self) {
+        for joining in [&[LEARNER][..], &[]] {
+            self.run_until(Self::may_advance);
+            self.net.view(0, &[0, 1, LEARNER], 0, joining, &[]);
+            self.net.tell_all();
+        }
+        self.writes_per_ms = 0;
+        self.run_until(|cluster| cluster.answered == cluster.started && cluster.net.nodes.iter().all(Node::is_idle));
+        let (leader, learner) = (&self.net.nodes[0], &self.net.nodes[usize::from(LEARNER)]);
+        assert!(learner.store().objects().eq(leader.store().objects()), "{:?}: the objects differ", self.load);
+        assert_eq!(learner.replicas()[0].settled_results(), leader.replicas()[0].settled_results());
+    }
+}
+
+fn old_key(number: u64) -> String {
+    format!("{}{number:03}", if number < OBJECTS / 2 { "a" } else { "z" })
+}
+
+#[test]
+fn a_learner_catches_up_in_one_scan_while_writes_continue() {
+    for load in [Load::Overwrite, Load::Append, Load::Queue] {
+        for value_bytes in [SMALL, LARGE] {
+            // With the second rate, the old objects take a second.
+            for rate in [0, OBJECTS * value_bytes as u64] {
+                let case = format!("{load:?}, {value_bytes} bytes, rate {rate}");
+                let mut cluster = Cluster::new(load, value_bytes, rate);
+                let too_old = cluster.count(|_, body| matches!(body, Body::TooOld { .. }));
+                let longest_pause = cluster.run_until(Cluster::may_advance);
+                assert!(cluster.writes_delayed() > 0, "{case}: the load exceeds what the learner can copy");
+                assert!(longest_pause <= 50, "{case}: writes paused for {longest_pause} ms");
+                assert!(rate == 0 || load == Load::Overwrite || cluster.ms > 900, "{case}: the rate limit holds");
+                cluster.join();
+                assert_eq!(too_old.get(), 0, "{case}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_stalled_learner_does_not_block_writes_and_catches_up_later() {
+    let mut cluster = Cluster::new(Load::Overwrite, LARGE, 0);
+    cluster.run_until(|cluster| cluster.writes_delayed() > 0);
+    cluster.net.loses = Box::new(|_, to, _| to == LEARNER);
+    let wanted = cluster.answered + 1000;
+    let longest_pause = cluster.run_until(|cluster| cluster.answered >= wanted);
+    assert!(longest_pause <= 500 + 2 * TICK_MS, "writes paused for {longest_pause} ms");
+    let too_old = cluster.count(|from, body| from == 0 && matches!(body, Body::TooOld { .. }));
+    cluster.join();
+    assert!(too_old.get() > 0, "the members have not retained all changes");
+}
+
+#[test]
+fn a_learner_that_keeps_up_delays_no_write_and_sends_an_older_leader_no_limit() {
+    for level in [0, 1, ServerRecord::LEVEL] {
+        let mut cluster = Cluster::new(Load::Append, SMALL, 500);
+        cluster.net.state.servers[..2].iter_mut().for_each(|server| server.level = level);
+        cluster.net.tell_all();
+        let limits = cluster.count(|_, body| matches!(body, Body::WriteLimit { .. }));
+        while !cluster.may_advance() {
+            assert!(cluster.ms < DEADLINE_MS, "no end at level {level}");
+            cluster.writes_per_ms = u64::from(cluster.ms.is_multiple_of(10));
+            cluster.run_one_ms();
+        }
+        assert_eq!((cluster.writes_delayed(), limits.get() > 0), (0, level >= 2));
+        cluster.join();
+    }
+}
+
+#[test]
+fn a_source_without_the_changes_does_not_restart_the_scan() {
+    let mut cluster = Cluster::new(Load::Append, SMALL, 0);
+    let scans =
+        cluster.count(|_, body| matches!(body, Body::CatchUp { since: Since::Objects { after: None, .. }, .. }));
+    // Server 1 answers the first request for changes as a member does that has just joined.
+    let asks_for_changes = |message: &Message| match message.body {
+        Body::CatchUp { ask, since: Since::Writes { .. }, .. } => Some(ask),
+        _ => None,
+    };
+    cluster.run_until(|cluster| cluster.delayed.iter().any(|(.., message)| asks_for_changes(message).is_some()));
+    for (from, to, message) in &mut cluster.delayed {
+        if let Some(ask) = asks_for_changes(message) {
+            assert_eq!(*to, 1);
+            (*from, *to, message.body) = (1, LEARNER, Body::TooOld { ask });
+        }
+    }
+    cluster.join();
+    assert_eq!(scans.get(), 0);
+}
