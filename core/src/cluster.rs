@@ -28,8 +28,8 @@ impl ServerInfo {
     }
 }
 
-/// Names stand in paths, environment variables and commands, so that they are kept simple.
-pub(crate) fn check_name(name: &str) -> Result<(), String> {
+/// Checks the name of a server or cluster. Names stand in paths, environment variables and commands, so they are kept simple.
+pub fn check_name(name: &str) -> Result<(), String> {
     const NAME_BYTES_MAX: usize = 64;
     let plain = |letter: char| letter.is_ascii_alphanumeric() || letter == '-' || letter == '_';
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(plain) {

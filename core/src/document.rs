@@ -40,7 +40,7 @@ impl ClusterState {
     /// an earlier one of the same name.
     pub fn new(cluster: impl Into<String>, stars: u16) -> Self {
         let stars = (0..stars).map(|star| View { star: StarId(star), ..View::default() }).collect();
-        Self { format: Self::FORMAT, cluster: cluster.into(), servers: Vec::new(), stars }
+        Self { format: Self::FORMAT, cluster: cluster.into(), servers: Vec::new(), stars, recovery: None }
     }
 
     /// The document: JSON, so that people can read it where it is kept.

@@ -1,12 +1,16 @@
 //! What the control plane keeps: who is in the cluster, and the view of every star.
 
+mod disaster;
 mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-pub use self::recovery::{Held, LogEnd, RecoveryGoal, Replayed, Returning};
+pub use self::{
+    disaster::{LastView, Recovery},
+    recovery::{Held, LogEnd, RecoveryGoal, Replayed, Returning},
+};
 use crate::{
     ids::{Epoch, Incarnation, Seq, ServerId, StarId},
     note::Note,
@@ -23,6 +27,9 @@ pub struct ClusterState {
     pub servers: Vec<ServerRecord>,
     /// The view of each star, in the order of their ids; all of them from the first document on.
     pub stars: Vec<View>,
+    /// The latest disaster recovery, if there was one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<Box<Recovery>>,
 }
 
 /// A server of the cluster.

@@ -247,6 +247,9 @@ impl ClusterState {
         if !view.is_lost() {
             return None;
         }
+        if self.recovering(view.star).is_some() {
+            return self.why_not_recovered(view);
+        }
         let holders = self.names(view.last_holders.iter().copied());
         let cause = match self.recovery_goal(view) {
             RecoveryGoal::Unguarded | RecoveryGoal::BestCopy => return None,

@@ -14,6 +14,7 @@
 //!
 //! [`Mistake`] breaks one rule; the tests show that each is found.
 
+pub mod disaster;
 mod properties;
 mod state;
 mod step;

@@ -36,6 +36,8 @@ pub struct Campaign {
     pub busy: bool,
     /// Whether some messages arrive behind later ones, as those of a broken connection may.
     pub late: bool,
+    /// Whether some servers and the control plane's majority are lost, and the others recover. No disk is damaged then.
+    pub disaster: bool,
     /// A mistake put in on purpose.
     pub bug: Option<Bug>,
 }
@@ -140,10 +142,13 @@ impl Campaign {
             settings = settings.with_journals(&mut random);
             (settings.backups, settings.syncs_soon, subject.is_durable) = (self.backups, self.soon, true);
             subject.values_on_disk = random.chance(300_000);
-            if self.damage && random.chance(666_000) {
+            if self.damage && !self.disaster && random.chance(666_000) {
                 settings = settings.with_damage(&mut random);
                 settings.backups = false;
             }
+        }
+        if self.disaster {
+            settings = settings.with_disasters(&mut random);
         }
         match self.bug {
             Some(Bug::Star(bug)) => subject.bug = Some(bug),
@@ -192,6 +197,7 @@ impl Campaign {
             (self.backups, " --backups"),
             (self.busy, " --busy"),
             (self.late, " --late"),
+            (self.disaster, " --disaster"),
         ];
         let flags = flags.into_iter().filter(|(is_on, _)| *is_on).map(|(_, flag)| flag.to_owned());
         options.into_iter().flatten().chain(flags).collect()

@@ -35,6 +35,8 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --backups       a server's journal is sometimes replaced by an older backup
   --busy          servers hold back new writes for their next message, as they do when CPU time is short
   --late          some messages arrive out of order, as after a broken connection
+  --disaster      some servers and the control plane's majority are lost, and the others recover from an old cluster
+                  document; the control plane's voters change too, and no disk is damaged
   --bug NAME      plant a bug, to check that it is detected
 
 Exit code 0: no seed failed; 1: a seed failed (the output has the command that replays it); 2: invalid usage.";
@@ -134,6 +136,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--no-damage" => options.campaign.damage = false,
             "--soon" => (options.campaign.journals, options.campaign.soon) = (true, true),
             "--busy" => options.campaign.busy = true,
+            "--disaster" => options.campaign.disaster = true,
             "--late" => options.campaign.late = true,
             "--backups" => (options.campaign.journals, options.campaign.backups) = (true, true),
             "--bug" => {

@@ -94,6 +94,15 @@ const WITH_DAMAGE: [(Bug, Mode, &str, u64); 5] = [
     (Bug::Journal(Journal::MissingFragmentSkipped), Mode::Kills, "version monotone", 100),
 ];
 
+/// The bugs that need a disaster to show.
+const WITH_DISASTERS: [(Bug, Mode, &str, u64); 5] = [
+    (Bug::Control(Control::SurvivorsNotAwaited), Mode::Kills, "best surviving copy", 200),
+    (Bug::Control(Control::ShortestCopyResumed), Mode::Kills, "best surviving copy", 100),
+    (Bug::Control(Control::MissingStarReset), Mode::Kills, "no loss without consent", 200),
+    (Bug::Control(Control::VersionsNotSkipped), Mode::Kills, "versions skip a disaster", 400),
+    (Bug::Control(Control::LostServerAdmitted), Mode::Kills, "a lost server keeps its data", 20),
+];
+
 /// Those that hardly any seed shows; `star_protocol::journal` and `star/control/tests/newcomer.rs` have their histories as tests.
 const HISTORIES: [Bug; 8] = [
     Bug::Control(Control::NewcomerTakenOut),
@@ -142,12 +151,18 @@ fn each_planted_bug_of_recovery_is_found_by_its_check() {
 }
 
 #[test]
+fn each_planted_bug_of_disaster_recovery_is_found_by_its_check() {
+    are_found(&WITH_DISASTERS, Campaign { journals: true, disaster: true, ..Campaign::default() });
+}
+
+#[test]
 fn every_bug_is_stated() {
     let stated: Vec<Bug> = STATED
         .iter()
         .chain(&WITH_JOURNALS)
         .chain(&SYNCED_SOON)
         .chain(&WITH_DAMAGE)
+        .chain(&WITH_DISASTERS)
         .map(|(stated, ..)| *stated)
         .chain(HISTORIES)
         .collect();

@@ -4,6 +4,7 @@
 //! installs it, which demands that nobody whose life in the views it ends holds a lease: see [`ended_lives`].
 //! The rules, with their table and the reasons, are in `DESIGN/planner.md`.
 
+mod disaster;
 mod join;
 mod leave;
 mod left;
@@ -12,10 +13,12 @@ mod reach;
 mod recovery;
 mod register;
 mod resume;
+mod survivors;
 mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use disaster::{RecoveryPlan, RecoveryRequest, plan_recovery};
 pub use leave::{advanced, stopped};
 pub use left::{Left, awaited, given_up, left};
 pub use recovery::{
@@ -35,6 +38,7 @@ pub use register::{
 };
 pub use resume::chronicled;
 use star_core::ids::{Epoch, ServerId, StarId};
+pub use survivors::{predates_recovery, with_survivor};
 
 use self::{
     recovery::{last_holders::drop_stale_log_ends, permit::Permit},
@@ -102,7 +106,9 @@ pub fn plan(state: &ClusterState, wanted: &PlanConfig, alive: &BTreeSet<ServerId
         reach::give_way(&mut next, alive);
         leave::stop(&mut next, wanted.replicas, alive);
     }
-    if alive.len() >= wanted.initial_servers.max(1) {
+    // After a recovery, the configuration may list servers that are lost.
+    let initial_servers = if state.recovery.is_some() { 1 } else { wanted.initial_servers.max(1) };
+    if alive.len() >= initial_servers {
         // A disk that is mounted late would hide the new star.
         let has_journal = |id: &ServerId| next.server(*id).is_none_or(|server| !server.lacks_journal());
         let founders: BTreeSet<ServerId> = alive.iter().copied().filter(has_journal).collect();

@@ -226,6 +226,15 @@ impl Replica {
         cx.shared.counters.resumed += 1;
     }
 
+    /// Raises the version floor above the versions that servers may have issued before they were lost in a disaster. Returns whether it
+    /// has changed.
+    pub(crate) fn skip_lost_versions<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) -> bool {
+        let floor = cx.shared.cluster.as_ref().map_or(Version(0), |cluster| cluster.version_floor_after_loss());
+        let is_raised = floor > self.version_floor;
+        self.version_floor = self.version_floor.max(floor);
+        is_raised
+    }
+
     /// Discards this server's order when the star resumes from another server's store: it may extend beyond the resume point.
     pub(crate) fn discard_unresumed_order<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.leave(cx);

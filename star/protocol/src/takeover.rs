@@ -59,12 +59,16 @@ impl Replica {
         // The planner may still choose the log that this server has reported. So it stays as it is until the server joins again.
         let keeps_log = self.is_journal_in_doubt() && !is_named && !view.is_lost() && view.founded == self.view.founded;
         let resumed = if keeps_log { self.view.resumed } else { view.resumed };
+        let mut has_new_floor = false;
         if is_to_resume {
             self.resume(cx, view);
+            // Also without a loss: the server that first resumed after a disaster may have failed before it recorded the floor.
+            self.skip_lost_versions(cx);
         } else if view.founded > self.view.founded && !may_keep {
             self.begin_anew(cx);
             if view.holders().any(|holder| holder == me) {
                 self.record_creation(cx, view);
+                has_new_floor = self.skip_lost_versions(cx);
             }
         } else if resumed > self.view.resumed && self.view.exists() && !(view.is_lost() && self.is_in_doubt()) {
             self.discard_unresumed_order(cx);
@@ -81,7 +85,7 @@ impl Replica {
         let leader = cx.shared.cluster.as_ref().and_then(|cluster| cluster.server(view.leader));
         self.leader_acks = leader.is_some_and(|leader| leader.journals);
         self.journal_epoch(cx);
-        if is_to_resume {
+        if is_to_resume || has_new_floor {
             self.journal_resumed(cx);
         }
         self.installed = false;

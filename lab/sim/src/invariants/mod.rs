@@ -39,6 +39,8 @@ pub(crate) struct Checks {
     exactly_once: exactly_once::ExactlyOnce,
     /// What had been promised when the files of ended lives were looked at.
     promises: u64,
+    /// Copies from before this epoch may have writes that a disaster has lost.
+    history_from: Epoch,
 }
 
 /// The world as the invariants see it.
@@ -86,6 +88,7 @@ impl Checks {
             version_monotone: version_monotone::VersionMonotone::default(),
             exactly_once: exactly_once::ExactlyOnce::default(),
             promises: 0,
+            history_from: Epoch(0),
         }
     }
 
@@ -99,6 +102,11 @@ impl Checks {
         self.version_monotone.forget(server);
         self.clean_is_latest.forget(server);
         self.agreement.forget(server);
+    }
+
+    /// Forgets the order of writes, because all stars resume from older copies in `epoch` or later. All servers must be down.
+    pub(crate) fn forget_history_before(&mut self, epoch: Epoch) {
+        (self.agreement, self.history_from) = (agreement::Agreement::new(self.stars), epoch);
     }
 
     /// The highest seq that any server has committed in a foundation of a star.
@@ -121,6 +129,10 @@ impl Checks {
         let (mut serving, mut moved, mut unknown) = (0, 0, 0);
         for star in (0..self.stars).map(StarId) {
             let glance: Glance = node.glance(star);
+            if glance.founded.max(glance.resumed) < self.history_from && !glance.serving {
+                unknown |= 1 << star.0;
+                continue;
+            }
             let last = &mut self.committed[usize::from(server.0)][usize::from(star.0)];
             let before = if last.0 == glance.founded { last.1 } else { Seq(0) };
             // A server that does not serve may have to begin anew with nothing.

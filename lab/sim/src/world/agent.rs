@@ -89,7 +89,7 @@ impl<S: Subject> World<S> {
 
     /// Where copies are lost, people give them up in the end.
     fn store_facts(&self) -> StoreFacts {
-        let is_lost = self.settings.loses_copies && !self.settings.keeps_stores;
+        let is_lost = (self.settings.loses_copies && !self.settings.keeps_stores) || self.disasters.lossy > 0;
         StoreFacts { lose_objects: self.healing && is_lost, ..StoreFacts::default() }
     }
 
@@ -139,6 +139,7 @@ impl<S: Subject> World<S> {
                     self.give_journal_up(id, &why);
                     return Ok(());
                 }
+                Effect::End(Err(AgentError::NotRecovered { .. })) => return self.replace_refused_server(id),
                 Effect::End(Err(error)) => return Err(format!("the agent of server {id} failed: {error}")),
                 Effect::End(Ok(())) => {}
             }
@@ -289,6 +290,7 @@ impl<S: Subject> World<S> {
         let outcome = plane.compare_and_set(self.now, expected, after, unleased, is_kept);
         if let CasOutcome::Done(_) = outcome {
             self.check_consent(by, &before.1, self.store_facts().lose_objects)?;
+            self.check_recovery(by, &before.1, self.store_facts().lose_objects)?;
             self.views_changed(by);
         }
         Ok(outcome)

@@ -184,6 +184,15 @@ impl<S: Subject> World<S> {
         }
     }
 
+    /// Makes all clients give up their requests, so that no write from before a loss is sent again.
+    pub(super) fn abandon_requests(&mut self) {
+        for client in 0..self.clients.len() as u32 {
+            if self.clients[client as usize].under_way.take().is_some() {
+                self.plan_wake(client);
+            }
+        }
+    }
+
     fn plan_wake(&mut self, client: u32) {
         let think_max = self.settings.workload.think_max;
         let at = self.now + self.clients[client as usize].random.between(0, think_max);

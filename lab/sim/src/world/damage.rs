@@ -216,6 +216,9 @@ impl<S: Subject> World<S> {
             return Ok(());
         }
         for (view, old) in state.stars.iter().zip(&before.stars) {
+            if before.recovering(view.star).is_some() {
+                continue; // `check_recovery` has the rules for this star.
+            }
             let is_reset = view.founded > old.founded && self.checks.committed(old.star, old.founded) > Seq(0);
             let is_older = view.resumed > old.resumed && view.may_lack_writes;
             // With `sync = "soon"` the first writes of a star may be lost like any others.

@@ -66,6 +66,15 @@ pub struct Summary {
     /// How many logs were completed with records of other servers.
     #[serde(default)]
     pub logs_repaired: u64,
+    /// How often the cluster was recovered after a disaster.
+    #[serde(default)]
+    pub disasters: u64,
+    /// How many of those disasters may have lost acknowledged writes.
+    #[serde(default)]
+    pub lossy_disasters: u64,
+    /// How often a lost server came back with its data, and was refused.
+    #[serde(default)]
+    pub refused: u64,
     /// Messages between servers.
     pub messages: u64,
     /// Messages that were lost.
@@ -117,6 +126,9 @@ impl Summary {
         self.lingered += other.lingered;
         self.damaged += other.damaged;
         self.logs_repaired += other.logs_repaired;
+        self.disasters += other.disasters;
+        self.lossy_disasters += other.lossy_disasters;
+        self.refused += other.refused;
         self.messages += other.messages;
         self.lost += other.lost;
         self.keys += other.keys;
@@ -143,9 +155,14 @@ impl<S: Subject> World<S> {
 
     fn run_to_the_end(&mut self) -> Result<Summary, String> {
         while self.steps < self.settings.steps && self.now < self.settings.time_max && self.next()? {}
+        for _ in 0..self.settings.disasters {
+            self.cause_disaster();
+            let (steps, time) = (self.steps + self.settings.steps, self.now + self.settings.time_max);
+            while self.steps < steps && self.now < time && self.next()? {}
+        }
         self.heal_and_check()?;
         // Requests that are under way at an early end are in no history yet, and others may have read what they wrote.
-        let judged = if self.is_over { Judged::default() } else { self.judge()? };
+        let judged = if self.is_over || self.disasters.lossy > 0 { Judged::default() } else { self.judge()? };
         let nodes = || self.servers.iter().filter_map(|server| server.node.as_ref());
         Ok(Summary {
             digest: self.trace.digest(),
@@ -165,6 +182,9 @@ impl<S: Subject> World<S> {
             damaged: self.damaged,
             logs_repaired: self.logs_repaired + nodes().map(S::logs_repaired).sum::<u64>(),
             went_around: nodes().map(S::went_around).sum(),
+            disasters: self.disasters.count,
+            lossy_disasters: self.disasters.lossy,
+            refused: self.disasters.refused,
             messages: self.network.sent,
             lost: self.network.lost,
             keys: judged.keys,

@@ -121,6 +121,9 @@ impl<S: Subject> World<S> {
         if self.healing || self.undo.len() >= self.settings.faults.at_once_max {
             return;
         }
+        if self.settings.disasters > 0 && self.fault_random.chance(100_000) {
+            return self.change_voters();
+        }
         let kind = FaultKind::ALL[self.fault_random.weighted(&self.settings.faults.weights)];
         let first = ServerId(self.fault_random.below(self.settings.servers.into()) as u16);
         let others = u64::from(self.settings.servers) - 1;
@@ -244,7 +247,7 @@ impl<S: Subject> World<S> {
                 self.reach_control(server);
             }
             Undo::FastDisk(server) => self.server(server).disk_latency.recover(),
-            Undo::Restart(server) if self.plane.has_lost_memory() && !self.knows_better(server) => {
+            Undo::Restart(server) if self.must_not_start(server) => {
                 let lasts = self.settings.lease.look_every().as_nanos() as u64;
                 self.plan_undo(Undo::Restart(server), lasts);
             }
@@ -451,6 +454,10 @@ impl<S: Subject> World<S> {
     fn is_held_without(&self, id: ServerId) -> bool {
         let has_place = |other: &Server<S>| other.stop.is_none() && other.steward.revision() > Revision::ABSENT;
         self.have_all_but(id, |other| other.node.is_some() && has_place(other))
+    }
+
+    fn must_not_start(&self, id: ServerId) -> bool {
+        (self.plane.has_lost_memory() && !self.knows_better(id)) || self.is_not_replaced_yet(id)
     }
 
     /// Whether a server that starts finds a later state in its journal than the control plane shows.

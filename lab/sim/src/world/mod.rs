@@ -7,6 +7,7 @@ mod agent;
 mod book;
 mod client;
 mod damage;
+mod disaster;
 mod disk;
 mod disk_latency;
 mod end;
@@ -37,6 +38,7 @@ use star_core::{
 use self::{
     agent::Occasion,
     client::Client,
+    disaster::Disasters,
     faults::{FaultKind, Undo},
     network::Network,
     parcel::{Outgoing, Parcel},
@@ -103,6 +105,7 @@ pub struct World<S: Subject> {
     logs_repaired: u64,
     /// Whether a machine has failed whose server acknowledged before it synced.
     has_failed_machines: bool,
+    disasters: Disasters,
 }
 
 /// What can happen. `life` is the server's life that it is meant for. Small, because each is moved several times: what
@@ -213,6 +216,7 @@ impl<S: Subject> World<S> {
             damaged: 0,
             logs_repaired: 0,
             has_failed_machines: false,
+            disasters: Disasters::default(),
             settings,
             subject,
         };
@@ -309,6 +313,7 @@ impl<S: Subject> World<S> {
         if !attempt.asked.is_write() {
             lease_exclusion::check(server, one.held_lease(self.now), body)?;
         }
+        self.disasters.check_versions(&attempt.asked, body)?;
         let founded = |star| one.node.as_ref().map_or(Epoch(0), |node| node.glance(star).founded);
         attempt.places = foundations.places(attempt, body, settings.stars, founded)?;
         book.promise(&attempt.asked, body, |part| {

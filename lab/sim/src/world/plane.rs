@@ -134,6 +134,26 @@ impl Plane {
         }
     }
 
+    /// Returns one of the earlier documents, or the present one if there is none.
+    pub(crate) fn earlier_document(&self, nth: u64) -> (Revision, Arc<ClusterState>) {
+        self.passed.get(nth as usize % self.passed.len().max(1)).cloned().unwrap_or_else(|| self.document())
+    }
+
+    /// Becomes a new control plane with a recovered document, no leases, and a grace period.
+    pub(crate) fn recover(&mut self, now: u64, revision: Revision, state: ClusterState) {
+        (self.revision, self.state) = (revision, Arc::new(state));
+        self.passed.clear();
+        self.leases.fill(None);
+        self.connection += 1;
+        self.blind_until = now + self.lease;
+    }
+
+    /// Drops the calls in flight, and extends all leases, because a new leader does not know when they were last renewed.
+    pub(crate) fn elect_leader(&mut self, now: u64) {
+        self.connection += 1;
+        self.leases.iter_mut().flatten().filter(|held| now < held.until).for_each(|held| held.until = now + self.lease);
+    }
+
     fn now_is(&mut self, state: Arc<ClusterState>) {
         let before = std::mem::replace(&mut self.state, state);
         self.passed.push_back((self.revision, before));

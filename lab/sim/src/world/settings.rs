@@ -69,6 +69,8 @@ pub struct Settings {
     pub late: bool,
     /// Whether servers keep the ends of their intact logs from their agents. The comparison of logs would mask some planted bugs.
     pub hides_log_ends: bool,
+    /// How often some servers and the control plane's majority are lost, and the others recover. The plane's voters then change too.
+    pub disasters: u64,
     /// A mistake of the disks' keepers, put in on purpose.
     pub disk_bug: Option<DiskBug>,
     /// A mistake of the agents, put in on purpose.
@@ -186,6 +188,7 @@ impl Settings {
             busy: false,
             late: false,
             hides_log_ends: false,
+            disasters: 0,
             disk_bug: None,
             control_bug: None,
             workload: Workload::random(random, delay_max),
@@ -285,6 +288,22 @@ impl Settings {
         (self.damage, self.only_cuts) = (true, !self.syncs_soon && random.chance(250_000));
         if !self.loses_copies {
             (self.loses_copies, self.keeps_stores) = (true, true);
+        }
+        self
+    }
+
+    /// Adds one or two disasters. Any server may crash in between, but nothing else loses data.
+    #[must_use]
+    pub fn with_disasters(mut self, random: &mut Random) -> Self {
+        self.disasters = 1 + u64::from(random.chance(250_000));
+        (self.loses_copies, self.keeps_stores, self.restart_all, self.backups) = (true, true, false, false);
+        // A server that stops in order removes its store.
+        let stops = [FaultKind::Stop, FaultKind::FullStop].into_iter().filter(|_| self.sync.is_none());
+        for kind in stops.chain([FaultKind::LastCopyLost, FaultKind::PlaneOlder, FaultKind::PlaneEmpty]) {
+            self.faults.weights[kind as usize] = 0;
+        }
+        if self.servers > 2 && random.chance(300_000) {
+            (self.stars, self.replicas) = (1, Some(2));
         }
         self
     }

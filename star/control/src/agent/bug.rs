@@ -54,6 +54,16 @@ pub enum Bug {
     DamagedKeepsPlace,
     /// The last holders of a star are treated as if they had kept it only in memory.
     LossUnguarded,
+    /// After a recovery, stars resume without waiting for the other survivors.
+    SurvivorsNotAwaited,
+    /// After a recovery, a star resumes from the shortest surviving log.
+    ShortestCopyResumed,
+    /// After a recovery, a star without a copy starts empty although the operator has not accepted that.
+    MissingStarReset,
+    /// After a recovery, a star that starts empty issues its versions again.
+    VersionsNotSkipped,
+    /// A server that a recovery has removed registers with its old data.
+    LostServerAdmitted,
 }
 
 /// The bug that is planted in an agent, if any. Every check for a bug goes through this type.
@@ -78,7 +88,12 @@ impl Planted {
 
 impl Bug {
     /// All bugs of the agent.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 22] = [
+        Self::SurvivorsNotAwaited,
+        Self::ShortestCopyResumed,
+        Self::MissingStarReset,
+        Self::VersionsNotSkipped,
+        Self::LostServerAdmitted,
         Self::LogsNotCompared,
         Self::DamagedKeepsPlace,
         Self::LossUnguarded,
@@ -127,6 +142,20 @@ impl Bug {
                 }
             }
             Self::LossUnguarded => after.servers.iter_mut().for_each(|server| server.held.clear()),
+            Self::SurvivorsNotAwaited => after.recovery.iter_mut().for_each(|recovery| recovery.awaited.clear()),
+            Self::ShortestCopyResumed => {
+                for view in after.stars.iter_mut().filter(|view| before.recovering(view.star).is_some()) {
+                    let claims = before.present().flat_map(|one| one.doubtful.iter().map(|claim| (one.id, claim)));
+                    let copies = claims.filter(|(_, claim)| claim.whole && claim.may_be_of(view));
+                    let shortest = copies.min_by_key(|(_, claim)| claim.committed).filter(|_| !view.is_lost());
+                    if let (Some((id, claim)), Some(resumed)) = (shortest, &mut view.resumed) {
+                        (view.members, view.leader, resumed.seq) = (vec![id], id, claim.committed);
+                        view.learners.clear();
+                    }
+                }
+            }
+            Self::MissingStarReset => after.recovery.iter_mut().for_each(|recovery| recovery.accepts_loss = true),
+            Self::VersionsNotSkipped => after.recovery.iter_mut().for_each(|recovery| recovery.generation = 0),
             _ => {}
         }
         after

@@ -31,6 +31,17 @@ pub enum AgentError {
         /// Whether the operator has agreed to discard these writes.
         is_given_up: bool,
     },
+    /// The server has data from before a disaster recovery that did not keep it. It stops and keeps that data.
+    #[error(
+        "the cluster was recovered without server {name:?}, which may have objects that the cluster lacks. {}",
+        if *.is_given_up { "--lose-objects sets the journal aside" } else { NOT_RECOVERED_HINT }
+    )]
+    NotRecovered {
+        /// The server's name.
+        name: String,
+        /// Whether the operator has agreed to discard its journal.
+        is_given_up: bool,
+    },
     /// This server's configuration is invalid or does not match the cluster.
     #[error("this server's configuration does not match the cluster: {0}")]
     Mismatch(String),
@@ -96,10 +107,16 @@ pub enum AgentError {
 
 const DIVERGED_HINT: &str = "Save them with `star store salvage`, then start this server with --lose-objects";
 
+const NOT_RECOVERED_HINT: &str =
+    "Its data was kept. To add it as a new server, move its journal and store away; see docs/operate/recover.md";
+
 impl AgentError {
     /// Returns whether the operator has agreed to discard the server's journal, so that the next start sets it aside.
     pub fn gives_journal_up(&self) -> bool {
-        matches!(self, Self::GivenUp(_) | Self::Diverged { is_given_up: true, .. })
+        matches!(
+            self,
+            Self::GivenUp(_) | Self::Diverged { is_given_up: true, .. } | Self::NotRecovered { is_given_up: true, .. }
+        )
     }
 
     /// Returns the error for a response that does not match its request.

@@ -12,6 +12,7 @@ mod handover;
 mod keep;
 mod knowledge;
 mod register;
+mod survivor;
 mod tend;
 
 use std::{

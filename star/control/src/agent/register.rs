@@ -141,6 +141,11 @@ impl Agent {
 
     /// Refuses a control plane whose state is older than the state in the journal.
     fn check_follows_journal(&self, found: Option<&Found>) -> Result<(), AgentError> {
+        if let Some(Found { state: Ok(state), .. }) = found
+            && self.check_survivor(state)?
+        {
+            return Ok(());
+        }
         let recorded = self.journal.as_ref().and_then(|journal| journal.cluster.as_ref());
         let Some(recorded) = recorded.filter(|_| !self.planted.has_bug(Bug::DocumentForgotten)) else { return Ok(()) };
         match found.map(|found| found.state.as_ref()) {
@@ -178,15 +183,18 @@ impl Agent {
             Some(bug) => bug.corrupt_logs(logs),
             None => logs,
         };
-        let mut state = Arc::clone(&before.state);
+        let base = self.add_own_knowledge(&before.state).map_or_else(|| Arc::clone(&before.state), Arc::new);
+        let mut state = Arc::clone(&base);
         if let Some(id) = state.server_named(&self.me.name).map(|record| record.id)
             && journal_is_current
             && needs_comparison(&state, &running)
         {
-            state = Arc::new(publish_logs(&state, id, &logs, &running));
-            if self.waits_for_logs(now, &before, &state, id, &running) {
+            // A survivor counts as back only when its reports are in the document, so the published state lacks its knowledge.
+            let published = Arc::new(publish_logs(&before.state, id, &logs, &running));
+            if self.waits_for_logs(now, &before, &published, id, &running) {
                 return Ok(());
             }
+            state = Arc::new(publish_logs(&base, id, &logs, &running));
         }
         let restarted = journal_is_current
             .then(|| register_restarted_with_logs(&state, &self.me, &logs, &running, &alive))
@@ -201,7 +209,7 @@ impl Agent {
                 };
                 (after, id)
             }
-            None => registered(&before.state, &self.me, &alive),
+            None => registered(&base, &self.me, &alive),
         };
         let after = bug::state_to_install(
             self.planted.bug(),

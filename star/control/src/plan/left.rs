@@ -21,7 +21,7 @@ use super::{
     Permit, chronicled, found, named,
     recovery::{last_holders::drop_stale_log_ends, reports::has_yet_to_report},
     resume::{began, go_on},
-    take_out,
+    survivors, take_out,
 };
 use crate::view::{Claim, ClusterState, ServerRecord, Standing, View};
 
@@ -43,6 +43,9 @@ pub enum Left {
 /// What the stores of all servers say of a star without members.
 pub fn left(state: &ClusterState, star: usize, alive: &BTreeSet<ServerId>) -> Left {
     let view = &state.stars[star];
+    if state.recovering(view.star).is_some() {
+        return survivors::left(state, view, alive);
+    }
     let mut stores = stores(state, view);
     let goal = state.recovery_goal(view);
     let is_exact = matches!(goal, RecoveryGoal::Reach { is_exact: true, .. });
@@ -137,7 +140,8 @@ pub fn given_up(state: &ClusterState, replicas: Option<usize>, alive: &BTreeSet<
         }
         let there = stores.iter().filter(|store| alive.contains(&store.id));
         let before = holders_before(&next, &view);
-        match best(&view, there, &before, alive).map(|store| (store.id, *store.claim)) {
+        let surviving = next.surviving_copy(&view, true, |id| alive.contains(&id));
+        match surviving.or_else(|| best(&view, there, &before, alive).map(|store| (store.id, *store.claim))) {
             Some((id, claim)) => go_on(&mut next, &view, id, &claim, &Permit::by_operator()),
             None => found(&mut next, star, replicas, alive, &Permit::by_operator()),
         }

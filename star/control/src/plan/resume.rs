@@ -44,7 +44,10 @@ pub fn chronicled(before: &ClusterState, mut after: ClusterState) -> ClusterStat
             view.past.push(Past { epoch: began, members: Vec::new() });
         }
     }
-    let ClusterState { servers, stars, .. } = &mut after;
+    let ClusterState { servers, stars, recovery, .. } = &mut after;
+    if let Some(recovery) = recovery {
+        recovery.stars.retain(|star, _| stars.get(usize::from(star.0)).is_some_and(View::is_lost));
+    }
     for server in servers {
         let is_in =
             |star: StarId| stars.get(usize::from(star.0)).is_some_and(|view| named(view).any(|id| id == server.id));
@@ -103,6 +106,9 @@ pub(super) fn go_on(next: &mut ClusterState, view: &View, id: ServerId, claim: &
 
 /// The servers whose stores hold everything that anybody was told of in a star, for certain.
 pub(super) fn proven(state: &ClusterState, view: &View) -> Vec<(ServerId, Claim)> {
+    if state.recovering(view.star).is_some() {
+        return Vec::new(); // The proof needs the latest views, which may be lost.
+    }
     let known = known(state, view);
     let Some(bound) = bound(view, &known).filter(|_| view.founded > Epoch(0)) else { return Vec::new() };
     known.into_iter().filter(|(_, claim)| claim.whole && claim.committed >= bound).collect()

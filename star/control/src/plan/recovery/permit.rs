@@ -39,10 +39,12 @@ impl Permit {
         Self { may_lose_writes: true, bound: None }
     }
 
-    /// Permits a star without members to start empty: it is new, it was kept only in memory, or it never had a write.
+    /// Permits a star without members to start empty: it is new, it was kept only in memory, it never had a write, or the operator
+    /// has accepted its loss in a recovery.
     pub(in crate::plan) fn to_reset(state: &ClusterState, view: &View) -> Option<Self> {
         let may_lose_writes = match state.recovery_goal(view) {
             _ if view.founded == Epoch(0) => false,
+            _ if state.recovering(view.star).is_some() => state.recovery.as_ref()?.accepts_loss.then_some(true)?,
             RecoveryGoal::Unguarded => true,
             RecoveryGoal::Reach { end, is_exact } if end.ready == Seq(0) && view.resumed.is_none() => !is_exact,
             _ => return None,

@@ -1,0 +1,163 @@
+//! The record of a disaster recovery in the cluster's metadata, and the rule that chooses the surviving copy of a star (shard).
+//!
+//! `DESIGN/disaster.md` has the safety argument.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Claim, ClusterState, LogEnd, ServerRecord, Standing, View};
+use crate::ids::{Epoch, Seq, ServerId, StarId, Version};
+
+/// The latest recovery of a cluster whose control plane had lost its majority.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Recovery {
+    /// The time of the recovery in milliseconds since 1970. It is greater than the id of every earlier one.
+    pub id: u64,
+    /// The first epoch of every star after the recovery.
+    pub epoch: Epoch,
+    /// The lowest [generation](Version::generation) of new versions.
+    pub generation: u32,
+    /// The servers that may bring data from before the recovery. A name includes the server's other write threads.
+    pub survivors: BTreeSet<String>,
+    /// The survivors, and their write threads, that have not registered yet.
+    pub awaited: BTreeSet<String>,
+    /// Whether the operator accepts that a star without an intact copy resumes from a damaged one, or starts empty.
+    pub accepts_loss: bool,
+    /// The stars that have had no members since the recovery.
+    pub stars: BTreeMap<StarId, LastView>,
+}
+
+/// The latest view of a star before a recovery, as far as the survivors know.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LastView {
+    /// Its epoch.
+    #[serde(rename = "e")]
+    pub epoch: Epoch,
+    /// The servers that had every committed write, if they are known. They are named because a server's number can change in a recovery.
+    #[serde(rename = "h")]
+    pub holders: Vec<String>,
+}
+
+impl LastView {
+    /// Creates the record of a view.
+    pub fn new(epoch: Epoch, holders: Vec<String>) -> Self {
+        Self { epoch, holders }
+    }
+}
+
+/// One server's copy of a star that awaits recovery.
+struct Candidate<'a> {
+    server: ServerId,
+    claim: &'a Claim,
+    is_intact: bool,
+    /// The copy is intact, and its server was a holder in the last known view.
+    is_current: bool,
+}
+
+impl Candidate<'_> {
+    /// Returns the last write that is known to be committed. A mapped store has only committed writes.
+    fn committed(&self) -> Seq {
+        self.claim.log.map_or(self.claim.committed, |log| log.committed)
+    }
+
+    /// Returns whether this copy has all writes that `other` knows to be committed. The uncommitted end of a log may be of an order that
+    /// was replaced, so its length alone proves nothing.
+    fn contains(&self, other: &Self) -> bool {
+        let logs = self.claim.log.zip(other.claim.log);
+        let is_later_order = logs.is_some_and(|(own, other)| other.epoch > Epoch(0) && own.epoch >= other.epoch);
+        let is_long_enough = self.claim.committed >= other.committed();
+        self.committed() >= other.committed() || (is_long_enough && (self.is_current || is_later_order))
+    }
+
+    /// Returns whether this mapped store proves that the star resumed without some writes that `other` has.
+    fn supersedes(&self, other: &Self) -> bool {
+        self.claim.is_exact() && self.claim.epoch > other.claim.epoch && self.claim.base < other.committed()
+    }
+}
+
+impl ClusterState {
+    /// Returns the last known view of a star that has had no members since a recovery.
+    pub fn recovering(&self, star: StarId) -> Option<&LastView> {
+        self.recovery.as_ref()?.stars.get(&star)
+    }
+
+    /// Returns whether the latest recovery has kept a server, and it was not removed since.
+    pub fn is_survivor(&self, server: &ServerRecord) -> bool {
+        let machine = server.machine_name();
+        self.recovery.as_ref().is_some_and(|recovery| recovery.survivors.contains(machine))
+            && self.server_named(machine).is_some_and(|first| first.standing != Standing::Removed)
+    }
+
+    /// Returns the survivors that have not registered since the latest recovery.
+    pub fn awaited_survivors(&self) -> impl Iterator<Item = ServerId> {
+        let is_awaited = |server: &&ServerRecord| self.recovery.iter().any(|one| one.awaited.contains(&server.name));
+        self.present().filter(is_awaited).map(|server| server.id)
+    }
+
+    /// Returns the version floor of a star that resumes or starts empty after a recovery. Lost servers may have issued lower ones.
+    pub fn version_floor_after_loss(&self) -> Version {
+        Version::of_generation(self.recovery.as_ref().map_or(0, |recovery| recovery.generation))
+    }
+
+    /// Chooses the copy from which a star resumes after a recovery, among those of the servers for which `counts` is true.
+    ///
+    /// Unless `accepts_loss`, the copy is intact. There is then none if a surviving holder should have a newer one, because resuming
+    /// would overwrite that holder's damaged or unmounted files.
+    pub fn surviving_copy(
+        &self,
+        view: &View,
+        accepts_loss: bool,
+        counts: impl Fn(ServerId) -> bool,
+    ) -> Option<(ServerId, Claim)> {
+        let last = self.recovering(view.star)?;
+        let is_holder = |server: &ServerRecord| last.holders.contains(&server.name) && self.is_survivor(server);
+        let mut copies = Vec::new();
+        for server in self.present().filter(|server| counts(server.id)) {
+            for claim in server.claims.iter().chain(&server.doubtful).filter(|claim| claim.may_be_of(view)) {
+                // The mapped store of a missing journal lacks the evicted values, and the journal's disk may be mounted later.
+                let lacks_journal = server.durable && claim.log.is_none() && !claim.is_exact();
+                let is_intact = claim.whole && !lacks_journal;
+                if is_intact || (accepts_loss && (claim.damaged || lacks_journal)) {
+                    let is_current = is_intact && is_holder(server);
+                    copies.push(Candidate { server: server.id, claim, is_intact, is_current });
+                }
+            }
+        }
+        if !accepts_loss && self.present().any(is_holder) && !copies.iter().any(|copy| copy.is_current) {
+            return None;
+        }
+        // Seqs are reassigned when a star resumes, and a store from before a reboot may have any mix of old pages.
+        let class = |copy: &Candidate<'_>| {
+            let is_of_history = copy.is_current || copy.claim.epoch >= view.history();
+            let is_superseded = copies.iter().any(|other| other.supersedes(copy));
+            (is_of_history && !is_superseded, copy.claim.log.is_some() || copy.claim.is_exact())
+        };
+        let furthest = copies.iter().max_by_key(|copy| (class(copy), copy.committed()))?;
+        let complete = copies.iter().filter(|copy| class(copy) == class(furthest) && copy.contains(furthest));
+        let best = complete.max_by_key(|copy| {
+            (copy.is_current, copy.claim.log.map(LogEnd::rank), copy.is_intact, Reverse(copy.server))
+        })?;
+        Some((best.server, *best.claim))
+    }
+
+    /// Explains why a star has not resumed since a recovery; `None` if it is about to.
+    pub(super) fn why_not_recovered(&self, view: &View) -> Option<String> {
+        let awaited = self.names(self.awaited_survivors());
+        if !awaited.is_empty() {
+            return Some(format!("the recovery is waiting for the survivors {awaited}. Start them"));
+        }
+        let is_missing = !self.recovery.as_ref()?.accepts_loss && self.surviving_copy(view, false, |_| true).is_none();
+        is_missing.then(|| {
+            "the recovery found no intact copy of their latest objects. Mount the survivors' disks and restart them. If the data is \
+             gone, start a server with --lose-objects to continue with what is readable"
+                .to_owned()
+        })
+    }
+}

@@ -1,0 +1,159 @@
+//! Computes the cluster document with which the survivors continue after the control plane has lost its majority, and what the operator
+//! must know about it.
+//!
+//! The input may be out of date, so no star keeps its members. Each resumes once all survivors have reported their copies: see
+//! [`super::survivors`]. `DESIGN/disaster.md` has the safety argument.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use star_core::{
+    cluster::{ServerInfo, write_thread_name},
+    ids::{Epoch, StarId},
+    view::Recovery,
+};
+
+use super::survivors::{EPOCHS_SKIPPED, GENERATIONS_SKIPPED, await_server, last_view, merge_journal};
+use crate::{
+    plane::Revision,
+    view::{ClusterState, ServerRecord, Standing, View},
+};
+
+/// More changes of the cluster document than a survivor can have missed.
+const REVISIONS_SKIPPED: u64 = 1_000_000_000;
+
+/// The operator's decisions, and what the recovering server has on its own disks.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RecoveryRequest {
+    /// The servers to keep, including the recovering one. An address is used only if the document lacks that server, and may be empty.
+    pub survivors: Vec<ServerInfo>,
+    /// The number of write threads to expect of a survivor that the document lacks; 0 means 1.
+    pub writers: usize,
+    /// Whether stars without an intact copy may resume from a damaged one, or start empty.
+    pub accepts_loss: bool,
+    /// The cluster states in the recovering server's journals.
+    pub recorded: Vec<ClusterState>,
+    /// The stars of which each write thread of the recovering server has an intact copy. Only the report depends on this.
+    pub local_copies: BTreeMap<String, BTreeSet<StarId>>,
+    /// The time in milliseconds since 1970.
+    pub now_ms: u64,
+}
+
+/// The recovered cluster document, and the expected outcome for each star.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecoveryPlan {
+    /// The new document.
+    pub state: ClusterState,
+    /// Its revision.
+    pub revision: Revision,
+    /// The servers that the recovery removes.
+    pub removed: Vec<String>,
+    /// The survivors that the recovering server has never seen in the cluster.
+    pub unknown: Vec<String>,
+    /// The stars that a survivor held in the last known view.
+    pub current: Vec<StarId>,
+    /// The stars that only lost servers held, and of which the recovering server has an older copy.
+    pub stale: Vec<StarId>,
+    /// The stars for which no usable copy is known. Another survivor may still have an older one.
+    pub missing: Vec<StarId>,
+}
+
+/// Plans the recovery from `stored`, one survivor's copy of the cluster document at `revision`.
+pub fn plan_recovery(stored: &ClusterState, revision: Revision, request: &RecoveryRequest) -> RecoveryPlan {
+    let survivors: BTreeSet<String> = request.survivors.iter().map(|survivor| survivor.name.clone()).collect();
+    let known = || std::iter::once(stored).chain(&request.recorded);
+    let lost = known().flat_map(ClusterState::present).map(ServerRecord::machine_name);
+    let removed: BTreeSet<&str> = lost.filter(|name| !survivors.contains(*name)).collect();
+    let is_unknown = |name: &&String| known().all(|state| state.server_named(name).is_none());
+    let unknown: Vec<String> = survivors.iter().filter(is_unknown).cloned().collect();
+
+    let earlier = || known().filter_map(|state| state.recovery.as_deref());
+    let latest_epoch = known().flat_map(|state| &state.stars).map(|view| view.epoch.0).max().unwrap_or(0);
+    let mut recovery = Recovery::default();
+    recovery.id = earlier().map(|one| one.id + 1).fold(request.now_ms.max(1), u64::max);
+    recovery.epoch = Epoch(latest_epoch + EPOCHS_SKIPPED);
+    recovery.generation = earlier().map(|one| one.generation).max().unwrap_or(0) + GENERATIONS_SKIPPED;
+    recovery.accepts_loss = request.accepts_loss;
+    recovery.stars = stored.stars.iter().map(|view| (view.star, last_view(stored, view))).collect();
+    let mut state = ClusterState {
+        servers: stored.servers.iter().map(removed_record).collect(),
+        stars: stored.stars.iter().map(|view| without_members(view, recovery.epoch)).collect(),
+        ..stored.clone()
+    };
+    recovery.survivors.clone_from(&survivors);
+    state.recovery = Some(Box::new(recovery));
+
+    for record in stored.servers.iter().filter(|record| survivors.contains(record.machine_name())) {
+        // A write thread that was removed without its server has retired, and does not start again.
+        let is_server_removed = stored.present().all(|first| first.name != record.machine_name());
+        if record.standing != Standing::Removed || is_server_removed {
+            await_server(&mut state, record);
+        }
+    }
+    request.recorded.iter().for_each(|recorded| merge_journal(&mut state, recorded));
+    for ServerInfo { name, addr, .. } in &request.survivors {
+        if state.present().all(|record| record.name != *name) {
+            let journals = stored.relies_on_journals();
+            let first = ServerRecord { name: name.clone(), addr: addr.clone(), journals, ..ServerRecord::default() };
+            await_server(&mut state, &first);
+            for number in 1..request.writers {
+                let (name, machine) = (write_thread_name(name, number), name.clone());
+                await_server(&mut state, &ServerRecord { name, machine, addr: String::new(), ..first.clone() });
+            }
+        }
+    }
+
+    let mut plan = RecoveryPlan {
+        state,
+        revision: Revision(revision.0 + REVISIONS_SKIPPED),
+        removed: removed.into_iter().map(str::to_owned).collect(),
+        unknown,
+        current: Vec::new(),
+        stale: Vec::new(),
+        missing: Vec::new(),
+    };
+    plan.predict_outcomes(&request.local_copies);
+    plan
+}
+
+impl RecoveryPlan {
+    fn predict_outcomes(&mut self, local: &BTreeMap<String, BTreeSet<StarId>>) {
+        for (star, last) in self.state.recovery.iter().flat_map(|recovery| &recovery.stars) {
+            let holders = || self.state.present().filter(|server| last.holders.contains(&server.name));
+            let list = if holders().any(|server| local.get(&server.name).is_none_or(|stars| stars.contains(star))) {
+                &mut self.current
+            } else if holders().next().is_none() && local.values().any(|stars| stars.contains(star)) {
+                &mut self.stale
+            } else {
+                &mut self.missing
+            };
+            list.push(*star);
+        }
+    }
+}
+
+/// Returns a server's record without its reports, which may be out of date.
+fn removed_record(record: &ServerRecord) -> ServerRecord {
+    ServerRecord {
+        standing: Standing::Removed,
+        unreachable: BTreeSet::new(),
+        claims: Vec::new(),
+        spent: Vec::new(),
+        doubtful: Vec::new(),
+        lacks: None,
+        returning: None,
+        held: BTreeMap::new(),
+        missed: BTreeMap::new(),
+        ..record.clone()
+    }
+}
+
+fn without_members(view: &View, epoch: Epoch) -> View {
+    // A star that was not created yet in this document may have been created since, and must not start empty without consent.
+    let founded = view.founded.max(Epoch(1));
+    View { star: view.star, epoch, founded, resumed: view.resumed, ..View::default() }
+}
+
+#[cfg(test)]
+mod tests;
