@@ -4,9 +4,9 @@
 
 mod support;
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path};
 
-use support::{Place, Run, Running};
+use support::{Place, Running, is_match, shell};
 
 /// The addresses in the manual that stand for the test's cluster.
 const ADDRESSES: [&str; 2] = ["127.0.0.1:7000", "10.0.0.1:7000"];
@@ -20,25 +20,6 @@ fn blocks(page: &str, language: &str) -> Vec<String> {
     let blocks: Vec<_> = text.split(&fence).skip(1).filter_map(|rest| rest.split("```").next()).collect();
     assert!(!blocks.is_empty(), "{page} has no {language} block");
     blocks.into_iter().map(str::to_owned).collect()
-}
-
-/// Returns whether `text` equals `pattern`, in which `...` matches any text.
-fn is_match(pattern: &str, text: &str) -> bool {
-    let Some((start, pattern)) = pattern.split_once("...") else { return pattern == text };
-    text.strip_prefix(start).is_some_and(|text| {
-        (0..=text.len()).filter_map(|skipped| text.get(skipped..)).any(|rest| is_match(pattern, rest))
-    })
-}
-
-/// Runs a shell command with the tested `star` first in `PATH`, and returns its output.
-fn shell(place: &Place, command: &str) -> String {
-    let star = support::star(place.path(), &[]);
-    let programs = Path::new(star.get_program()).parent().expect("a directory");
-    let path = format!("{}:{}", programs.display(), std::env::var("PATH").expect("PATH is set"));
-    let mut shell = Command::new("sh");
-    shell.args(["-c", &format!("exec 2>&1; {command}")]).current_dir(place.path()).env_clear().env("PATH", path);
-    shell.env("TEST_STAR_SYSTEM_CONFIG", "");
-    Run::of(&shell.output().expect("sh runs")).stdout
 }
 
 /// Runs a page's commands in order on a new cluster, and compares their output with the page.

@@ -55,7 +55,9 @@ pub fn rewrite(options: &RaftOptions, document: Versioned, survivors: &[String])
     let site = Site { name: options.me.clone(), addr: options.own_addr().to_owned() };
     let voters = openraft::Membership::new(vec![BTreeSet::from([new])], BTreeMap::from([(new, site)]));
     let membership = Membership::new(last, voters);
-    let predecessor = Predecessor { plane_id, survivors: survivors.to_vec() };
+    let earlier =
+        replica.predecessor().iter().flat_map(|one| one.earlier.iter().chain([&one.plane_id])).copied().collect();
+    let predecessor = Predecessor { plane_id, survivors: survivors.to_vec(), earlier };
     let content = replica.successor(membership.clone(), predecessor, ttl_max, document);
     let meta = SnapshotMeta { last_log_id: last, last_membership: membership, snapshot_id: format!("recovery-{new}") };
     store::replace_by_snapshot(options, (old, new), &identity, &(meta, content.encode().into()))

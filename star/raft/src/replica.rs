@@ -50,6 +50,8 @@ pub(crate) struct Predecessor {
     pub(crate) plane_id: StoreId,
     /// The names of its servers that may join the new plane.
     pub(crate) survivors: Vec<String>,
+    /// The planes that earlier recoveries have replaced. A survivor may not have started since.
+    pub(crate) earlier: Vec<StoreId>,
 }
 
 /// What a snapshot holds.

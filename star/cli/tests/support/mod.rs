@@ -65,6 +65,25 @@ pub(crate) fn run(directory: &Path, args: &[&str]) -> Run {
     Run::of(&star(directory, args).output().expect("the program runs"))
 }
 
+/// Returns whether `text` equals `pattern`, in which `...` matches any text.
+pub(crate) fn is_match(pattern: &str, text: &str) -> bool {
+    let Some((start, pattern)) = pattern.split_once("...") else { return pattern == text };
+    text.strip_prefix(start).is_some_and(|text| {
+        (0..=text.len()).filter_map(|skipped| text.get(skipped..)).any(|rest| is_match(pattern, rest))
+    })
+}
+
+/// Runs a shell command with the tested `star` first in `PATH`, and returns its output.
+pub(crate) fn shell(place: &Place, command: &str) -> String {
+    let star = star(place.path(), &[]);
+    let programs = Path::new(star.get_program()).parent().expect("a directory");
+    let path = format!("{}:{}", programs.display(), std::env::var("PATH").expect("PATH is set"));
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("exec 2>&1; {command}")]).current_dir(place.path()).env_clear().env("PATH", path);
+    shell.env("TEST_STAR_SYSTEM_CONFIG", "");
+    Run::of(&shell.output().expect("sh runs")).stdout
+}
+
 /// Runs the program with this on its stdin.
 pub(crate) fn run_with_input(directory: &Path, args: &[&str], input: &[u8]) -> Run {
     let mut child = star(directory, args).stdin(Stdio::piped()).spawn().expect("the program runs");

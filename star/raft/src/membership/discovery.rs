@@ -127,7 +127,9 @@ fn receive(service: &Service, from: &Announcement, is_expected: bool) {
     if let (Some(own), Some(other)) = (own_id, from.plane_id)
         && own != other
     {
-        if let Some(predecessor) = from.predecessor.as_ref().filter(|predecessor| predecessor.plane_id == own) {
+        if let Some(predecessor) =
+            from.predecessor.as_ref().filter(|one| one.plane_id == own || one.earlier.contains(&own))
+        {
             found.plane_exists = true;
             found.outcome = Some(if predecessor.survivors.contains(&service.options.me) {
                 Outcome::Survivor(from.identity.clone())

@@ -1,6 +1,7 @@
 //! `star server`: the servers of a running cluster, and what they are to be.
 
 mod add;
+mod recover;
 mod remove;
 
 use std::{collections::BTreeSet, time::Duration};
@@ -32,6 +33,7 @@ Examples:
   star server drain b --undo             cancel the drain
   star server remove b                   remove a server that is drained and stopped
   star server remove b --lose-objects    remove a permanently dead server; data that only it had is lost
+  star server recover --name a           continue with the stopped server a after most voters are permanently lost
 
 A server's name covers all its write threads ([server] writers): a includes a.1.
 The embedded control plane keeps 1, 3 or 5 voters by itself as servers are added, drained and removed.";
@@ -83,11 +85,13 @@ enum What {
         #[arg(long)]
         lose_objects: bool,
     },
+    /// Restart the cluster from a stopped survivor, after most voters of the control plane are permanently lost
+    Recover(recover::RecoverArgs),
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &ServerArgs) -> CliResult {
     let config = match &args.what {
-        What::Add { .. } => settings::load(global)?,
+        What::Add { .. } | What::Recover(_) => settings::load(global)?,
         _ => configuration(global)?,
     };
     let hint = if settings::uses_default_servers(global, &config) {
@@ -103,6 +107,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServerArgs) -> CliResult {
             let wait = (!undo && !no_wait).then_some(*timeout);
             connection::runtime()?.block_on(drain(global, &config, name, standing, wait))
         }
+        What::Recover(args) => recover::run(global, &config, args),
         What::Remove { name, lose_objects } => {
             connection::runtime()?.block_on(remove::run(global, &config, name, *lose_objects))
         }

@@ -31,14 +31,14 @@ const SALVAGE: &str =
     "`star store salvage DIR... FILE` recovers the readable objects of the cluster's journals into a backup";
 
 /// A journal that is open for reading. No server can use it while it is open.
-pub(super) struct OfflineJournal {
+pub(crate) struct OfflineJournal {
     path: PathBuf,
     journal: Journal,
     damage: Vec<JournalError>,
 }
 
 impl OfflineJournal {
-    pub(super) fn new(path: &Path) -> Result<Self, JournalError> {
+    pub(crate) fn new(path: &Path) -> Result<Self, JournalError> {
         let (journal, damage) = Journal::open_to_read(path)?;
         Ok(Self { path: path.to_owned(), journal, damage })
     }
@@ -69,7 +69,7 @@ impl OfflineJournal {
     }
 
     /// Replays the journal as a server does. Values in value files stay there: the store has only their digests, as for damaged values.
-    pub(super) fn replay(&self, stars: u16) -> Result<(StarNode<MemoryStore>, Recovered), JournalError> {
+    pub(crate) fn replay(&self, stars: u16) -> Result<(StarNode<MemoryStore>, Recovered), JournalError> {
         let mut store = MemoryStore::new(stars, u64::MAX);
         for entry in self.journal.objects().flat_map(|(_, objects)| objects) {
             let Entry { key, encoding, version, body } = entry?;

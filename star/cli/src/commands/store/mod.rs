@@ -1,7 +1,7 @@
 //! `star store`: arguments and dispatch of the subcommands that inspect a server's memory-mapped store and journal (write-ahead log)
 //! directly, without contacting the server or modifying the files.
 
-mod journal;
+pub(super) mod journal;
 mod mapped;
 pub(super) mod merge;
 mod salvage;

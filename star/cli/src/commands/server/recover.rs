@@ -1,0 +1,148 @@
+//! `star server recover`: restarts the cluster from one stopped survivor after the control plane has lost its majority.
+
+mod local_data;
+mod probe;
+mod report;
+
+use std::io::{self, IsTerminal};
+
+use clap::Args;
+use star_control::{
+    ClusterState, Versioned,
+    plan::{RecoveryRequest, plan_recovery},
+};
+use star_core::{
+    cluster::{ServerInfo, check_name},
+    config::{Backend, Config},
+};
+use star_raft::{Member, RaftOptions, recovery};
+
+use self::local_data::LocalData;
+use crate::{
+    args::GlobalArgs,
+    error::{CliError, CliResult, Exit},
+    output,
+};
+
+const EXAMPLES: &str = "\
+Examples:
+  star server recover --name a --dry-run      show what a recovery would do
+  star server recover --name a                keep only server a, and remove all others
+  star server recover --name a --keep d,e     keep d and e too
+
+Stop all servers first. Run this command on one survivor only, and then start all survivors.";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct RecoverArgs {
+    /// The stopped server on this machine
+    #[arg(long)]
+    name: String,
+    /// Further survivors. All other servers are removed
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    keep: Vec<String>,
+    /// Confirm that all other servers are stopped or destroyed, instead of answering a prompt
+    #[arg(long)]
+    others_stopped: bool,
+    /// Treat these servers as stopped, although something accepts connections at their addresses and does not respond
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    assume_stopped: Vec<String>,
+    /// Accept data loss: a star of which no survivor has an intact copy resumes from a damaged one, or starts empty
+    #[arg(long)]
+    lose_objects: bool,
+    /// Show the outcome, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> CliResult {
+    global.refuse_connect("server recover", "works on the files of a stopped server")?;
+    if config.control.backend != Backend::Embedded {
+        return Err(CliError::usage(
+            "this command recovers the embedded control plane, but the configuration uses Redis",
+        )
+        .hint("see docs/operate/redis.md"));
+    }
+    let (name, mut survivors) = (&args.name, vec![args.name.clone()]);
+    for other in &args.keep {
+        if !survivors.contains(other) {
+            survivors.push(other.clone());
+        }
+    }
+    for survivor in &survivors {
+        check_name(survivor).map_err(|why| CliError::usage(format!("cannot keep {survivor:?}: {why}")))?;
+    }
+    let configured = |name: &str| config.cluster.servers.iter().find(|server| server.name == name);
+    probe::check_stopped(config, configured(name).into_iter().cloned().collect(), &args.assume_stopped)?;
+    // Reading the file does not depend on the address, which only the file may have.
+    let stored = recovery::read(&raft_options(config, name, "")).map_err(|error| {
+        CliError::from(error)
+            .hint("run this command on the machine of a stopped survivor whose control directory is intact")
+    })?;
+    let document = stored.document.ok_or_else(|| {
+        CliError::new(format!("the control directory of server {name} has no record of the cluster"))
+            .hint("run this command on another survivor")
+    })?;
+    let state = ClusterState::decode(&document.value).map_err(CliError::new)?;
+    let local = LocalData::read(config, name, &state)?;
+
+    // The configuration has the present addresses, and a journal is usually later than the control directory.
+    let records = local.recorded.iter().chain([&state]).flat_map(ClusterState::present);
+    let records = records.filter(|record| record.machine.is_empty()).map(|one| ServerInfo::new(&one.name, &one.addr));
+    let voters = stored.voters.iter().map(|voter| ServerInfo::new(&voter.name, &voter.addr));
+    let known: Vec<ServerInfo> = config.cluster.servers.iter().cloned().chain(records).chain(voters).collect();
+    let addr = |name: &str| known.iter().find(|server| server.name == name).map(|server| server.addr.clone());
+    let own_addr = addr(name).ok_or_else(|| {
+        CliError::new(format!("the address of server {name} is unknown")).hint("add it to [cluster] servers")
+    })?;
+    probe::check_stopped(config, known.clone(), &args.assume_stopped)?;
+
+    let mut request = RecoveryRequest::default();
+    request.survivors = survivors.iter().map(|name| ServerInfo::new(name, addr(name).unwrap_or_default())).collect();
+    (request.writers, request.accepts_loss) = (config.server.writers, args.lose_objects);
+    (request.recorded, request.local_copies, request.now_ms) = (local.recorded, local.copies, now_ms());
+    let plan = plan_recovery(&state, document.revision, &request);
+    if args.dry_run {
+        report::print(global, &survivors, &plan, args.lose_objects, None)?;
+        return Ok(Exit::Done);
+    }
+    if !args.others_stopped {
+        confirm(&report::lines(&survivors, &plan, args.lose_objects))?;
+        probe::check_stopped(config, known, &args.assume_stopped)?;
+    }
+    let document = Versioned { revision: plan.revision, value: plan.state.encode() };
+    let old_file = recovery::rewrite(&raft_options(config, name, &own_addr), document, &survivors)?;
+    report::print(global, &survivors, &plan, args.lose_objects, Some(&old_file))?;
+    Ok(Exit::Done)
+}
+
+fn raft_options(config: &Config, name: &str, addr: &str) -> RaftOptions {
+    let directory = config.control_directory().join(&config.cluster.name).join(name);
+    let ttl = std::time::Duration::from_millis(config.control.lease_ttl_ms);
+    RaftOptions::new(&config.cluster.name, name, vec![Member::new(name, addr)], directory, ttl)
+}
+
+/// Shows the plan, and asks the operator to confirm that no other server runs.
+fn confirm(plan: &[String]) -> Result<(), CliError> {
+    const RISK: &str =
+        "A server that still runs behind a network failure would accept writes that the recovered cluster never gets";
+    if !io::stdin().is_terminal() {
+        return Err(CliError::usage(format!(
+            "the recovery needs a confirmation that all other servers are stopped. {RISK}"
+        ))
+        .hint("stop them, and add --others-stopped"));
+    }
+    plan.iter().for_each(output::note);
+    output::note(format!("{RISK}.\nAre all other servers stopped or destroyed? Type yes to recover:"));
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    if answer.trim().eq_ignore_ascii_case("yes") {
+        return Ok(());
+    }
+    Err(CliError::new("the recovery was not confirmed, so nothing was changed"))
+}
+
+#[allow(clippy::disallowed_methods, reason = "the date names a recovery; nothing is measured with it")]
+fn now_ms() -> u64 {
+    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
