@@ -204,8 +204,9 @@ fn no_write_is_lost_while_every_machine_is_replaced() {
     cluster.settle();
     // The clients know only the first address, and must follow the cluster. They end when `running` is dropped.
     let (record, running) = (Arc::new(Record::default()), Arc::new(()));
-    let start_client = |thread| {
-        let (client, record, running) = (connect(&cluster.first_addr, false), record.clone(), Arc::downgrade(&running));
+    let clients = [(); 2].map(|()| Arc::new(connect(&cluster.first_addr, false)));
+    let start_client = |thread: usize| {
+        let (client, record, running) = (clients[thread].clone(), record.clone(), Arc::downgrade(&running));
         std::thread::spawn(move || {
             for round in (0..usize::MAX).take_while(|_| running.strong_count() > 0) {
                 record.work(&client, thread, round);
@@ -218,6 +219,8 @@ fn no_write_is_lost_while_every_machine_is_replaced() {
 
     (0..4).for_each(|_| cluster.add());
     cluster.settle();
+    let knows_all = |client: &Arc<BlockingClient>| client.client().is_ok_and(|client| client.addresses().len() == 5);
+    wait_until("the clients know the new servers", || clients.iter().all(knows_all));
     for number in 0..5 {
         record.wait_for_progress();
         if number % 2 == 0 {

@@ -63,6 +63,7 @@ impl StarClient {
             let star = one_key(&request.body).and_then(|key| directory.star_of(key));
             let server = directory.choose(star, course.attempt);
             let began = Clock.now();
+            self.refresh_if_due(server, began);
             let answer = {
                 let mut asked = std::pin::pin!(self.try_on(server, request, course.deadline, course.alone));
                 let heard = if course.alone {

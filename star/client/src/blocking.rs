@@ -65,7 +65,9 @@ impl BlockingClient {
     #[cold]
     fn after_fork(&self) -> Result<&Self, ClientError> {
         if self.successor.get().is_none() {
-            let new = Self::connect(&self.addrs, self.client.inner.options.clone())?;
+            let connect = |addrs: &[String]| Self::connect(addrs, self.client.inner.options.clone());
+            // The servers that the program named may have been replaced since.
+            let new = connect(&self.addrs).or_else(|error| connect(&self.client.addresses()).map_err(|_| error))?;
             // Another thread may have been faster.
             let _ = self.successor.set(Box::new(new));
         }

@@ -29,6 +29,7 @@ mod list;
 mod many;
 mod mapped;
 mod names;
+mod refresh;
 mod room;
 mod servers;
 mod store_set;
@@ -163,6 +164,7 @@ struct Inner {
     names: Names,
     /// Requests that are under way.
     under_way: AtomicUsize,
+    refresh: refresh::Schedule,
 }
 
 /// Counts a request as long as it is under way.
@@ -220,7 +222,8 @@ impl StarClient {
     pub async fn connect(addrs: &[String], options: Options) -> Result<Self, ClientError> {
         let servers = Servers::discover(addrs, &options).await?;
         let (names, under_way) = (Names::new(), AtomicUsize::new(0));
-        Ok(Self { inner: Arc::new(Inner { servers, options, names, under_way }) })
+        let refresh = refresh::Schedule::new();
+        Ok(Self { inner: Arc::new(Inner { servers, options, names, under_way, refresh }) })
     }
 
     /// Returns the addresses of the servers that this client currently uses. Another client can connect with them.

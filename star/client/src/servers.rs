@@ -50,7 +50,7 @@ pub(super) struct Servers {
 }
 
 /// Asks a server who it is, and who serves what.
-async fn ask_status(client: TcpClient) -> Result<ServerStatus, ClientError> {
+pub(super) async fn ask_status(client: TcpClient) -> Result<ServerStatus, ClientError> {
     match client.call(&RequestBody::Status.into()).await? {
         Response { body: ResponseBody::Status(status), .. } => {
             serde_json::from_str(&status).map_err(ClientError::unexpected)
@@ -248,15 +248,29 @@ impl Servers {
         // Without an answer the operation goes on as it would without this: at one server after another.
         let Ok(Response { body: ResponseBody::Status(status), .. }) = answer else { return };
         let Ok(status) = serde_json::from_str::<ServerStatus>(&status) else { return };
+        self.update_directory(server.client.addr(), &status);
+    }
+
+    /// Adopts the topology in the status of the server at `addr`, unless it is older than the known one.
+    pub(super) fn update_directory(&self, addr: &str, status: &ServerStatus) {
         let Some(cluster) = &status.cluster else { return };
         if self.cluster.as_ref().is_some_and(|name| name != cluster.name()) {
             return;
         }
         let mut given = self.given.write();
-        if let Some(one) = given.iter_mut().find(|one| one.addr == server.client.addr()) {
-            one.name = name(&status);
-        }
         let mut directory = self.directory.write();
+        let advertised = |cluster: &ClusterState, name: &str| Some(cluster.server_named(name)?.addr.clone());
+        let has_moved = |name: &mut String| {
+            let before = directory.cluster.as_ref().and_then(|known| advertised(known, name));
+            before.is_some() && before != advertised(cluster, name)
+        };
+        for one in given.iter_mut() {
+            // A given address does not lead to a server that has moved, or to its replacement.
+            one.name.take_if(has_moved);
+            if one.addr == addr {
+                one.name = name(status);
+            }
+        }
         let heard = Directory::new(&given, Some(cluster), &self.options, directory.all());
         // Epochs grow with each change: a server that is behind knows less than this client.
         if heard.epochs() >= directory.epochs() {
