@@ -8,10 +8,11 @@ use std::{cell::Cell, collections::VecDeque, rc::Rc};
 use star::protocol::{Body, Message, NodeConfig, message::Since};
 use star_control::ServerRecord;
 use star_core::{
-    ids::ServerId,
+    ids::{ServerId, Version},
+    key::Key,
     message::ResponseBody,
     protocol::{Input, TICK_MS},
-    store::MemoryStore,
+    store::{Encoding, MemoryStore, Store},
 };
 use support::{Net, Node};
 
@@ -236,4 +237,73 @@ fn a_source_without_the_changes_does_not_restart_the_scan() {
     }
     cluster.join();
     assert_eq!(scans.get(), 0);
+}
+
+#[test]
+fn a_learner_whose_store_is_full_of_outdated_objects_catches_up() {
+    let mut cluster = Cluster::new(Load::Queue, LARGE, 0);
+    let leader = cluster.net.nodes[0].store();
+    let mut store = MemoryStore::new(1, 2 * leader.usage().used_bytes);
+    let mut put = |key: &Key, version| {
+        let place = store.place(key, Encoding::Raw, LARGE).ok()?;
+        store.fill(place, 0, &[0; LARGE]);
+        store.publish(key, place, version, false);
+        Some(())
+    };
+    leader.objects().for_each(|(key, version, _)| put(key, version).expect("space"));
+    // The scan reaches these only after it has followed new keys.
+    let outdated = (0..10_000).map_while(|number| put(&Key::new(format!("b{number}")), Version(1))).count();
+    assert!((100..10_000).contains(&outdated), "{outdated}");
+    let config = cluster.net.nodes[usize::from(LEARNER)].config().clone();
+    cluster.net.nodes[usize::from(LEARNER)] = Node::new(config, store);
+    cluster.delayed.clear();
+    cluster.net.tell(LEARNER);
+    cluster.run_until(|cluster| cluster.net.nodes[usize::from(LEARNER)].counters().no_space > 0);
+    cluster.join();
+}
+
+#[test]
+fn a_joining_member_fetches_an_object_again_that_its_log_has_overwritten() {
+    let mut cluster = Cluster::new(Load::Overwrite, SMALL, 0);
+    cluster.writes_per_ms = 0;
+    cluster.run_until(Cluster::may_advance);
+    let mut net = cluster.net;
+    let value = |net: &Net| net.nodes[usize::from(LEARNER)].store().get(&Key::new("k")).object.map(|it| it.value[0]);
+    // Server 1 commits four writes, and the leader none. The learner gets one part, which is full after the third.
+    let parts = Cell::new(0);
+    net.loses = Box::new(move |from, to, message| match message.body {
+        Body::Ack { .. } => (from, to) == (1, 0),
+        Body::Changes { .. } => parts.replace(parts.get() + 1) > 0,
+        _ => false,
+    });
+    for (number, key, bytes) in [(1, "k", SMALL), (2, "k", SMALL), (3, "x", LARGE), (4, "y", SMALL)] {
+        net.set(0, number, key, vec![number as u8; bytes], &format!("new {number}"));
+    }
+    net.run();
+    for _ in 0..1000 {
+        net.tick();
+        net.run();
+        if value(&net).is_some() {
+            break;
+        }
+    }
+    assert_eq!(value(&net), Some(2));
+
+    // It joins, gets only the value of the first write, and commits that.
+    net.loses = Box::new(|_, to, message| match message.body {
+        Body::Write(_) => to == LEARNER && message.tail.first() != Some(&1),
+        Body::Changes { .. } => true,
+        _ => false,
+    });
+    net.view(0, &[0, 1, LEARNER], 0, &[LEARNER], &[]);
+    net.tell_all();
+    net.settle(100);
+    assert_eq!(value(&net), Some(1));
+
+    net.loses = Box::new(|from, to, _| from == 0 || to == 0);
+    net.view(0, &[1, LEARNER], 1, &[LEARNER], &[]);
+    (1..=LEARNER).for_each(|id| net.tell(id));
+    net.settle(100);
+    assert!(!net.nodes[usize::from(LEARNER)].may_advance().is_empty());
+    assert_eq!(value(&net), Some(2));
 }

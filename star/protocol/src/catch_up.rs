@@ -84,6 +84,14 @@ impl Replica {
         }
     }
 
+    /// Moves the position back to `committed`, before writes of the log are applied. Those may overwrite later objects that a part has
+    /// brought, and a catch-up that continued behind that part would never fetch them again.
+    pub(crate) fn rewind_catch_up(&mut self) {
+        if let Some(Since::Writes { after, objects_after }) = &mut self.catch_up.since {
+            (*after, *objects_after) = (self.committed.min(*after), self.committed.min(*objects_after));
+        }
+    }
+
     /// Takes back what it had begun of the order, which others know to be committed up to `seq`.
     pub(crate) fn leave_order<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
         self.journal_behind(cx, seq);

@@ -239,6 +239,7 @@ impl Replica {
         from: Seq,
         stamps: &[Stamp],
     ) {
+        self.rewind_catch_up();
         self.base = Seq(from.0 + stamps.len() as u64);
         // Stamps that this server already knows to be committed are the same in every log.
         let keep = from.max(self.committed);

@@ -31,6 +31,8 @@ pub(crate) struct Transfer {
     scanned: u64,
     /// Whether requests go to the leader, because another member has dropped changes that this server needs.
     asks_leader: bool,
+    /// Whether changes did not fit into the store. The scan then continues alone, because it may remove outdated objects.
+    lacks_memory: bool,
     budget: WriteBudget,
 }
 
@@ -83,9 +85,10 @@ impl Replica {
         matches!(self.catch_up.since, Some(Since::Objects { .. }))
     }
 
-    /// Whether this is a learner that can keep up with writes. One that lacks disk space takes no values.
+    /// Whether this is a learner that can keep up with writes. One that lacks space takes no values.
     fn may_follow<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
-        self.view.learners.contains(&cx.me()) && cx.store.has_disk_room() && self.skipped != Skipped::InThisPass
+        let has_space = cx.store.has_disk_room() && self.skipped != Skipped::InThisPass && !self.transfer.lacks_memory;
+        self.view.learners.contains(&cx.me()) && has_space
     }
 
     /// Returns the request for the next changes, if a scan is in progress.
@@ -233,7 +236,7 @@ impl Replica {
         transfer.scans_due = if new_bytes > 0 { 0 } else { transfer.scans_due.saturating_sub(1) };
         if matches!(next, Since::Writes { .. }) {
             // The request results come next. They do not advance the position, so they would add nothing to the budget.
-            (transfer.scanned, transfer.budget) = (0, WriteBudget::default());
+            (transfer.scanned, transfer.budget, transfer.lacks_memory) = (0, WriteBudget::default(), false);
         }
         Some(next)
     }
@@ -264,6 +267,7 @@ impl Replica {
             let scan = std::mem::replace(&mut self.catch_up.since, request);
             let taken = self.take_or_count(cx, changes, values);
             self.catch_up.since = scan;
+            self.transfer.lacks_memory = taken.is_none();
             taken?;
         }
         self.transfer.scans_due = SCANS_PER_FOLLOW;
