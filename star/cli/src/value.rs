@@ -155,6 +155,9 @@ pub(crate) struct JsonObject<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     value_b64: Option<String>,
     version: u64,
+    /// Present only for a logged write that is not known to be committed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    committed: Option<bool>,
 }
 
 impl<'a> JsonObject<'a> {
@@ -169,7 +172,11 @@ impl<'a> JsonObject<'a> {
             Encoding::Raw => to_raw_value(text).ok(),
         });
         let value_b64 = value.is_none().then(|| STANDARD.encode(bytes));
-        Self { status: "OK", key, value, value_b64, version: version.0 }
+        Self { status: "OK", key, value, value_b64, version: version.0, committed: None }
+    }
+
+    pub(crate) fn uncommitted(self) -> Self {
+        Self { committed: Some(false), ..self }
     }
 }
 

@@ -173,7 +173,10 @@ fn the_manual_recovers_from_one_survivor_and_a_lost_server_that_returns_keeps_it
 
 #[test]
 fn a_later_survivor_that_an_old_control_file_lacks_supplies_the_objects() {
-    for place in [Place::new(3).with("[server]\nwriters = 2"), Place::new(3).without_journals()] {
+    for place in [
+        Place::new(3).with("[server]\nwriters = 2\n[limits]\nvalue_bytes_max = \"1 MiB\""),
+        Place::new(3).without_journals(),
+    ] {
         let mut cluster = Cluster::start(place);
         let (control, copy) = (cluster.directory("control", "a"), cluster.place.path().join("copy"));
         cluster.kill(&["a"]);
@@ -195,7 +198,9 @@ fn a_later_survivor_that_an_old_control_file_lacks_supplies_the_objects() {
         // A second recovery corrects a misspelled name.
         assert!(cluster.recover(&["--keep", "dd", "--others-stopped"]).expect(0).stdout.contains("no record of dd"));
         let report = cluster.recover(&["--keep", "d", "--others-stopped", "--json"]).expect(0).json();
-        assert_eq!((&report["removed"], &report["unknown"]), (&json!(["b", "c", "dd"]), &json!(["d"])), "{report}");
+        // The first recovery has removed b and c, but a journal still lists them.
+        let removed = if cluster.directory("journal", "a").exists() { json!(["b", "c", "dd"]) } else { json!(["dd"]) };
+        assert_eq!((&report["removed"], &report["unknown"]), (&removed, &json!(["d"])), "{report}");
         cluster.serve("a");
         wait_until("a waits for d", || cluster.place.run(&["status"]).stdout.contains("waiting for the survivors d"));
         cluster.place.run(&["get", "k0", "--timeout", "200ms"]).expect(1);

@@ -42,7 +42,7 @@ Restored objects get versions higher than any in the backup. Objects that are no
 A damaged object is replaced if the backup has the same version of it.
 After an interruption, run the command again to restore the rest.
 Journals are not changed. All their readable objects are restored, and what is missing or may be stale is listed.
-Exit code 1: some keys hold different objects and were skipped, or the journals are or may be incomplete.";
+Exit code 1: some keys hold different objects and were skipped, or the journals show that writes may be missing.";
 
 /// The maximum number of batches in flight.
 const IN_FLIGHT_BATCHES: usize = 8;

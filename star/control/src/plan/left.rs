@@ -127,6 +127,10 @@ pub fn given_up(state: &ClusterState, replicas: Option<usize>, alive: &BTreeSet<
         if next.stars[star].founded == Epoch(0) || next.stars[star].holders().any(|id| alive.contains(&id)) {
             continue;
         }
+        // A survivor that registers later would overwrite its copy, which may be the best one.
+        if next.recovering(next.stars[star].star).is_some() && next.awaited_survivors().next().is_some() {
+            continue;
+        }
         let gone: BTreeSet<ServerId> = named(&next.stars[star]).collect();
         if !gone.is_empty() {
             take_out(&mut next, star, &gone);

@@ -258,7 +258,9 @@ pub fn removed(
         let has_living = |view: &View| !view.members.is_empty() && view.last_holders.is_empty();
         return Ok(Some(remembering_last_holders(state, chronicled(state, next), has_living)));
     }
-    match state.stars.iter().filter(|view| has_any(view)).count() {
+    let is_awaited = state.awaited_survivors().any(|id| all.contains(&id));
+    let needs_it = |view: &&View| has_any(view) || (is_awaited && state.recovering(view.star).is_some());
+    match state.stars.iter().filter(needs_it).count() {
         0 => Ok(marked(state, server, Standing::Removed)),
         views => Err(CannotRemove::InViews(views)),
     }

@@ -78,6 +78,13 @@ impl<'a> Report<'a> {
             }
         }
         of_kind(ReplicaKind::Member).flat_map(loss_lines).for_each(output::note);
+        let others: Vec<&str> = self.merged.other_members.iter().map(String::as_str).collect();
+        if !others.is_empty() {
+            output::note(format!(
+                "other servers may have later writes: {}. If their journals still exist, name all journals in one restore",
+                others.join(", ")
+            ));
+        }
     }
 
     /// Records and prints a key whose value no journal can supply.
@@ -86,19 +93,12 @@ impl<'a> Report<'a> {
         self.unreadable.push(key.as_str().to_owned());
     }
 
-    /// Prints what the findings mean, and which other journals could help.
+    /// Prints what the findings mean.
     pub(super) fn print_advice(&self) {
         if !self.is_complete() {
             output::note(
                 "the restore may be incomplete: keys may be missing, outdated, or back after a delete. Keep the journals",
             );
-        }
-        let others: Vec<&str> = self.merged.other_members.iter().map(String::as_str).collect();
-        if !others.is_empty() {
-            output::note(format!(
-                "other servers may have later writes: {}. If their journals still exist, name all journals in one restore",
-                others.join(", ")
-            ));
         }
     }
 

@@ -8,7 +8,7 @@ use std::io::{self, IsTerminal};
 
 use clap::Args;
 use star_control::{
-    ClusterState, Versioned,
+    ClusterState, Standing, Versioned,
     plan::{RecoveryRequest, plan_recovery},
 };
 use star_core::{
@@ -102,6 +102,13 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
     (request.writers, request.accepts_loss) = (config.server.writers, args.lose_objects);
     (request.recorded, request.local_copies, request.now_ms) = (local.recorded, local.copies, now_ms());
     let plan = plan_recovery(&state, document.revision, &request);
+    let was_removed = |name: &&String| state.server_named(name).is_some_and(|one| one.standing == Standing::Removed);
+    for name in survivors.iter().filter(was_removed) {
+        output::note(format!(
+            "warning: the cluster has continued without {name}, and overwrites its copies of the stars that are served. They may have \
+             later writes, so run `star store salvage` on its journal before you start it"
+        ));
+    }
     if args.dry_run {
         report::print(global, &survivors, &plan, args.lose_objects, None)?;
         return Ok(Exit::Done);

@@ -2,7 +2,7 @@
 
 use std::{
     borrow::Cow,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::ErrorKind,
     path::{Path, PathBuf},
     time::{Duration, UNIX_EPOCH},
@@ -22,6 +22,7 @@ use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult, Exit},
     output,
+    value::JsonObject,
 };
 
 /// What a server does with an incomplete journal.
@@ -117,7 +118,7 @@ struct Contents<'j> {
     /// The stars that have lost records.
     damaged_stars: Vec<u16>,
     /// The keys whose last write is logged, but not recorded as committed.
-    uncommitted: Vec<Key>,
+    uncommitted: BTreeSet<Key>,
 }
 
 impl Contents<'_> {
@@ -307,13 +308,19 @@ pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult 
     let store = &contents.store;
     for (key, version, _) in store.objects().filter(|(key, ..)| key.as_str().starts_with(prefix)) {
         let value = contents.value(key).ok_or_else(|| unreadable(key.as_str()))?;
-        print_object(global, key.as_str(), &value, store.encoding_of(key).unwrap_or_default(), version)?;
+        let encoding = store.encoding_of(key).unwrap_or_default();
+        if global.json && contents.uncommitted.contains(key) {
+            output::json_line(&JsonObject::of_parts(key.as_str(), &value, encoding, version).uncommitted())?;
+        } else {
+            print_object(global, key.as_str(), &value, encoding, version)?;
+        }
     }
-    let uncommitted = contents.uncommitted.iter().filter(|key| key.as_str().starts_with(prefix)).count() as u64;
-    if uncommitted > 0 {
+    let uncommitted = contents.uncommitted.iter().map(Key::as_str).filter(|key| key.starts_with(prefix));
+    let uncommitted: Vec<_> = uncommitted.map(output::key_field).collect();
+    if !uncommitted.is_empty() {
         output::note(format!(
-            "the dump includes the last write of {} of the keys, although this journal does not record it as committed",
-            output::count(uncommitted)
+            "the dump includes the last write or delete of these keys, although this journal does not record it as committed: {}",
+            uncommitted.join(" ")
         ));
     }
     Ok(Exit::Done)

@@ -154,7 +154,9 @@ fn a_star_without_a_copy_starts_empty_only_with_consent() {
 fn a_removed_survivor_is_neither_awaited_nor_admitted() {
     let state = start(&recover(&cluster("abc", 9, "bc"), "ab"), "a", Some(log(4, 5, 5)), None);
     assert!(state.why_blocked(&state.stars[0]).is_some_and(|why| why.contains("survivors b")));
-    let state = removed(&state, id(&state, "b"), false).expect("it is in no view").expect("a change");
+    assert_eq!(given_up(&state, None, &[id(&state, "a")].into()), None, "b may have the best copy");
+    assert!(removed(&state, id(&state, "b"), false).is_err(), "that needs consent to lose its writes");
+    let state = removed(&state, id(&state, "b"), true).expect("it is in no view").expect("a change");
     assert_eq!(source(&state), "a");
     assert!(!state.is_survivor(&record("b", 2)) && !state.is_survivor(&record("c", 2)));
 }

@@ -9,8 +9,8 @@ use crate::{connection, error::CliError, status};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Fails if one of these servers responds. Also fails if one accepts the connection and stays silent, as a paused process does, unless it
-/// is in `assumed_stopped`.
+/// Fails if one of these servers responds. Also fails if one accepts the connection and gives no status, as a paused process does,
+/// unless it is in `assumed_stopped`.
 pub(super) fn check_stopped(
     config: &Config,
     servers: Vec<ServerInfo>,
@@ -31,10 +31,9 @@ pub(super) fn check_stopped(
             Ok(status) if status.cluster.as_ref().is_none_or(|state| state.name() == config.cluster.name) => {
                 running.insert(format!("{name} at {addr}"));
             }
-            Err(NetworkError::TimedOut { .. }) if !assumed_stopped.contains(&name) => {
-                silent.insert(format!("{name} at {addr}"));
-            }
-            _ => {}
+            Ok(_) | Err(NetworkError::Unreachable { .. }) => {}
+            Err(_) if assumed_stopped.contains(&name) => {}
+            Err(_) => drop(silent.insert(format!("{name} at {addr}"))),
         }
     }
     if !running.is_empty() {
@@ -49,7 +48,7 @@ pub(super) fn check_stopped(
     if !silent.is_empty() {
         let silent = Vec::from_iter(silent).join(", ");
         return Err(CliError::new(format!(
-            "cannot recover: {silent} accepted a connection and did not respond, so it may be paused"
+            "cannot recover: {silent} accepted a connection and gave no status, so it may be paused"
         ))
         .hint("kill that process. If it is not a Star server, add --assume-stopped NAME"));
     }
