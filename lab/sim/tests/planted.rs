@@ -81,7 +81,7 @@ const WITH_JOURNALS: [(Bug, Mode, &str, u64); 22] = [
 
 /// The same with servers that acknowledge before they sync.
 const SYNCED_SOON: [(Bug, Mode, &str, u64); 2] = [
-    (Bug::Disk(Disk::MissingEndIgnored), Mode::Churn, "committed on all members", 400),
+    (Bug::Disk(Disk::MissingEndIgnored), Mode::Kills, "committed on all members", 400),
     (Bug::Journal(Journal::TailForgotten), Mode::Kills, "committed on all members", 10),
 ];
 
