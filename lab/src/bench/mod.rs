@@ -50,7 +50,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     servers: u16,
     /// How long to measure
-    #[arg(long, default_value_t = 10.0, value_parser = units::seconds_in(0.000_001..=86_400.0))]
+    #[arg(long, default_value_t = 10.0, value_parser = seconds)]
     seconds: f64,
     /// The number of clients, each with its own connection
     #[arg(long, value_name = "COUNT", default_value_t = 64)]
@@ -153,6 +153,11 @@ enum WritesTo {
     Leader,
     /// The server that the client is connected to, leader or not
     Any,
+}
+
+fn seconds(text: &str) -> Result<f64, String> {
+    let seconds = units::seconds_in(f64::MIN_POSITIVE..=86_400.0)(text);
+    seconds.map_err(|_| "it must be a duration of more than 0 and at most 86400 seconds".to_owned())
 }
 
 fn size(text: &str) -> Result<usize, String> {
