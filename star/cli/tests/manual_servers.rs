@@ -28,7 +28,7 @@ impl Machines {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("exec 2>&1; {command}")]).current_dir(&directory).env_clear().env("PATH", path);
         // Each machine has its own shared memory.
-        shell.env("STAR_STORE__DIRECTORY", directory.join("shm"));
+        shell.env("STAR_STORE__DIRECTORY", directory.join("shm")).env("TEST_STAR_SYSTEM_CONFIG", "");
         shell.envs(self.servers.get(machine).map(|server| ("SERVER_PID", server.0[0].id().to_string())));
         shell
     }

@@ -4,7 +4,7 @@
 //! * [`agent`] is the part of a server that registers it, keeps its lease, and tells it the views. It is pure code, and so are
 //!   its parts: [`mod@plan`] finds the next views, [`lease`] says when a lease counts, [`reach`] which servers cannot be reached.
 //! * [`AgentTask`] runs an agent against a control plane: the trait [`ControlPlane`] in [`plane`].
-//! * The backends are [`embedded`], with its state machine in [`machine`], and [`redis`].
+//! * The backends are [`embedded`], with its state machine in [`machine`] and its membership rules in [`voters`], and [`redis`].
 
 pub mod agent;
 pub mod embedded;
@@ -15,6 +15,7 @@ pub mod plane;
 pub mod reach;
 pub mod redis;
 mod task;
+pub mod voters;
 
 #[doc(hidden)]
 pub use agent::ServerReport as Word;

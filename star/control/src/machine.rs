@@ -152,6 +152,13 @@ impl Machine {
         self.leases.get(name).filter(|held| held.holder == holder).map(|held| held.until)
     }
 
+    /// Makes the lease end at `until`, if this holder had it at the last command.
+    pub fn set_lease_end(&mut self, name: &str, holder: Incarnation, until: Time) {
+        if let Some(held) = self.leases.get_mut(name).filter(|held| held.holder == holder) {
+            held.until = until;
+        }
+    }
+
     /// Makes the lease last at least until `until`, if this holder had it at the last command.
     pub fn extend(&mut self, name: &str, holder: Incarnation, until: Time) {
         if let Some(held) = self.leases.get_mut(name).filter(|held| held.holder == holder) {

@@ -285,7 +285,10 @@ async fn start_raft(options: &RaftOptions, parts: Parts, findings: Arc<Findings>
     let system = |why: String| StartError::System(why);
     let Parts { store, log, disk, snapshot, identity } = parts;
     let durable = disk.durable().clone();
-    let network = Network::new(Arc::clone(&options.carrier), identity.group, durable.clone());
+    let network = Network {
+        log: Some(log.shared()),
+        ..Network::new(Arc::clone(&options.carrier), identity.group, durable.clone())
+    };
     let replica = SharedReplica::new(store, identity.ttl_max);
     let state = StateStore::new(replica.clone(), disk, snapshot)
         .map_err(|why| StartError::Damaged { path: options.directory.clone(), why })?;

@@ -1,6 +1,10 @@
 //! Calls from this member to the others.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use openraft::{
@@ -12,7 +16,10 @@ use openraft::{
         VoteResponse,
     },
 };
-use star_control::embedded::{Carrier, CarryError, Envelope};
+use star_control::{
+    embedded::{Carrier, CarryError, Envelope},
+    voters::last_sendable,
+};
 use star_core::{
     Clock, Time,
     message::{frame::HEADER_BYTES_MAX, from_postcard, to_postcard},
@@ -22,7 +29,7 @@ use crate::{
     membership::directory::Directory,
     pipeline::{Pipeline, Range},
     rpc::{Ask, MemberCall, Told},
-    store::Durable,
+    store::{Durable, Log},
     types::{Group, LogId, Site, StoreId},
 };
 
@@ -48,11 +55,20 @@ pub struct Network {
     /// Of this member's log.
     pub durable: Durable,
     pub(crate) directory: Directory,
+    /// This member's log, if its group changes members.
+    pub(crate) log: Option<Arc<Mutex<Log>>>,
 }
 
 impl Network {
     pub fn new(carrier: Arc<dyn Carrier>, plane: u64, durable: Durable) -> Self {
-        Self { carrier, plane, durable, directory: Directory::default() }
+        Self { carrier, plane, durable, directory: Directory::default(), log: None }
+    }
+
+    fn is_latest_membership(&self, id: LogId) -> bool {
+        self.log.as_ref().is_none_or(|log| {
+            let log = log.lock().unwrap_or_else(PoisonError::into_inner);
+            !log.entries.range(id.index + 1..).any(|(_, entry)| matches!(entry.payload, EntryPayload::Membership(_)))
+        })
     }
 
     /// Asks the member at `addr`, whoever it is if `to` is `None`.
@@ -110,19 +126,19 @@ impl Peer {
     }
 
     /// Cuts a call off before a membership entry that the target must not have yet. Returns whether it did.
-    ///
-    /// No member gets it before it is on this member's disk. The library counts this member's copy in memory, so it may consider the
-    /// previous membership entry committed too early. If this member then lost both, two disjoint majorities could exist.
-    ///
-    /// A member that it makes a learner gets it only when it is committed. That member would no longer campaign, yet refuse its vote
-    /// to the voters that still need it, because their logs are shorter.
     async fn withhold_membership<G: Group>(&self, append: &mut AppendEntriesRequest<G>, wait: Duration) -> bool {
         let mut durable = self.network.durable.clone();
         let first_withheld = |synced: Option<LogId>| {
             append.entries.iter().position(|entry| {
                 let EntryPayload::Membership(membership) = &entry.payload else { return false };
                 let is_voter = membership.voter_ids().any(|voter| voter == self.target);
-                Some(entry.log_id) > if is_voter { synced } else { append.leader_commit }
+                Some(entry.log_id)
+                    > last_sendable(
+                        is_voter,
+                        self.network.is_latest_membership(entry.log_id),
+                        synced,
+                        append.leader_commit,
+                    )
             })
         };
         let _ = tokio::time::timeout(wait, async {

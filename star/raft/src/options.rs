@@ -3,6 +3,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use star_control::embedded::{Carrier, TcpCarrier};
+use star_control::voters::MEMBER_COUNTS;
 use star_core::message::to_postcard;
 
 use crate::{
@@ -10,8 +11,6 @@ use crate::{
     types::{StoreId, place_of},
 };
 
-/// The numbers of members that make sense: an even one survives no more than the odd one below it.
-pub(crate) const MEMBER_COUNTS: [usize; 3] = [1, 3, 5];
 const FOUNDERS_MAX: usize = 5;
 
 /// A member of the control plane: a server that keeps it.

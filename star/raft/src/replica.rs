@@ -151,7 +151,10 @@ impl Replica {
     /// Applies a committed entry. The answer is that of its command; blank entries and those that change the members
     /// have none, nor has one that asks for a lease under a stamp that does not count: it changes nothing.
     pub(crate) fn apply(&mut self, own_now: Time, entry: Entry) -> Option<Answer> {
-        self.applied = Some(entry.log_id);
+        if self.applied.replace(entry.log_id).is_none() {
+            // The wait for a bootstrap does not count towards the grace period.
+            self.since = (self.time, own_now);
+        }
         match entry.payload {
             EntryPayload::Blank => None,
             EntryPayload::Membership(membership) => {

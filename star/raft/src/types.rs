@@ -5,6 +5,7 @@ use std::{fmt, io::Cursor};
 use openraft::{EntryPayload, LeaderId, RaftTypeConfig, TokioRuntime};
 use serde::{Deserialize, Serialize};
 use star_control::machine::{Answer, Command};
+pub use star_control::voters::Site;
 use star_core::Time;
 
 /// What a group of members replicates: the plane, or the objects of `raft_kv/`. Disk, network and founding are the
@@ -86,14 +87,6 @@ openraft::declare_raft_types!(
         SnapshotData = Cursor<Vec<u8>>,
         AsyncRuntime = openraft::TokioRuntime,
 );
-
-/// Where a member is.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Site {
-    pub name: String,
-    /// `host:port`.
-    pub addr: String,
-}
 
 /// What the log holds: a command and when it was proposed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -180,3 +180,35 @@ async fn a_recovered_plane_admits_survivors_and_rejects_the_others() {
     cluster.restart(lost).await;
     cluster.wait_for_voters(&[0, 1, 2]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_survivor_that_lists_only_itself_joins_the_recovered_plane() {
+    let mut cluster = grown(3).await;
+    cluster.wait_for_voters(&[0, 1, 2]).await;
+    register(&cluster, 2, &[]).await;
+    (0..3).for_each(|index| cluster.stop(index));
+    let document = |index| recovery::read(&cluster.options(index)).expect("a store").document;
+    let (survivor, document) = (1..3).find_map(|index| Some((index, document(index)?))).expect("a majority has it");
+    let document = Versioned { revision: Revision(1000), ..document };
+    recovery::rewrite(&cluster.options(survivor), document, &["m0".to_owned()]).expect("a new plane");
+    cluster.restart(survivor).await;
+    cluster.restart(0).await;
+    assert_eq!(revision(&cluster.client_at(0, client_times()), CLUSTER_KEY).await, 1000);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_put_first_in_the_list_waits_for_the_one_that_has_the_plane() {
+    let mut cluster = Cluster::new(2, Transport::Wires, RaftTimes::default());
+    cluster.founders = 1;
+    cluster.restart(0).await;
+    write(&cluster.client_at(0, client_times()), "k").await;
+    cluster.stop(0);
+    cluster.swap(0, 1);
+    cluster.seeds = cluster.members.clone();
+    cluster.restart(0).await;
+    // Longer than a server listens before it bootstraps alone.
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(*cluster.host(0).state().borrow(), MemberState::Founding { missing: vec!["m0".into()] });
+    cluster.restart(1).await;
+    assert_eq!(revision(&cluster.client_at(0, client_times()), "k").await, 1);
+}

@@ -33,6 +33,7 @@ pub(crate) struct Directory(Arc<Mutex<State>>);
 struct State {
     live: BTreeMap<StoreId, Live>,
     learners: BTreeSet<StoreId>,
+    registered: Vec<Site>,
 }
 
 impl Directory {
@@ -73,6 +74,15 @@ impl Directory {
 
     pub(crate) fn is_learner(&self, store: StoreId) -> bool {
         self.lock().learners.contains(&store)
+    }
+
+    /// Sets the servers of the cluster document.
+    pub(crate) fn set_registered(&self, servers: Vec<Site>) {
+        self.lock().registered = servers;
+    }
+
+    pub(crate) fn registered(&self) -> Vec<Site> {
+        self.lock().registered.clone()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -58,6 +58,8 @@ struct Found {
     leader: Option<String>,
     outcome: Option<Outcome>,
     other_planes: BTreeSet<StoreId>,
+    /// The addresses at which a server has responded to an announcement.
+    responded: BTreeSet<String>,
 }
 
 impl Findings {
@@ -131,6 +133,8 @@ fn receive(service: &Service, from: &Announcement, is_expected: bool) {
             from.predecessor.as_ref().filter(|one| one.plane_id == own || one.earlier.contains(&own))
         {
             found.plane_exists = true;
+            // A survivor gives up its log, and its configuration may list no other survivor.
+            found.leader = from.leader.clone().or_else(|| Some(from.addr.clone()));
             found.outcome = Some(if predecessor.survivors.contains(&service.options.me) {
                 Outcome::Survivor(from.identity.clone())
             } else {
@@ -182,8 +186,12 @@ pub(crate) async fn announce(service: &Service) -> Outcome {
         sleep(TICK).await;
         while let Some(Ok((response, addr))) = calls.try_join_next() {
             in_flight.remove(&addr);
-            let Ok(Some(from)) = response else { continue };
-            receive(service, &from, true);
+            let Ok(from) = response else { continue };
+            from.iter().for_each(|from| receive(service, from, true));
+            if !service.seat.is_founded() {
+                service.findings.lock().responded.insert(addr.clone());
+            }
+            let Some(from) = from else { continue };
             let is_own_plane = service.plane_id().is_none_or(|own| from.plane_id == Some(own));
             if from.is_of_leader() && from.identity == service.identity && is_own_plane {
                 leader_responded = Some((addr, Clock.now()));
@@ -198,11 +206,14 @@ pub(crate) async fn announce(service: &Service) -> Outcome {
 /// Addresses to call, each with the name that the log has there.
 type Targets = BTreeMap<String, Option<String>>;
 
-/// Returns the members that do not announce themselves. One of them may have a new disk, and no address but its own.
+/// Returns the members and registered servers that do not announce themselves. One of them may have an empty store, and no address but
+/// its own.
 fn silent_members(service: &Service) -> Targets {
     let (membership, live) = (service.membership(), service.network.directory.live());
     let silent = membership.nodes().filter(|(store, _)| !live.contains_key(store));
-    silent.map(|(_, site)| (site.addr.clone(), Some(site.name.clone()))).collect()
+    let mut registered = service.network.directory.registered();
+    registered.retain(|site| live.values().all(|server| server.site.name != site.name));
+    silent.map(|(_, site)| site).chain(&registered).map(|site| (site.addr.clone(), Some(site.name.clone()))).collect()
 }
 
 /// Returns where the leader may be: at the voters, by the log and by the configuration, and at a few of the other servers.
@@ -234,6 +245,11 @@ pub(crate) async fn bootstrap(service: &Service, report: &watch::Sender<MemberSt
         let state = match options.founder_index().filter(|_| !plane_exists) {
             None => MemberState::Joining,
             Some(mine) => {
+                // Any of the other configured servers may have the plane, if the list was edited.
+                let is_founder = |name: &String| options.members.iter().any(|founder| founder.name == *name);
+                let others = options.seeds.iter().filter(|server| !is_founder(&server.name));
+                let silent = others.filter(|server| !service.findings.lock().responded.contains(&server.addr));
+                let silent: Vec<String> = silent.map(|server| server.name.clone()).collect();
                 let may_bootstrap = || {
                     let listens_since = first_call.unwrap_or(started + LISTENS_AFTER);
                     let listen = if options.members.len() == 1 { LISTEN_ALONE } else { LISTEN_TOGETHER };
@@ -243,7 +259,8 @@ pub(crate) async fn bootstrap(service: &Service, report: &watch::Sender<MemberSt
                         && !found.plane_exists
                 };
                 let (seat, network) = (&service.seat, &service.network);
-                match founding::step::<Types>(seat, network, &options.members, mine, may_bootstrap).await {
+                match founding::step::<Types>(seat, network, &options.members, mine, || silent.is_empty() && may_bootstrap()).await {
+                    MemberState::Founding { missing } => MemberState::Founding { missing: [missing, silent].concat() },
                     // A plane that can replace members has responded to an announcement by then.
                     MemberState::Stranger { .. } if !may_bootstrap() => MemberState::Joining,
                     MemberState::Stranger { .. } => MemberState::Stranger {

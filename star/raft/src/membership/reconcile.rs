@@ -3,18 +3,19 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use openraft::{ChangeMembers, raft::VoteRequest};
-use star_control::{ClusterState, Revision, document::CLUSTER_KEY, machine::Command};
+use star_control::{
+    ClusterState, Revision,
+    document::CLUSTER_KEY,
+    machine::Command,
+    voters::{Change, Facts, Running, next_change},
+};
 use star_core::{Clock, Time};
 use tracing::{debug, info};
 
-use super::{
-    directory::LIVE_FOR,
-    discovery,
-    plan::{Change, Facts, Running, next_change},
-};
+use super::{directory::LIVE_FOR, discovery};
 use crate::{
     serve::Service,
-    types::{Reign, StoreId, Vote},
+    types::{Reign, Site, StoreId, Vote},
 };
 
 const TICK: Duration = Duration::from_millis(100);
@@ -39,6 +40,10 @@ pub(crate) async fn run(service: &Service) -> std::convert::Infallible {
         leads_since = Some((reign, since));
         if let Some(found) = service.replica.lock().document(CLUSTER_KEY).filter(|found| found.revision != document.0) {
             document = (found.revision, ClusterState::decode(&found.value).ok());
+            let servers = document.1.iter().flat_map(ClusterState::present).filter(|server| server.machine.is_empty());
+            directory.set_registered(
+                servers.map(|server| Site { name: server.name.clone(), addr: server.addr.clone() }).collect(),
+            );
         }
         directory.record(&discovery::announcement(service));
         directory.set_learners(service.membership().membership().learner_ids().collect());
@@ -73,19 +78,18 @@ fn facts(service: &Service, leads_since: Time) -> Facts {
     let matched = |store: StoreId| progress.replication.as_ref()?.get(&store).copied().flatten();
     let running = service.network.directory.live().into_iter().map(|(store, live)| {
         let is_caught_up = store == me || matched(store).is_some_and(|matched| matched.index + LAG_MAX >= last);
-        let is_recent = now.since(live.since) < CATCH_UP_WITHIN;
-        (store, Running { site: live.site, ttl: live.ttl, is_caught_up, is_recent })
+        let mut server = Running::new(live.site, live.ttl, is_caught_up);
+        server.is_recent = now.since(live.since) < CATCH_UP_WITHIN;
+        (store, server)
     });
+    let mut facts = Facts::default();
+    (facts.leader, facts.running) = (me, running.collect());
+    facts.voter_sets.clone_from(membership.membership().get_joint_config());
+    facts.members = membership.nodes().map(|(store, site)| (*store, site.clone())).collect();
+    facts.knows_who_runs = now.since(leads_since) >= LIVE_FOR;
     let replica = service.replica.lock();
-    Facts {
-        leader: me,
-        voter_sets: membership.membership().get_joint_config().clone(),
-        members: membership.nodes().map(|(store, site)| (*store, site.clone())).collect(),
-        running: running.collect(),
-        knows_who_runs: now.since(leads_since) >= LIVE_FOR,
-        cluster: None,
-        ttl_max: replica.is_extended().then(|| replica.ttl_max()),
-    }
+    facts.ttl_max = replica.is_extended().then(|| replica.ttl_max());
+    facts
 }
 
 async fn apply(service: &Service, facts: &Facts, change: Change) {
@@ -111,6 +115,7 @@ async fn apply(service: &Service, facts: &Facts, change: Change) {
             let done = format!("the control plane has removed its replica at {}", names(&stores));
             (ChangeMembers::RemoveNodes(stores), done)
         }
+        other => return debug!(?other, "unknown membership change"),
     };
     match service.seat.raft.change_membership(change, true).await {
         Ok(_) => info!("{done}"),

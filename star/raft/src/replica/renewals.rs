@@ -32,12 +32,14 @@ impl Durations {
         self.reign == Some(reign)
     }
 
-    /// Extends all leases, for the first timestamp of a leader.
+    /// Restarts all leases, for the first timestamp of a leader. That may also shorten one: if the old leader's last entry logged its
+    /// renewals, those are ahead of the log time by as long as the plane was idle.
     pub(super) fn begin_reign(&mut self, reign: Reign, now: Time, machine: &mut Machine) {
         self.reign = Some(reign);
         for (name, (holder, ttl)) in &self.longest {
-            self.inherited.entry(name.clone()).or_insert(machine.lease_end(name, *holder).unwrap_or(now));
-            machine.extend(name, *holder, now + *ttl);
+            let end = machine.lease_end(name, *holder).unwrap_or(now).min(now + *ttl);
+            self.inherited.entry(name.clone()).or_insert(end);
+            machine.set_lease_end(name, *holder, now + *ttl);
         }
     }
 

@@ -51,6 +51,8 @@ pub(crate) struct Cluster {
     pub(crate) members: Vec<Member>,
     /// How many of them the configuration lists. The others know only these.
     pub(crate) founders: usize,
+    /// Further servers that the configuration lists.
+    pub(crate) seeds: Vec<Member>,
     pub(crate) ttl: Duration,
     pub(crate) wires: Arc<Wires>,
     directories: Vec<TempDir>,
@@ -82,6 +84,7 @@ impl Cluster {
         Self {
             members: (0..count).map(member).collect(),
             founders: count,
+            seeds: Vec::new(),
             ttl: TTL_MAX,
             wires: Arc::default(),
             directories: (0..count).map(|_| tempfile::tempdir().expect("a directory")).collect(),
@@ -97,7 +100,7 @@ impl Cluster {
         let me = &self.members[index];
         let options = RaftOptions::new("test", &me.name, self.members[..self.founders].to_vec(), directory, self.ttl);
         RaftOptions {
-            seeds: vec![me.clone()],
+            seeds: [me].into_iter().chain(&self.seeds).cloned().collect(),
             times: self.times,
             carrier: self.carrier(&me.addr),
             slow_disk: self.slow_disks[index].clone(),
@@ -130,6 +133,12 @@ impl Cluster {
         if let Some(running) = self.hosts[index].take() {
             running.host.stop();
         }
+    }
+
+    /// Exchanges two stopped members' places in the configuration.
+    pub(crate) fn swap(&mut self, one: usize, other: usize) {
+        self.members.swap(one, other);
+        self.directories.swap(one, other);
     }
 
     /// Takes away what a member, which must not run, has on disk.

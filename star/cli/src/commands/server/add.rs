@@ -36,6 +36,11 @@ pub(super) fn run(global: &GlobalArgs, name: &str, addr: Option<&str>) -> CliRes
         let hint = format!("run it with `star serve --name {name}`");
         return Err(CliError::usage(format!("server {name:?} is already in the configuration")).hint(hint));
     }
+    if let Some((listed, addr)) = listed.as_deref().zip(addr).filter(|(listed, addr)| listed != addr) {
+        output::note(format!(
+            "the configuration has server {name} at {listed}: change that to {addr} before you use `star serve`"
+        ));
+    }
     let addr = addr.map(str::to_owned).or(listed).map_or_else(|| default_addr(&global.connect), Ok)?;
 
     config.cluster.servers.retain(|server| server.name != name);
@@ -96,7 +101,11 @@ async fn wait_for_description(addrs: &[String]) -> Result<Description, CliError>
     let mut has_waited = false;
     loop {
         match describe_any(addrs).await {
-            Ok(Some(description)) => return Ok(description),
+            Ok(Some(description)) if !description.servers.is_empty() => return Ok(description),
+            // A configuration that listed only the new server would make it create a cluster of its own.
+            Ok(Some(_)) if !std::mem::replace(&mut has_waited, true) => {
+                output::note("waiting for the cluster's first start");
+            }
             Ok(None) => {
                 let why = "the cluster does not provide its settings: it uses Redis, or a release before 0.1.2";
                 return Err(CliError::usage(why).hint("copy its configuration file to this machine"));
@@ -104,7 +113,7 @@ async fn wait_for_description(addrs: &[String]) -> Result<Description, CliError>
             Err(error) if !std::mem::replace(&mut has_waited, true) => {
                 output::note(format!("waiting for the cluster: {error}"));
             }
-            Err(_) => {}
+            Ok(Some(_)) | Err(_) => {}
         }
         tokio::time::sleep(RETRY_AFTER).await;
     }

@@ -151,19 +151,27 @@ async fn describe_any(addrs: &[String]) -> Result<Option<Description>, CarryErro
     result
 }
 
-/// Returns whether `name` may still be a voter of the embedded control plane: a running server says so, or none responds.
-async fn is_voter(plane: &Plane, state: &ClusterState, name: &str) -> Result<bool, CliError> {
+/// Whether a server is a voter of the embedded control plane.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Vote {
+    None,
+    /// A running server says that it is one of several voters, or none responds.
+    Possible,
+    Only,
+}
+
+async fn vote_of(plane: &Plane, state: &ClusterState, name: &str) -> Result<Vote, CliError> {
     let carrier = TcpCarrier::new(SHOW_EVERY);
     let alive = alive(state, &plane.leases().await?);
     let mut is_unknown = state.level() >= 2;
     for server in state.servers.iter().filter(|server| alive.contains(&server.id) && server.machine.is_empty()) {
         let Ok(Some(description)) = star_raft::describe(&carrier, &server.addr).await else { continue };
         if description.voters.iter().any(|voter| voter == name) {
-            return Ok(true);
+            return Ok(if description.voters.len() == 1 { Vote::Only } else { Vote::Possible });
         }
         is_unknown &= description.voters.is_empty();
     }
-    Ok(is_unknown)
+    Ok(if is_unknown { Vote::Possible } else { Vote::None })
 }
 
 async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
@@ -250,7 +258,7 @@ async fn drain(
     let Some(timeout) = wait else { return done(global, name, standing, false) };
     let (ends, mut said, mut shown) = (Clock.now() + timeout, BTreeSet::new(), Clock.now());
     loop {
-        let (state, left, votes) = match drain_progress(&plane, id, name).await {
+        let (state, left, vote) = match drain_progress(&plane, id, name).await {
             Ok(progress) => progress,
             // Moving the vote of the control plane's leader causes an election.
             Err(error) if error.is_plane_unreachable() && Clock.now() < ends => {
@@ -259,11 +267,18 @@ async fn drain(
             }
             Err(error) => return Err(error),
         };
-        if left == 0 && votes && state.level() < 2 {
+        if left == 0 && vote != Vote::None && state.level() < 2 {
+            if vote == Vote::Only {
+                let why = format!(
+                    "server {name} holds no star, but it is the only voter: stopping it would stop the cluster"
+                );
+                return Err(CliError::new(why)
+                    .hint("upgrade all servers to release 0.1.2 or later, or remove those that are gone"));
+            }
             output::note(format!("server {name} remains a voter until all servers run release 0.1.2 or later"));
             return done(global, name, standing, true);
         }
-        if left == 0 && !votes {
+        if left == 0 && vote == Vote::None {
             return done(global, name, standing, true);
         }
         let role = if left == 0 {
@@ -288,12 +303,13 @@ async fn drain(
     }
 }
 
-/// Returns the cluster, the number of stars that the server is in, and whether it votes.
-async fn drain_progress(plane: &Plane, id: ServerId, name: &str) -> Result<(ClusterState, usize, bool), CliError> {
+/// Returns the cluster, the number of stars that the server is in, and its vote once it is in none.
+async fn drain_progress(plane: &Plane, id: ServerId, name: &str) -> Result<(ClusterState, usize, Vote), CliError> {
     let (_, state) = state(plane).await?;
     let left: usize = state.meant_by(id).into_iter().map(|id| Part::of(&state, id).views).sum();
-    let votes = left > 0 || (matches!(plane, Plane::Embedded(_)) && is_voter(plane, &state, name).await?);
-    Ok((state, left, votes))
+    let vote =
+        if left == 0 && matches!(plane, Plane::Embedded(_)) { vote_of(plane, &state, name).await? } else { Vote::None };
+    Ok((state, left, vote))
 }
 
 /// Says how far those are that take the place of others.

@@ -10,7 +10,7 @@ use crate::{
     types::{Entry, LogId, Proposal},
 };
 
-const TTL: Duration = Duration::from_micros(1);
+const TTL: Duration = Duration::from_secs(1);
 const HOLDER: Incarnation = Incarnation(1);
 
 #[derive(Clone, Copy, PartialEq)]
@@ -109,15 +109,38 @@ fn an_election_does_not_look_like_a_renewal() {
         Some(Answer::Leases(leases)) => leases[0].remaining,
         other => panic!("{other:?}"),
     };
-    world.now = Time(600);
+    world.now = Time::ZERO + TTL * 6 / 10;
+    world.propose(Command::Leases);
+    world.commit();
     let before = remaining(&mut world);
     world.elect();
     world.propose(Command::Leases);
     world.commit();
-    world.now = Time(1100);
+    world.now = Time::ZERO + TTL * 11 / 10;
     assert!(remaining(&mut world) <= before);
     assert!(world.leader.read(world.now, Command::Renew { name: "s".into(), holder: HOLDER, ttl: TTL }).is_some());
     assert_eq!(remaining(&mut world), TTL);
+}
+
+#[test]
+fn renewals_at_the_end_of_the_log_do_not_outlast_a_restart() {
+    let mut world = World::new(None);
+    world.propose(Command::Acquire { name: "s".into(), holder: HOLDER, ttl: TTL });
+    (0..2).for_each(|_| world.commit());
+    for _ in 0..100 {
+        world.now = world.now + TTL / 2;
+        assert!(world.leader.read(world.now, Command::Renew { name: "s".into(), holder: HOLDER, ttl: TTL }).is_some());
+    }
+    // Only the renewals reach the disk, and not the entry that would advance the log time.
+    world.propose(Command::Leases);
+    world.commit();
+    world.elect();
+    for _ in 0..2 {
+        world.propose(Command::Leases);
+        world.commit();
+        world.now = world.now + TTL;
+    }
+    assert_eq!(world.leader.machine.lease_end("s", HOLDER), None);
 }
 
 /// Returns whether the log kept the lease for as long as its holder relied on it.
@@ -126,7 +149,7 @@ fn is_safe(events: &[Event], bug: Option<Bug>) -> bool {
     events.iter().all(|event| {
         let renew = Command::Renew { name: "s".into(), holder: HOLDER, ttl: TTL };
         match *event {
-            Event::Pass(nanoseconds) => world.now = Time(world.now.0 + nanoseconds),
+            Event::Pass(milliseconds) => world.now = world.now + Duration::from_millis(milliseconds),
             Event::Acquire => world.propose(Command::Acquire { name: "s".into(), holder: HOLDER, ttl: TTL }),
             Event::Renew if world.leader.read(world.now, renew.clone()).is_some() => world.promised = world.now + TTL,
             Event::Renew => world.propose(renew),

@@ -121,9 +121,18 @@ fn nothing_changes_while_an_older_release_may_run() {
 }
 
 #[test]
+fn a_member_whose_level_was_dropped_does_not_block_changes() {
+    let mut facts = cluster("xxxxx", 3);
+    records(&mut facts)[2].level = 0;
+    assert_eq!(settle(&mut facts).len(), 5);
+}
+
+#[test]
 fn an_interrupted_change_is_completed() {
     let mut facts = cluster("xxx", 3);
     facts.voter_sets.push([1].into());
+    assert_eq!(next_change(&facts), Some(Change::SetVoters([0, 1, 2].into())), "a leader keeps its vote");
+    facts.leader = 1;
     assert_eq!(next_change(&facts), Some(Change::SetVoters([1].into())));
 }
 

@@ -1,63 +1,108 @@
-//! Chooses the next membership change. Pure.
+//! The rules by which the embedded control plane changes its voters and learners. Pure: `star/raft` and the simulator apply them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use star_control::{ClusterState, ServerRecord, Standing};
+use serde::{Deserialize, Serialize};
 
-use crate::{
-    options::MEMBER_COUNTS,
-    types::{Site, StoreId},
-};
+use crate::{ClusterState, ServerRecord, Standing};
+
+/// The possible numbers of voters.
+pub const MEMBER_COUNTS: [usize; 3] = [1, 3, 5];
+
+/// A member's Raft node id, which is drawn when its database is created.
+pub type StoreId = u64;
+
+/// The name and address of a member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Site {
+    /// The server's name.
+    pub name: String,
+    /// `host:port`.
+    pub addr: String,
+}
 
 /// The feature level from which a server follows membership changes.
 const LEVEL: u32 = 2;
 
 /// A server that announces itself to the leader.
 #[derive(Clone, Debug)]
-pub(super) struct Running {
-    pub(super) site: Site,
-    pub(super) ttl: Duration,
-    pub(super) is_caught_up: bool,
+#[non_exhaustive]
+pub struct Running {
+    /// Its name and its present address.
+    pub site: Site,
+    /// The lease duration of its configuration.
+    pub ttl: Duration,
+    /// Whether it has nearly all of the leader's log.
+    pub is_caught_up: bool,
     /// It has only just appeared, so a change waits for it to catch up.
-    pub(super) is_recent: bool,
+    pub is_recent: bool,
+}
+
+impl Running {
+    /// Returns a server that has been running for a while.
+    pub fn new(site: Site, ttl: Duration, is_caught_up: bool) -> Self {
+        Self { site, ttl, is_caught_up, is_recent: false }
+    }
 }
 
 /// What the Raft leader knows.
-#[derive(Clone, Debug)]
-pub(super) struct Facts {
-    pub(super) leader: StoreId,
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Facts {
+    /// The leader's own store.
+    pub leader: StoreId,
     /// Two sets during a change.
-    pub(super) voter_sets: Vec<BTreeSet<StoreId>>,
+    pub voter_sets: Vec<BTreeSet<StoreId>>,
     /// Voters and learners.
-    pub(super) members: BTreeMap<StoreId, Site>,
+    pub members: BTreeMap<StoreId, Site>,
     /// Includes the leader.
-    pub(super) running: BTreeMap<StoreId, Running>,
+    pub running: BTreeMap<StoreId, Running>,
     /// Whether the leader has led long enough for every running server to announce itself.
-    pub(super) knows_who_runs: bool,
-    pub(super) cluster: Option<ClusterState>,
+    pub knows_who_runs: bool,
+    /// The cluster document, if there is one.
+    pub cluster: Option<ClusterState>,
     /// The longest lease that the plane grants. `None` until its log has an entry that older releases cannot read.
-    pub(super) ttl_max: Option<Duration>,
+    pub ttl_max: Option<Duration>,
 }
 
+/// One step of the Raft leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Change {
+#[non_exhaustive]
+pub enum Change {
     /// Raises the longest lease, and excludes older releases.
     Extend(Duration),
     /// Adds learners, or changes addresses.
     SetMembers(BTreeMap<StoreId, Site>),
+    /// Replaces the voters, through a joint membership. Former voters become learners.
     SetVoters(BTreeSet<StoreId>),
+    /// Stops replicating to these learners.
     RemoveLearners(BTreeSet<StoreId>),
     /// Lets another voter become the leader.
     StepDown,
 }
 
-pub(super) fn next_change(facts: &Facts) -> Option<Change> {
+/// Returns the log position up to which the leader may send membership entries to a member. `is_voter` says whether the entry makes
+/// that member a voter, and `is_latest` whether the leader has no later membership entry.
+///
+/// No member gets such an entry before it is `synced` at the leader. The library counts the leader's copy in memory, so it may consider
+/// the previous one committed too early. If the leader then lost both, two disjoint majorities could exist.
+///
+/// A learner gets the latest entry only when it is `committed`. A former voter would no longer campaign, yet refuse its vote to the
+/// voters that still need it, because their logs are shorter. Earlier entries are committed, even if a new leader cannot tell yet.
+pub fn last_sendable<P>(is_voter: bool, is_latest: bool, synced: P, committed: P) -> P {
+    if is_latest && !is_voter { committed } else { synced }
+}
+
+/// Returns the change to make now, if any.
+pub fn next_change(facts: &Facts) -> Option<Change> {
     let voters = facts.voter_sets.last()?;
     if facts.voter_sets.len() > 1 {
-        return Some(Change::SetVoters(voters.clone()));
+        // A successor that has no vote in the new set goes back to the old one, for the same reason as below.
+        let own = facts.voter_sets.iter().rfind(|set| set.contains(&facts.leader));
+        return Some(Change::SetVoters(own.unwrap_or(voters).clone()));
     }
     if facts.may_have_older_release(voters) {
         return None;
@@ -100,7 +145,12 @@ impl Facts {
     fn may_have_older_release(&self, voters: &BTreeSet<StoreId>) -> bool {
         let is_running = |name: &String| self.running.values().any(|server| server.site.name == *name);
         let is_unknown = |store: &StoreId| !is_running(&self.members[store].name) && self.standing(*store).is_none();
-        let mut records = self.cluster.iter().flat_map(|cluster| &cluster.servers);
+        // The command line of an older release drops the levels, and a server that is down cannot restore its own.
+        let is_known_as_current = |one: &ServerRecord| {
+            self.ttl_max.is_some() && self.members.values().any(|site| site.name == one.machine_name())
+        };
+        let mut records =
+            self.cluster.iter().flat_map(|cluster| &cluster.servers).filter(|one| !is_known_as_current(one));
         (self.ttl_max.is_none() && voters.iter().any(is_unknown))
             || records.any(|one| one.standing != Standing::Removed && one.level < LEVEL)
     }

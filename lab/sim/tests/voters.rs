@@ -1,0 +1,30 @@
+//! The control plane's membership changes are safe and end, and the simulation finds each planted bug.
+
+use star_sim::voters::{Bug, run};
+
+const SEEDS: u64 = 2000;
+/// The rarest bug shows in about one seed of a thousand.
+const PLANTED_SEEDS: u64 = 10_000;
+
+#[test]
+fn membership_changes_lose_no_entry_and_end() {
+    let (mut changes, mut losses) = (0, 0);
+    for seed in 0..SEEDS {
+        let summary = run(seed, None, false).unwrap_or_else(|why| panic!("sim_voters --seed {seed}: {why}"));
+        (changes, losses) = (changes + summary.voter_changes, losses + summary.lost_voters);
+    }
+    assert!(changes > SEEDS && losses > SEEDS / 2, "only {changes} changes and {losses} lost disks of voters");
+}
+
+#[test]
+fn each_planted_bug_is_found_by_its_check() {
+    for bug in Bug::ALL {
+        let check = match bug {
+            Bug::StoreIdReused | Bug::MembershipSentBeforeSync | Bug::LearnersCountAsVoters => "entry is lost",
+            Bug::OlderReleaseIgnored => "older release",
+            _ => "no progress",
+        };
+        let is_found = |seed| run(seed, Some(bug), false).is_err_and(|why| why.contains(check));
+        assert!((0..PLANTED_SEEDS).any(is_found), "{bug:?} was not found as {check:?}");
+    }
+}
