@@ -134,7 +134,8 @@ impl Config {
     fn check_control(&self) -> Result<(), Fault> {
         let control = &self.control;
         range("control.lease_ttl_ms", control.lease_ttl_ms, 50..=600_000)?;
-        range("control.lease_drift_margin_ms", control.lease_drift_margin_ms, 2..=control.lease_ttl_ms / 2)?;
+        range("control.lease_drift_margin_ms", control.lease_drift_margin_ms, 2..=control.lease_ttl_ms / 2)
+            .map_err(|(key, why)| (key, format!("{why}, which is half of control.lease_ttl_ms")))?;
         let url = &control.redis_url;
         let is_redis = ["redis://", "rediss://", "unix://", "redis+unix://", "redis+sentinel://"]
             .iter()

@@ -78,7 +78,9 @@ fn silent(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, records: &[&Server
     let (threads, down): (Vec<&str>, Vec<&str>) = down.into_iter().partition(|name| cluster.answers.contains_key(name));
     for name in threads {
         let cause = format!("a write thread of {name} is down");
-        problems.push(Problem::new(ProblemKind::Down, &[name], cause, format!("if this lasts, restart {name}")));
+        let thread = others.iter().find(|record| record.machine_name() == name).map_or(name, |record| &record.name);
+        let action = format!("restart {name}; if it now has fewer write threads, run `star server remove {thread}`");
+        problems.push(Problem::new(ProblemKind::Down, &[name], cause, action));
     }
     if !down.is_empty() {
         // Removing a voter frees its place only if all servers can follow a membership change.
@@ -86,6 +88,9 @@ fn silent(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, records: &[&Server
         let is_fixed = is_voter && !can_change_voters(cluster);
         let action = match down.as_slice() {
             _ if is_fixed => format!("restart {}", plural(down.len(), "it", "them")),
+            [name] if is_awaited(cluster, name) => {
+                format!("start it; if it is lost for good, see `star server remove {name} --lose-objects`")
+            }
             [name] => format!("restart it, or run `star server remove {name}`"),
             _ => "restart them, or run `star server remove NAME` for each".to_owned(),
         };
@@ -93,6 +98,10 @@ fn silent(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, records: &[&Server
         problems.push(Problem::new(ProblemKind::Down, &down, cause, action));
     }
     problems
+}
+
+fn is_awaited(cluster: &Cluster<'_>, name: &str) -> bool {
+    cluster.state.and_then(|state| state.recovery.as_ref()).is_some_and(|recovery| recovery.awaited.contains(name))
 }
 
 fn can_change_voters(cluster: &Cluster<'_>) -> bool {

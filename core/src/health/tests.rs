@@ -221,7 +221,7 @@ fn a_degraded_cluster_names_the_problem_and_the_next_step() {
             Down,
             1,
             "a write thread of a is down",
-            "if this lasts, restart a",
+            "restart a; if it now has fewer write threads, run `star server remove a.1`",
         ),
         (
             three().down("b c"),

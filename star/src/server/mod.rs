@@ -144,11 +144,19 @@ fn companions(server: &mut Server<Node>, plane: ControlPlane, retirement: Option
 fn tell_of_full_stops(before: Option<&ClusterState>, after: &ClusterState) {
     let Some(before) = before else { return };
     let (mut resumed, mut uncertain, mut lost) = (Vec::new(), Vec::new(), Vec::new());
+    let mut stale = Vec::new();
     for (old, new) in before.stars.iter().zip(&after.stars) {
         if new.founded > old.founded && old.founded > Epoch(0) {
             lost.push(new.star.to_string());
         } else if new.resumed > old.resumed {
-            let stars = if new.may_lack_writes { &mut uncertain } else { &mut resumed };
+            let source = after.server(new.leader).map(|server| &server.name);
+            let stars = match before.recovering(old.star) {
+                Some(view) if !view.holders.is_empty() && !source.is_some_and(|name| view.holders.contains(name)) => {
+                    &mut stale
+                }
+                _ if new.may_lack_writes => &mut uncertain,
+                _ => &mut resumed,
+            };
             stars.push(new.star.to_string());
         }
     }
@@ -160,6 +168,10 @@ fn tell_of_full_stops(before: Option<&ClusterState>, after: &ClusterState) {
         let stars = uncertain.join(" ");
         warn!(%stars, "all replicas of these stars had stopped, and none is certain to have every write: the stars were recovered from \
              the most up-to-date one. The last writes before the stop may be missing, and so may any object of a lost or damaged file");
+    }
+    if !stale.is_empty() {
+        let stars = stale.join(" ");
+        warn!(%stars, "only lost servers held these stars: they resumed from an older copy, and their later writes are lost");
     }
     if !lost.is_empty() {
         let stars = lost.join(" ");

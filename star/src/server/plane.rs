@@ -17,6 +17,9 @@ use crate::protocol::{Control, PlaneRole, PlaneStatus};
 /// How often it is looked whether there is news of the control plane for people.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
+const WITHOUT_LEADER: &str = "this server has no control-plane data, and finds no leader: start the voters, and check the network to \
+     them; if most of them have lost their data, see `star server recover`";
+
 fn status(plane: &ControlPlane, trouble: Option<&str>) -> PlaneStatus {
     let Some(member) = &plane.member else {
         let backend = if matches!(plane.client, Plane::Embedded(_)) { "embedded" } else { "redis" };
@@ -26,6 +29,7 @@ fn status(plane: &ControlPlane, trouble: Option<&str>) -> PlaneStatus {
     let (role, note) = match &*member.state().borrow() {
         MemberState::Founding { missing } => (PlaneRole::Founding, Some(founding(missing))),
         MemberState::Member if member.is_voter() => (PlaneRole::Member, None),
+        MemberState::Joining if trouble.is_some() => (PlaneRole::Client, Some(WITHOUT_LEADER.to_owned())),
         MemberState::Member | MemberState::Joining => (PlaneRole::Client, None),
         MemberState::Stranger { why } => (PlaneRole::Stranger, Some(why.clone())),
         MemberState::Failed { why } => (PlaneRole::Failed, Some(failed(why))),
@@ -69,6 +73,8 @@ pub(super) fn shared_settings(options: &ServerOptions) -> Vec<(String, u64)> {
         ("limits.buffer_bytes_max", node.buffer_bytes_max),
         ("limits.outbox_bytes_max", limits.outbox_bytes_max as u64),
         ("limits.partial_bytes_max", limits.partial_bytes_max as u64),
+        ("server.writers", options.writers as u64),
+        ("server.writer_port_step", options.writer_port_step.into()),
         ("store.capacity_bytes", options.store_capacity_bytes),
     ];
     settings.map(|(key, value)| (key.to_owned(), value)).into()

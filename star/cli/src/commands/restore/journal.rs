@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    path::{self, PathBuf},
+    path::{self, Path, PathBuf},
 };
 
 use serde_json::{Value, json};
@@ -25,6 +25,11 @@ pub(super) fn directories<'p>(named: impl Iterator<Item = &'p PathBuf>) -> Resul
         if !path.metadata().map_err(failed)?.is_dir() {
             let error = CliError::usage(format!("{} is not a journal directory", path.display()));
             return Err(error.hint("name one backup file, or only journal directories"));
+        }
+        let is_journal = |path: &Path| path.join("lock").is_file();
+        if !is_journal(path) && path.read_dir().map_err(failed)?.flatten().any(|entry| is_journal(&entry.path())) {
+            let error = CliError::usage(format!("{} is not a journal, but contains journals", path.display()));
+            return Err(error.hint(format!("name them: star restore {}", path.join("*").display())));
         }
         // Links are not resolved: a link to another disk has its siblings next to the link.
         let first = path::absolute(path).map_err(failed)?;

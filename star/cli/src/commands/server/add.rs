@@ -1,9 +1,15 @@
 //! `star server add`: runs a server that joins an existing cluster, and never creates one.
 
-use std::{io::Write, net::UdpSocket, path::Path, time::Duration};
+use std::{
+    io::Write,
+    net::{SocketAddr, ToSocketAddrs, UdpSocket},
+    path::Path,
+    time::Duration,
+};
 
+use clap::Args;
 use star::{ControlOptions, ServerOptions, StarServer};
-use star_control::Standing;
+use star_control::{ClusterState, ServerRecord};
 use star_core::{
     cluster::ServerInfo,
     config::{Config, FILE_NAME},
@@ -11,49 +17,73 @@ use star_core::{
 use star_raft::Description;
 use toml_edit::{Array, DocumentMut, InlineTable, Item, Table, value};
 
-use super::{describe_any, find_state, seeds};
+use super::{
+    discovery::{describe_any, seeds, with_responder_first},
+    find_state,
+};
 use crate::{
     args::GlobalArgs,
     atomic_file::AtomicFile,
     commands::serve,
     connection,
     error::{CliError, CliResult},
-    output, settings,
+    output, settings, status,
 };
 
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-pub(super) fn run(global: &GlobalArgs, name: &str, addr: Option<&str>) -> CliResult {
-    let runtime = connection::runtime()?;
-    if settings::file(global).is_none() && !global.connect.is_empty() {
-        let addr = addr.map_or_else(|| default_addr(&global.connect), |addr| Ok(addr.to_owned()))?;
-        let description = runtime.block_on(wait_for_description(&global.connect))?;
-        save_configuration(&description, name, &addr)?;
-    }
-    let mut config = settings::load(global)?;
-    let listed = config.cluster.servers.iter().find(|server| server.name == name).map(|server| server.addr.clone());
-    if listed.is_some() && global.connect.is_empty() {
-        let hint = format!("run it with `star serve --name {name}`");
-        return Err(CliError::usage(format!("server {name:?} is already in the configuration")).hint(hint));
-    }
-    if let Some((listed, addr)) = listed.as_deref().zip(addr).filter(|(listed, addr)| listed != addr) {
-        output::note(format!(
-            "the configuration has server {name} at {listed}: change that to {addr} before you use `star serve`"
-        ));
-    }
-    let addr = addr.map(str::to_owned).or(listed).map_or_else(|| default_addr(&global.connect), Ok)?;
+#[derive(Debug, Args)]
+pub(super) struct AddArgs {
+    /// A new server name, or that of a removed or lost server
+    name: String,
+    /// The server's address [default: this machine's, with the port of --connect]
+    #[arg(value_name = "HOST:PORT")]
+    addr: Option<String>,
+    /// The server's zone (failure domain) [default: server.zone, or that of the server which it replaces]
+    #[arg(long)]
+    zone: Option<String>,
+}
 
+pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
+    let (runtime, name) = (connection::runtime()?, args.name.as_str());
+    let zone: Vec<_> = args.zone.iter().map(|zone| ("server.zone".to_owned(), zone.clone())).collect();
+    let mut config = settings::load_with(global, &zone)?;
+    let mut description = None;
+    let addr = if settings::file(global).is_none() && !global.connect.is_empty() {
+        let addr = args.addr.clone().map_or_else(|| default_addr(&global.connect), Ok)?;
+        let cluster = description.insert(runtime.block_on(wait_for_description(&global.connect))?);
+        config.cluster.name.clone_from(&cluster.cluster);
+        config.cluster.servers = cluster.servers.iter().map(|(name, addr)| ServerInfo::new(name, addr)).collect();
+        // The description may still list a removed server at this address.
+        config.cluster.servers.retain(|server| server.addr != addr);
+        addr
+    } else {
+        configured_addr(global, &config, args)?
+    };
     config.cluster.servers.retain(|server| server.name != name);
-    let others = with_seeds_first(config.clone(), &global.connect);
-    if let Err(error) = runtime.block_on(check_address(&others, name, &addr)) {
-        if !error.is_plane_unreachable() {
-            return Err(error);
-        }
-        // This server may be one of the voters that the others are waiting for.
-        output::note(format!("the control plane does not respond yet; server {name} starts, and waits for it"));
-    }
+    let mut others = config.clone();
+    others.cluster.servers.retain(|server| !global.connect.contains(&server.addr));
+    others.cluster.servers.splice(0..0, seeds(&global.connect));
     config.cluster.servers.push(ServerInfo::new(name, &addr));
     config.validate()?;
+
+    let state = runtime.block_on(read_state(others.clone(), name))?;
+    if let Some(state) = &state {
+        runtime.block_on(check_new_server(state, name, &addr))?;
+        inherit_zone(&mut config, state, name);
+    }
+    if let Some(description) = &description {
+        // A file with a wrong address would be read by the next attempt.
+        ServerOptions::from_config(&config, name)?.bind()?;
+        save_configuration(&config, description, name)?;
+        config = settings::load_with(global, &zone)?;
+    }
+    if let Some(state) = &state {
+        let (cluster, stars) = (state.name(), state.stars.len());
+        output::note(format!(
+            "server {name} is joining {cluster}, which has {stars} stars; `star status` shows the progress"
+        ));
+    }
     let mut options = ServerOptions::from_config(&config, name)?;
     options.seeds = others.cluster.servers;
     if let ControlOptions::Embedded { directory, .. } = options.control {
@@ -62,37 +92,88 @@ pub(super) fn run(global: &GlobalArgs, name: &str, addr: Option<&str>) -> CliRes
     serve::serve(&config, name, false, || StarServer::start_on(options.bind()?, options))
 }
 
-fn with_seeds_first(mut config: Config, addrs: &[String]) -> Config {
-    config.cluster.servers.retain(|server| !addrs.contains(&server.addr));
-    config.cluster.servers.splice(0..0, seeds(addrs));
-    config
+/// Returns the new server's address on a machine that has a configuration.
+fn configured_addr(global: &GlobalArgs, config: &Config, args: &AddArgs) -> Result<String, CliError> {
+    let AddArgs { name, addr, .. } = args;
+    let listed = config.cluster.servers.iter().find(|server| server.name == *name).map(|server| &server.addr);
+    if listed.is_some() && global.connect.is_empty() {
+        let hint = format!("run it with `star serve --name {name}`");
+        return Err(CliError::usage(format!("server {name:?} is already in the configuration")).hint(hint));
+    }
+    if let Some((listed, addr)) = listed.zip(addr.as_ref()).filter(|(listed, addr)| listed != addr) {
+        output::note(format!(
+            "the configuration has server {name} at {listed}: change that to {addr} before you use `star serve`"
+        ));
+    }
+    addr.as_ref().or(listed).cloned().map_or_else(|| default_addr(&global.connect), Ok)
 }
 
-async fn check_address(config: &Config, name: &str, addr: &str) -> Result<(), CliError> {
-    let plane = star::control_plane(config)?;
-    let Some((_, state)) = find_state(&plane).await? else { return Ok(()) };
-    let mut present = state.servers.iter().filter(|one| one.standing != Standing::Removed);
-    if let Some(other) = present.find(|one| one.addr == addr && one.name != name) {
-        return Err(CliError::usage(format!("server {:?} already uses {addr}: choose another address", other.name)));
+/// Returns the cluster's state; `None` if the control plane has none, or does not respond.
+async fn read_state(others: Config, name: &str) -> Result<Option<ClusterState>, CliError> {
+    match find_state(&star::control_plane(&with_responder_first(others).await)?).await {
+        Ok(found) => Ok(found.map(|(_, state)| state)),
+        Err(error) if error.is_plane_unreachable() => {
+            // This server may be one of the voters that the others are waiting for.
+            output::note(format!("the control plane does not respond yet; server {name} starts, and waits for it"));
+            Ok(None)
+        }
+        Err(error) => Err(error),
     }
-    let (cluster, stars) = (state.name(), state.stars.len());
-    output::note(format!(
-        "server {name} is joining {cluster}, which has {stars} stars; `star status` shows the progress"
-    ));
+}
+
+/// Refuses a name or an address that cannot work in this cluster.
+async fn check_new_server(state: &ClusterState, name: &str, addr: &str) -> Result<(), CliError> {
+    let others = || state.present().filter(|server| server.machine_name() != name);
+    if let Some(other) = others().find(|server| server.addr == addr) {
+        return Err(address_in_use(&other.name, addr));
+    }
+    let is_loopback = addr.to_socket_addrs().is_ok_and(|mut all| all.all(|addr| addr.ip().is_loopback()));
+    let is_remote = |server: &&ServerRecord| {
+        route(&server.addr).is_some_and(|(own, peer)| own.ip() != peer.ip() && !peer.ip().is_loopback())
+    };
+    if let Some(remote) = others().filter(|_| is_loopback).find(is_remote) {
+        let why = format!("server {} at {} cannot reach the loopback address {addr}", remote.name, remote.addr);
+        return Err(CliError::usage(why).hint("name this machine's network address, or leave the address out"));
+    }
+    if let Some(running) = state.present().find(|server| server.name == name && server.addr != addr) {
+        let found = status::gather(&[(name.to_owned(), running.addr.clone())], RETRY_AFTER).await;
+        if found.servers.iter().any(|server| server.own.as_ref().is_some_and(|own| own.name == name)) {
+            let why = format!("server {name} is running at {}", running.addr);
+            return Err(CliError::new(why).hint("choose another name, or stop that server first"));
+        }
+    }
     Ok(())
+}
+
+fn address_in_use(server: &str, addr: &str) -> CliError {
+    CliError::usage(format!("server {server:?} already uses {addr}: choose another address"))
+}
+
+/// Gives a server without a zone that of the server which it replaces. Without one it would count as a zone of its own.
+fn inherit_zone(config: &mut Config, state: &ClusterState, name: &str) {
+    if !config.server.zone.is_empty() || config.cluster.zones.contains_key(name) {
+        return;
+    }
+    if let Some(replaced) = state.server_named(name).filter(|server| !server.zone.is_empty()) {
+        output::note(format!("server {name} stays in zone {}; --zone names another", replaced.zone));
+        config.server.zone.clone_from(&replaced.zone);
+    } else if state.present().any(|server| !server.zone.is_empty()) {
+        output::note(format!("warning: the cluster has named zones, but server {name} has none; name it with --zone"));
+    }
+}
+
+/// Returns this machine's address on the route to `addr`, and the resolved `addr`.
+fn route(addr: &str) -> Option<(SocketAddr, SocketAddr)> {
+    // Connecting a datagram socket only looks up the route.
+    let connect = |any: &str| UdpSocket::bind(any).and_then(|socket| socket.connect(addr).map(|()| socket));
+    let socket = connect("0.0.0.0:0").or_else(|_| connect("[::]:0")).ok()?;
+    socket.local_addr().ok().zip(socket.peer_addr().ok())
 }
 
 /// Returns this machine's address on the route to the cluster, with the cluster's port.
 fn default_addr(cluster: &[String]) -> Result<String, CliError> {
-    let route = |addr: &String| {
-        // Connecting a datagram socket only looks up the route.
-        let connect = |any: &str| UdpSocket::bind(any).and_then(|socket| socket.connect(addr).map(|()| socket));
-        let socket = connect("0.0.0.0:0").or_else(|_| connect("[::]:0")).ok()?;
-        let (mut own, peer) = (socket.local_addr().ok()?, socket.peer_addr().ok()?);
-        own.set_port(peer.port());
-        (own != peer).then(|| own.to_string())
-    };
-    cluster.first().and_then(route).ok_or_else(|| {
+    let route = cluster.first().and_then(|addr| route(addr)).filter(|(own, peer)| own.ip() != peer.ip());
+    route.map(|(own, peer)| SocketAddr::new(own.ip(), peer.port()).to_string()).ok_or_else(|| {
         CliError::usage("cannot derive the new server's address").hint("name it: star server add NAME HOST:PORT")
     })
 }
@@ -120,15 +201,12 @@ async fn wait_for_description(addrs: &[String]) -> Result<Description, CliError>
 }
 
 /// Writes the cluster's settings to the working directory. Later starts must not depend on the server that has provided them.
-fn save_configuration(cluster: &Description, name: &str, addr: &str) -> Result<(), CliError> {
-    let others = cluster.servers.iter().filter(|(other, _)| other != name);
-    if let Some((other, _)) = others.clone().find(|(_, other)| other == addr) {
-        return Err(CliError::usage(format!("server {other:?} already uses {addr}: choose another address")));
+fn save_configuration(config: &Config, cluster: &Description, name: &str) -> Result<(), CliError> {
+    // A configuration that lists only the new server would make it create a cluster of its own.
+    if let ([only], Some((other, _))) = (config.cluster.servers.as_slice(), cluster.servers.first()) {
+        return Err(address_in_use(other, &only.addr));
     }
-    let mut servers = Array::new();
-    for (name, addr) in others.map(|(name, addr)| (name.as_str(), addr.as_str())).chain([(name, addr)]) {
-        servers.push(InlineTable::from_iter([("name", name), ("addr", addr)]));
-    }
+    let entry = |server: &ServerInfo| InlineTable::from_iter([("name", &server.name), ("addr", &server.addr)]);
     let mut file = DocumentMut::new();
     let mut set = |path: &str, item: Item| {
         if let Some((section, key)) = path.split_once('.') {
@@ -136,9 +214,12 @@ fn save_configuration(cluster: &Description, name: &str, addr: &str) -> Result<(
         }
     };
     set("cluster.name", value(&cluster.cluster));
-    set("cluster.servers", value(servers));
+    set("cluster.servers", value(config.cluster.servers.iter().map(entry).collect::<Array>()));
     for (path, number) in &cluster.settings {
         set(path, value(i64::try_from(*number).unwrap_or(i64::MAX)));
+    }
+    if !config.server.zone.is_empty() {
+        set("server.zone", value(&config.server.zone));
     }
     let path = Path::new(FILE_NAME);
     let write = || {
@@ -150,13 +231,15 @@ fn save_configuration(cluster: &Description, name: &str, addr: &str) -> Result<(
         CliError::new(format!("cannot save the cluster's settings as {FILE_NAME}: {error}"))
             .hint("run the command in a writable directory, which will also hold the server's data")
     })?;
-    // A wrong name or address must not stay behind, where the next attempt would read it.
+    // A later release may share a setting that this one lacks.
     if let Err(error) = Config::load(Some(path), std::iter::empty(), &[]) {
         std::fs::remove_file(path)?;
         return Err(error.into());
     }
+    let data = std::path::absolute(&config.service.directory)?;
     output::note(format!(
-        "saved the cluster's settings as {FILE_NAME}; `star serve --name {name}` starts the server again"
+        "saved the cluster's settings as {FILE_NAME}, and keeps the data in {}; `star serve --name {name}` starts the server again",
+        data.display()
     ));
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! `star server`: the servers of a running cluster, and what they are to be.
 
 mod add;
+mod discovery;
 mod recover;
 mod remove;
 
@@ -11,11 +12,10 @@ use serde_json::json;
 use star_control::{
     CasOutcome, ClusterState, ControlPlane, Plane, PlaneError, Revision, Standing,
     document::CLUSTER_KEY,
-    embedded::{CarryError, TcpCarrier},
+    embedded::TcpCarrier,
     plan::{alive, ended_lives, marked},
 };
-use star_core::{Clock, ServerId, cluster::ServerInfo, config::Config};
-use star_raft::Description;
+use star_core::{Clock, ServerId, config::Config};
 
 use crate::{
     args::GlobalArgs,
@@ -55,13 +55,7 @@ enum What {
     /// List the servers and their roles in the stars
     List,
     /// Add a server to an existing cluster, and run it in the foreground
-    Add {
-        /// A new server name, or that of a removed server
-        name: String,
-        /// The server's address [default: this machine's, with the port of --connect]
-        #[arg(value_name = "HOST:PORT")]
-        addr: Option<String>,
-    },
+    Add(add::AddArgs),
     /// Move a server's stars to other servers
     Drain {
         /// Server name
@@ -90,18 +84,18 @@ enum What {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &ServerArgs) -> CliResult {
-    let config = match &args.what {
-        What::Add { .. } | What::Recover(_) => settings::load(global)?,
-        _ => configuration(global)?,
-    };
-    let hint = if settings::uses_default_servers(global, &config) {
+    let mut config = settings::load(global)?;
+    let hint = if settings::uses_default_servers(global, &config) && global.connect.is_empty() {
         "no configuration file was found, so these are the default addresses; name the cluster's file with --config FILE"
     } else {
         "`star status` shows which servers answer"
     };
+    if !matches!(args.what, What::Add(_) | What::Recover(_)) {
+        config = connection::runtime()?.block_on(discovery::configuration(global, config))?;
+    }
     let outcome = match &args.what {
         What::List => connection::runtime()?.block_on(list(global, &config)),
-        What::Add { name, addr } => add::run(global, name, addr.as_deref()),
+        What::Add(args) => add::run(global, args),
         What::Drain { name, undo, no_wait, timeout } => {
             let standing = if *undo { Standing::Active } else { Standing::Draining };
             let wait = (!undo && !no_wait).then_some(*timeout);
@@ -113,42 +107,6 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServerArgs) -> CliResult {
         }
     };
     outcome.map_err(|error| if error.is_plane_unreachable() { error.hint(hint) } else { error })
-}
-
-/// Returns the configuration, with the servers of `--connect` if there are any. Without a file, the cluster provides its settings.
-fn configuration(global: &GlobalArgs) -> Result<Config, CliError> {
-    if global.connect.is_empty() {
-        return Ok(settings::load(global)?);
-    }
-    let description = connection::runtime()?.block_on(describe_any(&global.connect)).ok().flatten();
-    let described = description.iter().filter(|_| settings::file(global).is_none()).flat_map(|it| &it.settings);
-    let described: Vec<_> = described.map(|(key, number)| (key.clone(), number.to_string())).collect();
-    let mut config = settings::load(global)?;
-    config.cluster.replicas = settings::load_with(global, &described)?.cluster.replicas;
-    config.cluster.servers = seeds(&global.connect).collect();
-    config
-        .cluster
-        .servers
-        .extend(description.iter().flat_map(|it| &it.servers).map(|(name, addr)| ServerInfo::new(name, addr)));
-    Ok(config)
-}
-
-/// Returns servers of which only the addresses are known. No real server can have such a name.
-fn seeds(addrs: &[String]) -> impl Iterator<Item = ServerInfo> {
-    addrs.iter().map(|addr| ServerInfo::new(format!("@{addr}"), addr))
-}
-
-/// Returns the first description that one of these servers gives. Fails if none of them responds.
-async fn describe_any(addrs: &[String]) -> Result<Option<Description>, CarryError> {
-    let carrier = TcpCarrier::new(SHOW_EVERY);
-    let mut result = Err(CarryError::NotSent("no address was given".into()));
-    for addr in addrs {
-        match star_raft::describe(&carrier, addr).await {
-            Ok(Some(description)) => return Ok(Some(description)),
-            other => result = result.or(other),
-        }
-    }
-    result
 }
 
 /// Whether a server is a voter of the embedded control plane.

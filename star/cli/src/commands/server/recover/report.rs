@@ -43,12 +43,15 @@ pub(super) fn lines(survivors: &[String], plan: &RecoveryPlan, accepts_loss: boo
             "warning: {me} has no record of {unknown}. Check the spelling: all stars wait for every survivor"
         ));
     }
-    let unless = if survivors.len() > 1 { ", unless another survivor has a copy" } else { "" };
+    let older = match survivors.len() {
+        1 => "",
+        _ => "their latest writes are lost: they resume from an older copy if another survivor has one, and otherwise ",
+    };
     let outcome = if accepts_loss { "start empty or from damaged files" } else { "stay unavailable" };
     let groups = [
         (&plan.current, "current", format!("a survivor held them in the last view that {me} knows")),
         (&plan.stale, "stale", "only lost servers held them, so they resume from an older copy".to_owned()),
-        (&plan.missing, "missing", format!("they {outcome}{unless}")),
+        (&plan.missing, "missing", format!("{older}they {outcome}")),
     ];
     for (stars, label, meaning) in groups.into_iter().filter(|(stars, ..)| !stars.is_empty()) {
         let stars: Vec<String> = stars.iter().map(StarId::to_string).collect();

@@ -1,0 +1,71 @@
+//! Finds a running server of the cluster, and through it the control plane and the cluster's settings.
+
+use std::time::Duration;
+
+use star_control::embedded::{CarryError, TcpCarrier};
+use star_core::{
+    cluster::ServerInfo,
+    config::{Backend, Config},
+};
+use star_raft::Description;
+use tokio::task::JoinSet;
+
+use crate::{args::GlobalArgs, error::CliError, settings};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+type Response = Result<Option<Description>, CarryError>;
+
+/// Returns the configuration, with the servers of `--connect` if there are any. Without a file, the cluster provides its settings.
+pub(super) async fn configuration(global: &GlobalArgs, mut config: Config) -> Result<Config, CliError> {
+    if !global.connect.is_empty() {
+        let description = describe_any(&global.connect).await.ok().flatten();
+        let described = description.iter().filter(|_| settings::file(global).is_none()).flat_map(|it| &it.settings);
+        let described: Vec<_> = described.map(|(key, number)| (key.clone(), number.to_string())).collect();
+        config.cluster.replicas = settings::load_with(global, &described)?.cluster.replicas;
+        let servers = description.iter().flat_map(|it| &it.servers).map(|(name, addr)| ServerInfo::new(name, addr));
+        config.cluster.servers = seeds(&global.connect).chain(servers).collect();
+    }
+    Ok(with_responder_first(config).await)
+}
+
+/// Moves a server that responds to the front. The control plane's client tries one server after another, and a few dead machines would
+/// use up its timeout.
+pub(super) async fn with_responder_first(mut config: Config) -> Config {
+    if config.control.backend == Backend::Embedded {
+        let mut requests = describe_all(config.cluster.servers.iter().map(|server| &server.addr));
+        while let Some(Ok((index, response))) = requests.join_next().await {
+            if response.is_ok() {
+                config.cluster.servers[..=index].rotate_right(1);
+                break;
+            }
+        }
+    }
+    config
+}
+
+/// Returns servers of which only the addresses are known. No real server can have such a name.
+pub(super) fn seeds(addrs: &[String]) -> impl Iterator<Item = ServerInfo> {
+    addrs.iter().map(|addr| ServerInfo::new(format!("@{addr}"), addr))
+}
+
+/// Returns the first description that one of these servers gives. Fails if none of them responds.
+pub(super) async fn describe_any(addrs: &[String]) -> Response {
+    let mut requests = describe_all(addrs.iter());
+    let mut result = Err(CarryError::NotSent("no address was given".into()));
+    while let Some(Ok((_, response))) = requests.join_next().await {
+        match response {
+            Ok(Some(description)) => return Ok(Some(description)),
+            other => result = result.or(other),
+        }
+    }
+    result
+}
+
+/// Sends the requests concurrently. Each result has the index of its address.
+fn describe_all<'a>(addrs: impl Iterator<Item = &'a String>) -> JoinSet<(usize, Response)> {
+    let request = |(index, addr): (usize, String)| async move {
+        (index, star_raft::describe(&TcpCarrier::new(CONNECT_TIMEOUT), &addr).await)
+    };
+    addrs.cloned().enumerate().map(request).collect()
+}

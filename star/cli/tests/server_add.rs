@@ -1,0 +1,89 @@
+//! `star server add` on machines without a configuration, and commands whose configuration lists dead machines.
+
+mod support;
+
+use std::{
+    fs,
+    net::TcpListener,
+    process::{Command, Stdio},
+};
+
+use serde_json::Value;
+use star_test_support::free_port;
+use support::{Place, Run, Running, star, wait_until};
+use tempfile::TempDir;
+
+fn new_addr() -> String {
+    format!("127.0.0.1:{}", free_port())
+}
+
+fn add(machine: &TempDir, peer: &str, args: &[&str]) -> Command {
+    let mut command = star(machine.path(), &["server", "add", "--connect", peer]);
+    command.args(args).env("STAR_STORE__DIRECTORY", machine.path().join("shm"));
+    command
+}
+
+fn start(machine: &TempDir, peer: &str, args: &[&str]) -> Running {
+    Running(vec![add(machine, peer, args).stderr(Stdio::null()).spawn().expect("the program runs")])
+}
+
+fn server(place: &Place, name: &str) -> Value {
+    let list = place.run(&["server", "list", "--json"]).expect(0).json();
+    list["servers"].as_array().expect("servers").iter().find(|one| one["name"] == name).cloned().unwrap_or_default()
+}
+
+/// Starts a cluster of one server, and returns its address.
+fn cluster(place: &Place) -> (Running, String) {
+    let running = Running::serve(place);
+    wait_until("the cluster serves", || place.run(&["set", "k", "v"]).code == Some(0));
+    (running, server(place, "a")["addr"].as_str().expect("an address").to_owned())
+}
+
+#[test]
+fn a_replacement_keeps_the_zone_and_the_write_threads() {
+    let place = Place::new(1).with("[server]\nwriters = 2");
+    let (_running, peer) = cluster(&place);
+    for zone in [&["--zone", "north"][..], &[]] {
+        let (machine, addr) = (TempDir::new().expect("a directory"), new_addr());
+        let _added = start(&machine, &peer, &[&["x", &addr], zone].concat());
+        wait_until("both write threads run", || {
+            server(&place, "x")["addr"] == addr && ["x", "x.1"].iter().all(|name| server(&place, name)["lease"] == true)
+        });
+        assert_eq!(server(&place, "x")["zone"], "north");
+        let saved = fs::read_to_string(machine.path().join("config.toml")).expect("the saved configuration");
+        assert!(saved.contains("zone = \"north\"") && saved.contains("writers = 2"), "{saved}");
+    }
+}
+
+#[test]
+fn a_refused_server_leaves_no_file() {
+    let place = Place::new(1);
+    let (_running, peer) = cluster(&place);
+    let (machine, taken) = (TempDir::new().expect("a directory"), TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let taken = taken.local_addr().expect("an address").to_string();
+    let cases = [
+        (["a", &new_addr()], "server a is running at"),
+        (["x", &peer], "already uses"),
+        (["x", &taken], &taken),
+        (["x", "no-port"], "no-port"),
+        (["no name", &new_addr()], "no name"),
+    ];
+    for (args, reason) in cases {
+        let run = Run::of(&add(&machine, &peer, &args).output().expect("the program runs"));
+        assert!(run.code != Some(0) && run.stderr.contains(reason), "{args:?}: {run:?}");
+        assert_eq!(fs::read_dir(machine.path()).expect("a directory").count(), 0, "{args:?}");
+    }
+}
+
+#[test]
+fn commands_reach_the_cluster_past_machines_that_do_not_respond() {
+    let place = Place::new(1);
+    let (_running, peer) = cluster(&place);
+    let silent: Vec<_> = (0..12).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
+    let addrs = silent.iter().map(|socket| socket.local_addr().expect("an address").to_string()).chain([peer]);
+    let servers: Vec<_> = addrs.zip(0..).map(|(addr, n)| format!("{{ name = \"s{n}\", addr = \"{addr}\" }}")).collect();
+    let machine = TempDir::new().expect("a directory");
+    let config = format!("[cluster]\nservers = [{}]\n", servers.join(", "));
+    fs::write(machine.path().join("config.toml"), config).expect("a file");
+    assert_eq!(support::run(machine.path(), &["server", "list", "--json"]).expect(0).json()["servers"][0]["name"], "a");
+}
