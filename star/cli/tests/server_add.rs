@@ -34,14 +34,15 @@ fn server(place: &Place, name: &str) -> Value {
 
 /// Starts a cluster of one server, and returns its address.
 fn cluster(place: &Place) -> (Running, String) {
-    let running = Running::serve(place);
+    let serve = star(place.path(), &["serve", "--name", "a"]).stderr(Stdio::null()).spawn();
+    let running = Running(vec![serve.expect("the program runs")]);
     wait_until("the cluster serves", || place.run(&["set", "k", "v"]).code == Some(0));
     (running, server(place, "a")["addr"].as_str().expect("an address").to_owned())
 }
 
 #[test]
 fn a_replacement_keeps_the_zone_and_the_write_threads() {
-    let place = Place::new(1).with("[server]\nwriters = 2");
+    let place = Place::new(1).with("[server]\nwriters = 2\n[limits]\nvalue_bytes_max = \"1 MiB\"");
     let (_running, peer) = cluster(&place);
     for zone in [&["--zone", "north"][..], &[]] {
         let (machine, addr) = (TempDir::new().expect("a directory"), new_addr());
