@@ -151,8 +151,10 @@ fn delete_most(server: &mut Server) {
 fn compaction_finds_damage_and_keeps_its_file() {
     let (mut server, key) = (filled(), Key::new("key-3"));
     let path = corrupt(&server, "key-3");
-    // Its file is the emptiest, so compaction selects it.
-    (13..60).step_by(10).for_each(|number| server.delete(&format!("key-{number}")));
+    // Its file is the emptiest, so compaction selects it. Which keys share that file depends on when snapshots ran.
+    let contents = String::from_utf8_lossy(&fs::read(&path).unwrap()).into_owned();
+    let kept = (13..OBJECTS).step_by(10).map(|number| format!("key-{number}"));
+    kept.filter(|other| contents.contains(&format!("{other}<"))).for_each(|other| server.delete(&other));
     delete_most(&mut server);
     // Files without live values may be removed before the round has read this key.
     server.idle_until("compaction reads the value", |server| server.store.value_fault(&key).is_some());
