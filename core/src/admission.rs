@@ -8,6 +8,7 @@ use crate::{
     ids::{ClientId, RequestId, StarId, Version},
     key::Key,
     message::{Condition, ResponseBody},
+    object::is_internal,
 };
 
 /// The most that `[limits] key_bytes_max` may be.
@@ -16,10 +17,13 @@ pub const KEY_BYTES_LIMIT: usize = 64 << 10;
 /// The most keys in one `GetMany` or `SetMany`.
 pub const PARTS_MAX: usize = 1024;
 
-/// Refuses a key that is empty or longer than `key_bytes_max` bytes.
+/// Refuses a key that is empty, internal, or longer than `key_bytes_max` bytes.
 pub fn refuse_key(key: &Key, key_bytes_max: usize) -> Option<ResponseBody> {
     if key.is_empty() {
         return Some(ResponseBody::error(ErrorCode::BadRequest, "`key` must not be empty"));
+    }
+    if is_internal(key.as_str()) {
+        return Some(ResponseBody::error(ErrorCode::BadRequest, "the key is internal to Star"));
     }
     (key.len() > key_bytes_max).then(|| {
         let text = format!("the key has {} bytes; the limit is {key_bytes_max} ([limits] key_bytes_max)", key.len());
@@ -128,4 +132,9 @@ pub fn stars_of_list(named: &[StarId], count: u16) -> Result<BTreeSet<StarId>, R
             Err(ResponseBody::error(ErrorCode::BadRequest, text))
         }
     }
+}
+
+/// The response of CRAQ and the Raft store to a [`crate::message::ObjectRequest`].
+pub fn only_plain_objects() -> ResponseBody {
+    ResponseBody::error(ErrorCode::Disabled, "this server stores only plain values; use SET, GET, DELETE and LIST")
 }

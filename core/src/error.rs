@@ -35,6 +35,10 @@ pub enum ErrorCode {
     Forgotten,
     /// The object exists, but no server has a readable copy of its value: write it again, or delete it.
     Damaged,
+    /// The object was replaced or deleted during a read, and the rest of the old version is gone: read it again.
+    Replaced,
+    /// Chunks of an upload are missing, so the object was not written: upload it again.
+    Incomplete,
 }
 
 impl ErrorCode {
@@ -50,7 +54,9 @@ impl ErrorCode {
             | Self::Disabled
             | Self::Internal
             | Self::Forgotten
-            | Self::Damaged => false,
+            | Self::Damaged
+            | Self::Replaced
+            | Self::Incomplete => false,
         }
     }
 
@@ -70,6 +76,8 @@ impl ErrorCode {
             Self::Internal => "INTERNAL",
             Self::Forgotten => "FORGOTTEN",
             Self::Damaged => "DAMAGED",
+            Self::Replaced => "REPLACED",
+            Self::Incomplete => "INCOMPLETE",
         }
     }
 }

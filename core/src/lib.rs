@@ -20,6 +20,7 @@ pub mod machine;
 pub mod message;
 pub mod network;
 pub mod note;
+pub mod object;
 mod outbox;
 #[cfg(feature = "server")]
 pub mod protocol;

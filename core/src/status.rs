@@ -34,6 +34,8 @@ pub struct ServerStatus {
     pub readers: Option<ReadersUsage>,
     /// Bytes of values that it holds as origin until they are committed.
     pub buffer_bytes: u64,
+    /// The longest value that it accepts in one request; 0 if it is older than 0.1.2.
+    pub value_bytes_max: u64,
     /// What it did since it started.
     pub counters: Counters,
     /// How it sees each star.

@@ -2,16 +2,21 @@
 //!
 //! A value is *placed* once, when it arrives, and invisible until a commit *publishes* it: moving a pointer, not bytes.
 
+mod encoding;
 mod memory;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-pub use self::memory::{MemoryStore, Snapshot};
+pub use self::{
+    encoding::{Header, StoredEncoding},
+    memory::{MemoryStore, Snapshot},
+};
 use crate::{
     ids::{Seq, StarId, Version},
     key::Key,
     note::Note,
+    object::Catalog,
     time::Time,
 };
 
@@ -77,8 +82,8 @@ pub struct Entry<'a> {
 pub struct Object<'a> {
     /// The object's bytes.
     pub value: &'a [u8],
-    /// How the bytes came in.
-    pub encoding: Encoding,
+    /// How the bytes are encoded.
+    pub encoding: StoredEncoding,
     /// The object's version.
     pub version: Version,
 }
@@ -117,14 +122,14 @@ pub struct Hint {
 /// delete) when it is committed; or `discard` if it never will be.
 pub trait Store {
     /// Room for an object of `value_bytes` bytes under `key`, invisible to readers. The bytes are undefined until filled.
-    fn place(&mut self, key: &Key, encoding: Encoding, value_bytes: usize) -> Result<Place, NoSpace>;
+    fn place(&mut self, key: &Key, encoding: impl Into<StoredEncoding>, value_bytes: usize) -> Result<Place, NoSpace>;
 
     /// Copies `bytes` to `offset` of a placed value.
     fn fill(&mut self, place: Place, offset: usize, bytes: &[u8]);
 
     /// A placed value with all of its bytes. A store that has lent these very bytes, in a room that was sealed, keeps them
     /// where they are.
-    fn place_value(&mut self, key: &Key, encoding: Encoding, value: &[u8]) -> Result<Place, NoSpace> {
+    fn place_value(&mut self, key: &Key, encoding: impl Into<StoredEncoding>, value: &[u8]) -> Result<Place, NoSpace> {
         let place = self.place(key, encoding, value.len())?;
         self.fill(place, 0, value);
         Ok(place)
@@ -329,14 +334,23 @@ pub trait Store {
     }
 
     /// Publishes an object of which no server has readable bytes. It is [`ValueFault::Damaged`] from the start.
-    fn publish_damaged(&mut self, _key: &Key, _encoding: Encoding, summary: Summary) -> Result<(), NoSpace> {
+    ///
+    /// `trailer` is that of an extended value, and otherwise empty.
+    fn publish_damaged(
+        &mut self,
+        _key: &Key,
+        _encoding: StoredEncoding,
+        summary: Summary,
+        _trailer: &[u8],
+    ) -> Result<(), NoSpace> {
         Err(NoSpace { wanted_bytes: summary.value_bytes as u64, free_bytes: 0 })
     }
 
-    /// The encoding of a key's object, also if its bytes are not in memory.
-    fn encoding_of(&self, key: &Key) -> Option<Encoding> {
-        self.get(key).object.map(|object| object.encoding)
-    }
+    /// Returns the header of a key's object, also if its bytes are not in memory.
+    fn header_of(&self, key: &Key) -> Option<Header<'_>>;
+
+    /// Returns the index of a star's expiry times and runs.
+    fn catalog(&self, star: StarId) -> &Catalog;
 }
 
 /// Why a value that is only on disk cannot be read.

@@ -56,6 +56,12 @@ impl Clock {
         Time(now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64)
     }
 
+    /// Returns the wall-clock time in milliseconds since 1970. It can jump, so it serves only for dates and expiry.
+    pub fn unix_ms(self) -> u64 {
+        let now = clock_gettime(ClockId::Realtime);
+        u64::try_from(now.tv_sec).map_or(0, |seconds| seconds * 1000 + now.tv_nsec as u64 / 1_000_000)
+    }
+
     /// Nanoseconds that this process's clock is ahead of the machine's own: a time namespace can shift it. Two processes
     /// of a machine can compare times if their offsets are the same. None if the system does not tell.
     ///

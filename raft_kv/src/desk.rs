@@ -81,6 +81,7 @@ impl Desk {
                 }
                 self.reads.push((token, request.body));
             }
+            RequestBody::Object(_) => return Err(star_core::admission::only_plain_objects()),
             RequestBody::Set { condition: Condition::Restore { .. }, .. }
             | RequestBody::Delete { condition: Condition::Restore { .. }, .. } => {
                 let text =

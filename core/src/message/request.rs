@@ -4,7 +4,7 @@ use bytes::Bytes;
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
 
-use super::{Wire, from_postcard, to_postcard};
+use super::{ObjectRequest, Wire, from_postcard, to_postcard};
 use crate::{
     ids::{ClientId, RequestId, StarId, Version},
     key::Key,
@@ -74,6 +74,8 @@ pub enum RequestBody {
     },
     /// How this server sees itself and the cluster.
     Status,
+    /// A request about objects with attributes, expiry times or chunks. Since release 0.1.2.
+    Object(Box<ObjectRequest>),
 }
 
 /// One write of a `SetMany`.

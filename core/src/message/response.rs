@@ -4,7 +4,7 @@ use bytes::Bytes;
 use compact_str::CompactString;
 use serde::{Deserialize, Deserializer, Serialize, de::Error};
 
-use super::{Capacity, Notice, Position, RoomPlace, Wire, from_postcard, to_postcard};
+use super::{Capacity, Notice, ObjectResponse, Position, RoomPlace, Wire, from_postcard, to_postcard};
 use crate::{
     error::{ErrorCode, Failure},
     ids::Version,
@@ -70,6 +70,8 @@ pub enum ResponseBody {
         /// Where to go on.
         next: Position,
     },
+    /// The result of a [`super::ObjectRequest`].
+    Object(Box<ObjectResponse>),
 }
 
 /// The answer to one part.
@@ -121,11 +123,14 @@ impl ResponseBody {
         Self::Error(Failure::new(code, message))
     }
 
-    /// The answer to a read of a key that has this object, or none, with the bytes of its value.
+    /// The answer to a read of a key that has this plain object, or none, with the bytes of its value.
     #[inline]
     pub fn of_object(object: Option<Object<'_>>) -> (Self, &[u8]) {
         match object {
-            Some(Object { value, encoding, version }) => (Self::Value { version, encoding }, value),
+            Some(Object { value, encoding, version }) => match encoding.plain() {
+                Some(encoding) => (Self::Value { version, encoding }, value),
+                None => (Self::error(ErrorCode::Internal, "the object has a format that this server cannot read"), &[]),
+            },
             None => (Self::NotFound, &[]),
         }
     }

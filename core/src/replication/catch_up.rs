@@ -10,7 +10,7 @@ use crate::{
     ids::{Seq, ServerId, Version},
     key::Key,
     replication::retransmit::retransmit_timeout,
-    store::{Encoding, Store},
+    store::{Store, StoredEncoding},
     time::Time,
 };
 
@@ -37,7 +37,7 @@ pub enum Since {
 pub fn store_object(
     store: &mut impl Store,
     key: &Key,
-    (version, encoding): (Version, Encoding),
+    (version, encoding): (Version, StoredEncoding),
     value_bytes: u32,
     values: &mut Bytes,
 ) -> bool {

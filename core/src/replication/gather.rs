@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     error::ErrorCode,
-    message::{ManyEntry, ResponseBody},
+    message::{ManyEntry, ObjectResponse, ResponseBody},
     protocol::Token,
 };
 
@@ -32,6 +32,8 @@ struct Gather {
     parts: Vec<Option<(ResponseBody, Vec<u8>)>>,
     value_bytes: usize,
     value_bytes_max: usize,
+    /// Set for a delete by prefix: whether more keys follow.
+    more_to_delete: Option<bool>,
 }
 
 impl Gathers {
@@ -40,9 +42,17 @@ impl Gathers {
     pub fn open(&mut self, token: Token, parts: usize, value_bytes_max: usize) -> u64 {
         self.last += 1;
         self.parts += parts;
-        let gather = Gather { token, missing: parts, parts: vec![None; parts], value_bytes: 0, value_bytes_max };
+        let (missing, parts) = (parts, vec![None; parts]);
+        let gather = Gather { token, missing, parts, value_bytes: 0, value_bytes_max, more_to_delete: None };
         self.open.insert(self.last, gather);
         self.last
+    }
+
+    /// Begins a delete by prefix of `keys` keys, at least one. Its response counts the deleted objects. `more`: other keys follow.
+    pub fn open_deletes(&mut self, token: Token, keys: usize, more: bool) -> u64 {
+        let gather = self.open(token, keys, 0);
+        self.open.entry(gather).and_modify(|open| open.more_to_delete = Some(more));
+        gather
     }
 
     /// Refuses a request of so many parts while too many are under way.
@@ -87,9 +97,12 @@ impl Gathers {
         if open.missing > 0 {
             return None;
         }
-        let Gather { token, parts, value_bytes, .. } = self.open.remove(&gather)?;
+        let Gather { token, parts, value_bytes, more_to_delete, .. } = self.open.remove(&gather)?;
         self.parts -= parts.len();
         self.value_bytes -= value_bytes;
+        if let Some(more) = more_to_delete {
+            return Some((token, count_deletes(parts.into_iter().flatten().map(|(body, _)| body), more), Vec::new()));
+        }
         let mut entries = Vec::with_capacity(parts.len());
         let mut values = Vec::with_capacity(value_bytes);
         for (body, value) in parts.into_iter().flatten() {
@@ -98,6 +111,18 @@ impl Gathers {
         }
         Some((token, ResponseBody::Many(entries), values))
     }
+}
+
+fn count_deletes(results: impl Iterator<Item = ResponseBody>, more: bool) -> ResponseBody {
+    let mut count = 0;
+    for result in results {
+        match result {
+            ResponseBody::Written { .. } => count += 1,
+            ResponseBody::Error(_) => return result,
+            _ => {}
+        }
+    }
+    ObjectResponse::Deleted { count, more }.into()
 }
 
 fn refuse_part(value_bytes_max: usize) -> ResponseBody {

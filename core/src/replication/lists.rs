@@ -1,20 +1,43 @@
 //! Lists of keys that wait until each star that they are about can be read at one point not before they were asked for.
 
+mod merge;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use compact_str::CompactString;
 
+use self::merge::Merge;
 use crate::{
     admission::{refuse_range, stars_of_list},
     error::ErrorCode,
     ids::StarId,
-    message::ResponseBody,
+    key::Key,
+    message::{ObjectResponse, ResponseBody},
+    object::ListEntry,
     protocol::Token,
     store::Store,
 };
 
 /// The most keys in one answer.
 pub const LIST_KEYS_MAX: u32 = 1000;
+
+/// A page of entries ends once its keys and attributes have this many bytes.
+const PAGE_BYTES_MAX: usize = 2 << 20;
+
+/// What a list does with its keys.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum ListKind {
+    /// Returns them.
+    Keys,
+    /// Returns them with their descriptions.
+    Entries {
+        /// Keys that contain this after the prefix are combined. Empty for none.
+        delimiter: CompactString,
+    },
+    /// Deletes their objects.
+    Delete,
+}
 
 /// The lists of a server that are not answered yet.
 #[derive(Debug, Default)]
@@ -39,6 +62,8 @@ pub struct List {
     pub limit: u32,
     /// The stars whose keys are listed.
     pub stars: BTreeSet<StarId>,
+    /// What to do with the keys.
+    pub kind: ListKind,
     /// Those of them that cannot be read yet.
     waits_for: BTreeSet<StarId>,
 }
@@ -58,26 +83,35 @@ impl List {
         let too_long = refuse_range("prefix", &prefix).or_else(|| refuse_range("after", after.as_deref()?));
         too_long.map_or(Ok(()), Err)?;
         let stars = stars_of_list(stars, count)?;
-        Ok(Self { token, prefix, after, limit: limit.min(LIST_KEYS_MAX), stars, waits_for: BTreeSet::new() })
+        let (limit, kind) = (limit.min(LIST_KEYS_MAX), ListKind::Keys);
+        Ok(Self { token, prefix, after, limit, stars, kind, waits_for: BTreeSet::new() })
+    }
+
+    /// Returns the first keys, and whether more follow. Every star of the list must be readable in `store`.
+    pub fn keys(&self, store: &impl Store) -> (Vec<CompactString>, bool) {
+        let mut names = Merge::new(store, self.stars.iter().copied(), (&self.prefix, ""), self.after.as_deref());
+        let keys = names.by_ref().take(self.limit as usize).map(|name| name.text).collect();
+        (keys, names.next().is_some())
     }
 
     /// The answer, from a store in which every star of it can be read.
     pub fn page(&self, store: &impl Store) -> ResponseBody {
-        // The first `limit` keys of each star hold the first `limit` of all, and one more tells whether there are more.
-        let wanted = self.limit as usize + 1;
-        let mut keys: Vec<CompactString> = Vec::new();
-        for star in &self.stars {
-            let mut of_star = 0;
-            store.list(*star, &self.prefix, self.after.as_deref(), &mut |key| {
-                keys.push(key.into());
-                of_star += 1;
-                of_star < wanted
-            });
+        let ListKind::Entries { delimiter } = &self.kind else {
+            let (keys, more) = self.keys(store);
+            return ResponseBody::Keys { keys, more };
+        };
+        let mut names = Merge::new(store, self.stars.iter().copied(), (&self.prefix, delimiter), self.after.as_deref());
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        while entries.len() < self.limit as usize
+            && bytes < PAGE_BYTES_MAX
+            && let Some(name) = names.next()
+        {
+            let header = if name.is_prefix { None } else { store.header_of(&Key::new(name.text.as_str())) };
+            let info = header.map(|header| header.info());
+            bytes += name.text.len() + info.as_ref().map_or(0, |info| info.attributes.bytes());
+            entries.push(ListEntry::new(name.text.into(), info));
         }
-        keys.sort_unstable();
-        let more = keys.len() >= wanted;
-        keys.truncate(self.limit as usize);
-        ResponseBody::Keys { keys, more }
+        ObjectResponse::Entries { entries, more: names.next().is_some() }.into()
     }
 }
 

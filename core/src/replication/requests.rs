@@ -9,10 +9,10 @@ use crate::{
     error::ErrorCode,
     ids::RequestId,
     key::Key,
-    message::{Condition, Request, RequestBody, ResponseBody, SetEntry},
+    message::{Condition, ObjectRequest, Request, RequestBody, ResponseBody, SetEntry},
     protocol::{Effects, Token},
     replication::{gather::Gathers, lists::List},
-    store::Encoding,
+    store::StoredEncoding,
 };
 
 /// What a write is charged against the buffer limit beside its value, in bytes.
@@ -62,7 +62,7 @@ impl Asker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
     /// Make the value the key's object.
-    Set(Encoding),
+    Set(StoredEncoding),
     /// Remove the key's object.
     Delete,
 }
@@ -125,7 +125,7 @@ pub trait Requests<M> {
         match request.body {
             RequestBody::Get { key } => self.get(effects, asker, &key),
             RequestBody::Set { key, encoding, condition, request_id } => {
-                let operation = Operation::Set(encoding);
+                let operation = Operation::Set(encoding.into());
                 self.write(effects, asker, NewWrite { key, operation, condition, request_id, value, is_admitted });
             }
             RequestBody::Delete { key, condition, request_id } => {
@@ -143,7 +143,13 @@ pub trait Requests<M> {
                 self.set_many(effects, token, entries, &request_id, &value);
             }
             RequestBody::Status => effects.reply(token, &ResponseBody::Status(self.status()), &[]),
+            RequestBody::Object(request) => self.on_object_request(effects, token, *request, value),
         }
+    }
+
+    /// Handles a request about objects with attributes, expiry times or chunks.
+    fn on_object_request<E: Effects<M>>(&mut self, effects: &mut E, token: Token, _: ObjectRequest, _value: Bytes) {
+        effects.reply(token, &crate::admission::only_plain_objects(), &[]);
     }
 
     /// Reads a key, or refuses it.
@@ -195,7 +201,7 @@ pub trait Requests<M> {
         for (index, SetEntry { key, encoding, value_bytes }) in entries.into_iter().enumerate() {
             let value = values.slice(offset..offset + value_bytes as usize);
             offset += value_bytes as usize;
-            let (operation, condition) = (Operation::Set(encoding), Condition::Always);
+            let (operation, condition) = (Operation::Set(encoding.into()), Condition::Always);
             let request_id = request_id.part(index as u64);
             let write = NewWrite { key, operation, condition, request_id, value, is_admitted: true };
             self.write(effects, Asker::Part { gather, index: index as u32 }, write);

@@ -6,12 +6,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use super::{Encoding, Entry, NoSpace, Object, Place, Store, Summary, Usage, ValueFault};
+use super::{Entry, Header, NoSpace, Object, Place, Store, StoredEncoding, Summary, Usage, ValueFault};
 use crate::{
     collections::Map,
     ids::{Seq, StarId, Version},
     key::Key,
     note::Note,
+    object::{Catalog, Trailer},
     time::Time,
 };
 
@@ -26,6 +27,7 @@ pub struct MemoryStore {
     places: Map<u64, Placed>,
     next_place: u64,
     entries: BTreeMap<Key, Slot>,
+    catalogs: Vec<Catalog>,
     /// The argument of the last [`Store::set_lease`].
     pub lease_until: Time,
     /// The stars for which readers may serve reads.
@@ -73,15 +75,21 @@ pub struct Snapshot {
     /// The protocol's encoded state for the star.
     pub state: Vec<u8>,
     /// Its objects.
-    pub objects: Vec<(Key, Encoding, Version, Vec<u8>)>,
+    pub objects: Vec<(Key, StoredEncoding, Version, Vec<u8>)>,
     /// Whether it answers [`Store::request_snapshot`].
     pub is_requested: bool,
 }
 
 #[derive(Debug)]
 struct Placed {
-    encoding: Encoding,
+    encoding: StoredEncoding,
     value: Vec<u8>,
+}
+
+impl Placed {
+    fn trailer(&self) -> Option<Trailer<'_>> {
+        self.encoding.trailer(&self.value)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -102,6 +110,7 @@ impl MemoryStore {
             places: Map::default(),
             next_place: 0,
             entries: BTreeMap::new(),
+            catalogs: vec![Catalog::default(); stars.into()],
             lease_until: Time::ZERO,
             serving: BTreeSet::new(),
             notes: BTreeMap::new(),
@@ -167,8 +176,13 @@ impl MemoryStore {
         if let (Some(summary), Some((place, _))) =
             (self.summary(key), self.entries.get(key).and_then(|slot| slot.object))
         {
-            self.damage.values.insert(key.clone(), summary);
-            self.fill(Place(place), 0, &vec![0; summary.value_bytes]);
+            // A trailer is never only on disk.
+            let trailer = self.places[&place].trailer();
+            if trailer.is_none_or(|trailer| !trailer.has_runs()) {
+                let data_bytes = summary.value_bytes - trailer.map_or(0, |trailer| trailer.as_bytes().len());
+                self.damage.values.insert(key.clone(), summary);
+                self.fill(Place(place), 0, &vec![0; data_bytes]);
+            }
         }
     }
 
@@ -234,6 +248,9 @@ impl MemoryStore {
         if slot.object.is_none() && !dirty {
             self.entries.remove(key);
         }
+        let catalog = &mut self.catalogs[usize::from(key.star(self.stars).0)];
+        old.iter().for_each(|(place, _)| catalog.remove(key, self.places[place].trailer()));
+        object.iter().for_each(|(place, _)| catalog.add(key, self.places[place].trailer()));
         if let Some((place, _)) = old {
             self.discard(Place(place));
         }
@@ -241,14 +258,14 @@ impl MemoryStore {
 }
 
 impl Store for MemoryStore {
-    fn place(&mut self, _key: &Key, encoding: Encoding, value_bytes: usize) -> Result<Place, NoSpace> {
+    fn place(&mut self, _key: &Key, encoding: impl Into<StoredEncoding>, value_bytes: usize) -> Result<Place, NoSpace> {
         let wanted_bytes = value_bytes as u64;
         if self.used_bytes + wanted_bytes > self.capacity_bytes {
             return Err(NoSpace { wanted_bytes, free_bytes: self.capacity_bytes - self.used_bytes });
         }
         self.used_bytes += wanted_bytes;
         self.next_place += 1;
-        self.places.insert(self.next_place, Placed { encoding, value: vec![0; value_bytes] });
+        self.places.insert(self.next_place, Placed { encoding: encoding.into(), value: vec![0; value_bytes] });
         Ok(Place(self.next_place))
     }
 
@@ -367,7 +384,8 @@ impl Store for MemoryStore {
     }
 
     fn usage(&self) -> Usage {
-        Usage { objects: self.objects, used_bytes: self.used_bytes, capacity_bytes: self.capacity_bytes }
+        let objects = self.objects - self.catalogs.iter().map(Catalog::internal_keys).sum::<u64>();
+        Usage { objects, used_bytes: self.used_bytes, capacity_bytes: self.capacity_bytes }
     }
 
     fn note(&mut self, star: StarId, note: &Note) {
@@ -449,7 +467,7 @@ impl Store for MemoryStore {
 
     fn repair_value(&mut self, key: &Key, version: Version, value: &[u8]) -> bool {
         let (Some(encoding), Some((place, _))) =
-            (self.encoding_of(key), self.entries.get(key).and_then(|slot| slot.object))
+            (self.header_of(key).map(|header| header.encoding), self.entries.get(key).and_then(|slot| slot.object))
         else {
             return false;
         };
@@ -464,15 +482,27 @@ impl Store for MemoryStore {
         fits
     }
 
-    fn publish_damaged(&mut self, key: &Key, encoding: Encoding, summary: Summary) -> Result<(), NoSpace> {
-        let place = self.place(key, encoding, summary.value_bytes)?;
+    fn publish_damaged(
+        &mut self,
+        key: &Key,
+        encoding: StoredEncoding,
+        summary: Summary,
+        trailer: &[u8],
+    ) -> Result<(), NoSpace> {
+        let place = self.place(key, encoding, summary.value_bytes.max(trailer.len()))?;
+        self.fill(place, summary.value_bytes.saturating_sub(trailer.len()), trailer);
         self.publish(key, place, summary.version, false);
         self.damage.values.insert(key.clone(), summary);
         Ok(())
     }
 
-    fn encoding_of(&self, key: &Key) -> Option<Encoding> {
-        let (place, _) = self.entries.get(key)?.object?;
-        Some(self.places[&place].encoding)
+    fn header_of(&self, key: &Key) -> Option<Header<'_>> {
+        let (place, version) = self.entries.get(key)?.object?;
+        let Placed { encoding, value } = &self.places[&place];
+        Some(Header::new(version, *encoding, value.len(), value))
+    }
+
+    fn catalog(&self, star: StarId) -> &Catalog {
+        &self.catalogs[usize::from(star.0)]
     }
 }

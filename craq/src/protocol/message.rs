@@ -11,7 +11,7 @@ use star_core::{
     ids::{Epoch, RequestId, Seq, Version},
     key::Key,
     message::{Condition, PeerMessage, ResponseBody},
-    store::Encoding,
+    store::StoredEncoding,
 };
 
 /// A message between servers. Its tail has bytes of values for `Forward`, `Writes`, `Piece`, `ReadAnswer` and `Changes`.
@@ -231,7 +231,7 @@ pub struct ChangedObject {
     /// Its version.
     pub version: Version,
     /// How its bytes came in.
-    pub encoding: Encoding,
+    pub encoding: StoredEncoding,
     /// How many bytes.
     pub value_bytes: u32,
 }

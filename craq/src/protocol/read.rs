@@ -17,7 +17,7 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     replication::requests::Asker,
-    store::Store,
+    store::{Object, Store},
     time::Time,
 };
 
@@ -124,7 +124,8 @@ impl Replica {
         match (newest.entry.operation, newest.place) {
             (Operation::Set(encoding), Some(place)) => {
                 let value = Bytes::copy_from_slice(cx.store.placed(place));
-                cx.answer(asker, &ResponseBody::Value { version, encoding }, &value);
+                let (body, value) = ResponseBody::of_object(Some(Object { value: &value, encoding, version }));
+                cx.answer(asker, &body, value);
             }
             _ => cx.answer(asker, &ResponseBody::NotFound, &[]),
         }

@@ -41,14 +41,13 @@ impl StarClient {
     /// The same for a request of which parts may be refused.
     pub(super) async fn call_whole(&self, request: &Request, deadline: Time) -> Outcome {
         let (_under_way, others) = UnderWay::begin(&self.inner.under_way);
-        let leader_first = !matches!(request.body, RequestBody::Get { .. })
-            && others < Self::leader_first_under_way_max(request.value.len());
+        let leader_first = !is_read(&request.body) && others < Self::leader_first_under_way_max(request.value.len());
         let attempt = Attempt { first: self.inner.servers.pick(), number: 0, leader_first };
         let patience = self.inner.servers.pace.patience(&request.body);
         let course = Course { attempt, deadline, pause: PAUSE_MIN, patience, alone: is_bulk(request) };
         let began = Clock.now();
         let outcome = self.go(request, course).await;
-        if is_read(&request.body) && outcome.0.is_ok() {
+        if is_read(&request.body) && !is_bulk(request) && outcome.0.is_ok() {
             self.inner.servers.pace.note(Clock.now().since(began));
         }
         outcome
@@ -185,6 +184,7 @@ impl StarClient {
 fn one_key(body: &RequestBody) -> Option<&Key> {
     match body {
         RequestBody::Get { key } | RequestBody::Set { key, .. } | RequestBody::Delete { key, .. } => Some(key),
+        RequestBody::Object(request) => request.key(),
         _ => None,
     }
 }

@@ -1,5 +1,7 @@
 //! [`BlockingClient`]: the client for programs without an async runtime.
 
+mod objects;
+
 use std::{
     mem,
     sync::{Arc, OnceLock},
@@ -14,6 +16,7 @@ use star_core::{
 use star_objstore::OwnerProcess;
 use tokio::{runtime::Runtime, time::timeout};
 
+pub use self::objects::{BlockingReader, BlockingWriter};
 use super::{
     CasOutcome, ClientError, Event, Object, ObjectRef, Options, Page, Room, StarClient, Subscription,
     mapped::MappedRead,

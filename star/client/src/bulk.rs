@@ -23,8 +23,8 @@ pub(super) const BULK_BYTES: usize = 1 << 20;
 const HELD_BYTES_MAX: u64 = 8 << 20;
 const HELD_BYTES_PER_SECOND: u64 = 1 << 20;
 
-/// How much is read or written at once.
-const STEP_BYTES: usize = 256 << 10;
+/// How much memory is reserved for a response at once. A chunk fits, so its buffer never moves.
+const STEP_BYTES: usize = 8 << 20;
 
 /// Connections that are kept for the next large request, and for how long.
 const IDLE_MAX: usize = 16;

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use star_core::{Failure, network::NetworkError};
+use star_core::{ErrorCode, Failure, network::NetworkError};
 
 /// The error of a client operation.
 ///
@@ -37,12 +37,21 @@ impl ClientError {
         Self::Unexpected(format!("{what:?}"))
     }
 
+    pub(crate) fn refused(code: ErrorCode, message: impl Into<String>) -> Self {
+        Self::Refused(Failure::new(code, message))
+    }
+
+    /// Returns whether the operation was rejected with this code.
+    pub fn has_code(&self, code: ErrorCode) -> bool {
+        matches!(self, Self::Refused(failure) if failure.code == code)
+    }
+
     /// Returns whether the failure is transient, so that the same operation may succeed later or on another server.
     ///
     /// A full store (`NO_SPACE`) does not count as transient.
     pub fn retry(&self) -> bool {
         match self {
-            Self::Refused(failure) => failure.code.retry() && failure.code != star_core::ErrorCode::NoSpace,
+            Self::Refused(failure) => failure.code.retry() && failure.code != ErrorCode::NoSpace,
             Self::Network(error) => error.retry(),
             Self::NoCluster { .. } | Self::NoMappedStore(_) | Self::Unexpected(_) => false,
         }

@@ -11,7 +11,7 @@ use std::{
 
 use star_core::{
     Clock, Key, Time,
-    message::{Request, RequestBody, frame::FrameKind},
+    message::{ObjectRequest, Request, RequestBody, frame::FrameKind},
 };
 use tokio::time::timeout;
 
@@ -141,7 +141,12 @@ impl Pace {
 
 /// Whether it reads keys, which any server that serves their stars can do at once.
 pub(super) fn is_read(body: &RequestBody) -> bool {
-    matches!(body, RequestBody::Get { .. } | RequestBody::GetMany { .. })
+    match body {
+        RequestBody::Object(request) => {
+            matches!(**request, ObjectRequest::Read { .. } | ObjectRequest::ReadChunk { .. })
+        }
+        body => matches!(body, RequestBody::Get { .. } | RequestBody::GetMany { .. }),
+    }
 }
 
 impl Directory {

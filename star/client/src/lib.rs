@@ -29,6 +29,7 @@ mod list;
 mod many;
 mod mapped;
 mod names;
+mod objects;
 mod refresh;
 mod room;
 mod servers;
@@ -44,13 +45,14 @@ use std::{
     time::Duration,
 };
 
-pub use blocking::BlockingClient;
+pub use blocking::{BlockingClient, BlockingReader, BlockingWriter};
 use bytes::Bytes;
 pub use error::ClientError;
-pub use list::Page;
+pub use list::{Listing, Page};
 use mapped::MappedRead;
 pub use mapped::ObjectRef;
 use names::{Names, Ticket};
+pub use objects::{ObjectReader, ObjectWriter};
 pub use room::Room;
 use servers::Servers;
 use star_core::{
@@ -59,8 +61,9 @@ use star_core::{
 };
 pub use star_core::{
     ErrorCode, Failure, Version,
-    message::{Capacity, Condition, Notice},
+    message::{Capacity, Condition, Notice, WriteOptions},
     network::{ClientOptions, NetworkError},
+    object::{Attributes, ByteRange, Expiry, ListEntry, ObjectInfo},
     store::Encoding,
 };
 pub use subscribe::{Event, Subscription};
@@ -277,7 +280,8 @@ impl StarClient {
 
     /// Stores `value` under `key` with the given `encoding`, if `condition` holds.
     ///
-    /// [`Self::set`] and [`Self::compare_and_set`] are shorthands for [`Encoding::Raw`].
+    /// [`Self::set`] and [`Self::compare_and_set`] are shorthands for [`Encoding::Raw`]. A value of any size is accepted: above
+    /// [`Self::value_bytes_max`] it is stored in chunks.
     pub async fn write(
         &self,
         key: &str,
@@ -285,16 +289,32 @@ impl StarClient {
         encoding: Encoding,
         condition: Condition,
     ) -> Result<CasOutcome, ClientError> {
-        let body = RequestBody::Set { key: Key::new(key), encoding, condition, request_id: RequestId::Unnamed };
+        if self.fits_one_value(value.len()) {
+            return self.write_value(Key::new(key), value, encoding, condition).await;
+        }
+        let mut options = WriteOptions::default();
+        options.encoding = encoding;
+        Box::pin(self.put_chunks(&Key::new(key), &value, options, condition)).await
+    }
+
+    /// Sends a plain SET.
+    async fn write_value(
+        &self,
+        key: Key,
+        value: Bytes,
+        encoding: Encoding,
+        condition: Condition,
+    ) -> Result<CasOutcome, ClientError> {
+        let body = RequestBody::Set { key, encoding, condition, request_id: RequestId::Unnamed };
         outcome(self.call(Request { body, value }).await?.body)
     }
 
-    /// Returns whether `key` has an object. Without a mapped store that can serve the key, this downloads the value.
+    /// Returns whether `key` has an object.
     pub async fn contains(&self, key: &str) -> Result<bool, ClientError> {
         let key = KeyRef::new(key);
         match self.inner.servers.is_mapped(key) {
             MappedRead::Answer(answer) => Ok(answer.is_some()),
-            MappedRead::AskServer => Ok(self.get_from_server(key.to_key()).await?.is_some()),
+            MappedRead::AskServer => Ok(Box::pin(self.stat(key.as_str())).await?.is_some()),
         }
     }
 
@@ -348,7 +368,10 @@ impl StarClient {
     }
 
     async fn get_from_server(&self, key: Key) -> Result<Option<Object>, ClientError> {
-        object(self.call(RequestBody::Get { key }.into()).await?)
+        match self.call(RequestBody::Get { key: key.clone() }.into()).await {
+            Err(error) if error.has_code(ErrorCode::TooLarge) => Box::pin(self.get_in_chunks(&key)).await,
+            response => object(response?),
+        }
     }
 
     /// Deletes the object of `key` if `condition` holds.

@@ -5,14 +5,16 @@ use std::{sync::Arc, time::Duration};
 use compact_str::CompactString;
 use star_core::{
     Clock, StarId, Time,
-    message::{Request, RequestBody, Response, ResponseBody},
+    message::{ObjectRequest, ObjectResponse, Request, RequestBody, Response, ResponseBody},
     network::NetworkError,
+    object::ListEntry,
 };
 use tokio::task::JoinSet;
 
 use super::{
     ClientError, StarClient,
     directory::{Attempt, Server},
+    objects::explain_old_server,
 };
 
 /// One page of keys from [`StarClient::list`].
@@ -24,10 +26,20 @@ pub struct Page {
     pub more: bool,
 }
 
+/// One page of entries from [`StarClient::scan`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Listing {
+    /// The objects and common prefixes, in ascending byte order.
+    pub entries: Vec<ListEntry>,
+    /// Whether more entries may follow. Pass the key of the last one as `after` to get the next page.
+    pub more: bool,
+}
+
 /// The answer of one server, for some stars.
 #[derive(Debug)]
 struct Part {
-    keys: Vec<CompactString>,
+    entries: Vec<ListEntry>,
     more: bool,
 }
 
@@ -52,12 +64,44 @@ impl StarClient {
     /// # Ok(()) }
     /// ```
     pub async fn list(&self, prefix: &str, after: Option<&str>, limit: u32) -> Result<Page, ClientError> {
-        let deadline = Clock.now() + self.inner.options.give_up_after;
-        let directory = self.inner.servers.directory();
         let ask = |stars: &[StarId]| {
             let (prefix, after, stars) = (prefix.into(), after.map(CompactString::from), stars.to_vec());
             Request::from(RequestBody::List { prefix, after, limit, stars })
         };
+        let Listing { entries, more } = self.list_all_stars(ask, limit).await?;
+        Ok(Page { keys: entries.into_iter().map(|entry| entry.key).collect(), more })
+    }
+
+    /// Like [`Self::list`], but returns each object's size, version and attributes.
+    ///
+    /// With a `delimiter` such as `/`, all keys that contain it after the prefix are combined into one entry for each *common prefix*,
+    /// like the folders of a directory. An empty `delimiter` combines nothing.
+    ///
+    /// # Errors
+    ///
+    /// `DISABLED` if a server is older than 0.1.2.
+    pub async fn scan(
+        &self,
+        prefix: &str,
+        delimiter: &str,
+        after: Option<&str>,
+        limit: u32,
+    ) -> Result<Listing, ClientError> {
+        let ask = |stars: &[StarId]| {
+            let (prefix, delimiter, after) = (prefix.into(), delimiter.into(), after.map(CompactString::from));
+            Request::from(ObjectRequest::Scan { prefix, after, delimiter, limit, stars: stars.to_vec() })
+        };
+        self.list_all_stars(ask, limit).await.map_err(explain_old_server)
+    }
+
+    /// Sends the request that `ask` makes to servers that serve all stars between them.
+    async fn list_all_stars(
+        &self,
+        ask: impl Fn(&[StarId]) -> Request + Copy,
+        limit: u32,
+    ) -> Result<Listing, ClientError> {
+        let deadline = Clock.now() + self.inner.options.give_up_after;
+        let directory = self.inner.servers.directory();
         let mut open: Vec<StarId> = directory.stars().collect();
         if open.is_empty() {
             // This client came before the first view: it does not know the stars, and any server may know them by now.
@@ -127,23 +171,31 @@ impl StarClient {
 
 fn part(answer: Response) -> Result<Part, ClientError> {
     match answer.body {
-        ResponseBody::Keys { keys, more } => Ok(Part { keys, more }),
+        ResponseBody::Keys { keys, more } => {
+            Ok(Part { entries: keys.into_iter().map(|key| ListEntry::new(key.into(), None)).collect(), more })
+        }
+        ResponseBody::Object(response) => match *response {
+            ObjectResponse::Entries { entries, more } => Ok(Part { entries, more }),
+            other => Err(ClientError::unexpected(other)),
+        },
         other => Err(ClientError::unexpected(&other)),
     }
 }
 
 /// Puts the answers of different stars together. What comes after the last key of a part that has more is left to the
 /// next page: keys of that part may belong before it.
-fn merge(parts: Vec<Part>, limit: u32) -> Page {
-    let ends = parts.iter().filter(|part| part.more).filter_map(|part| part.keys.last());
-    let end = ends.min().cloned();
-    let mut keys: Vec<_> = parts.into_iter().flat_map(|part| part.keys).collect();
-    keys.sort_unstable();
-    let whole = end.as_ref().map_or(keys.len(), |end| keys.partition_point(|key| key <= end));
+fn merge(parts: Vec<Part>, limit: u32) -> Listing {
+    let ends = parts.iter().filter(|part| part.more).filter_map(|part| part.entries.last());
+    let end = ends.map(|entry| &entry.key).min().cloned();
+    let mut entries: Vec<_> = parts.into_iter().flat_map(|part| part.entries).collect();
+    entries.sort_by(|one, other| one.key.cmp(&other.key));
+    // Several stars may have the same common prefix.
+    entries.dedup_by(|one, other| one.key == other.key);
+    let whole = end.as_ref().map_or(entries.len(), |end| entries.partition_point(|entry| entry.key <= *end));
     let shown = whole.min(limit as usize);
-    let more = end.is_some() || shown < keys.len();
-    keys.truncate(shown);
-    Page { keys: keys.into_iter().map(CompactString::into_string).collect(), more }
+    let more = end.is_some() || shown < entries.len();
+    entries.truncate(shown);
+    Listing { entries, more }
 }
 
 #[cfg(test)]
@@ -151,12 +203,12 @@ mod tests {
     use super::*;
 
     fn part(keys: &str, more: bool) -> Part {
-        Part { keys: keys.chars().map(|key| CompactString::from(key.to_string())).collect(), more }
+        Part { entries: keys.chars().map(|key| ListEntry::new(key.into(), None)).collect(), more }
     }
 
     fn page(parts: Vec<Part>, limit: u32) -> (String, bool) {
-        let Page { keys, more } = merge(parts, limit);
-        (keys.concat(), more)
+        let Listing { entries, more } = merge(parts, limit);
+        (entries.into_iter().map(|entry| entry.key).collect(), more)
     }
 
     #[test]
@@ -167,6 +219,7 @@ mod tests {
         );
         assert_eq!(page(vec![part("adg", false), part("be", false)], 3), ("abd".into(), true));
         assert_eq!(page(vec![part("adg", false), part("be", false)], 5), ("abdeg".into(), false));
+        assert_eq!(page(vec![part("ab", false), part("bc", false)], 3), ("abc".into(), false));
         assert_eq!(page(vec![part("", false)], 5), (String::new(), false));
     }
 

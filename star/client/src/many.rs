@@ -69,12 +69,17 @@ impl StarClient {
         let ManyRead { mut found, left, .. } = read;
         for places in left.chunks(PARTS_MAX) {
             let asked = places.iter().map(|place| keys[*place].to_key()).collect();
-            let answered = parts(self.call(RequestBody::GetMany { keys: asked }.into()).await?)?;
+            let answered = split(self.call(RequestBody::GetMany { keys: asked }.into()).await?)?;
             if answered.len() != places.len() {
                 return Err(ClientError::unexpected("the number of results differs from the number of keys"));
             }
             for (place, part) in places.iter().zip(answered) {
-                found[*place] = object(part)?;
+                found[*place] = match object(part) {
+                    Err(error) if error.has_code(ErrorCode::TooLarge) => {
+                        Box::pin(self.get_in_chunks(&keys[*place].to_key())).await?
+                    }
+                    object => object?,
+                };
             }
         }
         Ok(found)

@@ -105,6 +105,7 @@ pub(super) fn request_id(body: &mut RequestBody) -> Option<(&mut RequestId, u64)
     match body {
         RequestBody::Set { request_id, .. } | RequestBody::Delete { request_id, .. } => Some((request_id, 1)),
         RequestBody::SetMany { entries, request_id } => Some((request_id, entries.len() as u64)),
+        RequestBody::Object(request) => Some((request.request_id_mut()?, 1)),
         _ => None,
     }
 }

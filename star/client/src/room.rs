@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use star_core::{
-    Clock, ErrorCode, Failure, Key, RequestId, Time, Version,
+    Clock, ErrorCode, Failure, Key, Time, Version,
     message::{Capacity, Condition, Local, Request, RequestBody, Response, ResponseBody},
     store::Encoding,
 };
@@ -50,7 +50,7 @@ impl StarClient {
     /// # Errors
     ///
     /// For a room in a mapped store: `NO_SPACE` if the store is full, which may pass when other clients release space, and `TOO_LARGE`
-    /// if the key or value exceeds its limit. A room on the heap reports these errors when it is sealed.
+    /// if the key exceeds its limit. A room on the heap reports these errors when it is sealed.
     pub async fn create(&self, key: &str, value_bytes: usize) -> Result<Room, ClientError> {
         let key = Key::new(key);
         let value = match self.create_in_place(&key, value_bytes as u64).await? {
@@ -62,8 +62,11 @@ impl StarClient {
 
     /// `None`: not here, or not now.
     async fn create_in_place(&self, key: &Key, value_bytes: u64) -> Result<Option<Value>, ClientError> {
-        let Some((server, path)) =
-            self.inner.servers.of_this_machine(Some(key.into())).filter(|_| value_bytes >= ROOM_BYTES_MIN)
+        let Some((server, path)) = self
+            .inner
+            .servers
+            .of_this_machine(Some(key.into()))
+            .filter(|_| value_bytes >= ROOM_BYTES_MIN && self.fits_one_value(value_bytes as usize))
         else {
             return Ok(None);
         };
@@ -105,16 +108,13 @@ impl Room {
     pub async fn seal_if(self, condition: Condition) -> Result<CasOutcome, ClientError> {
         let Self { client, key, value } = self;
         let deadline = Clock.now() + client.inner.options.give_up_after;
-        let mut body = RequestBody::Set { key, encoding: Encoding::Raw, condition, request_id: RequestId::Unnamed };
         let (room, id, server) = match value {
-            Value::Buffer(value) => return outcome(client.call(Request { body, value: value.into() }).await?.body),
+            Value::Buffer(value) => return client.compare_and_set(key.as_str(), condition, value).await,
             Value::InPlace { room, id, server } => (room, id, server),
         };
         let ticket = client.inner.names.take(1, deadline).await?;
         let request_id = ticket.request_id();
-        if let RequestBody::Set { request_id: named, .. } = &mut body {
-            *named = request_id.clone();
-        }
+        let body = RequestBody::Set { key, encoding: Encoding::Raw, condition, request_id: request_id.clone() };
         let question = Local::Seal { room: id, condition, request_id };
         let began = Clock.now();
         let (answer, mut may_be_done) = client.seal_in_place(&server, &question, deadline, room.len()).await;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use star_core::{
     Clock, ClusterState, KeyRef, Time,
-    message::{Local, Request, RequestBody, Response, ResponseBody, Wire, frame::FrameKind},
+    message::{Local, ObjectRequest, Request, RequestBody, Response, ResponseBody, Wire, frame::FrameKind},
     network::{NetworkError, TcpClient},
     status::ServerStatus,
 };
@@ -46,6 +46,8 @@ pub(super) struct Servers {
     next: AtomicUsize,
     /// When it may be asked again who serves what, as [`Time`] in a number.
     ask_at: AtomicU64,
+    /// The lowest limit that a server has reported; `u64::MAX` if none has.
+    value_bytes_max: AtomicU64,
     mapped: Mapped,
 }
 
@@ -66,7 +68,11 @@ fn name(status: &ServerStatus) -> Option<String> {
 
 /// Whether a request goes on a connection of its own.
 pub(super) fn is_bulk(request: &Request) -> bool {
-    request.value.len() >= BULK_BYTES
+    let reads_chunk = |request: &ObjectRequest| match request {
+        ObjectRequest::ReadChunk { range, .. } => range.within(u64::MAX).count() >= BULK_BYTES,
+        _ => false,
+    };
+    request.value.len() >= BULK_BYTES || matches!(&request.body, RequestBody::Object(request) if reads_chunk(request))
 }
 
 /// Sends a message and waits for the answer.
@@ -142,6 +148,7 @@ impl Servers {
         }
         let servers = Self::new(given, status.cluster.as_ref(), options)?;
         servers.pace.note(took);
+        servers.record_limit(&status);
         Ok(servers)
     }
 
@@ -167,6 +174,7 @@ impl Servers {
             pace: Pace::default(),
             next: AtomicUsize::new(star_core::session::random_number() as usize),
             ask_at: AtomicU64::new(0),
+            value_bytes_max: AtomicU64::new(u64::MAX),
             mapped: Mapped::new(wanted && name.is_some()),
             cluster: name,
         };
@@ -175,6 +183,18 @@ impl Servers {
             (Transport::Shm, Err(why)) => Err(ClientError::NoMappedStore(why)),
             _ => Ok(servers),
         }
+    }
+
+    fn record_limit(&self, status: &ServerStatus) {
+        if status.value_bytes_max > 0 {
+            self.value_bytes_max.fetch_min(status.value_bytes_max, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the longest value that all servers are known to accept.
+    #[inline]
+    pub(super) fn value_bytes_max(&self) -> Option<usize> {
+        Some(self.value_bytes_max.load(Ordering::Relaxed)).filter(|limit| *limit < u64::MAX)?.try_into().ok()
     }
 
     /// What is known now.
@@ -257,6 +277,7 @@ impl Servers {
         if self.cluster.as_ref().is_some_and(|name| name != cluster.name()) {
             return;
         }
+        self.record_limit(status);
         let mut given = self.given.write();
         let mut directory = self.directory.write();
         let advertised = |cluster: &ClusterState, name: &str| Some(cluster.server_named(name)?.addr.clone());

@@ -14,7 +14,7 @@ use std::{
 use parking_lot::Mutex;
 use star_core::{
     Clock, Key, Version,
-    store::{Encoding, ValueFault},
+    store::{StoredEncoding, ValueFault},
 };
 use tracing::warn;
 
@@ -59,7 +59,7 @@ pub struct ValueRead {
     /// The object's version.
     pub version: Version,
     /// The value's encoding.
-    pub encoding: Encoding,
+    pub encoding: StoredEncoding,
     /// The value's location.
     pub stored: Stored,
     /// The value, or why it is unreadable. A check that passes leaves it empty.
@@ -68,7 +68,7 @@ pub struct ValueRead {
 
 impl ValueRead {
     /// Creates a request.
-    pub fn new(key: Key, version: Version, encoding: Encoding, stored: Stored) -> Self {
+    pub fn new(key: Key, version: Version, encoding: StoredEncoding, stored: Stored) -> Self {
         Self { key, version, encoding, stored, value: Ok(Vec::new()) }
     }
 }

@@ -15,7 +15,7 @@ use std::{
 use parking_lot::{Condvar, Mutex};
 use star_core::{
     Key, Version,
-    store::{Encoding, Object, ValueFault},
+    store::{Object, StoredEncoding, ValueFault},
 };
 use tracing::warn;
 
@@ -232,7 +232,13 @@ impl ValueLog {
     }
 
     /// Reads a value, and checks it against its key and digest.
-    pub fn read(&self, key: &Key, version: Version, encoding: Encoding, stored: Stored) -> Result<Vec<u8>, ValueFault> {
+    pub fn read(
+        &self,
+        key: &Key,
+        version: Version,
+        encoding: StoredEncoding,
+        stored: Stored,
+    ) -> Result<Vec<u8>, ValueFault> {
         let mut record = vec![0; stored.record_bytes(key.len())];
         self.read_record(stored.spot, &mut record)?;
         self.check(key, version, encoding, stored, &record)?;
@@ -245,7 +251,7 @@ impl ValueLog {
         &self,
         key: &Key,
         version: Version,
-        encoding: Encoding,
+        encoding: StoredEncoding,
         stored: Stored,
     ) -> Result<(), ValueFault> {
         let (spot, mut record) = (stored.spot, vec![0; stored.record_bytes(key.len())]);
@@ -279,7 +285,7 @@ impl ValueLog {
         &self,
         key: &Key,
         version: Version,
-        encoding: Encoding,
+        encoding: StoredEncoding,
         stored: Stored,
         record: &[u8],
     ) -> Result<(), ValueFault> {
@@ -369,7 +375,7 @@ mod tests {
         let files =
             ValueLog::open(Directory::open(Arc::new(crate::fs::Os), directory.path()).unwrap(), &[], 0).unwrap();
         let (key, mut cursor) = (Key::new("key"), Cursor::after(files.last()));
-        let object = Object { value: &[7; 5_000], encoding: Encoding::Json, version: Version(3) };
+        let object = Object { value: &[7; 5_000], encoding: StoredEncoding::Json, version: Version(3) };
         let record = [b"key", object.value].concat();
         let digest = object.digest();
         let store = |cursor: &mut Cursor| Stored { spot: cursor.take(record.len()), value_bytes: 5_000, digest };
@@ -378,7 +384,7 @@ mod tests {
         assert!(files.is_written(first.spot) && !files.is_written(second.spot));
         files.write(second.spot, &record).unwrap();
         assert_eq!(Stored::from_bytes(&second.to_bytes()), Some(second));
-        let read = |key: &Key, stored| files.read(key, Version(3), Encoding::Json, stored);
+        let read = |key: &Key, stored| files.read(key, Version(3), StoredEncoding::Json, stored);
         assert_eq!(read(&key, second).as_deref(), Ok(object.value));
         assert!(read(&Key::new("yek"), second).is_err());
         files.reader(1).unwrap().write_all_at(&[8], u64::from(second.spot.at) + 100).unwrap();

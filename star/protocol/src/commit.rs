@@ -261,5 +261,10 @@ fn result(outcome: Outcome) -> ResponseBody {
                         An earlier attempt may have been applied. Continue with a new client";
             ResponseBody::error(ErrorCode::Forgotten, text)
         }
+        Outcome::Incomplete => {
+            let text = "the object was not written: chunks of its upload are missing, or have other sizes. The servers delete the \
+                        chunks of an upload whose hold is not renewed, for example while its process is suspended. Upload it again";
+            ResponseBody::error(ErrorCode::Incomplete, text)
+        }
     }
 }

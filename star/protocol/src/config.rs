@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 pub use star_core::config::{DirtyReads, Route};
 use star_core::ids::{Incarnation, ServerId};
 
-use super::journal::JournalBug;
+use super::{journal::JournalBug, objects::ObjectBug};
 
 /// The settings of a [`super::StarNode`].
 #[derive(Clone, Debug)]
@@ -51,10 +51,16 @@ pub struct NodeConfig {
     pub copy_bytes_per_second: u64,
     /// How long nothing must have moved before a server says again what may have been lost.
     pub repair_after: Duration,
+    /// How long a hold keeps chunks unless it is renewed.
+    pub hold_ttl: Duration,
+    /// How long chunks without references stay for readers, unless space is short.
+    pub garbage_delay: Duration,
     /// Whether servers keep journals on disk, and acknowledge only what is in them.
     pub is_durable: bool,
     /// A journal bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
     pub journal_bug: Option<JournalBug>,
+    /// A bug of chunks or expiry to plant. It has an effect only with the cargo feature `planted-bugs`.
+    pub object_bug: Option<ObjectBug>,
     /// A protocol bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
     pub bug: Option<Bug>,
 }
@@ -83,7 +89,10 @@ impl NodeConfig {
             linger_from: 8,
             copy_bytes_per_second: 128 << 20,
             repair_after: Duration::from_millis(100),
+            hold_ttl: Duration::from_secs(45),
+            garbage_delay: Duration::from_secs(10),
             is_durable: false,
+            object_bug: None,
             journal_bug: None,
             bug: None,
         }
@@ -120,6 +129,13 @@ impl PlantedBug for Bug {
     #[inline]
     fn is_planted(self, config: &NodeConfig) -> bool {
         config.planted_bug() == Some(self)
+    }
+}
+
+impl PlantedBug for ObjectBug {
+    #[inline]
+    fn is_planted(self, config: &NodeConfig) -> bool {
+        BUGS_ENABLED && config.object_bug == Some(self)
     }
 }
 

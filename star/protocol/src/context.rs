@@ -15,8 +15,8 @@ use star_core::{
 };
 
 use super::{
-    config::NodeConfig, journal::Journal, linger::Linger, message::Message, pace::CopyPace, peer_batch::PeerBatches,
-    slow::SlowLinks, status::Counters, value_repair::RepairPass, write_batch::BatchedWrite,
+    config::NodeConfig, journal::Journal, linger::Linger, message::Message, objects::WallClock, pace::CopyPace,
+    peer_batch::PeerBatches, slow::SlowLinks, status::Counters, value_repair::RepairPass, write_batch::BatchedWrite,
 };
 
 /// The server around a replica, for one step.
@@ -55,6 +55,9 @@ pub(crate) struct Shared {
     pub(crate) copy_pace: CopyPace,
     /// Requests with many parts.
     pub(crate) gathers: Gathers,
+    /// Bytes of the responses that are being assembled from chunks.
+    pub(crate) assembling_bytes: usize,
+    pub(crate) wall_clock: WallClock,
     /// Lists of keys.
     pub(crate) lists: Lists,
     /// The latest state of the cluster.
@@ -101,15 +104,10 @@ impl<S: Store, E: Effects<Message>> Context<'_, S, E> {
         self.shared.refuse_overload(self.config, wanted_bytes)
     }
 
-    /// Answers a read from the store.
-    pub(crate) fn answer_from_store(&mut self, asker: Asker, key: &Key) {
-        self.answer_if(asker, key, |_| true);
-    }
-
-    /// Answers a read from the store if what stands there is `wanted`; false, and nothing answered, if it is not.
+    /// Answers a read from the store if the key has a plain object or none, and that is `wanted`; else false, and nothing answered.
     pub(crate) fn answer_if(&mut self, asker: Asker, key: &Key, wanted: impl FnOnce(&Entry<'_>) -> bool) -> bool {
         let entry = self.store.get(key);
-        if !wanted(&entry) {
+        if !wanted(&entry) || entry.object.is_some_and(|object| object.encoding.plain().is_none()) {
             return false;
         }
         let (body, value) = ResponseBody::of_object(entry.object);

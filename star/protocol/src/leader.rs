@@ -3,7 +3,7 @@
 use star_core::{
     ids::Version,
     protocol::Effects,
-    store::{Hint, Store},
+    store::{Hint, Store, StoredEncoding},
 };
 
 use super::{
@@ -17,6 +17,9 @@ use super::{
 impl Replica {
     /// Stamps a write that is complete here, unless it has a stamp or must wait for a learner. Only called at the leader, once installed.
     pub(crate) fn stamp<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
+        if cx.store.catalog(self.star).has_deadlines() {
+            self.expire_before(cx, id);
+        }
         let Some(write) = self.buffer.get(&id).filter(|write| write.seq.is_none()) else { return };
         if self.write_limits.is_reached(self.log.last()) {
             cx.shared.counters.writes_delayed += u64::from(self.write_limits.delay(id));
@@ -60,8 +63,14 @@ impl Replica {
         if head.operation == Operation::Delete && latest == Version(0) {
             return Outcome::NotFound;
         }
+        match head.operation {
+            Operation::Delete if self.is_referenced_chunk(cx, &head.key) => return Outcome::Conflict(latest),
+            Operation::Set(StoredEncoding::Extended) if !self.has_chunks(cx, head) => return Outcome::Incomplete,
+            _ => {}
+        }
         // Marked at once: what cannot be marked here must not be stamped.
         if !self.has_room(cx, head) {
+            cx.shared.counters.no_space += 1;
             return Outcome::NoSpace;
         }
         let Ok(marked) = cx.store.mark_dirty_at(&head.key, found) else { return Outcome::NoSpace };

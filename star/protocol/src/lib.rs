@@ -20,6 +20,7 @@ mod list;
 mod log_repair;
 pub mod message;
 mod node;
+mod objects;
 mod pace;
 mod peer_batch;
 mod propagate;
@@ -43,6 +44,7 @@ pub use config::{Bug, DirtyReads, LinkWatch, NodeConfig, Route};
 pub use journal::{JournalBug, Recovered};
 pub use message::{Body, Message, Operation, Outcome, PassOn, Stamp, WriteHead, WriteId};
 pub use node::{Control, StarNode, claims};
+pub use objects::ObjectBug;
 pub use peer_batch::format_message;
 pub use status::{Counters, PlaneRole, PlaneStatus};
 

@@ -2,7 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use star_core::{error::ErrorCode, message::ResponseBody, protocol::Effects, replication::lists::List, store::Store};
+use star_core::{
+    error::ErrorCode,
+    message::ResponseBody,
+    protocol::Effects,
+    replication::lists::{List, ListKind},
+    store::Store,
+};
 
 use super::{
     message::Message,
@@ -55,6 +61,9 @@ impl<S: Store> StarNode<S> {
         }
         if let Some(refusal) = refusal {
             return effects.reply(list.token, &refusal, &[]);
+        }
+        if matches!(list.kind, ListKind::Delete) {
+            return self.delete_listed(effects, list);
         }
         effects.reply(list.token, &list.page(&self.store), &[]);
     }

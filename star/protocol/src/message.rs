@@ -12,7 +12,7 @@ use star_core::{
     ids::{ClientId, Epoch, RequestId, Seq, ServerId, Version},
     key::Key,
     message::{Condition, PeerMessage},
-    store::Encoding,
+    store::StoredEncoding,
 };
 
 /// A message between servers. Its tail has bytes of values for `Write`, `Piece` and `Changes`, and all of `Letter`.
@@ -162,6 +162,11 @@ pub enum Body {
         /// The last seq that the leader may assign, until the limit is replaced or expires.
         last: Seq,
     },
+    /// The sender's wall clock (see `objects::wall_clock`). Only for servers of level 3, and it counts in any epoch.
+    WallClock {
+        /// Milliseconds since 1970.
+        unix_ms: u64,
+    },
 }
 
 /// Salvaged entries from a server's log, for a star without members.
@@ -266,6 +271,8 @@ pub enum Outcome {
     /// Not done now, and nobody knows whether it was before: the request is below what its client may send again, or its
     /// client is forgotten. Not remembered.
     Forgotten,
+    /// Not done: the object references chunks that do not exist.
+    Incomplete,
 }
 
 impl Outcome {
@@ -311,8 +318,8 @@ pub struct ChangedObject {
     /// Its version.
     pub version: Version,
     /// How its bytes came in.
-    pub encoding: Encoding,
-    /// How many bytes; 0 if it is kept. A kept object with bytes is damaged at every server: they are its length and digest.
+    pub encoding: StoredEncoding,
+    /// How many bytes; 0 if it is kept. A kept object with bytes is damaged at every server: they are its length, digest and trailer.
     pub value_bytes: u32,
     /// The asker holds the same object: its bytes are not sent.
     pub is_kept: bool,

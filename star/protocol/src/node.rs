@@ -8,9 +8,9 @@ use star_core::{
     collections::Set,
     ids::{Epoch, Incarnation, ServerId, StarId},
     key::Key,
-    message::{RequestBody, ResponseBody},
+    message::{ObjectRequest, RequestBody, ResponseBody},
     note::cluster_mark,
-    protocol::{Effects, Hosted, Input, Protocol},
+    protocol::{Effects, Hosted, Input, Protocol, Token},
     replication::{
         gather::Gathers,
         lists::List,
@@ -283,6 +283,16 @@ impl<S: Store> Requests<Message> for StarNode<S> {
         self.begin_list(list);
     }
 
+    fn on_object_request<E: Effects<Message>>(
+        &mut self,
+        effects: &mut E,
+        token: Token,
+        request: ObjectRequest,
+        value: Bytes,
+    ) {
+        self.handle_object_request(effects, token, request, value);
+    }
+
     fn status(&self) -> String {
         self.status().to_json()
     }
@@ -304,6 +314,7 @@ impl<S: Store> Protocol for StarNode<S> {
             Input::Tick => {
                 self.each_replica(effects, |replica, cx| replica.on_tick(cx));
                 self.watch_links(effects);
+                self.send_wall_clock(effects);
                 self.repair_values(effects);
                 self.checkpoint_when_due();
                 self.shared.journal.may_record_committed = true;

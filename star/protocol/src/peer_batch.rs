@@ -131,6 +131,7 @@ fn put_stamp(out: &mut BytesMut, stamp: &Stamp) {
         Outcome::NotFound => (2, Version(0)),
         Outcome::NoSpace => (3, Version(0)),
         Outcome::Forgotten => (4, Version(0)),
+        Outcome::Incomplete => (5, Version(0)),
     };
     let mut bytes = [0; STAMP_BYTES];
     bytes[..2].copy_from_slice(&stamp.write.origin.0.to_le_bytes());
@@ -151,6 +152,7 @@ fn read_stamp(bytes: &[u8; STAMP_BYTES]) -> Option<Stamp> {
         2 => Outcome::NotFound,
         3 => Outcome::NoSpace,
         4 => Outcome::Forgotten,
+        5 => Outcome::Incomplete,
         _ => return None,
     };
     let write = WriteId { origin: ServerId(u16::from_le_bytes([bytes[0], bytes[1]])), number: u64_at(2) };
@@ -286,6 +288,7 @@ mod tests {
             stamp(3, Outcome::NotFound, false),
             stamp(4, Outcome::NoSpace, false),
             stamp(5, Outcome::Forgotten, true),
+            stamp(6, Outcome::Incomplete, false),
         ];
         let (mut one, mut other) = (replica(3, 1 << 33), replica(1023, 2));
         for stamp in stamps {

@@ -9,7 +9,7 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     replication::requests::{Asker, NewWrite, Operation, charged_bytes},
-    store::{Encoding, Hint, Place, Store},
+    store::{Hint, Place, Store, StoredEncoding},
 };
 
 use super::{
@@ -36,7 +36,6 @@ impl Replica {
             cx.answer(asker, &refusal, &[]);
             return;
         }
-        let value_bytes = write.value.len() as u32;
         let place = match write.operation {
             Operation::Set(encoding) => match place(cx, &write.key, encoding, &write.value) {
                 Ok(place) => Some(place),
@@ -44,6 +43,20 @@ impl Replica {
             },
             Operation::Delete => None,
         };
+        self.originate(cx, Some(asker), write, place);
+        self.advance(cx);
+    }
+
+    /// Sends out an admitted write whose value is at `place`. [`Self::advance`] is due.
+    #[inline]
+    pub(crate) fn originate<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        asker: Option<Asker>,
+        write: NewWrite,
+        place: Option<Place>,
+    ) {
+        let value_bytes = write.value.len() as u32;
         cx.shared.last_write += 1;
         cx.shared.own_bytes += charged_bytes(value_bytes);
         cx.shared.linger.begin_write();
@@ -63,14 +76,12 @@ impl Replica {
         }
         let id = head.id;
         let epoch = self.view.epoch;
-        let asker = Some(asker);
         let (is_own, said_at, repeats) = (true, cx.now, 0);
         let received_bytes = value_bytes;
         let (seq, hint) = (None, Hint::default());
         let write = Buffered { head, place, received_bytes, seq, hint, epoch, is_own, asker, said_at, repeats };
         self.buffer.insert(write);
         self.on_complete(cx, id);
-        self.advance(cx);
     }
 
     /// The number of this server's oldest unfinished write, once `number` is added to them.
@@ -388,7 +399,7 @@ impl Replica {
 fn place<S: Store, E: Effects<Message>>(
     cx: &mut Context<'_, S, E>,
     key: &Key,
-    encoding: Encoding,
+    encoding: StoredEncoding,
     value: &Bytes,
 ) -> Result<Place, ResponseBody> {
     match cx.store.place_value(key, encoding, value) {

@@ -7,9 +7,9 @@
 use star_core::{
     collections::Set,
     error::ErrorCode,
-    ids::{Seq, ServerId},
+    ids::{Seq, ServerId, Version},
     key::Key,
-    message::ResponseBody,
+    message::{ReadPart, ResponseBody},
     protocol::Effects,
     replication::requests::Asker,
     store::{Store, ValueFault},
@@ -19,37 +19,79 @@ use super::{
     config::{Bug, DirtyReads},
     context::Context,
     message::{Body, Message},
+    objects::ObjectBug,
     replica::{Replica, Waiter},
 };
 
+/// A read that is not served at once.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Read {
+    pub(crate) asker: Asker,
+    pub(crate) key: Key,
+    pub(crate) kind: ReadKind,
+}
+
+/// What a read returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadKind {
+    /// The whole object, as a plain value.
+    Get,
+    /// The object's description and a part of it, if it has this version.
+    Object { part: ReadPart, if_version: Option<Version> },
+}
+
 impl Replica {
-    /// A client's read.
+    /// A client's GET. A clean, plain object in memory is served here, and all else by [`Self::read`].
     pub(crate) fn get<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, asker: Asker, key: &Key) {
-        if let Some(refusal) = self.refuse_service(cx) {
-            cx.answer(asker, &refusal, &[]);
-            return;
-        }
-        if self.waits_for_disk(cx, asker, key) {
-            return;
-        }
-        let answers_dirty = cx.config.has_bug(Bug::DirtyReadAtOnce);
-        if cx.answer_if(asker, key, |entry| !entry.dirty || answers_dirty) {
+        if self.refuse_service(cx).is_none()
+            && cx.store.missing_bytes(key, true) == 0
+            && cx.answer_if(asker, key, |entry| !entry.dirty)
+        {
             cx.shared.counters.reads_clean += 1;
-            return;
+        } else {
+            self.read(cx, Read { asker, key: key.clone(), kind: ReadKind::Get });
         }
-        cx.shared.counters.reads_dirty += 1;
-        self.read_dirty(cx, asker, key);
     }
 
-    fn read_dirty<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, asker: Asker, key: &Key) {
+    /// Any read, from its beginning.
+    #[inline(never)]
+    pub(crate) fn read<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
+        if let Some(refusal) = self.refuse_service(cx) {
+            return cx.answer(read.asker, &refusal, &[]);
+        }
+        if cx.store.look_up(&read.key).1 && !cx.config.has_bug(Bug::DirtyReadAtOnce) {
+            cx.shared.counters.reads_dirty += 1;
+            return self.read_dirty(cx, read);
+        }
+        if self.seems_due(cx, &read.key) {
+            if cx.config.has_bug(ObjectBug::ExpiredByOwnClock) {
+                return cx.answer(read.asker, &ResponseBody::NotFound, &[]);
+            } else if !self.leads(cx.me()) {
+                return self.ask_leader(cx, read);
+            }
+        }
+        if self.expire_if_due(cx, &read.key) {
+            self.wait(self.last_change(&read.key), Waiter::Read(read));
+            self.advance(cx);
+            return self.release_waiters(cx);
+        }
+        let waiting = self.fetching.len();
+        self.respond(cx, read);
+        cx.shared.counters.reads_clean += u64::from(self.fetching.len() == waiting);
+    }
+
+    fn read_dirty<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
         if cx.config.dirty_reads == DirtyReads::Leader && !self.leads(cx.me()) {
-            self.last_asked += 1;
-            self.asked.insert(self.last_asked, (asker, key.clone(), cx.now));
-            self.send(cx, self.view.leader, Body::Read { read: self.last_asked, key: key.clone() });
-            return;
+            return self.ask_leader(cx, read);
         }
         self.request_urgent_acks(cx.now);
-        self.wait(self.last_change(key), Waiter::Read(asker, key.clone()));
+        self.wait(self.last_change(&read.key), Waiter::Read(read));
+    }
+
+    fn ask_leader<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
+        self.last_asked += 1;
+        self.send(cx, self.view.leader, Body::Read { read: self.last_asked, key: read.key.clone() });
+        self.asked.insert(self.last_asked, (read, cx.now));
     }
 
     /// The last seq here that changes the key, if it is not committed; else what is committed.
@@ -70,7 +112,7 @@ impl Replica {
             let (seq, waiters) = entry.remove_entry();
             for waiter in waiters {
                 match waiter {
-                    Waiter::Read(asker, key) => self.answer_read(cx, asker, &key),
+                    Waiter::Read(read) => self.answer_read(cx, read),
                     Waiter::List(list) => cx.shared.lists.release(self.star, list),
                     Waiter::Remote { from, read } => self.send(cx, from, Body::ReadAnswer { read, seq }),
                 }
@@ -79,51 +121,53 @@ impl Replica {
     }
 
     /// Answers a read that has waited; the lease may have run out meanwhile.
-    fn answer_read<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, asker: Asker, key: &Key) {
+    fn answer_read<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
         match self.refuse_service(cx) {
-            Some(refusal) => cx.answer(asker, &refusal, &[]),
-            None if self.waits_for_disk(cx, asker, key) => {}
-            None => cx.answer_from_store(asker, key),
+            Some(refusal) => cx.answer(read.asker, &refusal, &[]),
+            None => self.respond(cx, read),
         }
     }
 
-    /// Whether a read has to wait because the value is only on disk.
-    fn waits_for_disk<S: Store, E: Effects<Message>>(
+    /// Returns a read whose value is in memory. Any other waits for the disk or for a repair, or is refused.
+    pub(crate) fn wait_for_disk<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
-        asker: Asker,
-        key: &Key,
-    ) -> bool {
-        let waits = cx.store.missing_bytes(key, true) > 0;
-        if waits {
-            self.wait_for_value(cx, asker, key);
+        read: Read,
+    ) -> Option<Read> {
+        if cx.store.missing_bytes(&read.key, true) == 0 {
+            return Some(read);
         }
-        waits
+        if cx.store.value_fault(&read.key).is_some() && self.dirty.contains_key(&read.key) {
+            // The unreadable value is about to be replaced.
+            self.read_dirty(cx, read);
+        } else if let Some(refusal) = self.refuse_unreadable(cx, &read.key) {
+            cx.answer(read.asker, &refusal, &[]);
+        } else {
+            self.fetching.push(read);
+        }
+        None
     }
 
-    /// Lets a read wait for the disk or for a repair, or refuses it if the value cannot be had.
-    #[cold]
-    fn wait_for_value<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, asker: Asker, key: &Key) {
-        let refusal = match cx.store.value_fault(key) {
-            None => None,
-            // The unreadable value is about to be replaced.
-            Some(_) if self.dirty.contains_key(key) => return self.read_dirty(cx, asker, key),
-            Some(ValueFault::Inaccessible(why)) => {
+    /// Starts the repair of a damaged value. Returns the refusal for a value that cannot be had.
+    pub(crate) fn refuse_unreadable<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        key: &Key,
+    ) -> Option<ResponseBody> {
+        match cx.store.value_fault(key)? {
+            ValueFault::Inaccessible(why) => {
                 let text = format!("server {} cannot read the value now: {why}. Try another server", cx.config.name);
                 Some(ResponseBody::error(ErrorCode::NotServing, text))
             }
-            Some(_) => self.repair_value(cx, key),
-        };
-        match refusal {
-            Some(refusal) => cx.answer(asker, &refusal, &[]),
-            None => self.fetching.push((asker, key.clone())),
+            _ => self.repair_value(cx, key),
         }
     }
 
     /// Values have come from the disk: those who wait for them read again, as if they had only asked now.
     pub(crate) fn on_fetched<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, keys: &Set<Key>) {
-        let come: Vec<_> = self.fetching.extract_if(.., |(_, key)| keys.contains(key)).collect();
-        come.into_iter().for_each(|(asker, key)| self.get(cx, asker, &key));
+        let come: Vec<_> = self.fetching.extract_if(.., |read| keys.contains(&read.key)).collect();
+        come.into_iter().for_each(|read| self.read(cx, read));
+        self.continue_assemblies(cx);
         self.answer_questions(cx);
         self.answer_value_requests(cx, keys);
     }
@@ -138,6 +182,9 @@ impl Replica {
     ) {
         if !self.installed || !self.leads(cx.me()) {
             return; // The asker asks again.
+        }
+        if self.expire_if_due(cx, key) {
+            self.advance(cx);
         }
         let seq = self.last_change(key);
         if seq <= self.committed {
@@ -154,8 +201,8 @@ impl Replica {
         read: u64,
         seq: Seq,
     ) {
-        let Some((asker, key, _)) = self.asked.remove(&read) else { return };
+        let Some((read, _)) = self.asked.remove(&read) else { return };
         self.commit_to(cx, seq);
-        self.answer_read(cx, asker, &key);
+        self.answer_read(cx, read);
     }
 }

@@ -200,10 +200,10 @@ impl Replica {
             return; // They are looked at anew once the view is installed, by whoever leads then.
         }
         let mut due = Vec::new();
-        for (read, (_, key, said_at)) in &mut self.asked {
+        for (number, (read, said_at)) in &mut self.asked {
             if cx.now.since(*said_at) >= cx.config.repair_after {
                 *said_at = cx.now;
-                due.push(Body::Read { read: *read, key: key.clone() });
+                due.push(Body::Read { read: *number, key: read.key.clone() });
             }
         }
         for body in due {

@@ -7,7 +7,6 @@ use star_core::{
     View,
     collections::Map,
     ids::{Epoch, Seq, ServerId, StarId, Version},
-    key::Key,
     protocol::Effects,
     replication::{
         catch_up::CatchUp, dirty_keys::DirtyKeys, early_messages::EarlyMessages, graceful_leave::GracefulLeave,
@@ -25,7 +24,9 @@ use super::{
     journal::{Attachment, JournalProgress, Tally},
     log_repair::LogRepair,
     message::{Body, Message, Stamp, WriteHead, WriteId},
+    objects::{Assembly, Collector},
     peer_batch::Section,
+    read::Read,
     recent_changes::RecentChanges,
     repair::Obstacle,
     resume::RecordedProgress,
@@ -77,10 +78,13 @@ pub struct Replica {
     /// Reads and lists that wait until a seq is committed.
     pub(crate) waiting: BTreeMap<Seq, Vec<Waiter>>,
     /// Reads for which the leader was asked.
-    pub(crate) asked: BTreeMap<u64, (Asker, Key, Time)>,
+    pub(crate) asked: BTreeMap<u64, (Read, Time)>,
     pub(crate) last_asked: u64,
     /// Reads of values that are being read from disk.
-    pub(crate) fetching: Vec<(Asker, Key)>,
+    pub(crate) fetching: Vec<Read>,
+    /// Reads that wait for a chunk from the disk.
+    pub(crate) assemblies: Vec<Assembly>,
+    pub(crate) collector: Collector,
     /// Questions for objects that wait for such values, one of each server.
     pub(crate) questions: Vec<Question>,
 
@@ -158,7 +162,7 @@ impl Buffered {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Waiter {
     /// A read of a key that was dirty.
-    Read(Asker, Key),
+    Read(Read),
     /// A list, by its number at the node.
     List(u64),
     /// Another server's read of a key that was dirty here, at the leader.
@@ -195,6 +199,8 @@ impl Replica {
             asked: BTreeMap::new(),
             last_asked: 0,
             fetching: Vec::new(),
+            assemblies: Vec::new(),
+            collector: Collector::default(),
             questions: Vec::new(),
             promised_bytes: 0,
             peers_support_batches: false,
@@ -254,7 +260,11 @@ impl Replica {
     ) {
         if matches!(
             message.body,
-            Body::AskFragments { .. } | Body::Fragments(_) | Body::AskValue { .. } | Body::Value { .. }
+            Body::AskFragments { .. }
+                | Body::Fragments(_)
+                | Body::AskValue { .. }
+                | Body::Value { .. }
+                | Body::WallClock { .. }
         ) {
             return self.dispatch(cx, from, message);
         }
@@ -293,6 +303,7 @@ impl Replica {
             Body::Changes { ask, changes } => self.on_changes(cx, ask, changes, &message.tail),
             Body::TooOld { ask } => self.on_too_old(cx, from, ask),
             Body::WriteLimit { last } => self.on_write_limit(cx, from, last),
+            Body::WallClock { unix_ms } => cx.shared.wall_clock.record(cx.now, from, unix_ms),
             Body::Hello { installed, ready } => self.on_hello(cx, from, installed, ready),
             Body::Sounding { origin, number } => self.on_sounding(cx, from, origin, number),
             Body::SlowLinks { from: senders } => cx.shared.slow.on_told(cx.now, from, &senders),
@@ -361,6 +372,7 @@ impl Replica {
             && self.waiting.is_empty()
             && self.asked.is_empty()
             && self.fetching.is_empty()
+            && self.assemblies.is_empty()
             && (self.installed || !self.view.exists() || self.peers.is_empty())
     }
 
@@ -374,6 +386,7 @@ impl Replica {
         self.repair_log(cx);
         self.update_attachment(cx);
         self.expire_value_repairs(cx);
+        self.maintain_objects(cx);
         self.leaving.on_tick(cx.now, cx.config.repair_after, || self.buffer.values().any(|write| write.is_own));
     }
 }

@@ -13,7 +13,7 @@ use star_core::{
     ClusterState, ServerRecord, View,
     ids::{Epoch, Seq, ServerId, StarId, Version},
     key::Key,
-    store::{Encoding, MemoryStore, Object, Store},
+    store::{MemoryStore, Object, Store, StoredEncoding},
     view::{LogEnd, RecoveryGoal},
 };
 
@@ -39,7 +39,7 @@ pub struct Found<'a> {
     /// Its version.
     pub version: Version,
     /// How its value is encoded.
-    pub encoding: Encoding,
+    pub encoding: StoredEncoding,
     /// Its value, or the [digest](Object::digest) of a value that the replay did not have in memory.
     pub value: Result<&'a [u8], u64>,
 }
@@ -202,7 +202,7 @@ impl<'a> Merged<'a> {
                 if bases[usize::from(key.star(stars).0)] == Some(index) {
                     let absent = store.value_fault(key).and_then(|_| store.summary(key));
                     let value = absent.map_or(Ok(value), |summary| Err(summary.digest));
-                    let encoding = store.encoding_of(key).unwrap_or_default();
+                    let encoding = store.header_of(key).map(|header| header.encoding).unwrap_or_default();
                     merged.objects.insert(key.clone(), Found { version, encoding, value });
                 }
             }
@@ -305,7 +305,7 @@ impl<'a> Merged<'a> {
     }
 
     /// Adds an object from the readable part of a damaged snapshot, if its star has no prefix and its key has no later write.
-    pub fn add_remnant(&mut self, key: &Key, version: Version, encoding: Encoding, digest: u64) {
+    pub fn add_remnant(&mut self, key: &Key, version: Version, encoding: StoredEncoding, digest: u64) {
         let star = key.star(self.stars);
         let loss = self.losses.iter().find(|loss| loss.star == star);
         let has_no_prefix = loss.and_then(|loss| loss.missing.first()).is_some_and(|first| *first.start() == 1);

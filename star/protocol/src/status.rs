@@ -101,6 +101,7 @@ impl<S: Store> StarNode<S> {
             journal: self.store.journal_usage(),
             readers,
             buffer_bytes: self.shared.own_bytes,
+            value_bytes_max: self.config.value_bytes_max as u64,
             counters,
             stars: self.replicas.iter().map(star).collect(),
             slow_links_from: self.slow_links(),

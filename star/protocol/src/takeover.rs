@@ -360,14 +360,14 @@ impl Replica {
         let waiting = std::mem::take(&mut self.waiting);
         for (seq, waiter) in waiting.into_iter().flat_map(|(seq, list)| list.into_iter().map(move |one| (seq, one))) {
             match waiter {
-                Waiter::Read(asker, key) => self.get(cx, asker, &key),
+                Waiter::Read(read) => self.read(cx, read),
                 Waiter::List(_) => self.wait(seq.min(self.log.last()), waiter),
                 Waiter::Remote { .. } => {} // The asker asks the new leader.
             }
         }
         self.release_waiters(cx);
-        for (asker, key, _) in std::mem::take(&mut self.asked).into_values() {
-            self.get(cx, asker, &key);
+        for (read, _) in std::mem::take(&mut self.asked).into_values() {
+            self.read(cx, read);
         }
     }
 
@@ -393,12 +393,14 @@ impl Replica {
         let refusal = ResponseBody::error(ErrorCode::NotServing, text);
         for waiter in std::mem::take(&mut self.waiting).into_values().flatten() {
             match waiter {
-                Waiter::Read(asker, _) => cx.answer(asker, &refusal, &[]),
+                Waiter::Read(read) => cx.answer(read.asker, &refusal, &[]),
                 Waiter::List(_) | Waiter::Remote { .. } => {}
             }
         }
-        for (asker, ..) in std::mem::take(&mut self.asked).into_values() {
-            cx.answer(asker, &refusal, &[]);
+        for (read, _) in std::mem::take(&mut self.asked).into_values() {
+            cx.answer(read.asker, &refusal, &[]);
         }
+        std::mem::take(&mut self.fetching).iter().for_each(|read| cx.answer(read.asker, &refusal, &[]));
+        std::mem::take(&mut self.assemblies).into_iter().for_each(|assembly| assembly.fail(cx, &refusal));
     }
 }

@@ -15,6 +15,7 @@ use star_core::{
     ids::{ServerId, Version},
     key::Key,
     message::ResponseBody,
+    object::is_internal,
     protocol::Effects,
     replication::retransmit::retransmit_timeout,
     store::{Object, Store, ValueFault},
@@ -111,7 +112,9 @@ impl Replica {
             let advice = "Write the object again, for example from a backup, or delete it";
             (ErrorCode::Damaged, format!("no other server has a readable copy. {advice}"))
         };
-        let text = format!("the value of {key:?} is damaged on the disk of {}, and {reason}", cx.config.name);
+        let what =
+            if is_internal(key.as_str()) { "a chunk of the object".into() } else { format!("the value of {key:?}") };
+        let text = format!("{what} is damaged on the disk of {}, and {reason}", cx.config.name);
         Some(ResponseBody::error(code, text))
     }
 
@@ -183,7 +186,8 @@ impl Replica {
         }
         let is_awaited = |repair: &&mut Repair| repair.version == version && repair.sources.front() == Some(&from);
         let Some(repair) = self.value_repairs.repairs.get_mut(key).filter(is_awaited) else { return };
-        if let (Some(value), Some(encoding), Some(summary)) = (value, cx.store.encoding_of(key), cx.store.summary(key))
+        if let (Some(value), Some(encoding), Some(summary)) =
+            (value, cx.store.header_of(key).map(|header| header.encoding), cx.store.summary(key))
         {
             repair.lacks_space |= Object { value, encoding, version }.digest() == summary.digest;
         }

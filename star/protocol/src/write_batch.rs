@@ -21,7 +21,7 @@ use star_core::{
     key::KeyRef,
     message::Condition,
     protocol::Effects,
-    store::{Encoding, Store},
+    store::{Store, StoredEncoding},
 };
 
 use super::{
@@ -105,9 +105,10 @@ pub(crate) fn decode_heads(batch: &[u8]) -> Vec<WriteHead> {
 /// Appends a write to a batch. Returns `None` and appends nothing if it does not fit the encoding.
 fn encode(out: &mut BytesMut, head: &WriteHead, value: &[u8]) -> Option<()> {
     let operation = match head.operation {
-        Operation::Set(Encoding::Raw) => 0,
-        Operation::Set(Encoding::Json) => 1,
+        Operation::Set(StoredEncoding::Raw) => 0,
+        Operation::Set(StoredEncoding::Json) => 1,
         Operation::Delete => 2,
+        Operation::Set(_) => 3,
     };
     let (client, number, behind) = match head.request_id {
         RequestId::Counted { client, number, behind } if client.born > 0 => (client, number, behind),
@@ -139,9 +140,10 @@ fn encode(out: &mut BytesMut, head: &WriteHead, value: &[u8]) -> Option<()> {
 fn decode(origin: ServerId, batch: &[u8], at: usize) -> Option<BatchedWrite> {
     let header: &[u8; HEADER_BYTES] = batch.get(at..)?.first_chunk()?;
     let operation = match header[0] {
-        0 => Operation::Set(Encoding::Raw),
-        1 => Operation::Set(Encoding::Json),
+        0 => Operation::Set(StoredEncoding::Raw),
+        1 => Operation::Set(StoredEncoding::Json),
         2 => Operation::Delete,
+        3 => Operation::Set(StoredEncoding::Extended),
         _ => return None,
     };
     let u16_at = |at: usize| u16::from_le_bytes([header[at], header[at + 1]]);
@@ -197,10 +199,10 @@ mod tests {
     #[test]
     fn batched_writes_round_trip() {
         let writes = [
-            (head(1 << 60, Operation::Set(Encoding::Raw), counted(5), 5), &b"value"[..]),
-            (head(2, Operation::Set(Encoding::Json), RequestId::Unnamed, 0), b""),
+            (head(1 << 60, Operation::Set(StoredEncoding::Raw), counted(5), 5), &b"value"[..]),
+            (head(2, Operation::Set(StoredEncoding::Json), RequestId::Unnamed, 0), b""),
             (head(3, Operation::Delete, counted(0), 0), b""),
-            (head(4, Operation::Set(Encoding::Raw), counted(1), 4096), &[7; 4096]),
+            (head(4, Operation::Set(StoredEncoding::Raw), counted(1), 4096), &[7; 4096]),
         ];
         let mut batch = BytesMut::new();
         for (head, value) in &writes {
@@ -225,7 +227,7 @@ mod tests {
 
     #[test]
     fn writes_that_do_not_fit_the_encoding_are_rejected() {
-        let set = Operation::Set(Encoding::Raw);
+        let set = Operation::Set(StoredEncoding::Raw);
         let fits = head(1, set, counted(0), 1);
         let text = RequestId::Text("mine".into());
         let unbatchable = [

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use compact_str::CompactString;
 use star_control::ClusterState;
 use star_core::{
-    Epoch, ErrorCode, StarId, Time, Version,
+    Clock, Epoch, ErrorCode, StarId, Time, Version,
     admission::{refuse_key, refuse_request_id, refuse_value},
     message::{Local, Notice, Position, Request, RequestBody, ResponseBody, SERVICE_LIST, TELL_SERVICE},
     protocol::Token,
@@ -164,12 +164,13 @@ impl LocalService<Node> for StoreService {
 
     fn end_turn(&mut self, now: Time, node: &mut Node, answer: &mut dyn FnMut(Token, &ResponseBody)) {
         self.service.follow(node);
-        let has_lease = node.has_lease(now);
-        let store = node.store_mut();
         if now.since(self.looked) >= LOOK_EVERY {
             self.looked = now;
-            store.look_after_rooms();
+            node.set_wall_clock(Clock.now(), Clock.unix_ms());
+            node.store_mut().look_after_rooms();
         }
+        let has_lease = node.has_lease(now);
+        let store = node.store_mut();
         if self.watched_until == Time::ZERO {
             return;
         }

@@ -2,7 +2,10 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use star_core::{Key, Version, store::Encoding};
+use star_core::{
+    Key, Version,
+    store::{Encoding, StoredEncoding},
+};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
@@ -72,7 +75,7 @@ pub(crate) struct Block {
 
 impl Block {
     /// Writes the head and the key of a block without a value yet.
-    pub(crate) fn create(memory: &Memory, at: usize, key: &Key, encoding: Encoding, shape: Shape) -> Self {
+    pub(crate) fn create(memory: &Memory, at: usize, key: &Key, encoding: StoredEncoding, shape: Shape) -> Self {
         let block = Self { at, shape, encoding: encoding as u8 };
         memory.store(at / WORD, block.first_word(), Relaxed);
         memory.store(at / WORD + 1, 0, Relaxed);
@@ -107,7 +110,7 @@ impl Block {
 
     /// Gives it these marks, and takes all others away.
     pub(crate) fn mark(self, memory: &Memory, marks: u8) {
-        let encoding = self.encoding & 1 | marks;
+        let encoding = self.encoding & StoredEncoding::MASK | marks;
         memory.store(self.at / WORD, Self { encoding, ..self }.first_word(), Relaxed);
     }
 
@@ -131,8 +134,13 @@ impl Block {
     }
 
     /// The encoding, whatever the marks.
-    pub(crate) fn told_encoding(self) -> Encoding {
-        if self.encoding & 1 == 0 { Encoding::Raw } else { Encoding::Json }
+    pub(crate) fn told_encoding(self) -> StoredEncoding {
+        StoredEncoding::of_byte(self.encoding)
+    }
+
+    /// Returns the encoding of a block without marks; `None` for any other number.
+    pub(crate) fn unmarked_encoding(self) -> Option<StoredEncoding> {
+        Some(self.told_encoding()).filter(|encoding| *encoding as u8 == self.encoding)
     }
 
     #[inline(always)]
@@ -140,7 +148,7 @@ impl Block {
         usize::from(self.shape.key_bytes) == key.len() && memory.equals((self.at + HEAD_BYTES) / WORD, key.as_bytes())
     }
 
-    /// None for a number that this program does not know.
+    /// None for an extended value, and for a number that this program does not know.
     #[inline]
     pub(crate) fn encoding(self) -> Option<Encoding> {
         match self.encoding {

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use star_core::{Clock, Incarnation, Key, StarId, Time, Version, store::Encoding};
+use star_core::{Clock, Incarnation, Key, StarId, Time, Version, store::StoredEncoding};
 
 use crate::{
     block::Block,
@@ -94,7 +94,7 @@ pub struct Found {
     /// Its version.
     pub version: Version,
     /// How its bytes came in.
-    pub encoding: Encoding,
+    pub encoding: StoredEncoding,
     /// Its bytes.
     pub value: Vec<u8>,
     /// A write to the key is under way.
@@ -342,7 +342,9 @@ impl StoreFile {
                 Content::Damaged("a slot with neither an object nor a dirty mark")
             };
         }
-        let Some(encoding) = block.encoding() else { return Content::Damaged("a value with an unknown encoding") };
+        let Some(encoding) = block.unmarked_encoding() else {
+            return Content::Damaged("a value with an unknown encoding");
+        };
         let mut value = Vec::new();
         let copied = self.memory.copy(block.value_at() / WORD, block.shape.value_bytes(), &mut value);
         let (version, dirty) = (block.version(&self.memory), slot.is_dirty());

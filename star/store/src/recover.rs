@@ -123,7 +123,7 @@ fn adopt(
     keys: &mut [BTreeSet<CompactString>],
 ) -> Option<(StarId, Version)> {
     let block = Block::read(memory, geometry, slot.block_at())?;
-    block.encoding()?;
+    block.unmarked_encoding()?;
     let (key_at, key_bytes) = block.key_range();
     let key = Key::new(CompactString::from_utf8(own_bytes(memory, key_at, key_bytes)).ok()?);
     let value = own_bytes(memory, block.value_at(), block.shape.value_bytes());

@@ -13,8 +13,10 @@ use star_core::{
     Key, StarId, Time, Version,
     ids::Seq,
     note::Note,
+    object::Catalog,
     store::{
-        Encoding, Entry, Hint, JournalUsage, NoSpace, Object, Place, ReadersUsage, Store, Summary, Usage, ValueFault,
+        self, Entry, Hint, JournalUsage, NoSpace, Object, Place, ReadersUsage, Store, StoredEncoding, Summary, Usage,
+        ValueFault,
     },
 };
 
@@ -51,6 +53,8 @@ pub struct MappedStore {
     marks: Allocator,
     /// The keys that have an object, by star, in order.
     keys: Vec<BTreeSet<CompactString>>,
+    /// The expiry times and runs of each star.
+    catalogs: Vec<Catalog>,
     /// Blocks that are nobody's object any more, and pinned.
     limbo: Limbo,
     /// Where producers write, or may still write.
@@ -189,8 +193,8 @@ pub struct Pinned {
 }
 
 impl Store for MappedStore {
-    fn place(&mut self, key: &Key, encoding: Encoding, value_bytes: usize) -> Result<Place, NoSpace> {
-        self.place_block(key, encoding, value_bytes).map(|block| Place(block.at as u64))
+    fn place(&mut self, key: &Key, encoding: impl Into<StoredEncoding>, value_bytes: usize) -> Result<Place, NoSpace> {
+        self.place_block(key, encoding.into(), value_bytes).map(|block| Place(block.at as u64))
     }
 
     fn fill(&mut self, place: Place, offset: usize, bytes: &[u8]) {
@@ -207,7 +211,8 @@ impl Store for MappedStore {
         }
     }
 
-    fn place_value(&mut self, key: &Key, encoding: Encoding, value: &[u8]) -> Result<Place, NoSpace> {
+    fn place_value(&mut self, key: &Key, encoding: impl Into<StoredEncoding>, value: &[u8]) -> Result<Place, NoSpace> {
+        let encoding = encoding.into();
         if let Some(place) = self.take_room(key, encoding, value) {
             return Ok(place);
         }
@@ -346,7 +351,7 @@ impl Store for MappedStore {
 
     fn usage(&self) -> Usage {
         Usage {
-            objects: self.objects,
+            objects: self.objects - self.catalogs.iter().map(Catalog::internal_keys).sum::<u64>(),
             used_bytes: self.allocator.used_bytes(),
             capacity_bytes: self.allocator.limit_bytes(),
         }
@@ -444,13 +449,23 @@ impl Store for MappedStore {
         self.repair(key, version, value)
     }
 
-    fn publish_damaged(&mut self, key: &Key, encoding: Encoding, summary: Summary) -> Result<(), NoSpace> {
-        self.insert_damaged(key, encoding, summary)
+    fn publish_damaged(
+        &mut self,
+        key: &Key,
+        encoding: StoredEncoding,
+        summary: Summary,
+        trailer: &[u8],
+    ) -> Result<(), NoSpace> {
+        self.insert_damaged(key, encoding, summary, trailer)
     }
 
-    fn encoding_of(&self, key: &Key) -> Option<Encoding> {
+    fn header_of(&self, key: &Key) -> Option<store::Header<'_>> {
         let (_, slot, block) = self.find(key)?;
-        self.version_at(slot, block).map(|_| block.told_encoding())
+        self.version_at(slot, block).map(|_| self.header_at(block))
+    }
+
+    fn catalog(&self, star: StarId) -> &Catalog {
+        &self.catalogs[usize::from(star.0)]
     }
 }
 
@@ -467,6 +482,7 @@ impl fmt::Debug for MappedStore {
     }
 }
 
+mod catalog;
 mod giving;
 mod journaling;
 mod moving;

@@ -205,6 +205,7 @@ impl Pair {
                 }
                 Some(object) => {
                     let (version, encoding) = (object.version, object.encoding);
+                    let encoding = encoding.plain().expect("a plain value");
                     assert_eq!((answer, contains), (Answer::Found { version, encoding }, Ok(true)), "{key}");
                     assert_eq!(buffer, object.value);
                 }

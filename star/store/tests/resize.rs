@@ -59,7 +59,7 @@ fn contents(store: &MappedStore) -> Contents {
     for star in 0..STARS {
         store.list(StarId(star), "", None, &mut |name| {
             let object = store.get(&Key::new(name)).object.expect("a key that is listed has an object");
-            found.insert(name.to_owned(), (object.version, object.encoding, object.value.to_vec()));
+            found.insert(name.to_owned(), (object.version, object.encoding.plain().unwrap(), object.value.to_vec()));
             true
         });
         assert_eq!(store.noted(StarId(star)), Some(note(star)));

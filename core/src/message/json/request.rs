@@ -1,5 +1,7 @@
 //! Requests in JSON.
 
+mod object;
+
 use std::borrow::Cow;
 
 use base64::{
@@ -29,7 +31,7 @@ const WAIT_MS_DEFAULT: u32 = 1000;
 
 /// What a client may ask for.
 const TYPES: &str = "SET, GET, DELETE, CAS, LIST, STATUS, CREATE, SEAL, ABORT, CAPACITY, WATCH, FAIL_LINK, FIX_LINK, \
-                     FAIL_PROCESS";
+                     FAIL_PROCESS, PUT, STAT, READ, SCAN, DELETE_PREFIX, HOLD, PUT_CHUNK";
 
 /// What servers say to one another; known here only to explain themselves.
 const TYPES_BETWEEN_SERVERS: [&str; 10] =
@@ -107,6 +109,7 @@ pub fn asked(text: &[u8]) -> Result<Asked, Failure> {
         "FIX_LINK" => Fault::FixLink { server: fields.server()? },
         "FAIL_PROCESS" => Fault::FailProcess,
         "CREATE" | "SEAL" | "ABORT" | "CAPACITY" | "WATCH" => return local(&kind, &fields).map(Asked::Local),
+        kind if object::TYPES.contains(&kind) => return object::request(kind, &fields, text).map(Asked::Request),
         kind => return request(kind, &fields).map(Asked::Request),
     };
     Ok(Asked::Fault(fault))
@@ -209,14 +212,7 @@ impl Fields<'_> {
     fn list(&self) -> Result<Request, Failure> {
         let prefix = self.prefix.map(|raw| text_field("prefix", Some(raw))).transpose()?;
         let after = self.after.map(|raw| text_field("after", Some(raw))).transpose()?;
-        let limit = self.limit()?;
-        let stars = match self.stars {
-            None => Vec::new(),
-            Some(raw) => match serde_json::from_str::<Vec<u16>>(raw.get()) {
-                Ok(stars) if !stars.is_empty() => stars.into_iter().map(StarId).collect(),
-                _ => return Err(wrong("stars", "a list of one or more numbers of stars", raw)),
-            },
-        };
+        let (limit, stars) = (self.limit()?, self.stars()?);
         Ok(RequestBody::List {
             stars,
             prefix: prefix.map_or_else(CompactString::default, CompactString::from),
@@ -224,6 +220,14 @@ impl Fields<'_> {
             limit,
         }
         .into())
+    }
+
+    fn stars(&self) -> Result<Vec<StarId>, Failure> {
+        let Some(raw) = self.stars else { return Ok(Vec::new()) };
+        match serde_json::from_str::<Vec<u16>>(raw.get()) {
+            Ok(stars) if !stars.is_empty() => Ok(stars.into_iter().map(StarId).collect()),
+            _ => Err(wrong("stars", "a list of one or more numbers of stars", raw)),
+        }
     }
 
     fn watch(&self) -> Result<Local, Failure> {

@@ -1,5 +1,7 @@
 //! Answers in JSON.
 
+mod object;
+
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -48,6 +50,7 @@ fn write_body(body: &ResponseBody, value: &[u8], out: &mut Vec<u8>) {
         ResponseBody::Room(place) => write_fields(out, place),
         ResponseBody::Capacity(capacity) => write_fields(out, capacity),
         ResponseBody::Notices { notices, missed, next } => write_notices(notices, *missed, *next, out),
+        ResponseBody::Object(response) => object::write(response, value, out),
     }
 }
 

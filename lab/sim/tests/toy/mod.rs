@@ -199,7 +199,7 @@ impl Toy {
                 keys.truncate(*limit as usize);
                 ResponseBody::Keys { keys, more }.into()
             }
-            RequestBody::Status => ResponseBody::Status("{}".into()).into(),
+            RequestBody::Status | RequestBody::Object(_) => ResponseBody::Status("{}".into()).into(),
         }
     }
 

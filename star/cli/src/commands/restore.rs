@@ -98,7 +98,12 @@ fn from_journals(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
             };
             let (key, value) = (key.as_str().to_owned(), Bytes::from(value.into_owned()));
             restorer.make_space(value.len() as u64).await?;
-            restorer.add(BackupObject { key, version: found.version, encoding: found.encoding, value });
+            restorer.add(BackupObject {
+                key,
+                version: found.version,
+                encoding: found.encoding.plain().unwrap_or_default(),
+                value,
+            });
         }
         Ok(())
     })?;

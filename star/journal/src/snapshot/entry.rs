@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use star_core::{Key, Version, store::Encoding};
+use star_core::{Key, Version, store::StoredEncoding};
 
 use crate::value_log::Stored;
 
@@ -17,11 +17,13 @@ pub struct Entry<'a> {
     /// Its key.
     pub key: Key,
     /// How its value is encoded.
-    pub encoding: Encoding,
+    pub encoding: StoredEncoding,
     /// Its version.
     pub version: Version,
     /// Its value, or the value's location.
     pub body: Body<'a>,
+    /// The trailer of an extended value that is in the value log; otherwise empty.
+    pub trailer: &'a [u8],
 }
 
 /// Where an object's value is.
@@ -45,11 +47,12 @@ impl<'a> Entry<'a> {
             }
         };
         out.extend_from_slice(&self.version.0.to_le_bytes());
-        out.push(u8::from(self.encoding == Encoding::Json) | flag);
+        out.push(self.encoding as u8 | flag);
         out.extend_from_slice(&(self.key.len() as u32).to_le_bytes());
-        out.extend_from_slice(&(value.len() as u32).to_le_bytes());
+        out.extend_from_slice(&((value.len() + self.trailer.len()) as u32).to_le_bytes());
         out.extend_from_slice(self.key.as_str().as_bytes());
         out.extend_from_slice(value);
+        out.extend_from_slice(self.trailer);
     }
 
     pub(crate) fn read(bytes: &mut &'a [u8]) -> Option<Self> {
@@ -58,9 +61,12 @@ impl<'a> Entry<'a> {
         let (key, rest) = rest.split_at_checked(length(9))?;
         let (value, rest) = rest.split_at_checked(length(13))?;
         *bytes = rest;
+        let (value, trailer) =
+            value.split_at_checked(if head[8] & STORED == 0 { value.len() } else { Stored::BYTES })?;
         Some(Self {
+            trailer,
             key: Key::new(str::from_utf8(key).ok()?),
-            encoding: if head[8] & 1 == 0 { Encoding::Raw } else { Encoding::Json },
+            encoding: StoredEncoding::of_byte(head[8]),
             version: Version(u64::from_le_bytes(std::array::from_fn(|byte| head[byte]))),
             body: if head[8] & STORED == 0 { Body::Here(value) } else { Body::Stored(Stored::from_bytes(value)?) },
         })
@@ -76,7 +82,7 @@ pub(super) fn count(mut rest: &[u8], ends: &mut BTreeMap<u32, u64>) -> Option<u6
         let (key_bytes, value_bytes) = (length(9), length(13));
         let value = behind.get(key_bytes..key_bytes + value_bytes)?;
         if head[8] & STORED != 0 {
-            let stored = Stored::from_bytes(value)?;
+            let stored = Stored::from_bytes(value.get(..Stored::BYTES)?)?;
             let end = ends.entry(stored.spot.file).or_default();
             *end = stored.end(key_bytes).max(*end);
         }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use rustix::io::Errno;
 use star_core::{
     Key, StarId, Version,
-    store::{Encoding, ValueFault},
+    store::{StoredEncoding, ValueFault},
 };
 
 use super::{
@@ -224,8 +224,14 @@ fn with_snapshot() -> SimFs {
         let mut objects = Vec::new();
         for number in 50 * piece + 1..=50 * (piece + 1) {
             let (key, value) = (Key::new(format!("key-{number}").as_str()), u64::to_le_bytes(number).repeat(30));
-            Entry { key, encoding: Encoding::Raw, version: Version(number), body: Body::Here(&value) }
-                .write(&mut objects);
+            Entry {
+                trailer: &[],
+                key,
+                encoding: StoredEncoding::Raw,
+                version: Version(number),
+                body: Body::Here(&value),
+            }
+            .write(&mut objects);
         }
         engine.add_to_snapshot(Piece::Objects(objects));
     }

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use star_core::{
     Key, StarId, Version,
-    store::{Encoding, Object, ValueFault},
+    store::{Object, StoredEncoding, ValueFault},
 };
 
 use super::{
@@ -145,11 +145,11 @@ fn a_damaged_log_file_is_removed_after_snapshots_and_never_reused() {
 
 /// Writes a value into a file of its own, and returns a request for it.
 fn store(pool: &IoPool, file: u32) -> impl Fn() -> ValueRead + use<> {
-    let object = Object { value: &[7; 2_000], encoding: Encoding::Raw, version: Version(1) };
+    let object = Object { value: &[7; 2_000], encoding: StoredEncoding::Raw, version: Version(1) };
     let stored = Stored { spot: Cursor::after(file - 1).take(2_003), value_bytes: 2_000, digest: object.digest() };
     pool.submit(Job::Write(stored.spot, [b"key", object.value].concat()));
     assert!(pool.files().wait_for(stored.spot, TIMEOUT));
-    move || ValueRead::new(Key::new("key"), Version(1), Encoding::Raw, stored)
+    move || ValueRead::new(Key::new("key"), Version(1), StoredEncoding::Raw, stored)
 }
 
 fn next(take: impl Fn() -> Vec<ValueRead>) -> ValueRead {

@@ -11,7 +11,7 @@ use std::{
 
 use star_core::{
     Key, StarId, Version,
-    store::{Encoding, Object},
+    store::{Object, StoredEncoding},
 };
 
 use super::{TIMEOUT, open, options, sim_fs::SimFs, wait_until};
@@ -205,7 +205,7 @@ impl Server<'_> {
         let (mut files, mut last_spot) = (BTreeSet::new(), None);
         let leaving = self.pool.files().lengths().into_keys().next();
         for write in live(star, last) {
-            let (key, value, version, encoding) = (key(write), value(write), Version(write), Encoding::Raw);
+            let (key, value, version, encoding) = (key(write), value(write), Version(write), StoredEncoding::Raw);
             let mut body = Body::Here(&value);
             if value.len() > 1_000 {
                 let (digest, record) =
@@ -225,7 +225,7 @@ impl Server<'_> {
                 (body, last_spot) = (Body::Stored(stored), last_spot.max(Some(stored.spot)));
             }
             let mut objects = Vec::new();
-            Entry { key, encoding, version, body }.write(&mut objects);
+            Entry { trailer: &[], key, encoding, version, body }.write(&mut objects);
             self.engine.add_to_snapshot(Piece::Objects(objects));
         }
         self.engine.add_to_snapshot(Piece::End(files, last_spot));

@@ -96,10 +96,11 @@ fn take_objects<S: Store, E: Effects<Message>>(
 
 /// Stores an object whose value is damaged at the source, unless this server has that object. False if there is no space for it.
 fn take_placeholder(store: &mut impl Store, key: &Key, object: &ChangedObject, values: &mut Bytes) -> bool {
-    if values.len() < PLACEHOLDER_BYTES {
+    if !(PLACEHOLDER_BYTES..=values.len()).contains(&(object.value_bytes as usize)) {
         return false;
     }
-    let (value_bytes, digest) = (values.get_u32_le() as usize, values.get_u64_le());
+    let mut placeholder = values.split_to(object.value_bytes as usize);
+    let (value_bytes, digest) = (placeholder.get_u32_le() as usize, placeholder.get_u64_le());
     let summary = Summary { version: object.version, value_bytes, digest };
-    store.summary(key) == Some(summary) || store.publish_damaged(key, object.encoding, summary).is_ok()
+    store.summary(key) == Some(summary) || store.publish_damaged(key, object.encoding, summary, &placeholder).is_ok()
 }

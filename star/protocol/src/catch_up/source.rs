@@ -5,9 +5,10 @@ use star_core::{
     collections::{Map, Set},
     ids::{Seq, ServerId},
     key::Key,
+    object::{OBJECTS_LEVEL, Trailer},
     protocol::Effects,
     replication::catch_up::Since,
-    store::{Encoding, Store, Summary, ValueFault},
+    store::{Store, StoredEncoding, Summary, ValueFault},
 };
 
 use super::{PLACEHOLDER_BYTES, write_limit::RETAINED_PARTS};
@@ -57,7 +58,7 @@ impl Part {
         match kept {
             Some(version) => {
                 // The asker knows how its bytes came in.
-                let object = ChangedObject { version, encoding: Encoding::Raw, value_bytes: 0, is_kept: true };
+                let object = ChangedObject { version, encoding: StoredEncoding::Raw, value_bytes: 0, is_kept: true };
                 self.objects.push(Changed { seq: Seq(0), key: key.clone(), object: Some(object) });
             }
             None if is_deferred => {}
@@ -92,10 +93,13 @@ impl Part {
     }
 
     fn add_placeholder(&mut self, store: &impl Store, key: &Key) -> Option<ChangedObject> {
-        let (Summary { version, value_bytes, digest }, encoding) = (store.summary(key)?, store.encoding_of(key)?);
+        let (Summary { version, value_bytes, digest }, header) = (store.summary(key)?, store.header_of(key)?);
+        let trailer = header.trailer.map_or(&[][..], Trailer::as_bytes);
         self.values.put_u32_le(value_bytes as u32);
         self.values.put_u64_le(digest);
-        Some(ChangedObject { version, encoding, value_bytes: PLACEHOLDER_BYTES as u32, is_kept: true })
+        self.values.extend_from_slice(trailer);
+        let value_bytes = (PLACEHOLDER_BYTES + trailer.len()) as u32;
+        Some(ChangedObject { version, encoding: header.encoding, value_bytes, is_kept: true })
     }
 }
 
@@ -115,6 +119,9 @@ impl Replica {
             return self.fail_as_behind(cx);
         }
         let level = cx.level_of(from);
+        if level < OBJECTS_LEVEL && !cx.store.catalog(self.star).is_empty() {
+            return; // It would serve chunks as objects, and could not decode the rest.
+        }
         let unrepaired = if level >= 1 { self.value_repairs.failed() } else { Set::default() };
         let mut part = Part { unrepaired, ..Part::default() };
         self.questions.retain(|question| question.from != from);

@@ -7,7 +7,7 @@ use star_core::{
     ids::{Epoch, Incarnation, RequestId, Seq, StarId},
     message::{Condition, to_postcard},
     replication::catch_up::Since,
-    store::Encoding,
+    store::StoredEncoding,
     view::Resumed,
 };
 
@@ -95,8 +95,9 @@ pub(super) fn put_ready(star: StarId, stamp: &Stamp, head: Option<&WriteHead>, o
         encoder.put_varint(behind);
         encoder.put_str(head.key.as_str());
         match head.operation {
-            Operation::Set(Encoding::Raw) => [0, 0, NO].into_iter().for_each(|byte| encoder.put(byte)),
-            Operation::Set(Encoding::Json) => [0, 1, NO].into_iter().for_each(|byte| encoder.put(byte)),
+            Operation::Set(StoredEncoding::Raw) => [0, 0, NO].into_iter().for_each(|byte| encoder.put(byte)),
+            Operation::Set(StoredEncoding::Json) => [0, 1, NO].into_iter().for_each(|byte| encoder.put(byte)),
+            Operation::Set(_) => [0, 2, NO].into_iter().for_each(|byte| encoder.put(byte)),
             Operation::Delete => [1, NO].into_iter().for_each(|byte| encoder.put(byte)),
         }
         encoder.put_varint(head.value_bytes.into());
@@ -183,7 +184,7 @@ mod tests {
             id,
             request_id: counted(300),
             key: Key::new("a key"),
-            operation: Operation::Set(Encoding::Raw),
+            operation: Operation::Set(StoredEncoding::Raw),
             condition: Condition::Always,
             value_bytes: 5,
             behind: 0,
@@ -195,7 +196,8 @@ mod tests {
             change(&mut head);
             heads.push(Some(head));
         };
-        with(&|head| head.operation = Operation::Set(Encoding::Json));
+        with(&|head| head.operation = Operation::Set(StoredEncoding::Json));
+        with(&|head| head.operation = Operation::Set(StoredEncoding::Extended));
         with(&|head| head.operation = Operation::Delete);
         with(&|head| (head.value_bytes, head.behind) = (u32::MAX, u64::MAX));
         with(&|head| head.request_id = counted(u64::MAX));
@@ -234,7 +236,7 @@ mod tests {
             id,
             request_id: RequestId::Counted { client, number: u64::MAX, behind: u64::MAX },
             key: Key::new("x".repeat(u16::MAX.into())),
-            operation: Operation::Set(Encoding::Json),
+            operation: Operation::Set(StoredEncoding::Json),
             condition: Condition::Always,
             value_bytes: u32::MAX,
             behind: u64::MAX,

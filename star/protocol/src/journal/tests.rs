@@ -10,7 +10,7 @@ use star_core::{
     message::Condition,
     protocol::{Effect, Input, Protocol},
     replication::catch_up::Since,
-    store::{Encoding, MemoryStore, Snapshot},
+    store::{MemoryStore, Snapshot, StoredEncoding},
     view::{Resumed, ServerRecord},
 };
 
@@ -101,7 +101,7 @@ fn ready_for_a_write(bug: Option<JournalBug>) -> Server {
         id,
         request_id: RequestId::Unnamed,
         key: Key::new("k"),
-        operation: Operation::Set(Encoding::Raw),
+        operation: Operation::Set(StoredEncoding::Raw),
         condition: Condition::Always,
         value_bytes: 5,
         behind: 0,
@@ -137,7 +137,7 @@ fn a_rejoining_member_drops_its_uncommitted_writes() {
 
 /// Returns server c with a partial copy of a star, from which the star cannot resume.
 fn with_a_partial_copy(bug: Option<JournalBug>) -> Server {
-    let object = ChangedObject { version: Version(7), encoding: Encoding::Raw, value_bytes: 3, is_kept: false };
+    let object = ChangedObject { version: Version(7), encoding: StoredEncoding::Raw, value_bytes: 3, is_kept: false };
     let changes = Changes {
         next: Since::Writes { after: Seq(0), objects_after: Seq(60) },
         committed: Seq(60),
@@ -241,7 +241,7 @@ fn omits_copied_objects(bug: Option<JournalBug>) -> bool {
         from_leader(1, Body::Changes { ask, changes }, if ask == 1 { b"new" } else { b"" })
     };
     let after = |seq| Since::Writes { after: Seq(seq), objects_after: Seq(60) };
-    let object = ChangedObject { version: Version(7), encoding: Encoding::Raw, value_bytes: 3, is_kept: false };
+    let object = ChangedObject { version: Version(7), encoding: StoredEncoding::Raw, value_bytes: 3, is_kept: false };
     let object = Changed { seq: Seq(0), key: Key::new("k"), object: Some(object) };
     let mut c = Server::start(1, Vec::new(), bug);
     c.turn(vec![view(1, 1, [&[0, 1], &[], &[2]]), part(1, after(0), &[object])]);

@@ -2,7 +2,7 @@
 
 use star_core::{
     Key,
-    store::{Encoding, NoSpace},
+    store::{NoSpace, StoredEncoding},
 };
 
 use super::{MappedStore, Pinned};
@@ -23,7 +23,12 @@ impl MappedStore {
     }
 
     /// A block for a value that comes now.
-    pub(super) fn place_block(&mut self, key: &Key, encoding: Encoding, value_bytes: usize) -> Result<Block, NoSpace> {
+    pub(super) fn place_block(
+        &mut self,
+        key: &Key,
+        encoding: StoredEncoding,
+        value_bytes: usize,
+    ) -> Result<Block, NoSpace> {
         if !self.has_entry_for(key) {
             return Err(self.no_space(value_bytes));
         }
@@ -36,7 +41,12 @@ impl MappedStore {
         Ok(block)
     }
 
-    pub(super) fn new_block(&mut self, key: &Key, encoding: Encoding, value_bytes: usize) -> Result<Block, NoSpace> {
+    pub(super) fn new_block(
+        &mut self,
+        key: &Key,
+        encoding: StoredEncoding,
+        value_bytes: usize,
+    ) -> Result<Block, NoSpace> {
         let shape = Shape::new(key.len(), value_bytes).ok_or_else(|| self.no_space(value_bytes))?;
         let offset = self.room_for(shape.total()).ok_or_else(|| self.no_space(shape.total()))?;
         if let Some(next) = self.allocator.next(shape.total()) {

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, sync::Arc, thread, time::Duration};
 use compact_str::CompactString;
 use star_core::{
     Clock, Key, Time, Version,
-    store::{Encoding, JournalUsage, NoSpace, Store},
+    store::{JournalUsage, NoSpace, Store, StoredEncoding},
 };
 use tracing::warn;
 
@@ -93,14 +93,14 @@ impl MappedStore {
             }
             // For a small object, the cache miss on its bucket costs more than all other work.
             chunk.iter().for_each(|entry| self.index.table.prefetch(&self.memory, entry.key.hash()));
-            for Entry { key, encoding, version, body } in chunk {
+            for Entry { key, encoding, version, body, trailer } in chunk {
                 names.push(CompactString::new(key.as_str()));
                 let restored = match body {
                     Body::Here(value) => self.insert_resident(&key, (encoding, version), value),
                     Body::Stored(stored) => {
                         files.insert(stored.spot.file);
                         let is_missing = lengths.get(&stored.spot.file).is_none_or(|end| stored.end(key.len()) > *end);
-                        self.insert_evicted(&key, (encoding, version), stored, is_missing)
+                        self.insert_evicted(&key, (encoding, version), (stored, trailer), is_missing)
                     }
                 };
                 restored.map_err(|_| journal.no_room(self.usage().capacity_bytes))?;
@@ -112,7 +112,7 @@ impl MappedStore {
     fn insert_resident(
         &mut self,
         key: &Key,
-        (encoding, version): (Encoding, Version),
+        (encoding, version): (StoredEncoding, Version),
         value: &[u8],
     ) -> Result<(), NoSpace> {
         if !self.has_entry_for(key) {
@@ -122,7 +122,8 @@ impl MappedStore {
         self.memory.write(block.value_at(), value);
         block.seal(&self.memory, version, key.hash(), checksum::of_value(value));
         self.insert(key, Slot::new(key.hash(), block.at, true, false));
-        self.tiering.record_published(block);
+        self.count_published(block);
+        self.add_to_catalog(key, block);
         Ok(())
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use compact_str::CompactString;
 use star_core::{
     Key, Version,
-    store::{Encoding, Hint, NoSpace, Place},
+    store::{Hint, NoSpace, Place, StoredEncoding},
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -70,9 +70,10 @@ impl MappedStore {
             }
             None => self.insert(key, new),
         }
-        self.tiering.record_published(block);
+        self.count_published(block);
+        self.add_to_catalog(key, block);
         self.set_placed(self.placed - 1);
-        self.journal.note(key.as_str(), version, Some(value_bytes as u64));
+        self.notify(key, version, Some(block));
         if !had_object {
             self.objects += 1;
             self.star_keys(key).insert(CompactString::new(key.as_str()));
@@ -94,7 +95,7 @@ impl MappedStore {
             self.forget_value(key, block);
             self.objects -= 1;
             self.star_keys(key).remove(key.as_str());
-            self.journal.note(key.as_str(), block.version(&self.memory), None);
+            self.notify(key, block.version(&self.memory), None);
         }
         if dirty {
             // The old block keeps holding the key: allocating a new one for the dirty mark could fail for lack of space.
@@ -113,8 +114,10 @@ impl MappedStore {
     fn insert_mark(&mut self, key: &Key) -> Result<(), NoSpace> {
         let shape = Shape::new(key.len(), 0).ok_or_else(|| self.no_space(key.len()))?;
         let block = match self.marks.allocate(shape.total()) {
-            Some(offset) => Block::create(&self.memory, self.geometry.marks_at + offset, key, Encoding::Raw, shape),
-            None => self.new_block(key, Encoding::Raw, 0)?,
+            Some(offset) => {
+                Block::create(&self.memory, self.geometry.marks_at + offset, key, StoredEncoding::Raw, shape)
+            }
+            None => self.new_block(key, StoredEncoding::Raw, 0)?,
         };
         self.insert(key, Slot::new(key.hash(), block.at, false, true));
         Ok(())

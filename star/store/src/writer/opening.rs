@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc};
 
-use star_core::{Key, StarId, store::Store};
+use star_core::{Key, StarId, object::Catalog, store::Store};
 
 use super::{MappedStore, tiering::Tiering};
 use crate::{
@@ -79,6 +79,7 @@ impl MappedStore {
             limbo: Limbo::new(geometry),
             rooms: Rooms::new(options.incarnation),
             journal: Journal::new(options.incarnation),
+            catalogs: vec![Catalog::default(); geometry.stars.into()],
             arriving: Arriving::default(),
             tiering: Tiering::default(),
             journaling: None,
@@ -155,7 +156,7 @@ impl MappedStore {
         rooms.recover(&file, &geometry, &mut allocator).map_err(failed("find the rooms of", path))?;
         header.end_change();
         pins::show_writer(&file, &geometry);
-        let store = Self {
+        let mut store = Self {
             index,
             allocator,
             marks: Allocator::new(geometry.marks_bytes),
@@ -163,6 +164,7 @@ impl MappedStore {
             limbo,
             rooms,
             journal: Journal::new(options.incarnation),
+            catalogs: vec![Catalog::default(); geometry.stars.into()],
             arriving: Arriving::default(),
             tiering: Tiering::default(),
             journaling: None,
@@ -180,6 +182,7 @@ impl MappedStore {
             geometry,
         };
         store.finish_notes();
+        store.build_catalogs();
         Ok((store, recovered))
     }
 

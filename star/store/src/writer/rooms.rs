@@ -4,7 +4,7 @@ use bytes::Bytes;
 use star_core::{
     Key,
     message::{Capacity, RoomPlace},
-    store::{Encoding, Place, Store},
+    store::{Encoding, Place, Store, StoredEncoding},
 };
 
 use super::MappedStore;
@@ -55,7 +55,7 @@ impl MappedStore {
             return Err(full().into());
         }
         let offset = self.room_alone(shape.total()).ok_or_else(|| self.no_space(shape.total()))?;
-        let block = Block::create(&self.memory, self.geometry.area_at + offset, key, encoding, shape);
+        let block = Block::create(&self.memory, self.geometry.area_at + offset, key, encoding.into(), shape);
         self.set_placed(self.placed + 1);
         let room = Kept::new(self.rooms.next_id(), lock, Created { key: key.clone(), encoding, block });
         let (pages, room_id) = (room.pages(), room.id);
@@ -126,9 +126,9 @@ impl MappedStore {
     }
 
     /// Keeps a value where its producer wrote it; `None` if it is in no open room of this key.
-    pub(super) fn take_room(&mut self, key: &Key, encoding: Encoding, value: &[u8]) -> Option<Place> {
+    pub(super) fn take_room(&mut self, key: &Key, encoding: StoredEncoding, value: &[u8]) -> Option<Place> {
         let room = self.rooms.of_value(&self.memory, value)?;
-        let created = room.created.clone().filter(|created| created.key == *key && created.encoding == encoding)?;
+        let created = room.created.clone().filter(|created| created.key == *key && encoding == created.encoding)?;
         room.state = State::Sealed;
         self.mend(&created);
         let place = created.block.at as u64;
@@ -140,7 +140,7 @@ impl MappedStore {
     /// Writes the head of a room's block again: it lies in a page that the producer could write.
     fn mend(&self, created: &Created) {
         let Created { key, encoding, block } = created;
-        Block::create(&self.memory, block.at, key, *encoding, block.shape);
+        Block::create(&self.memory, block.at, key, (*encoding).into(), block.shape);
     }
 
     fn mend_head(&mut self, place: Place) {

@@ -9,7 +9,7 @@ use compact_str::CompactString;
 use star_core::{Clock, Key, StarId, Time, collections::Set};
 
 use super::{MappedStore, tiering::LOG_RESERVE_BYTES};
-use crate::journal::{Body, Entry, Piece, Spot, VALUE_BYTES_MIN};
+use crate::journal::{Body, Entry, Piece, Spot};
 
 /// The snapshot bytes to copy for each byte written to the log, so that the log does not outgrow the snapshots.
 pub(super) const COPIED_PER_WRITTEN: u64 = 4;
@@ -213,7 +213,7 @@ impl MappedStore {
         let found = self.find(key).filter(|(_, slot, block)| slot.has_object() || block.is_hidden());
         let Some((.., block)) = found else { return 0 };
         let (encoding, version) = (block.told_encoding(), block.version(&self.memory));
-        let is_large = block.shape.value_bytes() >= VALUE_BYTES_MIN;
+        let is_large = self.is_evictable(block);
         let before = snapshot.objects.len();
         let (stored, mut written) = match (block.is_evicted(), is_large) {
             (true, _) => (Some(self.location_of(block)), 0),
@@ -221,7 +221,8 @@ impl MappedStore {
             _ => (None, 0),
         };
         let body = stored.map_or_else(|| Body::Here(self.value_of(block)), Body::Stored);
-        Entry { key: key.clone(), encoding, version, body }.write(&mut snapshot.objects);
+        let trailer = if stored.is_some() { self.trailer_at(block) } else { &[] };
+        Entry { key: key.clone(), encoding, version, body, trailer }.write(&mut snapshot.objects);
         if let Some(stored) = stored {
             snapshot.values.insert(stored.spot.file);
             // The snapshot waits until its last value is written, which a value of a missing file never is.

@@ -15,7 +15,7 @@ use star_core::{
     Clock, Key, StarId, Time, Version,
     collections::Map,
     note::Note,
-    store::{Encoding, NoSpace, Object, Summary},
+    store::{NoSpace, Object, StoredEncoding, Summary},
 };
 use tracing::warn;
 use xxhash_rust::xxh3::xxh3_64;
@@ -24,7 +24,7 @@ use super::MappedStore;
 use crate::{
     block::{Block, EVICTED},
     index::{Index, Position, Slot},
-    journal::{Cursor, IoPool, Job, JournalOptions, Stored, VALUE_BYTES_MIN, ValueLog},
+    journal::{Cursor, IoPool, Job, JournalOptions, Stored, ValueLog},
     notes::Notes,
 };
 
@@ -189,13 +189,6 @@ impl Tiering {
         self.placed_bytes += bytes;
     }
 
-    /// Counts a newly published block as evictable, if its value is large enough.
-    pub(super) fn record_published(&mut self, block: Block) {
-        if block.shape.value_bytes() >= VALUE_BYTES_MIN {
-            self.large_bytes += block.shape.total() as u64;
-        }
-    }
-
     pub(super) fn has_hidden(&self) -> bool {
         self.hidden.get() > 0
     }
@@ -206,6 +199,14 @@ impl Tiering {
 }
 
 impl MappedStore {
+    /// Counts a newly published block as evictable, if its value is large enough.
+    #[inline]
+    pub(super) fn count_published(&mut self, block: Block) {
+        if self.is_evictable(block) {
+            self.tiering.large_bytes += block.shape.total() as u64;
+        }
+    }
+
     /// Uses the value log during a replay, on this thread.
     pub(super) fn attach_value_log(&mut self, files: &Arc<ValueLog>, options: &JournalOptions) {
         self.tiering.cursor = Cursor::after(files.last()).with_file_bytes(options.segment_bytes);
@@ -250,7 +251,7 @@ impl MappedStore {
     pub(super) fn count_large(&mut self) {
         let sizes = self.keys.iter().flatten().filter_map(|key| {
             let (_, slot, block) = self.find(&Key::new(key.as_str()))?;
-            let is_large = slot.has_object() && block.shape.value_bytes() >= VALUE_BYTES_MIN;
+            let is_large = slot.has_object() && self.is_evictable(block);
             is_large.then_some(block.shape.total() as u64)
         });
         self.tiering.large_bytes = sizes.sum();
@@ -274,12 +275,13 @@ impl MappedStore {
     pub(super) fn insert_evicted(
         &mut self,
         key: &Key,
-        (encoding, version): (Encoding, Version),
-        stored: Stored,
+        (encoding, version): (StoredEncoding, Version),
+        (stored, trailer): (Stored, &[u8]),
         is_missing: bool,
     ) -> Result<(), NoSpace> {
-        let block = self.new_stub(key, encoding)?;
-        self.fill_stub(block, key, version, stored, 0);
+        let block = self.new_stub(key, encoding, trailer.len())?;
+        let block = self.fill_stub(block, key, version, (stored, trailer), 0);
+        self.add_to_catalog(key, block);
         self.count_evicted(key, stored);
         self.insert(key, Slot::new(key.hash(), block.at, false, true));
         if is_missing {
@@ -288,11 +290,11 @@ impl MappedStore {
         Ok(())
     }
 
-    fn new_stub(&mut self, key: &Key, encoding: Encoding) -> Result<Block, NoSpace> {
+    fn new_stub(&mut self, key: &Key, encoding: StoredEncoding, trailer_bytes: usize) -> Result<Block, NoSpace> {
         if !self.has_entry_for(key) {
             return Err(self.no_space(Stored::BYTES));
         }
-        self.new_block(key, encoding, Stored::BYTES)
+        self.new_block(key, encoding, Stored::BYTES + trailer_bytes)
     }
 
     /// Counts an object that enters the store as a stub.
@@ -311,15 +313,25 @@ impl MappedStore {
         self.tiering.hidden.update(|hidden| hidden + 1);
     }
 
-    fn fill_stub(&self, block: Block, key: &Key, version: Version, stored: Stored, flags: u8) {
+    /// Writes a value's disk location and its trailer into a stub, and returns the marked block.
+    fn fill_stub(
+        &self,
+        block: Block,
+        key: &Key,
+        version: Version,
+        (stored, trailer): (Stored, &[u8]),
+        flags: u8,
+    ) -> Block {
+        self.memory.write(block.value_at() + Stored::BYTES, trailer);
         self.memory.write(block.value_at(), &stored.to_bytes());
         block.seal(&self.memory, version, key.hash(), 0);
         block.mark(&self.memory, EVICTED | flags);
+        Block::read(&self.memory, &self.geometry, block.at).expect("the stub was just written")
     }
 
     /// Returns the disk location that a stub holds.
     pub(super) fn location_of(&self, block: Block) -> Stored {
-        Stored::from_bytes(self.value_of(block)).expect("a stub holds a disk location")
+        Stored::from_bytes(&self.value_of(block)[..Stored::BYTES]).expect("a stub holds a disk location")
     }
 
     /// Starts to fetch a key's value if it is evicted. Returns the bytes that are missing, or 0 if the value is available.
@@ -379,12 +391,13 @@ impl MappedStore {
 
     /// Updates the accounting for an object that is being replaced or removed.
     pub(super) fn forget_value(&mut self, key: &Key, block: Block) {
+        self.remove_from_catalog(key, block);
         if block.is_evicted() {
             self.tiering.evicted -= 1;
             self.tiering.remove_live(self.location_of(block), key.len());
             self.tiering.faults.clear(key);
             self.tiering.fetch_cache.remove(key);
-        } else if block.shape.value_bytes() >= VALUE_BYTES_MIN {
+        } else if self.is_evictable(block) {
             self.tiering.large_bytes = self.tiering.large_bytes.saturating_sub(block.shape.total() as u64);
             self.forget_copy(block);
         }

@@ -9,7 +9,7 @@ use std::{
 
 use star_core::{
     Key, StarId, Version,
-    store::{Encoding, JournalUsage, Object, Store, Summary, ValueFault},
+    store::{JournalUsage, Object, Store, StoredEncoding, Summary, ValueFault},
 };
 
 use crate::{
@@ -78,7 +78,10 @@ fn a_damaged_value_is_marked_and_its_repair_survives_a_restart() {
     assert!(server.read("key-4"), "its neighbour is read from the same file");
     assert_eq!(server.store.damaged_keys(None, 9), std::slice::from_ref(&key));
     assert_eq!(server.store.damaged_keys(Some(&key), 9), []);
-    assert_eq!((server.store.encoding_of(&key), usage(&server).damaged_values), (Some(Encoding::Raw), 1));
+    assert_eq!(
+        (server.store.header_of(&key).map(|header| header.encoding), usage(&server).damaged_values),
+        (Some(StoredEncoding::Raw), 1)
+    );
     snapshot_all(&mut server);
 
     let before = snapshot_of(&server, &key);
@@ -195,16 +198,16 @@ fn values_in_memory_are_written_again_when_their_file_is_truncated() {
 fn an_object_without_bytes_is_kept_until_its_repair() {
     let mut server = filled();
     let summary = |key: &str| {
-        let object = Object { value: &value(key, 7, VALUE_BYTES), encoding: Encoding::Raw, version: Version(7) };
+        let object = Object { value: &value(key, 7, VALUE_BYTES), encoding: StoredEncoding::Raw, version: Version(7) };
         Summary { version: Version(7), value_bytes: VALUE_BYTES, digest: object.digest() }
     };
     let names = ["key-3", "key-799", "new"];
     for name in names {
-        server.store.publish_damaged(&Key::new(name), Encoding::Raw, summary(name)).unwrap();
+        server.store.publish_damaged(&Key::new(name), StoredEncoding::Raw, summary(name), &[]).unwrap();
         server.state.known.insert(name.to_owned(), (7, VALUE_BYTES));
     }
     let sound = Key::new("key-5");
-    server.store.publish_damaged(&sound, Encoding::Raw, server.store.summary(&sound).unwrap()).unwrap();
+    server.store.publish_damaged(&sound, StoredEncoding::Raw, server.store.summary(&sound).unwrap(), &[]).unwrap();
     assert_eq!(server.store.usage().objects, OBJECTS as u64 + 1);
     snapshot_all(&mut server);
     let mut server = server.stop().start();
@@ -223,7 +226,7 @@ fn a_value_that_arrives_as_damaged_is_found_in_the_files_of_a_lost_snapshot() {
     // A replay without the snapshot leaves the store like this: the bytes are in a file, and no object references them.
     server.store.suspend_snapshots(key.star(STARS));
     server.store.remove(&key, false);
-    server.store.publish_damaged(&key, Encoding::Raw, summary).unwrap();
+    server.store.publish_damaged(&key, StoredEncoding::Raw, summary, &[]).unwrap();
     assert_eq!(server.store.value_fault(&key), Some(ValueFault::Damaged));
     assert!(server.store.is_searching_for(&key));
     server.idle_until("the search ends", |server| server.store.value_fault(&key).is_none());

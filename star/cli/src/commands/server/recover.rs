@@ -12,6 +12,7 @@ use star_control::{
     plan::{RecoveryRequest, plan_recovery},
 };
 use star_core::{
+    Clock,
     cluster::{ServerInfo, check_name},
     config::{Backend, Config},
 };
@@ -100,7 +101,7 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
     let mut request = RecoveryRequest::default();
     request.survivors = survivors.iter().map(|name| ServerInfo::new(name, addr(name).unwrap_or_default())).collect();
     (request.writers, request.accepts_loss) = (config.server.writers, args.lose_objects);
-    (request.recorded, request.local_copies, request.now_ms) = (local.recorded, local.copies, now_ms());
+    (request.recorded, request.local_copies, request.now_ms) = (local.recorded, local.copies, Clock.unix_ms());
     let plan = plan_recovery(&state, document.revision, &request);
     let was_removed = |name: &&String| state.server_named(name).is_some_and(|one| one.standing == Standing::Removed);
     for name in survivors.iter().filter(was_removed) {
@@ -147,9 +148,4 @@ fn confirm(plan: &[String]) -> Result<(), CliError> {
         return Ok(());
     }
     Err(CliError::new("the recovery was not confirmed, so nothing was changed"))
-}
-
-#[allow(clippy::disallowed_methods, reason = "the date names a recovery; nothing is measured with it")]
-fn now_ms() -> u64 {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

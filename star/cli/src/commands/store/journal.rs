@@ -73,15 +73,18 @@ impl OfflineJournal {
     pub(crate) fn replay(&self, stars: u16) -> Result<(StarNode<MemoryStore>, Recovered), JournalError> {
         let mut store = MemoryStore::new(stars, u64::MAX);
         for entry in self.journal.objects().flat_map(|(_, objects)| objects) {
-            let Entry { key, encoding, version, body } = entry?;
+            let Entry { key, encoding, version, body, trailer } = entry?;
             let stored = match body {
                 Body::Here(value) => store.place(&key, encoding, value.len()).map(|place| {
                     store.fill(place, 0, value);
                     store.publish(&key, place, version, false);
                 }),
-                Body::Stored(stored) => {
-                    store.publish_damaged(&key, encoding, Summary { version, value_bytes: 0, digest: stored.digest })
-                }
+                Body::Stored(stored) => store.publish_damaged(
+                    &key,
+                    encoding,
+                    Summary { version, value_bytes: 0, digest: stored.digest },
+                    trailer,
+                ),
             };
             stored.map_err(|_| self.journal.no_room(u64::MAX))?;
         }
@@ -308,7 +311,7 @@ pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult 
     let store = &contents.store;
     for (key, version, _) in store.objects().filter(|(key, ..)| key.as_str().starts_with(prefix)) {
         let value = contents.value(key).ok_or_else(|| unreadable(key.as_str()))?;
-        let encoding = store.encoding_of(key).unwrap_or_default();
+        let encoding = store.header_of(key).and_then(|header| header.encoding.plain()).unwrap_or_default();
         if global.json && contents.uncommitted.contains(key) {
             output::json_line(&JsonObject::of_parts(key.as_str(), &value, encoding, version).uncommitted())?;
         } else {

@@ -142,7 +142,13 @@ pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult 
     let mut written = Ok(());
     file.dump(|found| {
         if found.key.as_str().starts_with(prefix) {
-            written = print_object(global, found.key.as_str(), &found.value, found.encoding, found.version);
+            written = print_object(
+                global,
+                found.key.as_str(),
+                &found.value,
+                found.encoding.plain().unwrap_or_default(),
+                found.version,
+            );
         }
         written.is_ok()
     });

@@ -82,7 +82,7 @@ fn write(path: &Path, objects: &Objects<'_>, report: &mut Report) -> io::Result<
             report.unreadable.push(key.as_str().to_owned());
             continue;
         };
-        writer.add(key.as_str(), found.version, found.encoding, &value)?;
+        writer.add(key.as_str(), found.version, found.encoding.plain().unwrap_or_default(), &value)?;
         report.objects += 1;
         report.value_bytes += value.len() as u64;
     }

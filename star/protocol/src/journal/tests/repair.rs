@@ -43,7 +43,7 @@ fn write(seq: u64) -> (WriteHead, Stamp) {
         id,
         request_id: RequestId::Unnamed,
         key: Key::new(format!("k{seq}")),
-        operation: Operation::Set(Encoding::Raw),
+        operation: Operation::Set(StoredEncoding::Raw),
         condition: Condition::Always,
         value_bytes: 5,
         behind: 0,
@@ -206,7 +206,8 @@ fn a_learner_on_a_full_disk_applies_deletes_and_takes_values_later() {
             _ => None,
         })?;
         let object = |key: &str| {
-            let object = ChangedObject { version: Version(1), encoding: Encoding::Raw, value_bytes: 5, is_kept: false };
+            let object =
+                ChangedObject { version: Version(1), encoding: StoredEncoding::Raw, value_bytes: 5, is_kept: false };
             Changed { seq: Seq(0), key: Key::new(key), object: Some(object) }
         };
         let changes = Changes {

@@ -47,6 +47,7 @@ impl MappedStore {
         }
         pins::show_writer(&new.file, wanted);
         new.keys = mem::take(&mut self.keys);
+        new.catalogs = mem::take(&mut self.catalogs);
         new.objects = mem::take(&mut self.objects);
         Ok(new)
     }
@@ -59,7 +60,7 @@ impl MappedStore {
     }
 
     /// The blocks of all objects, bucket by bucket.
-    fn blocks(&self) -> impl Iterator<Item = Block> {
+    pub(in crate::writer) fn blocks(&self) -> impl Iterator<Item = Block> {
         (0..Extent::load(&*self.memory).used()).flat_map(|home| {
             let mut blocks = Vec::new();
             self.index.table.each(&*self.memory, home, |slot| {
@@ -90,7 +91,7 @@ impl MappedStore {
         }
         let key = Key::new(std::str::from_utf8(old.key_of(block)).ok()?);
         let at = self.geometry.area_at + self.allocator.allocate(block.shape.total())?;
-        let copy = Block::create(&self.memory, at, &key, block.encoding()?, block.shape);
+        let copy = Block::create(&self.memory, at, &key, block.unmarked_encoding()?, block.shape);
         self.memory.write(copy.value_at(), old.value_of(block));
         // Version and checksum: a value that is damaged on its way is found by whoever checks it next.
         for word in [1, 2] {

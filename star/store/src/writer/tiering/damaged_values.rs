@@ -9,7 +9,7 @@ use std::{
 use compact_str::CompactString;
 use star_core::{
     Clock, Key, StarId, Time, Version,
-    store::{Encoding, NoSpace, Object, Summary, ValueFault},
+    store::{NoSpace, Object, StoredEncoding, Summary, ValueFault},
 };
 use tracing::info;
 
@@ -163,8 +163,9 @@ impl MappedStore {
     pub(in crate::writer) fn insert_damaged(
         &mut self,
         key: &Key,
-        encoding: Encoding,
+        encoding: StoredEncoding,
         summary: Summary,
+        trailer: &[u8],
     ) -> Result<(), NoSpace> {
         if self.find(key).is_some_and(|(_, slot, block)| self.summary_of(key, slot, block) == Some(summary)) {
             // This store has the same object, and its copy may be the last intact one.
@@ -172,11 +173,12 @@ impl MappedStore {
         }
         let value_bytes = u32::try_from(summary.value_bytes).map_err(|_| self.no_space(summary.value_bytes))?;
         let stored = Stored::without_bytes(value_bytes, summary.digest);
-        let block = self.new_stub(key, encoding)?;
+        let block = self.new_stub(key, encoding, trailer.len())?;
         self.copy_before_change(key);
         let old = self.find(key);
         let is_changing = old.is_some_and(|(_, slot, block)| is_dirty(slot, block));
-        self.fill_stub(block, key, summary.version, stored, if is_changing { CHANGING } else { 0 });
+        let block =
+            self.fill_stub(block, key, summary.version, (stored, trailer), if is_changing { CHANGING } else { 0 });
         self.count_evicted(key, stored);
         let slot = Slot::new(key.hash(), block.at, false, true);
         if let Some((position, old_slot, old_block)) = old {
@@ -190,7 +192,8 @@ impl MappedStore {
         }
         self.tiering.faults.mark_damaged(key);
         self.objects += u64::from(self.star_keys(key).insert(key.as_str().into()));
-        self.journal.note(key.as_str(), summary.version, Some(value_bytes.into()));
+        self.add_to_catalog(key, block);
+        self.notify(key, summary.version, Some(block));
         Ok(())
     }
 }

@@ -103,7 +103,7 @@ impl MappedStore {
             // A producer can write to the pages of its room, so their contents are not trusted.
             Block::read(&self.memory, &self.geometry, at).filter(|_| !self.rooms.holds(at))
         });
-        blocks.filter(|block| block.shape.value_bytes() >= VALUE_BYTES_MIN).collect()
+        blocks.filter(|block| self.is_evictable(*block)).collect()
     }
 
     /// Runs the front hand over a page: writes its clean, unpinned large values to disk and hides them. Returns their bytes.
@@ -146,15 +146,16 @@ impl MappedStore {
             }
             let Ok(name) = str::from_utf8(self.key_of(block)) else { continue };
             let (key, version) = (Key::new(name), block.version(&self.memory));
-            let shape =
-                Shape::new(key.len(), Stored::BYTES).expect("a stub is shorter than the value that it replaces");
+            let trailer = self.trailer_at(block).to_vec();
+            let shape = Shape::new(key.len(), Stored::BYTES + trailer.len())
+                .expect("a stub is shorter than the value that it replaces");
             let in_area =
                 self.allocator.allocate_beyond_limit(shape.total()).map(|offset| self.geometry.area_at + offset);
             // The area may be completely full, so the stub can fall back to the space for dirty marks.
             let at = in_area.or_else(|| Some(self.geometry.marks_at + self.marks.allocate(shape.total())?));
             let Some(at) = at else { continue };
             let stub = Block::create(&self.memory, at, &key, block.told_encoding(), shape);
-            self.fill_stub(stub, &key, version, stored, if block.is_changing() { CHANGING } else { 0 });
+            self.fill_stub(stub, &key, version, (stored, &trailer), if block.is_changing() { CHANGING } else { 0 });
             Index::replace(&*self.memory, position, Slot::new(key.hash(), stub.at, false, true));
             self.tiering.take_copy(block);
             self.tiering.large_bytes = self.tiering.large_bytes.saturating_sub(block.shape.total() as u64);

@@ -184,7 +184,7 @@ impl MappedStore {
         block.seal(&self.memory, stub.version(&self.memory), key.hash(), checksum::of_value(value));
         Index::replace(&*self.memory, position, Slot::new(key.hash(), block.at, true, stub.is_changing()));
         self.tiering.add_copy(block, self.location_of(stub));
-        self.tiering.record_published(block);
+        self.count_published(block);
         self.tiering.evicted -= 1;
         self.tiering.hidden.update(|hidden| hidden - 1);
         self.free_block(stub);

@@ -1,0 +1,150 @@
+//! Decodes the JSON requests for objects with attributes, expiry times or chunks.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use compact_str::CompactString;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::{Fields, bad, key_field, not_an_object, number_field, required_number, text_field, value_field, wrong};
+use crate::{
+    error::Failure,
+    ids::Version,
+    message::{ObjectRequest, ReadPart, Request, WriteOptions},
+    object::{ByteRange, Expiry, Run, RunId},
+    store::Encoding,
+};
+
+/// The types of these requests.
+pub(super) const TYPES: [&str; 7] = ["PUT", "STAT", "READ", "SCAN", "DELETE_PREFIX", "HOLD", "PUT_CHUNK"];
+
+/// The fields that only these requests have. Other requests ignore them, as released servers do.
+#[derive(Deserialize)]
+struct ObjectFields<'a> {
+    #[serde(borrow)]
+    content_type: Option<&'a RawValue>,
+    #[serde(borrow)]
+    metadata: Option<&'a RawValue>,
+    #[serde(borrow)]
+    ttl_ms: Option<&'a RawValue>,
+    #[serde(borrow)]
+    offset: Option<&'a RawValue>,
+    #[serde(borrow)]
+    length: Option<&'a RawValue>,
+    #[serde(borrow)]
+    last: Option<&'a RawValue>,
+    #[serde(borrow)]
+    delimiter: Option<&'a RawValue>,
+    #[serde(borrow)]
+    upload: Option<&'a RawValue>,
+    #[serde(borrow)]
+    index: Option<&'a RawValue>,
+    #[serde(borrow)]
+    chunk_size: Option<&'a RawValue>,
+    #[serde(borrow)]
+    release: Option<&'a RawValue>,
+}
+
+pub(super) fn request(kind: &str, common: &Fields<'_>, text: &[u8]) -> Result<Request, Failure> {
+    let fields: ObjectFields<'_> = serde_json::from_slice(text).map_err(|error| not_an_object(&error))?;
+    let key = || key_field("key", common.key);
+    let request = match kind {
+        "PUT" => return fields.put(common),
+        "PUT_CHUNK" => {
+            let (Encoding::Raw, value) = value_field(common.value, common.value_b64)? else {
+                return Err(bad(r#"a chunk needs "value_b64", or a string as "value""#));
+            };
+            let (run, index, request_id) =
+                (fields.upload()?, small_number("index", fields.index)?, common.request_id()?);
+            return Ok(
+                ObjectRequest::PutChunk { key: key()?, run, index, request_id }.with_value(value.into_owned().into())
+            );
+        }
+        "HOLD" => {
+            let parse =
+                |raw: &RawValue| serde_json::from_str(raw.get()).map_err(|_| wrong("release", "true or false", raw));
+            let (hold, release) = (fields.upload()?, fields.release.map(parse).transpose()?);
+            let runs = if release == Some(true) { Vec::new() } else { vec![hold] };
+            ObjectRequest::Hold { key: key()?, hold, runs, request_id: common.request_id()? }
+        }
+        "STAT" | "READ" => {
+            let part = if kind == "STAT" { ReadPart::Info } else { ReadPart::Bytes(fields.range()?) };
+            let if_version = optional_number("if_version", common.if_version)?.map(Version);
+            ObjectRequest::Read { key: key()?, part, if_version }
+        }
+        "SCAN" => ObjectRequest::Scan {
+            prefix: optional_text("prefix", common.prefix)?.unwrap_or_default(),
+            after: optional_text("after", common.after)?,
+            delimiter: optional_text("delimiter", fields.delimiter)?.unwrap_or_default(),
+            limit: common.limit()?,
+            stars: common.stars()?,
+        },
+        _ => ObjectRequest::DeletePrefix {
+            prefix: text_field("prefix", common.prefix)?.into(),
+            limit: common.limit()?,
+            stars: common.stars()?,
+        },
+    };
+    Ok(request.into())
+}
+
+impl ObjectFields<'_> {
+    fn put(&self, common: &Fields<'_>) -> Result<Request, Failure> {
+        let mut options = WriteOptions::default();
+        options.attributes.content_type = optional_text("content_type", self.content_type)?.map(String::from);
+        if let Some(raw) = self.metadata {
+            options.attributes.metadata = serde_json::from_str::<BTreeMap<String, String>>(raw.get())
+                .map_err(|_| wrong("metadata", "an object whose values are strings", raw))?;
+        }
+        options.expiry = match optional_number("ttl_ms", self.ttl_ms)? {
+            Some(0) => {
+                return Err(bad(r#"field "ttl_ms" must be 1 or more; leave it out for an object that never expires"#));
+            }
+            ttl => ttl.map_or(Expiry::Never, Expiry::AfterMs),
+        };
+        let (runs, value) = if self.upload.is_none() {
+            let (encoding, value) = value_field(common.value, common.value_b64)?;
+            options.encoding = encoding;
+            (Vec::new(), value.into_owned().into())
+        } else if common.value.is_some() || common.value_b64.is_some() {
+            return Err(bad(r#"a PUT takes a value or an "upload", not both"#));
+        } else {
+            let (size, chunk_size) =
+                (required_number("size", common.size)?, small_number("chunk_size", self.chunk_size)?);
+            (vec![Run::new(self.upload()?, size, chunk_size)], Bytes::new())
+        };
+        let (key, condition, request_id) = (key_field("key", common.key)?, common.condition()?, common.request_id()?);
+        Ok(ObjectRequest::Put { key, options, runs, condition, request_id }.with_value(value))
+    }
+
+    fn range(&self) -> Result<ByteRange, Failure> {
+        let (offset, length) = (optional_number("offset", self.offset)?, optional_number("length", self.length)?);
+        match optional_number("last", self.last)? {
+            Some(_) if offset.or(length).is_some() => {
+                Err(bad(r#"a READ takes "last", or "offset" and "length", not both"#))
+            }
+            Some(last) => Ok(ByteRange::last(last)),
+            None => Ok(ByteRange::new(offset.unwrap_or(0), length.unwrap_or(u64::MAX))),
+        }
+    }
+
+    fn upload(&self) -> Result<RunId, Failure> {
+        let digits = text_field("upload", self.upload)?.replace('-', "");
+        let is_uuid = digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+        let id = u128::from_str_radix(&digits, 16).ok().filter(|_| is_uuid);
+        id.map(RunId::from).ok_or_else(|| bad(r#"field "upload" must be a new random UUID, or 32 random hex digits"#))
+    }
+}
+
+fn optional_text(name: &str, raw: Option<&RawValue>) -> Result<Option<CompactString>, Failure> {
+    raw.map(|raw| text_field(name, Some(raw)).map(CompactString::from)).transpose()
+}
+
+fn optional_number(name: &str, raw: Option<&RawValue>) -> Result<Option<u64>, Failure> {
+    raw.map(|raw| number_field(name, raw)).transpose()
+}
+
+fn small_number(name: &str, raw: Option<&RawValue>) -> Result<u32, Failure> {
+    u32::try_from(required_number(name, raw)?).map_err(|_| bad(format!("field {name:?} must be less than 2^32")))
+}

@@ -1,0 +1,216 @@
+//! Requests and responses for objects with attributes, expiry times or chunks. Servers before 0.1.2 cannot decode them.
+
+use compact_str::CompactString;
+use serde::{Deserialize, Serialize};
+
+use super::{Condition, Request, RequestBody, ResponseBody};
+use crate::{
+    ids::{RequestId, StarId, Version},
+    key::Key,
+    object::{Attributes, ByteRange, Expiry, ListEntry, ObjectInfo, Run, RunId},
+    store::Encoding,
+};
+
+/// A request about objects. `DESIGN/objects.md` describes how a client combines them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ObjectRequest {
+    /// Writes an object. Its bytes are the request's value, or those of `runs`.
+    Put {
+        /// The key.
+        key: Key,
+        /// What is stored beside the bytes.
+        options: WriteOptions,
+        /// Uploaded runs in the key's star.
+        runs: Vec<Run>,
+        /// When to do it.
+        condition: Condition,
+        /// Names the write, so that it takes effect once.
+        request_id: RequestId,
+    },
+    /// Stores the request's value as a chunk, unless that chunk exists.
+    PutChunk {
+        /// The key of the future object.
+        key: Key,
+        /// The upload.
+        run: RunId,
+        /// The chunk's number in the run, from 0.
+        index: u32,
+        /// Names the write, so that it takes effect once.
+        request_id: RequestId,
+    },
+    /// Creates or renews a hold, which keeps the chunks of `runs` for a limited time. Without runs, it ends the hold.
+    Hold {
+        /// The key of the object.
+        key: Key,
+        /// The hold's name.
+        hold: RunId,
+        /// The runs to keep.
+        runs: Vec<RunId>,
+        /// Names the write, so that it takes effect once.
+        request_id: RequestId,
+    },
+    /// Reads an object's description, and perhaps a part of its bytes.
+    Read {
+        /// The key.
+        key: Key,
+        /// What to return.
+        part: ReadPart,
+        /// If the object has another version, the response is a conflict.
+        if_version: Option<Version>,
+    },
+    /// Reads a part of a chunk, whether or not the key's object still references it.
+    ReadChunk {
+        /// The key of the object.
+        key: Key,
+        /// The chunk's run.
+        run: RunId,
+        /// Its number in the run.
+        index: u32,
+        /// The part of the chunk.
+        range: ByteRange,
+    },
+    /// Lists objects with their descriptions.
+    Scan {
+        /// What the keys begin with.
+        prefix: CompactString,
+        /// The last entry of the previous page.
+        after: Option<CompactString>,
+        /// Keys that contain this after the prefix are combined into common prefixes. Empty for none.
+        delimiter: CompactString,
+        /// The most entries to return.
+        limit: u32,
+        /// Only keys of these stars; of all if it is empty.
+        stars: Vec<StarId>,
+    },
+    /// Deletes the first objects whose keys begin with a prefix, each by itself.
+    DeletePrefix {
+        /// What the keys begin with.
+        prefix: CompactString,
+        /// The most objects to delete.
+        limit: u32,
+        /// Only keys of these stars; of all if it is empty.
+        stars: Vec<StarId>,
+    },
+}
+
+/// What a write stores beside an object's bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct WriteOptions {
+    /// Whether the bytes are raw or JSON.
+    pub encoding: Encoding,
+    /// The content type and user metadata.
+    pub attributes: Attributes,
+    /// When the object is deleted automatically.
+    pub expiry: Expiry,
+    /// The time to record instead of that of the write, in milliseconds since 1970; 0 records none.
+    pub modified_ms: Option<u64>,
+}
+
+impl WriteOptions {
+    /// Sets the content type.
+    #[must_use]
+    pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
+        self.attributes.content_type = Some(content_type.into());
+        self
+    }
+
+    /// Adds user metadata.
+    #[must_use]
+    pub fn metadata(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.attributes.metadata.insert(name.into(), value.into());
+        self
+    }
+
+    /// Makes the object expire this long after its write.
+    #[must_use]
+    pub fn ttl(mut self, ttl: std::time::Duration) -> Self {
+        self.expiry = Expiry::AfterMs(u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX));
+        self
+    }
+
+    /// Returns whether a plain SET stores all that was asked for.
+    pub fn is_plain(&self) -> bool {
+        self.attributes == Attributes::default() && self.expiry == Expiry::Never && self.modified_ms.unwrap_or(0) == 0
+    }
+}
+
+/// What a read returns beside the object's description.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ReadPart {
+    /// Nothing.
+    Info,
+    /// These bytes, up to `[limits] value_bytes_max`. The server assembles them from the chunks.
+    Bytes(ByteRange),
+    /// These bytes, or the runs of an object that has chunks.
+    BytesOrRuns(ByteRange),
+}
+
+impl ObjectRequest {
+    /// Returns the key whose star serves the request; `None` if it is about several stars.
+    pub fn key(&self) -> Option<&Key> {
+        match self {
+            Self::Put { key, .. }
+            | Self::PutChunk { key, .. }
+            | Self::Hold { key, .. }
+            | Self::Read { key, .. }
+            | Self::ReadChunk { key, .. } => Some(key),
+            Self::Scan { .. } | Self::DeletePrefix { .. } => None,
+        }
+    }
+
+    /// Returns the request id of a write.
+    pub fn request_id_mut(&mut self) -> Option<&mut RequestId> {
+        match self {
+            Self::Put { request_id, .. } | Self::PutChunk { request_id, .. } | Self::Hold { request_id, .. } => {
+                Some(request_id)
+            }
+            Self::Read { .. } | Self::ReadChunk { .. } | Self::Scan { .. } | Self::DeletePrefix { .. } => None,
+        }
+    }
+
+    /// Returns the request with a value.
+    pub fn with_value(self, value: bytes::Bytes) -> Request {
+        Request { body: RequestBody::Object(Box::new(self)), value }
+    }
+}
+
+impl From<ObjectRequest> for Request {
+    fn from(request: ObjectRequest) -> Self {
+        request.with_value(bytes::Bytes::new())
+    }
+}
+
+/// The successful result of an [`ObjectRequest`] that is not a write of one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ObjectResponse {
+    /// An object's description.
+    Info(ObjectInfo),
+    /// An object's description, and the offset of the bytes in the response's value.
+    Bytes(ObjectInfo, u64),
+    /// The description and the runs of an object that has chunks.
+    Runs(ObjectInfo, Vec<Run>),
+    /// A page of a listing.
+    Entries {
+        /// Objects and common prefixes, in order.
+        entries: Vec<ListEntry>,
+        /// Whether more may follow.
+        more: bool,
+    },
+    /// The result of a delete by prefix.
+    Deleted {
+        /// The number of deleted objects.
+        count: u64,
+        /// Whether objects with the prefix may be left.
+        more: bool,
+    },
+}
+
+impl From<ObjectResponse> for ResponseBody {
+    fn from(response: ObjectResponse) -> Self {
+        Self::Object(Box::new(response))
+    }
+}

@@ -1,0 +1,98 @@
+//! An in-memory index of one star's (shard's) expiry times and of the references to its runs. A store derives it from its objects.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{RunId, Trailer, is_internal};
+use crate::key::Key;
+
+/// The index. Each stored object must be added once, and removed with the same trailer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Catalog {
+    deadlines: BTreeSet<(u64, Key)>,
+    runs: BTreeMap<RunId, Counts>,
+    /// The runs that have chunks and no references.
+    garbage: BTreeSet<RunId>,
+    internal_keys: u64,
+    trailers: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Counts {
+    chunks: u64,
+    references: u64,
+}
+
+impl Catalog {
+    /// Records a new object.
+    pub fn add(&mut self, key: &Key, trailer: Option<Trailer<'_>>) {
+        self.deadlines.extend(trailer.and_then(Trailer::expires_ms).map(|deadline| (deadline, key.clone())));
+        self.count(key, trailer, 1);
+    }
+
+    /// Records that an object was removed or replaced.
+    pub fn remove(&mut self, key: &Key, trailer: Option<Trailer<'_>>) {
+        if let Some(deadline) = trailer.and_then(Trailer::expires_ms) {
+            self.deadlines.remove(&(deadline, key.clone()));
+        }
+        self.count(key, trailer, -1);
+    }
+
+    fn count(&mut self, key: &Key, trailer: Option<Trailer<'_>>, change: i64) {
+        let apply =
+            |count: &mut u64| *count = count.checked_add_signed(change).expect("only added objects are removed");
+        if is_internal(key.as_str()) {
+            apply(&mut self.internal_keys);
+        }
+        if let Some(run) = RunId::of_chunk(key.as_str()) {
+            self.update(run, |counts| apply(&mut counts.chunks));
+        }
+        if let Some(trailer) = trailer {
+            apply(&mut self.trailers);
+            trailer.runs().iter().for_each(|run| self.update(run.id, |counts| apply(&mut counts.references)));
+        }
+    }
+
+    fn update(&mut self, run: RunId, change: impl FnOnce(&mut Counts)) {
+        let counts = self.runs.entry(run).or_default();
+        change(counts);
+        if counts.chunks > 0 && counts.references == 0 {
+            self.garbage.insert(run);
+        } else {
+            self.garbage.remove(&run);
+        }
+        if *counts == Counts::default() {
+            self.runs.remove(&run);
+        }
+    }
+
+    /// Returns whether the star has only plain objects.
+    pub fn is_empty(&self) -> bool {
+        self.internal_keys == 0 && self.trailers == 0
+    }
+
+    /// Returns the number of chunks and holds.
+    pub fn internal_keys(&self) -> u64 {
+        self.internal_keys
+    }
+
+    /// Returns whether any object expires.
+    #[inline]
+    pub fn has_deadlines(&self) -> bool {
+        !self.deadlines.is_empty()
+    }
+
+    /// Returns the keys that expire at or before `now_ms`, the earliest first.
+    pub fn due(&self, now_ms: u64) -> impl Iterator<Item = &Key> {
+        self.deadlines.iter().take_while(move |(deadline, _)| *deadline <= now_ms).map(|(_, key)| key)
+    }
+
+    /// Returns whether an object or a hold references a run.
+    pub fn is_referenced(&self, run: RunId) -> bool {
+        self.runs.get(&run).is_some_and(|counts| counts.references > 0)
+    }
+
+    /// Returns the runs that have chunks and no references.
+    pub fn garbage(&self) -> &BTreeSet<RunId> {
+        &self.garbage
+    }
+}

@@ -1,0 +1,126 @@
+//! The trailer that follows the bytes of a [`StoredEncoding::Extended`](crate::store::StoredEncoding::Extended) value.
+//!
+//! ```text
+//! data | attributes and runs (postcard) | size (8) | modified (8) | expires (8) | length of the postcard (4) | encoding (1) | has runs (1) | 0 (2)
+//! ```
+
+use super::{Attributes, ObjectInfo, Run};
+use crate::{
+    ids::Version,
+    message::{from_postcard, to_postcard},
+    store::Encoding,
+};
+
+const FIXED_BYTES: usize = 32;
+
+/// The contents of a trailer that is being written.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct NewTrailer {
+    /// The object's description. Its version is not stored.
+    pub info: ObjectInfo,
+    /// The runs that it references.
+    pub runs: Vec<Run>,
+}
+
+impl NewTrailer {
+    /// Creates the contents.
+    pub fn new(info: ObjectInfo, runs: Vec<Run>) -> Self {
+        Self { info, runs }
+    }
+
+    /// Returns the stored value: `data`, then this trailer.
+    pub fn append_to(&self, data: &[u8]) -> Vec<u8> {
+        let (info, mut variable) = (&self.info, Vec::new());
+        to_postcard(&(&info.attributes, &self.runs), &mut variable);
+        let numbers = [info.size, info.modified_ms.unwrap_or(0), info.expires_ms.unwrap_or(0)].map(u64::to_le_bytes);
+        let flags = [u8::from(info.encoding == Encoding::Json), u8::from(!self.runs.is_empty()), 0, 0];
+        [data, &variable, numbers.as_flattened(), &(variable.len() as u32).to_le_bytes(), &flags].concat()
+    }
+}
+
+/// An encoded trailer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Trailer<'a>(&'a [u8]);
+
+impl<'a> Trailer<'a> {
+    /// Splits a stored value into its data and its trailer. Returns `None` if it is too short.
+    pub fn split(value: &'a [u8]) -> Option<(&'a [u8], Self)> {
+        let fixed: &[u8; FIXED_BYTES] = value.last_chunk()?;
+        let variable_bytes = u32::from_le_bytes(*fixed[24..].first_chunk()?) as usize;
+        let (data, trailer) = value.split_at(value.len().checked_sub(FIXED_BYTES + variable_bytes)?);
+        Some((data, Self(trailer)))
+    }
+
+    /// Returns its encoded form.
+    pub fn as_bytes(self) -> &'a [u8] {
+        self.0
+    }
+
+    fn fixed(self) -> &'a [u8] {
+        &self.0[self.0.len() - FIXED_BYTES..]
+    }
+
+    fn number(self, index: usize) -> u64 {
+        u64::from_le_bytes(self.fixed().as_chunks().0[index])
+    }
+
+    /// Returns the object's length, including its chunks.
+    pub fn size(self) -> u64 {
+        self.number(0)
+    }
+
+    /// Returns the time at which the object expires, in milliseconds since 1970.
+    pub fn expires_ms(self) -> Option<u64> {
+        Some(self.number(2)).filter(|time| *time > 0)
+    }
+
+    /// Returns whether the object was written as raw bytes or as JSON.
+    pub fn encoding(self) -> Encoding {
+        if self.fixed()[28] == 0 { Encoding::Raw } else { Encoding::Json }
+    }
+
+    /// Returns whether it references runs. The value then has no data of its own.
+    pub fn has_runs(self) -> bool {
+        self.fixed()[29] != 0
+    }
+
+    /// Only servers write trailers, and checksums cover them. An undecodable one has no runs, so its reads fail on the size.
+    fn variable(self) -> (Attributes, Vec<Run>) {
+        from_postcard(&self.0[..self.0.len() - FIXED_BYTES]).unwrap_or_default()
+    }
+
+    /// Returns the runs that it references, in the order of their bytes.
+    pub fn runs(self) -> Vec<Run> {
+        if self.has_runs() { self.variable().1 } else { Vec::new() }
+    }
+
+    /// Returns the description of its object, which has this version.
+    pub fn info(self, version: Version) -> ObjectInfo {
+        ObjectInfo {
+            modified_ms: Some(self.number(1)).filter(|time| *time > 0),
+            expires_ms: self.expires_ms(),
+            attributes: self.variable().0,
+            ..ObjectInfo::plain(version, self.size(), self.encoding())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form_is_stable() {
+        let attributes = Attributes { content_type: Some("a/b".into()), metadata: [("n".into(), "v".into())].into() };
+        let plain = ObjectInfo::plain(Version(9), 5, Encoding::Json);
+        let info = ObjectInfo { modified_ms: Some(6), expires_ms: Some(7), attributes, ..plain };
+        let runs = vec![Run::new(1.into(), 5, 4)];
+        let value = NewTrailer::new(info.clone(), runs.clone()).append_to(b"data");
+        let fixed = b"\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x0e\0\0\0\x01\x01\0\0";
+        assert_eq!(value, [&b"data\x01\x03a/b\x01\x01n\x01v\x01\x01\x05\x04"[..], fixed].concat());
+        let (data, trailer) = Trailer::split(&value).expect("a trailer");
+        assert_eq!((data, trailer.info(Version(9)), trailer.runs()), (&b"data"[..], info, runs));
+        assert!((5..value.len()).all(|start| Trailer::split(&value[start..]).is_none()));
+    }
+}

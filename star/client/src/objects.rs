@@ -1,0 +1,259 @@
+//! Objects of any size, with attributes and expiry: the calls of [`StarClient`]. `DESIGN/objects.md` describes the protocol.
+
+mod hold;
+mod reader;
+mod upload;
+mod writer;
+
+use bytes::Bytes;
+use star_core::{
+    ErrorCode, Failure, Key, RequestId, Version,
+    message::{
+        Condition, ObjectRequest, ObjectResponse, ReadPart, Request, RequestBody, Response, ResponseBody, WriteOptions,
+    },
+    object::{ByteRange, CHUNK_BYTES, ObjectInfo, Run},
+};
+use tokio::task::JoinSet;
+
+use self::upload::Upload;
+pub use self::{reader::ObjectReader, writer::ObjectWriter};
+use crate::{CasOutcome, ClientError, Object, StarClient, outcome};
+
+/// How often a read of a whole object starts again because the object was replaced meanwhile.
+const READ_ATTEMPTS: usize = 8;
+
+/// The number of concurrent deletes of [`StarClient::delete_prefix`].
+const DELETES_IN_FLIGHT: usize = 256;
+
+impl StarClient {
+    /// Stores `value` of any size under `key`, with attributes and an expiry time, if `condition` holds.
+    ///
+    /// # Errors
+    ///
+    /// `DISABLED` while a server of the cluster is older than 0.1.2, unless a plain [`Self::write`] can store the object.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    /// use star_client::{Condition, WriteOptions};
+    ///
+    /// # async fn example(client: star_client::StarClient) -> Result<(), star_client::ClientError> {
+    /// let options = WriteOptions::default().content_type("text/plain").ttl(Duration::from_secs(60));
+    /// client.put("session", "token", options, Condition::Always).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn put(
+        &self,
+        key: &str,
+        value: impl Into<Bytes>,
+        options: WriteOptions,
+        condition: Condition,
+    ) -> Result<CasOutcome, ClientError> {
+        let (key, value) = (Key::new(key), value.into());
+        let (encoding, is_plain) = (options.encoding, options.is_plain());
+        let written = if value.len() <= self.chunk_bytes() {
+            self.put_head(&key, (value.clone(), Vec::new()), options, condition).await
+        } else {
+            self.put_chunks(&key, &value, options, condition).await
+        };
+        match written {
+            Err(error) if error.has_code(ErrorCode::Disabled) && is_plain && self.fits_one_value(value.len()) => {
+                self.write_value(key, value, encoding, condition).await
+            }
+            written => written,
+        }
+    }
+
+    pub(crate) async fn put_chunks(
+        &self,
+        key: &Key,
+        value: &Bytes,
+        options: WriteOptions,
+        condition: Condition,
+    ) -> Result<CasOutcome, ClientError> {
+        let (mut upload, mut rest) =
+            (Upload::begin(self.clone(), key.clone(), self.chunk_bytes()).await?, value.clone());
+        while !rest.is_empty() && upload.ready().await.is_ok() {
+            upload.send(rest.split_to(upload.chunk_bytes().min(rest.len())));
+        }
+        upload.commit(options, condition).await
+    }
+
+    /// Writes an object that consists of a value, or of uploaded runs. This is the linearization point of an upload.
+    async fn put_head(
+        &self,
+        key: &Key,
+        (value, runs): (Bytes, Vec<Run>),
+        options: WriteOptions,
+        condition: Condition,
+    ) -> Result<CasOutcome, ClientError> {
+        let request = ObjectRequest::Put { key: key.clone(), options, runs, condition, request_id: RequestId::Unnamed };
+        outcome(self.call_object(request.with_value(value)).await?.body)
+    }
+
+    /// Returns a writer that stores a stream of any length under `key`, with bounded memory.
+    ///
+    /// The key does not change until [`ObjectWriter::commit`].
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use star_client::{Condition, WriteOptions};
+    ///
+    /// # async fn example(client: star_client::StarClient, mut file: &[u8]) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut writer = client.writer("model.bin", WriteOptions::default());
+    /// tokio::io::copy(&mut file, &mut writer).await?;
+    /// writer.commit(Condition::Always).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn writer(&self, key: &str, options: WriteOptions) -> ObjectWriter {
+        ObjectWriter::new(self.clone(), Key::new(key), options)
+    }
+
+    /// Returns a reader of a range of `key`'s object, such as `..` or `0..4096`; `None` if the key has no object.
+    ///
+    /// All bytes are of the version that is the latest during this call.
+    pub async fn reader(&self, key: &str, range: impl Into<ByteRange>) -> Result<Option<ObjectReader>, ClientError> {
+        ObjectReader::open(self, Key::new(key), range.into(), None).await
+    }
+
+    /// Like [`Self::reader`], for further ranges of an object whose version is known.
+    ///
+    /// # Errors
+    ///
+    /// `REPLACED` if the key has another version by now, or no object.
+    pub async fn reader_of_version(
+        &self,
+        key: &str,
+        version: Version,
+        range: impl Into<ByteRange>,
+    ) -> Result<ObjectReader, ClientError> {
+        let key = Key::new(key);
+        let reader = ObjectReader::open(self, key.clone(), range.into(), Some(version)).await?;
+        reader.filter(|reader| reader.info().version == version).ok_or_else(|| replaced(&key))
+    }
+
+    /// Returns the size, version and attributes of `key`'s object, or `None` if the key has no object.
+    pub async fn stat(&self, key: &str) -> Result<Option<ObjectInfo>, ClientError> {
+        let key = Key::new(key);
+        match self.read_object(&key, ReadPart::Info, None).await? {
+            Some((ObjectResponse::Info(info), _)) => Ok(Some(info)),
+            Some((other, _)) => Err(ClientError::unexpected(other)),
+            None => Ok(None),
+        }
+    }
+
+    /// Deletes all objects whose keys begin with `prefix`, and returns their number.
+    ///
+    /// This is not a transaction. Objects that are written meanwhile may stay, and after an error some objects may be deleted.
+    pub async fn delete_prefix(&self, prefix: &str) -> Result<u64, ClientError> {
+        let (mut after, mut count) = (None::<String>, 0);
+        loop {
+            let page = self.list(prefix, after.as_deref(), u32::MAX).await?;
+            count += self.delete_many(&page.keys).await?;
+            after = page.keys.into_iter().next_back();
+            if !page.more {
+                return Ok(count);
+            }
+        }
+    }
+
+    /// Deletes the objects of `keys` concurrently, each by itself, and returns how many there were.
+    pub async fn delete_many(&self, keys: &[String]) -> Result<u64, ClientError> {
+        let mut count = 0;
+        for batch in keys.chunks(DELETES_IN_FLIGHT) {
+            let delete = |key: &String| {
+                let (client, key) = (self.clone(), key.clone());
+                async move { client.delete(&key, Condition::Always).await }
+            };
+            for outcome in batch.iter().map(delete).collect::<JoinSet<_>>().join_all().await {
+                count += u64::from(outcome?.is_some());
+            }
+        }
+        Ok(count)
+    }
+
+    /// Returns the longest value that the servers accept in one request (`[limits] value_bytes_max`). Longer ones are stored in chunks.
+    ///
+    /// `None` if the servers are older than 0.1.2, and do not report it.
+    pub fn value_bytes_max(&self) -> Option<usize> {
+        self.inner.servers.value_bytes_max()
+    }
+
+    pub(crate) fn fits_one_value(&self, bytes: usize) -> bool {
+        self.value_bytes_max().is_none_or(|limit| bytes <= limit)
+    }
+
+    fn chunk_bytes(&self) -> usize {
+        self.value_bytes_max().map_or(CHUNK_BYTES, |limit| limit.min(CHUNK_BYTES))
+    }
+
+    /// Reads an object that does not fit into one response.
+    pub(crate) async fn get_in_chunks(&self, key: &Key) -> Result<Option<Object>, ClientError> {
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let Some(reader) = ObjectReader::open(self, key.clone(), (..).into(), None).await? else { return Ok(None) };
+            let ObjectInfo { version, encoding, .. } = *reader.info();
+            match reader.read_all().await {
+                Err(error) if error.has_code(ErrorCode::Replaced) && attempts < READ_ATTEMPTS => {}
+                value => return Ok(Some(Object { value: value?.into(), version, encoding })),
+            }
+        }
+    }
+
+    /// Sends a read. A server before 0.1.2 has only plain objects, and sends the whole value instead.
+    async fn read_object(
+        &self,
+        key: &Key,
+        part: ReadPart,
+        if_version: Option<Version>,
+    ) -> Result<Option<(ObjectResponse, Bytes)>, ClientError> {
+        let response = match self.call_object(ObjectRequest::Read { key: key.clone(), part, if_version }.into()).await {
+            Err(error) if error.has_code(ErrorCode::Disabled) => {
+                self.call(RequestBody::Get { key: key.clone() }.into()).await?
+            }
+            response => response?,
+        };
+        match response.body {
+            ResponseBody::Object(body) => Ok(Some((*body, response.value))),
+            ResponseBody::NotFound => Ok(None),
+            ResponseBody::Conflict { .. } => Err(replaced(key)),
+            ResponseBody::Value { version, encoding } => {
+                let info = ObjectInfo::plain(version, response.value.len() as u64, encoding);
+                let ReadPart::BytesOrRuns(range) = part else {
+                    return Ok(Some((ObjectResponse::Info(info), Bytes::new())));
+                };
+                let range = range.within(info.size);
+                let bytes = response.value.slice(range.start as usize..range.end as usize);
+                Ok(Some((ObjectResponse::Bytes(info, range.start), bytes)))
+            }
+            other => Err(ClientError::unexpected(other)),
+        }
+    }
+
+    async fn call_object(&self, request: Request) -> Result<Response, ClientError> {
+        self.call(request).await.map_err(explain_old_server)
+    }
+}
+
+/// Turns the error of a server that cannot decode an object request into `DISABLED`.
+pub(crate) fn explain_old_server(error: ClientError) -> ClientError {
+    match &error {
+        ClientError::Refused(Failure { code: ErrorCode::BadRequest, message }) if is_decoding_error(message) => {
+            let text = "attributes, expiry and objects in chunks need release 0.1.2 or later on all servers. Upgrade the servers";
+            ClientError::refused(ErrorCode::Disabled, text)
+        }
+        _ => error,
+    }
+}
+
+/// Released servers have no error code for this. Their messages name the decoder's error, which mentions serde.
+fn is_decoding_error(message: &str) -> bool {
+    message.contains("Serde Deserialization Error")
+}
+
+fn replaced(key: &Key) -> ClientError {
+    ClientError::refused(ErrorCode::Replaced, format!("{key:?} was replaced or deleted during the read. Read it again"))
+}

@@ -1,0 +1,165 @@
+//! [`ObjectWriter`]: cuts a stream into chunks.
+
+use std::{
+    fmt,
+    future::poll_fn,
+    io,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use star_core::{
+    ErrorCode, Key,
+    message::{Condition, WriteOptions},
+};
+use tokio::{io::AsyncWrite, task::JoinSet};
+
+use super::upload::Upload;
+use crate::{CasOutcome, ClientError, StarClient};
+
+/// No server accepts a longer value.
+const VALUE_BYTES_LIMIT: usize = 2 << 30;
+
+/// Writes one object as a stream, from [`StarClient::writer`]. It buffers at most 16 MiB.
+///
+/// Nothing is visible before [`Self::commit`]: neither a flush nor a shutdown stores the object. If the writer is dropped or its process
+/// dies, the servers delete what it has sent. A writer may be idle for any time, as long as its runtime runs tasks.
+///
+/// The errors of [`AsyncWrite`] wrap a [`ClientError`]. After an error, the writer cannot commit.
+pub struct ObjectWriter {
+    client: StarClient,
+    key: Key,
+    options: WriteOptions,
+    /// The bytes that are not sent yet.
+    buffer: Vec<u8>,
+    chunk_bytes: usize,
+    state: State,
+}
+
+enum State {
+    /// The bytes so far fit into one chunk, and need no upload.
+    Small,
+    /// The only task takes the upload's hold.
+    Starting(JoinSet<Result<Upload, ClientError>>),
+    Uploading(Upload),
+    /// Some server stores no chunks, with this error. The object must fit into one value.
+    OneValue(ClientError),
+    Failed(ClientError),
+}
+
+impl ObjectWriter {
+    pub(super) fn new(client: StarClient, key: Key, options: WriteOptions) -> Self {
+        Self { chunk_bytes: client.chunk_bytes(), client, key, options, buffer: Vec::new(), state: State::Small }
+    }
+
+    /// Returns the options, which may change until the commit. A checksum of the stream can be added to the metadata, for example.
+    pub fn options_mut(&mut self) -> &mut WriteOptions {
+        &mut self.options
+    }
+
+    /// Appends bytes to the object.
+    pub async fn append(&mut self, mut bytes: &[u8]) -> Result<(), ClientError> {
+        while !bytes.is_empty() {
+            bytes = &bytes[poll_fn(|context| self.poll_append(context, bytes)).await?..];
+        }
+        Ok(())
+    }
+
+    /// Makes the written bytes the key's object if `condition` holds, in one atomic step.
+    pub async fn commit(self, condition: Condition) -> Result<CasOutcome, ClientError> {
+        let Self { client, key, options, buffer, state, .. } = self;
+        match state {
+            State::Small | State::Starting(_) | State::OneValue(_) => {
+                client.put(key.as_str(), buffer, options, condition).await
+            }
+            State::Uploading(mut upload) => {
+                if !buffer.is_empty() && upload.ready().await.is_ok() {
+                    upload.send(buffer.into());
+                }
+                upload.commit(options, condition).await
+            }
+            State::Failed(error) => Err(error),
+        }
+    }
+
+    /// Discards the written bytes. Unlike dropping the writer, this waits until the servers know that.
+    pub async fn abort(self) {
+        if let State::Uploading(upload) = self.state {
+            upload.abort().await;
+        }
+    }
+
+    /// Returns whether background tasks work for this writer.
+    pub(crate) fn has_tasks(&self) -> bool {
+        matches!(self.state, State::Uploading(_))
+    }
+
+    fn poll_append(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize, ClientError>> {
+        let taken = ready!(self.poll_space(context))?.min(bytes.len());
+        self.buffer.extend_from_slice(&bytes[..taken]);
+        Poll::Ready(Ok(taken))
+    }
+
+    /// Sends the buffer if it is full, and returns how many more bytes it takes.
+    fn poll_space(&mut self, context: &mut Context<'_>) -> Poll<Result<usize, ClientError>> {
+        loop {
+            let space = self.chunk_bytes.saturating_sub(self.buffer.len());
+            match &mut self.state {
+                State::Failed(error) => return Poll::Ready(Err(error.clone())),
+                State::OneValue(error) => {
+                    match self.client.value_bytes_max().unwrap_or(VALUE_BYTES_LIMIT).saturating_sub(self.buffer.len()) {
+                        0 => self.state = State::Failed(error.clone()),
+                        space => return Poll::Ready(Ok(space)),
+                    }
+                }
+                _ if space > 0 => return Poll::Ready(Ok(space)),
+                State::Small => {
+                    let begin = Upload::begin(self.client.clone(), self.key.clone(), self.chunk_bytes);
+                    self.state = State::Starting(JoinSet::from_iter([begin]));
+                }
+                State::Starting(task) => {
+                    let joined = ready!(task.poll_join_next(context)).expect("the set has one task");
+                    self.state = match joined.unwrap_or_else(|error| Err(ClientError::unexpected(error))) {
+                        Ok(upload) => State::Uploading(upload),
+                        Err(error) if error.has_code(ErrorCode::Disabled) && self.options.is_plain() => {
+                            State::OneValue(error)
+                        }
+                        Err(error) => State::Failed(error),
+                    };
+                }
+                State::Uploading(upload) => {
+                    ready!(upload.poll_ready(context))?;
+                    upload.send(std::mem::replace(&mut self.buffer, Vec::with_capacity(self.chunk_bytes)).into());
+                }
+            }
+        }
+    }
+}
+
+impl AsyncWrite for ObjectWriter {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if bytes.is_empty() {
+            return Poll::Ready(Ok(0));
+        }
+        self.get_mut().poll_append(context, bytes).map_err(io::Error::other)
+    }
+
+    /// Waits for the chunks in flight. The last, incomplete chunk stays in the buffer.
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut self.get_mut().state {
+            State::Uploading(upload) => upload.poll_in_flight(context, 0).map_err(io::Error::other),
+            State::Failed(error) => Poll::Ready(Err(io::Error::other(error.clone()))),
+            State::Small | State::Starting(_) | State::OneValue(_) => Poll::Ready(Ok(())),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_flush(context)
+    }
+}
+
+impl fmt::Debug for ObjectWriter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ObjectWriter").field("key", &self.key).finish_non_exhaustive()
+    }
+}

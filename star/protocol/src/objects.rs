@@ -1,0 +1,64 @@
+//! Objects with attributes, expiry times or chunks. They are ordinary values for replication; these modules add the rules that
+//! `DESIGN/objects.md` explains.
+
+mod assembly;
+mod bug;
+mod chunks;
+mod expiry;
+mod requests;
+mod wall_clock;
+
+use bytes::Bytes;
+use star_core::{
+    ids::RequestId,
+    key::Key,
+    message::Condition,
+    protocol::Effects,
+    replication::requests::{NewWrite, Operation},
+    store::Store,
+};
+
+pub use self::bug::ObjectBug;
+pub(crate) use self::{assembly::Assembly, chunks::Collector, wall_clock::WallClock};
+use crate::{context::Context, message::Message, replica::Replica};
+
+/// The leader starts no delete of its own while this many of the star's writes are uncommitted, so that clients' writes come first.
+const UNCOMMITTED_MAX: u64 = 4096;
+
+impl Replica {
+    /// Returns whether this server leads the star, and would stamp a write of its own at once.
+    fn can_delete<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+        self.installed
+            && self.leads(cx.me())
+            && self.serves(cx.me())
+            && cx.lease_valid()
+            && !self.write_limits.is_reached(self.log.last())
+    }
+
+    /// Starts a delete that no client has asked for. [`Self::advance`] is due.
+    ///
+    /// After a view change, any later leader may stamp it. So its safety must follow from its condition and the leader's checks.
+    fn delete_internally<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        key: Key,
+        condition: Condition,
+    ) {
+        let (operation, request_id, value) = (Operation::Delete, RequestId::Unnamed, Bytes::new());
+        self.originate(cx, None, NewWrite { key, operation, condition, request_id, value, is_admitted: true }, None);
+    }
+
+    /// Deletes expired objects and unreferenced chunks, and continues reads of chunks.
+    pub(crate) fn maintain_objects<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        self.continue_assemblies(cx);
+        self.collector.review(cx.now, cx.store.catalog(self.star), cx.config.garbage_delay);
+        let last = self.log.last();
+        if self.can_delete(cx) && last.0 - self.committed.0 < UNCOMMITTED_MAX {
+            self.expire_due(cx);
+            self.collect_chunks(cx);
+        }
+        if self.log.last() > last {
+            self.advance(cx);
+        }
+    }
+}

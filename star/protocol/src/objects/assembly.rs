@@ -1,0 +1,144 @@
+//! Serves reads of objects with trailers, and reads of ranges. For clients that cannot read chunks, it assembles the bytes here.
+//!
+//! Chunks never change, so the read takes effect when the trailer is read. If a chunk is gone later, the read starts again.
+
+use std::iter::Peekable;
+
+use star_core::{
+    error::ErrorCode,
+    message::{ObjectResponse, ReadPart, ResponseBody},
+    object::{ChunkRanges, ObjectInfo, Run, Trailer},
+    protocol::Effects,
+    store::Store,
+};
+
+use crate::{
+    context::Context,
+    message::Message,
+    read::{Read, ReadKind},
+    replica::Replica,
+};
+
+/// A server assembles at most this many times `[limits] value_bytes_max` at once.
+const BUFFERS_MAX: usize = 2;
+
+/// A read whose bytes are being copied from chunks.
+#[derive(Debug)]
+pub(crate) struct Assembly {
+    read: Read,
+    info: ObjectInfo,
+    offset: u64,
+    left: Peekable<ChunkRanges>,
+    bytes: Vec<u8>,
+    /// The final length of `bytes`, which counts against the server's limit.
+    wanted_bytes: usize,
+}
+
+fn response(kind: ReadKind, info: ObjectInfo, offset: u64) -> ResponseBody {
+    match kind {
+        ReadKind::Get => ResponseBody::Value { version: info.version, encoding: info.encoding },
+        ReadKind::Object { .. } => ObjectResponse::Bytes(info, offset).into(),
+    }
+}
+
+impl Replica {
+    /// Responds to a read with the key's committed object, once its bytes are available.
+    pub(crate) fn respond<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
+        let Some(header) = cx.store.header_of(&read.key) else {
+            return cx.answer(read.asker, &ResponseBody::NotFound, &[]);
+        };
+        let (info, runs) = (header.info(), header.trailer.map(Trailer::runs).unwrap_or_default());
+        let (part, if_version) = match read.kind {
+            ReadKind::Get => (ReadPart::Bytes((..).into()), None),
+            ReadKind::Object { part, if_version } => (part, if_version),
+        };
+        if if_version.is_some_and(|wanted| wanted != info.version) {
+            return cx.answer(read.asker, &ResponseBody::Conflict { version: info.version }, &[]);
+        }
+        let range = match part {
+            ReadPart::BytesOrRuns(_) if !runs.is_empty() => {
+                return cx.answer(read.asker, &ObjectResponse::Runs(info, runs).into(), &[]);
+            }
+            ReadPart::Bytes(range) | ReadPart::BytesOrRuns(range) => range.within(info.size),
+            _ => return cx.answer(read.asker, &ObjectResponse::Info(info).into(), &[]),
+        };
+        if !runs.is_empty() {
+            return self.begin_assembly(cx, read, (info, runs), range);
+        }
+        let Some(read) = self.wait_for_disk(cx, read) else { return };
+        let data = cx.store.get(&read.key).object.map_or(&[][..], |object| object.data());
+        let (body, bytes) = match data.get(range.start as usize..range.end as usize) {
+            Some(bytes) => (response(read.kind, info, range.start), bytes),
+            None => (ResponseBody::error(ErrorCode::Internal, "the object is shorter than its recorded size"), &[][..]),
+        };
+        read.asker.answer(cx.effects, &mut cx.shared.gathers, &body, bytes);
+    }
+
+    fn begin_assembly<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        read: Read,
+        (info, runs): (ObjectInfo, Vec<Run>),
+        range: std::ops::Range<u64>,
+    ) {
+        let (wanted_bytes, limit) = ((range.end - range.start) as usize, cx.config.value_bytes_max);
+        if wanted_bytes > limit {
+            let text = format!(
+                "the response would have {wanted_bytes} bytes; the limit is {limit} ([limits] value_bytes_max). Read the object in \
+                 ranges with READ, or with a client of release 0.1.2 or later"
+            );
+            return cx.answer(read.asker, &ResponseBody::error(ErrorCode::TooLarge, text), &[]);
+        }
+        if cx.shared.assembling_bytes + wanted_bytes > BUFFERS_MAX * limit {
+            let text = format!("server {} is assembling too many large responses. Retry later", cx.config.name);
+            return cx.answer(read.asker, &ResponseBody::error(ErrorCode::Overloaded, text), &[]);
+        }
+        cx.shared.assembling_bytes += wanted_bytes;
+        let (offset, bytes) = (range.start, Vec::with_capacity(wanted_bytes));
+        let left = ChunkRanges::new(runs, range).peekable();
+        self.assemble(cx, Assembly { read, info, offset, left, bytes, wanted_bytes });
+    }
+
+    /// Copies the chunks that are in memory, and responds after the last one.
+    fn assemble<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, mut assembly: Assembly) {
+        while let Some(part) = assembly.left.peek() {
+            let key = part.run.chunk_key(part.index, self.star, cx.config.stars);
+            if cx.store.missing_bytes(&key, true) > 0 {
+                return match self.refuse_unreadable(cx, &key) {
+                    Some(refusal) => assembly.fail(cx, &refusal),
+                    None => self.assemblies.push(assembly),
+                };
+            }
+            let Some(bytes) = cx.store.get(&key).object.and_then(|chunk| chunk.value.get(part.range.clone())) else {
+                break;
+            };
+            assembly.bytes.extend_from_slice(bytes);
+            assembly.left.next();
+        }
+        let Assembly { read, info, offset, bytes, wanted_bytes, .. } = assembly;
+        cx.shared.assembling_bytes -= wanted_bytes;
+        if bytes.len() == wanted_bytes {
+            cx.answer(read.asker, &response(read.kind, info, offset), &bytes);
+        } else if cx.store.look_up(&read.key).0 == Some(info.version) && self.serves(cx.me()) {
+            let text = format!("a chunk of {:?} is lost. Write the object again, or delete it", read.key);
+            cx.answer(read.asker, &ResponseBody::error(ErrorCode::Damaged, text), &[]);
+        } else {
+            self.read(cx, read);
+        }
+    }
+
+    /// Continues the reads that wait for a chunk from the disk.
+    pub(crate) fn continue_assemblies<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        for assembly in std::mem::take(&mut self.assemblies) {
+            self.assemble(cx, assembly);
+        }
+    }
+}
+
+impl Assembly {
+    /// Ends the read with an error.
+    pub(crate) fn fail<S: Store, E: Effects<Message>>(self, cx: &mut Context<'_, S, E>, refusal: &ResponseBody) {
+        cx.shared.assembling_bytes -= self.wanted_bytes;
+        cx.answer(self.read.asker, refusal, &[]);
+    }
+}

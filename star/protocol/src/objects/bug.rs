@@ -1,0 +1,40 @@
+//! Planted bugs for the rules of chunks and expiry.
+
+/// A bug that can be planted, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ObjectBug {
+    /// The leader accepts an object without looking for its chunks.
+    ChunksNotChecked,
+    /// The leader accepts an object although the delete of one of its chunks is stamped.
+    UncommittedDeleteIgnored,
+    /// The leader deletes a chunk although an object that references it is stamped.
+    UncommittedReferenceIgnored,
+    /// The leader stamps the delete of a chunk that was started earlier, without looking for references again.
+    ReferencesNotRechecked,
+    /// Chunks without references are never deleted.
+    GarbageKept,
+    /// A member responds "not found" for an object that is due by its own clock.
+    ExpiredByOwnClock,
+    /// A member returns an object that is due, without asking the leader.
+    DueObjectServed,
+    /// The delete of an expired object does not name its version.
+    ExpiryUnconditional,
+    /// The leader judges expiry by its own clock alone.
+    OwnClockTrusted,
+}
+
+impl ObjectBug {
+    /// All of them.
+    pub const ALL: [Self; 9] = [
+        Self::ChunksNotChecked,
+        Self::UncommittedDeleteIgnored,
+        Self::UncommittedReferenceIgnored,
+        Self::ReferencesNotRechecked,
+        Self::GarbageKept,
+        Self::ExpiredByOwnClock,
+        Self::DueObjectServed,
+        Self::ExpiryUnconditional,
+        Self::OwnClockTrusted,
+    ];
+}

@@ -1,0 +1,138 @@
+//! The two rules that keep every object's chunks, and the collection of chunks that nothing references.
+//!
+//! 1. The leader accepts an object only if all its chunks exist.
+//! 2. It accepts the delete of a chunk only if no object and no hold references the chunk's run.
+//!
+//! Both count the writes that are stamped and not committed. Neither needs a clock.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use star_core::{
+    key::Key,
+    message::Condition,
+    object::{Catalog, ChunkRanges, RunId, Trailer, is_internal},
+    protocol::Effects,
+    store::{Store, StoredEncoding},
+    time::Time,
+};
+
+use super::ObjectBug;
+use crate::{
+    context::Context,
+    message::{Message, Operation, WriteHead},
+    replica::{Buffered, Replica},
+};
+
+/// The most chunks of a star whose deletes start in one tick.
+const DELETES_PER_TICK: usize = 64;
+
+/// The number of reviews of the unreferenced runs within the delay of their collection.
+const REVIEWS_PER_DELAY: u32 = 10;
+
+/// Tracks how long runs have been without references. Every member does, so that a new leader need not start again.
+#[derive(Debug, Default)]
+pub(crate) struct Collector {
+    unreferenced_since: BTreeMap<RunId, Time>,
+    /// Those whose delay had passed at the last review.
+    due: Vec<RunId>,
+    next_review: Time,
+    /// [`star_core::status::Counters::no_space`] at the last collection.
+    shortages: u64,
+}
+
+impl Collector {
+    pub(super) fn review(&mut self, now: Time, catalog: &Catalog, delay: Duration) {
+        if now < self.next_review {
+            return;
+        }
+        self.next_review = now + delay / REVIEWS_PER_DELAY;
+        let since = |run: &RunId| (*run, self.unreferenced_since.get(run).copied().unwrap_or(now));
+        self.unreferenced_since = catalog.garbage().iter().map(since).collect();
+        let due = self.unreferenced_since.iter().filter(|(_, since)| now.since(**since) >= delay);
+        self.due = due.map(|(run, _)| *run).collect();
+    }
+}
+
+fn trailer_of<'s>(store: &'s impl Store, write: &Buffered) -> Option<Trailer<'s>> {
+    let is_extended = write.head.operation == Operation::Set(StoredEncoding::Extended) && write.is_complete();
+    Trailer::split(store.placed(write.place.filter(|_| is_extended)?)).map(|(_, trailer)| trailer)
+}
+
+impl Replica {
+    /// Rule 1: returns whether all chunks that a write references exist, with the sizes that it expects.
+    #[cold]
+    pub(crate) fn has_chunks<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, head: &WriteHead) -> bool {
+        if is_internal(head.key.as_str()) || cx.config.has_bug(ObjectBug::ChunksNotChecked) {
+            return true;
+        }
+        let Some(trailer) = self.buffer.get(&head.id).and_then(|write| trailer_of(cx.store, write)) else {
+            return false;
+        };
+        ChunkRanges::new(trailer.runs(), 0..trailer.size()).all(|part| {
+            let key = part.run.chunk_key(part.index, self.star, cx.config.stars);
+            self.latest_value_bytes(cx, &key) == Some(part.chunk_bytes)
+        })
+    }
+
+    /// Returns the length that a key's value has after all stamped writes.
+    fn latest_value_bytes<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, key: &Key) -> Option<usize> {
+        let write = self.dirty.get(key).and_then(|dirty| self.buffer.get(&self.log.get(dirty.last)?.write));
+        match write.map(|write| &write.head) {
+            Some(head) if head.operation != Operation::Delete => Some(head.value_bytes as usize),
+            Some(_) if !cx.config.has_bug(ObjectBug::UncommittedDeleteIgnored) => None,
+            _ => cx.store.header_of(key).map(|header| header.value_bytes),
+        }
+    }
+
+    /// Rule 2: returns whether a key is a chunk that must stay.
+    #[inline]
+    pub(crate) fn is_referenced_chunk<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, key: &Key) -> bool {
+        RunId::of_chunk(key.as_str()).is_some_and(|run| {
+            !cx.config.has_bug(ObjectBug::ReferencesNotRechecked)
+                && (cx.store.catalog(self.star).is_referenced(run) || self.uncommitted_references(cx).contains(&run))
+        })
+    }
+
+    /// Returns the runs that stamped, uncommitted writes reference.
+    fn uncommitted_references<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> BTreeSet<RunId> {
+        if cx.config.has_bug(ObjectBug::UncommittedReferenceIgnored) {
+            return BTreeSet::new();
+        }
+        let trailers =
+            self.buffer.values().filter(|write| write.seq.is_some()).filter_map(|write| trailer_of(cx.store, write));
+        trailers.flat_map(Trailer::runs).map(|run| run.id).collect()
+    }
+
+    /// At the leader: stamps deletes of chunks without references. The delay lets readers finish, unless space is short.
+    pub(super) fn collect_chunks<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        let shortages = cx.shared.counters.no_space;
+        let was_refused = std::mem::replace(&mut self.collector.shortages, shortages) != shortages;
+        let garbage = cx.store.catalog(self.star).garbage();
+        if garbage.is_empty() || cx.config.has_bug(ObjectBug::GarbageKept) {
+            return;
+        }
+        if was_refused || !cx.store.has_disk_room() || cx.store.free_bytes() < cx.store.usage().capacity_bytes / 4 {
+            self.collector.due = garbage.iter().take(DELETES_PER_TICK).copied().collect();
+        }
+        let (referenced, mut keys) = (self.uncommitted_references(cx), Vec::new());
+        while keys.len() < DELETES_PER_TICK
+            && let Some(run) = self.collector.due.pop()
+        {
+            if garbage.contains(&run) && !referenced.contains(&run) {
+                cx.store.list(self.star, &run.chunk_prefix(), None, &mut |key| {
+                    keys.extend(Some(Key::new(key)).filter(|key| !self.dirty.contains_key(key)));
+                    keys.len() < DELETES_PER_TICK
+                });
+                self.collector.due.extend((keys.len() == DELETES_PER_TICK).then_some(run));
+            }
+        }
+        for key in keys {
+            if self.can_delete(cx) {
+                self.delete_internally(cx, key, Condition::Always);
+            }
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Validates object requests, and turns them into the protocol's reads, writes and lists.
+
+use bytes::Bytes;
+use compact_str::CompactString;
+use star_core::{
+    admission::{refuse_condition, refuse_key, refuse_range, refuse_request_id, refuse_value},
+    error::ErrorCode,
+    ids::{RequestId, StarId, Version},
+    key::Key,
+    message::{Condition, ObjectRequest, ObjectResponse, ReadPart, ResponseBody, WriteOptions},
+    object::{Attributes, CHUNKS_MAX, Expiry, NewTrailer, OBJECTS_LEVEL, ObjectInfo, Run, RunId},
+    protocol::{Effects, Token},
+    replication::{
+        lists::{List, ListKind},
+        requests::{Asker, NewWrite, Operation, Requests},
+    },
+    store::{Store, StoredEncoding},
+};
+
+use crate::{
+    message::Message,
+    node::StarNode,
+    read::{Read, ReadKind},
+};
+
+/// The most runs of one object or hold: the number of parts that an S3 upload may have.
+const RUNS_MAX: usize = 10_000;
+
+/// A request after its validation.
+enum Step {
+    Read(Key, ReadKind),
+    Write(NewWrite),
+    List(List),
+}
+
+fn check(refusal: Option<ResponseBody>) -> Result<(), ResponseBody> {
+    refusal.map_or(Ok(()), Err)
+}
+
+fn ensure(holds: bool, code: ErrorCode, text: impl FnOnce() -> String) -> Result<(), ResponseBody> {
+    if holds { Ok(()) } else { Err(ResponseBody::error(code, text())) }
+}
+
+fn write(key: Key, operation: Operation, condition: Condition, request_id: RequestId, value: Bytes) -> Step {
+    Step::Write(NewWrite { key, operation, condition, request_id, value, is_admitted: false })
+}
+
+impl<S: Store> StarNode<S> {
+    pub(crate) fn handle_object_request<E: Effects<Message>>(
+        &mut self,
+        effects: &mut E,
+        token: Token,
+        request: ObjectRequest,
+        value: Bytes,
+    ) {
+        let asker = Asker::Client(token);
+        match self.validate(effects, token, request, value) {
+            Ok(Step::Read(key, kind)) => {
+                let (replica, mut cx) = self.parts(key.star(self.config.stars).0.into(), effects);
+                replica.read(&mut cx, Read { asker, key, kind });
+            }
+            Ok(Step::Write(write)) => self.begin(effects, asker, write),
+            Ok(Step::List(list)) => self.begin_list(list),
+            Err(refusal) => effects.reply(token, &refusal, &[]),
+        }
+    }
+
+    fn validate<E: Effects<Message>>(
+        &mut self,
+        effects: &mut E,
+        token: Token,
+        mut request: ObjectRequest,
+        value: Bytes,
+    ) -> Result<Step, ResponseBody> {
+        let stars = self.config.stars;
+        check(request.key().and_then(|key| refuse_key(key, self.config.key_bytes_max)))?;
+        let star = request.key().map_or(StarId(0), |key| key.star(stars));
+        let mut now_ms = 0;
+        if let Some(request_id) = request.request_id_mut() {
+            check(refuse_request_id(request_id).or_else(|| refuse_value(value.len(), self.config.value_bytes_max)))?;
+            let (replica, cx) = self.parts(star.0.into(), effects);
+            check(replica.refuse_service(&cx))?;
+            now_ms = replica.write_time_ms(&cx);
+            self.check_level()?;
+        }
+        let extended = Operation::Set(StoredEncoding::Extended);
+        Ok(match request {
+            ObjectRequest::Put { key, options, runs, condition, request_id } => {
+                check(refuse_condition(condition))?;
+                write(key, extended, condition, request_id, extended_value(&value, options, runs, now_ms)?)
+            }
+            ObjectRequest::PutChunk { run, index, request_id, .. } => {
+                let raw = Operation::Set(StoredEncoding::Raw);
+                write(run.chunk_key(index, star, stars), raw, Condition::IfAbsent, request_id, value)
+            }
+            ObjectRequest::Hold { hold, runs, request_id, .. } if runs.is_empty() => {
+                write(hold.hold_key(star, stars), Operation::Delete, Condition::Always, request_id, Bytes::new())
+            }
+            ObjectRequest::Hold { hold, runs, request_id, .. } => write(
+                hold.hold_key(star, stars),
+                extended,
+                Condition::Always,
+                request_id,
+                self.hold_value(&runs, now_ms)?,
+            ),
+            ObjectRequest::Read { key, part, if_version } => Step::Read(key, ReadKind::Object { part, if_version }),
+            ObjectRequest::ReadChunk { run, index, range, .. } => {
+                let kind = ReadKind::Object { part: ReadPart::Bytes(range), if_version: None };
+                Step::Read(run.chunk_key(index, star, stars), kind)
+            }
+            ObjectRequest::Scan { prefix, after, delimiter, limit, stars: listed } => {
+                check(refuse_range("delimiter", &delimiter))?;
+                let mut list = List::new(token, (prefix, after), limit, &listed, stars)?;
+                list.kind = ListKind::Entries { delimiter };
+                Step::List(list)
+            }
+            ObjectRequest::DeletePrefix { prefix, limit, stars: listed } => {
+                let mut list = List::new(token, (prefix, None), limit, &listed, stars)?;
+                list.kind = ListKind::Delete;
+                Step::List(list)
+            }
+            _ => return Err(ResponseBody::error(ErrorCode::UnknownType, "this server does not know the request")),
+        })
+    }
+
+    /// Refuses to store what some server of the cluster cannot replicate.
+    fn check_level(&self) -> Result<(), ResponseBody> {
+        let Some(cluster) = self.shared.cluster.as_ref().filter(|cluster| cluster.level() < OBJECTS_LEVEL) else {
+            return Ok(());
+        };
+        let older = cluster.names(cluster.present().filter(|one| one.level < OBJECTS_LEVEL).map(|one| one.id));
+        let text = format!(
+            "attributes, expiry and objects in chunks need release 0.1.2 or later on all servers. Upgrade or remove these: {older}"
+        );
+        Err(ResponseBody::error(ErrorCode::Disabled, text))
+    }
+
+    fn hold_value(&self, runs: &[RunId], now_ms: u64) -> Result<Bytes, ResponseBody> {
+        check_run_count(runs.len())?;
+        let mut info = ObjectInfo::default();
+        info.expires_ms = Expiry::AfterMs(self.config.hold_ttl.as_millis() as u64).deadline_ms(now_ms);
+        Ok(NewTrailer::new(info, runs.iter().map(|id| Run::new(*id, 0, 0)).collect()).append_to(&[]).into())
+    }
+
+    /// Deletes the keys of a list, all of whose stars can be read.
+    pub(crate) fn delete_listed<E: Effects<Message>>(&mut self, effects: &mut E, list: &List) {
+        let (keys, more): (Vec<CompactString>, bool) = list.keys(&self.store);
+        if keys.is_empty() {
+            return effects.reply(list.token, &ObjectResponse::Deleted { count: 0, more }.into(), &[]);
+        }
+        if let Some(refusal) = self.refuse_overload(0).or_else(|| self.shared.gathers.refuse(keys.len())) {
+            return effects.reply(list.token, &refusal, &[]);
+        }
+        let gather = self.shared.gathers.open_deletes(list.token, keys.len(), more);
+        for (key, index) in keys.into_iter().map(Key::new).zip(0..) {
+            let (operation, condition, request_id) = (Operation::Delete, Condition::Always, RequestId::Unnamed);
+            let write = NewWrite { key, operation, condition, request_id, value: Bytes::new(), is_admitted: true };
+            self.begin(effects, Asker::Part { gather, index }, write);
+        }
+    }
+}
+
+fn check_run_count(runs: usize) -> Result<(), ResponseBody> {
+    ensure(runs <= RUNS_MAX, ErrorCode::TooLarge, || format!("the request has {runs} runs; the limit is {RUNS_MAX}"))
+}
+
+/// Returns the stored value of an object that is written at `now_ms`.
+fn extended_value(data: &[u8], options: WriteOptions, runs: Vec<Run>, now_ms: u64) -> Result<Bytes, ResponseBody> {
+    let (bytes, limit) = (options.attributes.bytes(), Attributes::BYTES_MAX);
+    ensure(bytes <= limit, ErrorCode::TooLarge, || {
+        format!("the content type and metadata have {bytes} bytes; the limit is {limit}")
+    })?;
+    ensure(!options.attributes.metadata.contains_key(""), ErrorCode::BadRequest, || {
+        "a name in the metadata must not be empty".into()
+    })?;
+    check_run_count(runs.len())?;
+    ensure(runs.is_empty() || data.is_empty(), ErrorCode::BadRequest, || {
+        "an object has a value or runs, not both".into()
+    })?;
+    ensure(runs.iter().all(|run| run.chunk_bytes > 0), ErrorCode::BadRequest, || {
+        "the chunk size must not be 0".into()
+    })?;
+    let chunks = runs.iter().fold(0_u64, |sum, run| sum.saturating_add(run.chunks()));
+    ensure(chunks <= CHUNKS_MAX, ErrorCode::TooLarge, || {
+        format!("the object has {chunks} chunks; the limit is {CHUNKS_MAX}")
+    })?;
+
+    let size = data.len() as u64 + runs.iter().map(|run| run.bytes).sum::<u64>();
+    let mut info = ObjectInfo::plain(Version(0), size, options.encoding);
+    info.modified_ms = Some(options.modified_ms.unwrap_or(now_ms).min(Expiry::TIME_MS_MAX));
+    info.expires_ms = options.expiry.deadline_ms(now_ms);
+    info.attributes = options.attributes;
+    Ok(NewTrailer::new(info, runs).append_to(data).into())
+}

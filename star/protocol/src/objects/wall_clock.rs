@@ -1,0 +1,105 @@
+//! The wall-clock time of a star (shard): the latest time that the clocks of a majority of its members have reached.
+//!
+//! One wrong clock therefore neither expires objects early, nor gives new ones a deadline in the past.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use star_core::{ids::ServerId, object::OBJECTS_LEVEL, protocol::Effects, store::Store, time::Time};
+
+use super::ObjectBug;
+use crate::{
+    context::Context,
+    message::{Body, Message},
+    node::StarNode,
+    replica::Replica,
+};
+
+/// How often a server sends its time to the other members of its stars.
+const SEND_EVERY: Duration = Duration::from_secs(1);
+
+/// How long such a report counts.
+const VALID_FOR: Duration = Duration::from_secs(5);
+
+/// A wall-clock time in milliseconds since 1970, and this server's monotonic time when it was read or received.
+#[derive(Clone, Copy, Debug)]
+struct Reading(u64, Time);
+
+impl Reading {
+    fn at(self, now: Time) -> u64 {
+        self.0.saturating_add(now.since(self.1).as_millis() as u64)
+    }
+}
+
+/// What a server knows of its own wall clock and those of its peers.
+#[derive(Debug, Default)]
+pub(crate) struct WallClock {
+    own: Option<Reading>,
+    peers: BTreeMap<ServerId, Reading>,
+    /// The peers that have been sent this server's time since `round_began`.
+    informed: BTreeSet<ServerId>,
+    round_began: Time,
+}
+
+impl WallClock {
+    /// Returns this server's time; 0 if it has not been set.
+    pub(crate) fn own_ms(&self, now: Time) -> u64 {
+        self.own.map_or(0, |own| own.at(now))
+    }
+
+    pub(crate) fn record(&mut self, now: Time, from: ServerId, unix_ms: u64) {
+        self.peers.insert(from, Reading(unix_ms, now));
+    }
+
+    /// Returns the times of this server and of those `peers` that have reported lately, the latest first.
+    fn times(&self, now: Time, peers: &[ServerId]) -> Vec<u64> {
+        let reports = peers.iter().filter_map(|peer| self.peers.get(peer));
+        let valid = reports.filter(|report| now.since(report.1) < VALID_FOR).chain(&self.own);
+        let mut times: Vec<u64> = valid.map(|reading| reading.at(now)).collect();
+        times.sort_unstable_by(|one, other| other.cmp(one));
+        times
+    }
+}
+
+impl Replica {
+    /// Returns the time by which the leader deletes objects. `None` while it knows the clocks of no majority.
+    pub(super) fn expiry_time_ms<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> Option<u64> {
+        if cx.config.has_bug(ObjectBug::OwnClockTrusted) {
+            return Some(cx.shared.wall_clock.own_ms(cx.now));
+        }
+        cx.shared.wall_clock.times(cx.now, &self.peers).get(self.view.members.len() / 2).copied()
+    }
+
+    /// Returns the time of a new write: the median of the known clocks, or the later of two medians, so that doubt prolongs a lifetime.
+    pub(super) fn write_time_ms<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> u64 {
+        let times = cx.shared.wall_clock.times(cx.now, &self.peers);
+        times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or_default()
+    }
+}
+
+impl<S: Store> StarNode<S> {
+    /// Tells the protocol that the wall clock showed `unix_ms`, in milliseconds since 1970, at `now`. Without this nothing expires.
+    pub fn set_wall_clock(&mut self, now: Time, unix_ms: u64) {
+        self.shared.wall_clock.own = Some(Reading(unix_ms, now));
+    }
+
+    /// Sends this server's time to each peer once in [`SEND_EVERY`], and at once to a new one.
+    pub(crate) fn send_wall_clock<E: Effects<Message>>(&mut self, effects: &mut E) {
+        let (now, clock) = (self.shared.now, &mut self.shared.wall_clock);
+        let (Some(own), Some(cluster)) = (clock.own, &self.shared.cluster) else { return };
+        if now.since(clock.round_began) >= SEND_EVERY {
+            clock.informed.clear();
+            clock.round_began = now;
+        }
+        for replica in &self.replicas {
+            for peer in &replica.peers {
+                let can_decode = || cluster.server(*peer).is_some_and(|record| record.level >= OBJECTS_LEVEL);
+                if clock.informed.insert(*peer) && can_decode() {
+                    effects.send(*peer, &replica.message(Body::WallClock { unix_ms: own.at(now) }));
+                }
+            }
+        }
+    }
+}
