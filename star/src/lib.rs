@@ -40,4 +40,7 @@ mod manual {
 
     #[doc = include_str!("../../docs/use/rust.md")]
     struct RustPage;
+
+    #[doc = include_str!("../../docs/use/objects.md")]
+    struct ObjectsPage;
 }

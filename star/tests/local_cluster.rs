@@ -165,7 +165,11 @@ fn an_object_of_the_greatest_size_and_one_above_it() {
             let object = other.get("large").await.expect("a read").expect("an object");
             assert!(object.value == value, "the bytes differ at {}", server.name());
         }
-        let error = client.set("larger", vec![0; (64 << 20) + 1]).await.expect_err("more is refused");
+        let (encoding, condition, request_id) =
+            (star::Encoding::Raw, star::Condition::Always, star_core::RequestId::Unnamed);
+        let body = star_core::message::RequestBody::Set { key: "larger".into(), encoding, condition, request_id };
+        let request = star_core::message::Request { body, value: vec![0; (64 << 20) + 1].into() };
+        let error = client.call(request).await.expect_err("more is refused in one request");
         assert!(error.to_string().contains("TOO_LARGE"), "{error}");
     });
 }

@@ -230,7 +230,8 @@ fn what_cannot_be_is_refused_with_the_reason() {
             Err(ClientError::Refused(failure)) => failure.code,
             other => panic!("{other:?}"),
         };
-        assert_eq!(refused(client.create("k", 65 << 20).await), ErrorCode::TooLarge);
+        assert!(!client.create("k", 65 << 20).await.expect("a buffer that is sent in chunks").is_in_place());
+        assert_eq!(refused(client.create("k", usize::MAX / 4).await), ErrorCode::TooLarge);
         assert_eq!(refused(client.create(&"k".repeat(2000), 1 << 20).await), ErrorCode::TooLarge);
         assert_eq!(refused(client.create("", 1 << 20).await), ErrorCode::BadRequest);
         let mut rooms = Vec::new();

@@ -55,7 +55,7 @@ impl StarClient {
         let key = Key::new(key);
         let value = match self.create_in_place(&key, value_bytes as u64).await? {
             Some(in_place) => in_place,
-            None => Value::Buffer(vec![0; value_bytes]),
+            None => Value::Buffer(zeroed(value_bytes)?),
         };
         Ok(Room { client: self.clone(), key, value })
     }
@@ -86,6 +86,16 @@ impl StarClient {
             Err(_) => Ok(None),
         }
     }
+}
+
+/// Allocates a buffer whose pages take memory only once they are written.
+fn zeroed(bytes: usize) -> Result<Vec<u8>, ClientError> {
+    // `vec!` aborts the process if the allocation fails.
+    Vec::<u8>::new().try_reserve_exact(bytes).map_err(|_| {
+        let text = format!("a buffer of {bytes} bytes does not fit into memory. Write the object as a stream");
+        ClientError::refused(ErrorCode::TooLarge, text)
+    })?;
+    Ok(vec![0; bytes])
 }
 
 impl Room {

@@ -126,8 +126,8 @@ def test_errors_include_a_hint(cluster: Cluster, store: starstore.Client) -> Non
         store[1]  # type: ignore[index]
     with pytest.raises(ValueError, match="ascontiguousarray"):
         store["e/k"] = memoryview(b"abcd")[::2]
-    with pytest.raises(starstore.TooLargeError, match="value_bytes_max"):
-        store["e/k"] = bytes((64 << 20) + 1)
+    with pytest.raises(starstore.TooLargeError, match="memory"):
+        store.create("e/k", 1 << 60)
     with pytest.raises(starstore.TooLargeError, match="key_bytes_max"):
         store["e" * 2000] = b""
     with pytest.raises(ValueError, match="host:port"):
