@@ -343,7 +343,7 @@ fn a_new_tail_says_nothing_before_it_has_what_was_committed_before_its_time() {
 #[test]
 fn a_full_head_refuses_and_a_repeated_request_is_not_done_again() {
     let mut net = Net::new(3_000, |_| {});
-    let too_much = net.set(&[0; 2_000]);
+    let too_much = net.set(&[0; 3_001]);
     net.turn(0, vec![too_much]);
     net.settle();
     let (refusal, _) = net.answer(1).expect("an answer");
@@ -357,4 +357,13 @@ fn a_full_head_refuses_and_a_repeated_request_is_not_done_again() {
     net.settle();
     assert_eq!(net.answer(77), Some((ResponseBody::Written { version: Version(1) }, Bytes::new())));
     assert_eq!(net.read_at(1), Some(value(1, "v")));
+}
+
+#[test]
+fn the_head_of_the_only_chain_has_all_the_space() {
+    let mut net = Net::new(3_000, |_| {});
+    let large = net.set(&[0; 2_000]);
+    net.turn(0, vec![large]);
+    net.settle();
+    assert!(matches!(net.answer(1), Some((ResponseBody::Written { .. }, _))));
 }

@@ -135,7 +135,8 @@ impl Replica {
         let usage = cx.store.usage();
         let promised_bytes = cx.shared.promised_bytes;
         let free_bytes = usage.capacity_bytes.saturating_sub(usage.used_bytes) + promised_bytes;
-        promised_bytes + value_bytes <= free_bytes / self.view.members.len().max(1) as u64
+        let heads = self.view.members.len().min(cx.config.stars.into()).max(1);
+        promised_bytes + value_bytes <= free_bytes / heads as u64
     }
 
     /// A value that this head ordered is applied or given up: its room is not promised any more.
