@@ -235,6 +235,17 @@ pub trait Store {
         usage.capacity_bytes.saturating_sub(usage.used_bytes)
     }
 
+    /// Returns the part of [`Store::free_bytes`] that a leader may assume every replica to have. It leaves out memory that stores have yet
+    /// to get from their machines.
+    fn assured_bytes(&self) -> u64 {
+        self.free_bytes()
+    }
+
+    /// Reserves memory for writes to come. Returns false if this store has less than leaders assume. Called in each turn.
+    fn reserve_ahead(&mut self, _now: Time) -> bool {
+        true
+    }
+
     /// Replaces what is noted of a star: whoever opens the store after a crash finds this note or the one before, whole.
     fn note(&mut self, star: StarId, note: &Note);
 

@@ -240,7 +240,7 @@ fn values_that_do_not_go_together_are_refused() {
         ("[triton]\ngrpc = \"127.0.0.1:8000\"", &["FILE:2: triton.grpc: 127.0.0.1:8000 is also triton.http"]),
         ("[triton]\nprogram = \"bin/tritonserver\"", &["FILE:2: triton.program:", "absolute path"]),
         // The other side of the same fault: what was not set is named as a default.
-        ("[limits]\nvalue_bytes_max = \"1 GiB\"", &["default value: limits.buffer_bytes_max:"]),
+        ("[control]\nlease_ttl_ms = 100", &["default value: control.lease_drift_margin_ms:"]),
     ] {
         let error = refusal(text);
         for part in parts {
@@ -286,4 +286,26 @@ fn what_was_copied_from_a_page_is_accepted_or_named() {
 fn an_error_does_not_show_the_password() {
     let refusal = refusal("[control]\nbackend = \"redis\"\nredis_url = \"valkey://me:hunter2@127.0.0.1:1/0\"\n");
     assert!(!refusal.contains("hunter2") && refusal.contains("valkey://...@127.0.0.1:1/0"), "{refusal}");
+}
+
+#[test]
+fn limits_follow_the_largest_value_unless_they_are_set() {
+    let mut config = Config::default();
+    let effective = |config: &Config| {
+        config.validate().expect("a valid configuration");
+        let server = config.limits.server();
+        [
+            config.limits.buffer_bytes() as usize,
+            server.outbox_bytes_max,
+            server.partial_bytes_max,
+            server.unread_bytes_max,
+        ]
+        .map(|bytes| bytes >> 20)
+    };
+    assert_eq!(effective(&config), [256, 256, 512, 512]);
+    config.limits.value_bytes_max = 2 << 30;
+    config.server.writers = 4;
+    assert_eq!(effective(&config), [4096, 4096, 6144, 8192]);
+    config.limits.outbox_bytes_max = 3 << 30;
+    assert_eq!(effective(&config), [4096, 3072, 6144, 6144]);
 }

@@ -26,8 +26,6 @@ use crate::{
 
 /// How long a local cluster may take until it serves.
 const READY_WITHIN: Duration = Duration::from_secs(20);
-/// Bytes for objects at each server of a local cluster.
-const STORE_BYTES: u64 = 512 << 20;
 const STARS: u16 = 8;
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
@@ -53,8 +51,8 @@ pub enum LocalError {
 
 /// A temporary cluster inside this process, for tests and examples.
 ///
-/// Each server has its own threads, a loopback port and a store of 512 MiB, but no journal (write-ahead log). The first 5, 3 or 1 servers
-/// run the control plane. Dropping the cluster stops the servers and deletes their data.
+/// Each server has its own threads, a loopback port and a store that grows as it fills, but no journal (write-ahead log). The first 5, 3 or 1
+/// servers run the control plane. Dropping the cluster stops the servers and deletes their data.
 #[derive(Debug)]
 pub struct StarCluster {
     manager: ClusterManager<StarServer>,
@@ -192,7 +190,7 @@ fn options(server: &ServerInfo, servers: &[ServerInfo], replicas: Option<usize>,
         readers: 0,
         reader_io: ReaderIo::Auto,
         store_path: directory.join(&server.name),
-        store_capacity_bytes: STORE_BYTES,
+        store_capacity_bytes: 0,
         store_entries_max: None,
         store_group: GroupAccess::None,
         store_huge_pages: false,

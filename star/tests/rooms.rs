@@ -234,16 +234,6 @@ fn what_cannot_be_is_refused_with_the_reason() {
         assert_eq!(refused(client.create("k", usize::MAX / 4).await), ErrorCode::TooLarge);
         assert_eq!(refused(client.create(&"k".repeat(2000), 1 << 20).await), ErrorCode::TooLarge);
         assert_eq!(refused(client.create("", 1 << 20).await), ErrorCode::BadRequest);
-        let mut rooms = Vec::new();
-        // Open rooms take half of the 512 MiB at most.
-        let full = loop {
-            match client.create("k", 60 << 20).await {
-                Ok(room) => rooms.push(room),
-                Err(error) => break refused(Err(error)),
-            }
-        };
-        assert!(full == ErrorCode::NoSpace && full.retry() && rooms.len() == 4, "{full}, {}", rooms.len());
-        rooms.clear();
 
         let server = TcpClient::new(addrs(&cluster)[0].clone(), ClientOptions::default());
         let path = store_path(&client).await;

@@ -48,7 +48,7 @@ impl Config {
         range("limits.value_bytes_max", limits.value_bytes_max, 1..=(2 << 30))?;
         let value = limits.value_bytes_max;
         for (key, bytes) in
-            [("limits.buffer_bytes_max", limits.buffer_bytes_max), ("limits.outbox_bytes_max", limits.outbox_bytes_max)]
+            [("limits.buffer_bytes_max", limits.buffer_bytes()), ("limits.outbox_bytes_max", limits.outbox_bytes())]
         {
             ensure(key, bytes >= value, || format!("{bytes} bytes is less than limits.value_bytes_max ({value})"))?;
         }
@@ -60,7 +60,7 @@ impl Config {
             )
         })?;
         let frame = limits.frame_bytes_max();
-        ensure("limits.partial_bytes_max", limits.partial_bytes_max >= frame, || {
+        ensure("limits.partial_bytes_max", limits.partial_bytes() >= frame, || {
             format!("{} bytes is less than the longest frame ({frame} bytes)", limits.partial_bytes_max)
         })?;
         range("limits.connections_max", limits.connections_max, 1..=1_000_000)?;
@@ -102,7 +102,7 @@ impl Config {
             )
         })?;
         let (share, value) = (self.store.capacity_bytes / writers as u64, self.limits.value_bytes_max);
-        ensure("server.writers", writers == 1 || share >= value, || {
+        ensure("server.writers", writers == 1 || self.store.capacity_bytes == 0 || share >= value, || {
             format!(
                 "each of {writers} write threads gets {share} bytes of store.capacity_bytes, less than \
                  limits.value_bytes_max ({value})"
@@ -124,10 +124,12 @@ impl Config {
 
     fn check_store(&self) -> Result<(), Fault> {
         let (capacity, value) = (self.store.capacity_bytes, self.limits.value_bytes_max);
-        range("store.capacity_bytes", capacity, (1 << 20)..=(1 << 44))?;
-        ensure("store.capacity_bytes", capacity >= value, || {
-            format!("{capacity} bytes is less than limits.value_bytes_max ({value})")
-        })?;
+        if capacity > 0 {
+            range("store.capacity_bytes", capacity, (1 << 20)..=(1 << 44))?;
+            ensure("store.capacity_bytes", capacity >= value, || {
+                format!("{capacity} bytes is less than limits.value_bytes_max ({value})")
+            })?;
+        }
         ensure("store.directory", !self.store.directory.as_os_str().is_empty(), || "must not be empty".to_owned())
     }
 

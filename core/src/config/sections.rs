@@ -45,21 +45,22 @@ pub struct LimitsConfig {
     /// The largest object.
     #[serde(deserialize_with = "units::bytes")]
     pub value_bytes_max: u64,
-    /// The most bytes of uncommitted writes that a server holds as their origin; more are refused as overload.
+    /// The most bytes of uncommitted writes that a server holds as their origin; more are refused as overload. 0 is automatic:
+    /// see [`Self::buffer_bytes`].
     #[serde(deserialize_with = "units::bytes")]
     pub buffer_bytes_max: u64,
     /// The most open connections to a server.
     pub connections_max: usize,
     /// The most unanswered requests of one connection; it is not read from while it has that many.
     pub requests_under_way_max: usize,
-    /// The most bytes that wait for one connection to take them.
+    /// The most bytes that wait for one connection to take them. 0 is automatic: see [`Self::outbox_bytes`].
     #[serde(deserialize_with = "units::bytes")]
     pub outbox_bytes_max: u64,
     /// The most bytes of answers that wait for clients to take them, all connections of a server together; 0 for twice
     /// `outbox_bytes_max`, and at least 512 MiB.
     #[serde(deserialize_with = "units::bytes")]
     pub unread_bytes_max: u64,
-    /// The most bytes of frames that are not whole yet, all connections of a server together.
+    /// The most bytes of frames that are not whole yet, all connections of a server together. 0 is automatic: see [`Self::partial_bytes`].
     #[serde(deserialize_with = "units::bytes")]
     pub partial_bytes_max: u64,
     /// How long a frame may take to become whole, in milliseconds; then its connection is closed.
@@ -72,12 +73,12 @@ impl Default for LimitsConfig {
         Self {
             key_bytes_max: 1 << 10,
             value_bytes_max: 64 << 20,
-            buffer_bytes_max: 256 << 20,
+            buffer_bytes_max: 0,
             connections_max: 4096,
             requests_under_way_max: 4096,
-            outbox_bytes_max: 256 << 20,
+            outbox_bytes_max: 0,
             unread_bytes_max: 0,
-            partial_bytes_max: 512 << 20,
+            partial_bytes_max: 0,
             partial_age_ms_max: 30_000,
         }
     }
@@ -89,22 +90,39 @@ impl LimitsConfig {
         self.value_bytes_max + (self.value_bytes_max / 2).max(4 << 20)
     }
 
+    /// Returns `buffer_bytes_max`, or if that is 0, twice `value_bytes_max` and at least 256 MiB.
+    pub fn buffer_bytes(&self) -> u64 {
+        or_automatic(self.buffer_bytes_max, self.value_bytes_max, 256 << 20)
+    }
+
+    /// Returns `outbox_bytes_max`, or if that is 0, twice `value_bytes_max` and at least 256 MiB.
+    pub fn outbox_bytes(&self) -> u64 {
+        or_automatic(self.outbox_bytes_max, self.value_bytes_max, 256 << 20)
+    }
+
+    /// Returns `partial_bytes_max`, or if that is 0, twice the longest frame and at least 512 MiB.
+    pub fn partial_bytes(&self) -> u64 {
+        or_automatic(self.partial_bytes_max, self.frame_bytes_max(), 512 << 20)
+    }
+
     /// The limits of the server that stands around a protocol.
     pub fn server(&self) -> server::Limits {
-        let unread_bytes_max = match self.unread_bytes_max {
-            0 => (self.outbox_bytes_max * 2).max(512 << 20),
-            bytes => bytes,
-        };
+        let unread_bytes_max = or_automatic(self.unread_bytes_max, self.outbox_bytes(), 512 << 20);
         server::Limits {
             frame_bytes_max: self.frame_bytes_max(),
             connections_max: self.connections_max,
             requests_under_way_max: self.requests_under_way_max,
-            outbox_bytes_max: self.outbox_bytes_max as usize,
+            outbox_bytes_max: self.outbox_bytes() as usize,
             unread_bytes_max: unread_bytes_max as usize,
-            partial_bytes_max: self.partial_bytes_max as usize,
+            partial_bytes_max: self.partial_bytes() as usize,
             partial_age_max: Duration::from_millis(self.partial_age_ms_max),
         }
     }
+}
+
+/// Returns a limit that is set, or else twice `unit` and at least `bytes_min`.
+fn or_automatic(limit: u64, unit: u64, bytes_min: u64) -> u64 {
+    if limit > 0 { limit } else { unit.saturating_mul(2).max(bytes_min) }
 }
 
 /// `[server]`: the threads of a server.
@@ -200,7 +218,8 @@ pub enum DirtyReads {
 pub struct StoreConfig {
     /// The mapped files are `<directory>/<cluster>/<server>`; best on a memory file system.
     pub directory: PathBuf,
-    /// Bytes for objects in each server's file, taken when it is made.
+    /// Bytes for objects in each server's file, reserved when it is made. 0 is automatic: the store takes memory as it fills, up to its
+    /// share of the machine.
     #[serde(deserialize_with = "units::bytes")]
     pub capacity_bytes: u64,
     /// The most keys in each server's file; 0 for one per 128 bytes of capacity.
@@ -217,7 +236,7 @@ impl Default for StoreConfig {
     fn default() -> Self {
         Self {
             directory: "/dev/shm/star".into(),
-            capacity_bytes: 512 << 20,
+            capacity_bytes: 0,
             entries_max: 0,
             group: GroupAccess::None,
             huge_pages: false,

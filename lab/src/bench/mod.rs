@@ -292,7 +292,9 @@ fn own_plan(global: &GlobalArgs, args: &BenchArgs) -> Result<Plan, CliError> {
 fn capacity(global: &GlobalArgs, args: &BenchArgs) -> Result<u64, CliError> {
     // Twice: while a key is written, the store holds the version before as well.
     let needed = args.keys.saturating_mul(args.value_size as u64 + 256).saturating_mul(2);
-    Ok(needed.max(settings::load(global)?.store.capacity_bytes))
+    // Other systems need a fixed size, and all get the same.
+    let configured = Some(settings::load(global)?.store.capacity_bytes).filter(|bytes| *bytes > 0);
+    Ok(needed.max(configured.unwrap_or(512 << 20)))
 }
 
 async fn measure(global: &GlobalArgs, args: &BenchArgs, cluster: &ClusterStatus, own: bool) -> CliResult {

@@ -164,7 +164,7 @@ fn hint(error: &anyhow::Error) -> Option<String> {
     }
     match error.downcast_ref::<ClientError>()? {
         ClientError::Refused(failure) if failure.code == star_core::ErrorCode::NoSpace => {
-            Some("`star status` shows whether the store (store.capacity_bytes) or a disk is full".to_owned())
+            Some("`star status` shows how full each server's store and disk are".to_owned())
         }
         ClientError::Refused(failure) if failure.code == star_core::ErrorCode::Damaged => {
             Some("write the object again, restore it with `star restore FILE --damaged`, or delete it".to_owned())

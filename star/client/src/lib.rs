@@ -289,12 +289,10 @@ impl StarClient {
         encoding: Encoding,
         condition: Condition,
     ) -> Result<CasOutcome, ClientError> {
-        if self.fits_one_value(value.len()) {
+        if value.len() <= self.chunk_bytes() {
             return self.write_value(Key::new(key), value, encoding, condition).await;
         }
-        let mut options = WriteOptions::default();
-        options.encoding = encoding;
-        Box::pin(self.put_chunks(&Key::new(key), &value, options, condition)).await
+        Box::pin(self.write_large(Key::new(key), value, encoding, condition)).await
     }
 
     /// Sends a plain SET.

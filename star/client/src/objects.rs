@@ -7,11 +7,12 @@ mod writer;
 
 use bytes::Bytes;
 use star_core::{
-    ErrorCode, Failure, Key, RequestId, Version,
+    Clock, ErrorCode, Failure, Key, RequestId, Version,
     message::{
         Condition, ObjectRequest, ObjectResponse, ReadPart, Request, RequestBody, Response, ResponseBody, WriteOptions,
     },
     object::{ByteRange, CHUNK_BYTES, ObjectInfo, Run},
+    store::Encoding,
 };
 use tokio::task::JoinSet;
 
@@ -63,6 +64,34 @@ impl StarClient {
             }
             written => written,
         }
+    }
+
+    /// Writes a value that is longer than a chunk: as one value if it fits, and otherwise in chunks.
+    pub(crate) async fn write_large(
+        &self,
+        key: Key,
+        value: Bytes,
+        encoding: Encoding,
+        condition: Condition,
+    ) -> Result<CasOutcome, ClientError> {
+        let mut full = None;
+        if self.fits_one_value(value.len()) {
+            let deadline = Clock.now() + self.inner.options.give_up_after;
+            let ticket = self.inner.names.take(1, deadline).await?;
+            let body = RequestBody::Set { key: key.clone(), encoding, condition, request_id: ticket.request_id() };
+            let request = Request { body, value: value.clone() };
+            let (answer, may_be_done) = self.call_named(&request, deadline).await;
+            match self.finish_write(request, &ticket, answer, may_be_done, deadline).await {
+                // A value needs memory in one piece, but chunks can go to disk one by one. They are a second write, so no attempt of
+                // the first may have taken effect.
+                Err(error) if error.has_code(ErrorCode::NoSpace) && !may_be_done => full = Some(error),
+                response => return outcome(response?.body),
+            }
+        }
+        let mut options = WriteOptions::default();
+        options.encoding = encoding;
+        let written = self.put_chunks(&key, &value, options, condition).await;
+        written.map_err(|error| full.filter(|_| error.has_code(ErrorCode::Disabled)).unwrap_or(error))
     }
 
     pub(crate) async fn put_chunks(
@@ -185,7 +214,7 @@ impl StarClient {
         self.value_bytes_max().is_none_or(|limit| bytes <= limit)
     }
 
-    fn chunk_bytes(&self) -> usize {
+    pub(crate) fn chunk_bytes(&self) -> usize {
         self.value_bytes_max().map_or(CHUNK_BYTES, |limit| limit.min(CHUNK_BYTES))
     }
 

@@ -49,8 +49,8 @@ impl StarClient {
     ///
     /// # Errors
     ///
-    /// For a room in a mapped store: `NO_SPACE` if the store is full, which may pass when other clients release space, and `TOO_LARGE`
-    /// if the key exceeds its limit. A room on the heap reports these errors when it is sealed.
+    /// `TOO_LARGE` if the key exceeds its limit; a room on the heap reports that when it is sealed. If the store has no space for the room,
+    /// it lies on the heap, and sealing may fail with `NO_SPACE`.
     pub async fn create(&self, key: &str, value_bytes: usize) -> Result<Room, ClientError> {
         let key = Key::new(key);
         let value = match self.create_in_place(&key, value_bytes as u64).await? {
@@ -80,7 +80,7 @@ impl StarClient {
                 let room = claim.enter(&place, value_bytes).ok();
                 Ok(room.map(|room| Value::InPlace { room, id: place.room, server }))
             }
-            Ok(ResponseBody::Error(failure)) if failure.code.retry() && failure.code != ErrorCode::NoSpace => Ok(None),
+            Ok(ResponseBody::Error(failure)) if failure.code.retry() => Ok(None),
             Ok(ResponseBody::Error(failure)) => Err(ClientError::Refused(failure)),
             Ok(other) => Err(ClientError::unexpected(other)),
             Err(_) => Ok(None),

@@ -140,6 +140,7 @@ impl Replica {
             if !cx.config.has_bug(Bug::AckBeforeDirty) || self.view.leader == cx.me() {
                 let Ok(hint) = cx.store.mark_dirty_at(&head.key, write.hint) else {
                     cx.shared.counters.no_space += 1;
+                    self.record_stall(cx.now);
                     return false;
                 };
                 write.hint = hint;
@@ -240,22 +241,19 @@ impl Replica {
         self.buffer.forget(&stamp.write);
         self.note_settled(cx, value_bytes, stamp);
         if let Some(asker) = asker {
-            cx.answer(asker, &result(stamp.outcome), &[]);
+            let response = result(stamp.outcome, || self.no_space_error(cx, stamp.write));
+            cx.answer(asker, &response, &[]);
         }
     }
 }
 
 /// What the client is told.
-fn result(outcome: Outcome) -> ResponseBody {
+fn result(outcome: Outcome, no_space: impl FnOnce() -> ResponseBody) -> ResponseBody {
     match outcome {
         Outcome::Written(version) => ResponseBody::Written { version },
         Outcome::Conflict(version) => ResponseBody::Conflict { version },
         Outcome::NotFound => ResponseBody::NotFound,
-        Outcome::NoSpace => {
-            let text = "the write was not applied: the leader's store or journal disk is nearly full. \
-                        Delete objects, or increase [store] capacity_bytes or the disk's size";
-            ResponseBody::error(ErrorCode::NoSpace, text)
-        }
+        Outcome::NoSpace => no_space(),
         Outcome::Forgotten => {
             let text = "the star no longer has a record of this request id or client, so this attempt was not applied. \
                         An earlier attempt may have been applied. Continue with a new client";

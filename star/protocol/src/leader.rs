@@ -15,7 +15,7 @@ use super::{
 };
 
 impl Replica {
-    /// Stamps a write that is complete here, unless it has a stamp or must wait for a learner. Only called at the leader, once installed.
+    /// Stamps a write that is complete here, unless it has a stamp or must wait for a learner or for space. Only called at the leader, once installed.
     pub(crate) fn stamp<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
         if cx.store.catalog(self.star).has_deadlines() {
             self.expire_before(cx, id);
@@ -29,9 +29,12 @@ impl Replica {
         let stamp = match self.sessions.judge(&write.head, cx.config.planted_bug()) {
             Standing::Done(outcome) => Stamp { write: id, outcome, repeat: true },
             Standing::Forgotten => Stamp { write: id, outcome: Outcome::Forgotten, repeat: false },
-            Standing::New => Stamp { write: id, outcome: self.decide(cx, &write.head, &mut hint), repeat: false },
+            Standing::New => {
+                let Some(has_space) = self.has_space(cx, &write.head) else { return self.ask_for_space(cx, id) };
+                Stamp { write: id, outcome: self.decide(cx, &write.head, has_space, &mut hint), repeat: false }
+            }
         };
-        if stamp.effect().is_some() {
+        if stamp.effect().is_some() && !self.space.inquiries.contains_key(&id) {
             self.promised_bytes += value_bytes;
             cx.shared.promised_bytes += value_bytes;
         }
@@ -51,6 +54,7 @@ impl Replica {
         &self,
         cx: &mut Context<'_, S, E>,
         head: &WriteHead,
+        has_space: bool,
         hint: &mut Hint,
     ) -> Outcome {
         let (committed, found) = cx.store.look_for(&head.key);
@@ -69,8 +73,8 @@ impl Replica {
             _ => {}
         }
         // Marked at once: what cannot be marked here must not be stamped.
-        if !self.has_room(cx, head) {
-            cx.shared.counters.no_space += 1;
+        if !has_space {
+            self.report_no_space(cx, head.id);
             return Outcome::NoSpace;
         }
         let Ok(marked) = cx.store.mark_dirty_at(&head.key, found) else { return Outcome::NoSpace };
@@ -82,22 +86,6 @@ impl Replica {
             _ => self.version_floor.round(),
         };
         Outcome::Written(base.max(floor).max(head.condition.version_floor()).next())
-    }
-
-    /// Whether an object can be stamped, so that every member will have room for it. Leaders of other stars give the
-    /// same room away at the same time, so each has its part of what is free.
-    fn has_room<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, head: &WriteHead) -> bool {
-        if head.operation == Operation::Delete {
-            return true;
-        }
-        if !cx.store.has_disk_room() {
-            return false;
-        }
-        let value_bytes = u64::from(head.value_bytes);
-        let promised_bytes = cx.shared.promised_bytes + value_bytes;
-        // The value itself is placed already, and so is everything that was promised.
-        let free_bytes = cx.store.free_bytes() + promised_bytes;
-        promised_bytes <= free_bytes / self.view.members.len().max(1) as u64
     }
 
     /// Refuses a write for which this leader has no room. Nobody needs its value for that.
@@ -123,7 +111,8 @@ impl Replica {
         value_bytes: u32,
         stamp: &Stamp,
     ) {
-        if stamp.effect().is_some() && self.promised_bytes > 0 {
+        let was_asked = !self.space.inquiries.is_empty() && self.space.inquiries.remove(&stamp.write).is_some();
+        if stamp.effect().is_some() && self.promised_bytes > 0 && !was_asked {
             let bytes = u64::from(value_bytes).min(self.promised_bytes);
             self.promised_bytes -= bytes;
             cx.shared.promised_bytes -= bytes;
@@ -134,6 +123,7 @@ impl Replica {
     pub(crate) fn recount_promised<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         cx.shared.promised_bytes -= self.promised_bytes;
         self.promised_bytes = 0;
+        self.reset_space();
         if self.installed && self.leads(cx.me()) {
             let stamps = self.log.iter_after(self.committed).filter(|(_, stamp)| stamp.effect().is_some());
             let writes = stamps.filter_map(|(_, stamp)| self.buffer.get(&stamp.write));

@@ -34,6 +34,7 @@ pub mod salvage;
 mod sessions;
 mod slow;
 mod sounding;
+mod space;
 mod status;
 mod takeover;
 mod uncommitted_writes;

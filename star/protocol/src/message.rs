@@ -167,6 +167,23 @@ pub enum Body {
         /// Milliseconds since 1970.
         unix_ms: u64,
     },
+    /// From the leader: allocate this write's value, before it is stamped (see `space`). This message and the next three go only to
+    /// servers of level 3.
+    AskSpace(WriteHead),
+    /// The response.
+    Space {
+        /// The write.
+        write: WriteId,
+        /// False if the sender has no space for it.
+        is_allocated: bool,
+    },
+    /// To the leader: the sender is short of memory, so ask before each write.
+    MemoryLow,
+    /// From the leader to an origin: the reason for this write's [`Outcome::NoSpace`] is the disk.
+    DiskFull {
+        /// The write.
+        write: WriteId,
+    },
 }
 
 /// Salvaged entries from a server's log, for a star without members.

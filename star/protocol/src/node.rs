@@ -384,7 +384,9 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
     fn disk_trouble(&self) -> Option<Time> {
         let is_member = || self.replicas.iter().any(|replica| replica.view.is_member(self.config.me));
         let retries = |since: Time| !self.store.has_disk_room() && !is_member() && is_retry_due(since, self.shared.now);
-        self.store.disk_trouble().filter(|since| !retries(*since))
+        // A member without memory for a stamped write blocks its star as a full disk does, and leaves in the same way.
+        let stalled = || self.replicas.iter().filter_map(|replica| replica.stalled_since(self.shared.now)).min();
+        self.store.disk_trouble().filter(|since| !retries(*since)).or_else(stalled)
     }
 
     fn failure(&self) -> Option<String> {

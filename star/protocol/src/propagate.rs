@@ -19,6 +19,7 @@ use super::{
     replica::{Buffered, Replica},
     ring::{RINGS, links_of, next_on_ring, ring_of},
     sessions::Standing,
+    space::FREE_MEMORY,
 };
 
 impl Replica {
@@ -313,6 +314,7 @@ impl Replica {
         if self.installed && self.leads(cx.me()) {
             self.refuse_unheld(cx, head);
         } else if self.missing.contains_key(&head.id) {
+            self.record_stall(cx.now);
             let unstamped = self.buffer.iter().filter(|(_, write)| write.seq.is_none() && !write.is_own);
             let mut unstamped: Vec<WriteId> = unstamped.map(|(id, _)| id).collect();
             unstamped.sort_unstable();
@@ -406,9 +408,9 @@ fn place<S: Store, E: Effects<Message>>(
         Ok(place) => Ok(place),
         Err(full) => {
             cx.shared.counters.no_space += 1;
+            let disk = if cx.store.has_disk_room() { "" } else { ", and so is its journal disk" };
             let text = format!(
-                "the write was not applied: the store of server {} is full: {full}. \
-                 Delete objects, or increase [store] capacity_bytes",
+                "the write was not applied: the memory of server {} is full{disk}: {full}. {FREE_MEMORY}",
                 cx.config.name
             );
             Err(ResponseBody::error(ErrorCode::NoSpace, text))

@@ -31,6 +31,7 @@ use super::{
     repair::Obstacle,
     resume::RecordedProgress,
     sessions::Sessions,
+    space::Space,
     uncommitted_writes::UncommittedWrites,
     value_repair::ValueRepairs,
 };
@@ -90,6 +91,7 @@ pub struct Replica {
 
     /// At the leader: bytes of the values that it has stamped and not applied; part of the server's sum.
     pub(crate) promised_bytes: u64,
+    pub(crate) space: Space,
     /// Whether all other members support peer batches ([`Body::Letter`]).
     pub(crate) peers_support_batches: bool,
     /// The encoded writes of this turn, which are sent at its end.
@@ -203,6 +205,7 @@ impl Replica {
             collector: Collector::default(),
             questions: Vec::new(),
             promised_bytes: 0,
+            space: Space::default(),
             peers_support_batches: false,
             write_batch: BytesMut::new(),
             stamps_due: Vec::new(),
@@ -304,6 +307,10 @@ impl Replica {
             Body::TooOld { ask } => self.on_too_old(cx, from, ask),
             Body::WriteLimit { last } => self.on_write_limit(cx, from, last),
             Body::WallClock { unix_ms } => cx.shared.wall_clock.record(cx.now, from, unix_ms),
+            Body::AskSpace(head) => self.on_ask_space(cx, from, head),
+            Body::Space { write, is_allocated } => self.on_space(cx, from, write, is_allocated),
+            Body::MemoryLow => self.on_memory_low(cx.now),
+            Body::DiskFull { write } => self.on_disk_full(write),
             Body::Hello { installed, ready } => self.on_hello(cx, from, installed, ready),
             Body::Sounding { origin, number } => self.on_sounding(cx, from, origin, number),
             Body::SlowLinks { from: senders } => cx.shared.slow.on_told(cx.now, from, &senders),
@@ -336,6 +343,7 @@ impl Replica {
 
     /// The end of a turn: says once what the turn's inputs gave cause to say.
     pub(crate) fn end_turn<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        self.reserve_memory(cx);
         if self.peers_support_batches {
             self.add_to_peer_batch(cx);
         } else {
@@ -380,6 +388,7 @@ impl Replica {
     pub(crate) fn on_tick<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.sessions.expire(cx.now, cx.config.session_age_max);
         self.release_writes(cx);
+        self.maintain_space(cx);
         self.repair(cx);
         self.ask_reads_again(cx);
         self.tend_catch_up(cx);

@@ -219,6 +219,13 @@ impl Watcher {
 
 fn refuse(error: &RoomError) -> ResponseBody {
     let code = match error {
+        // Clients then send the value instead.
+        RoomError::NoSpace(full) if full.wanted_bytes <= full.free_bytes => {
+            return ResponseBody::error(
+                ErrorCode::Overloaded,
+                "the store has no further room of this size: send the value with SET",
+            );
+        }
         RoomError::NoSpace(_) => ErrorCode::NoSpace,
         RoomError::LockInUse { .. } => ErrorCode::Overloaded,
         // Of this store, which the asker may not have opened yet.

@@ -47,7 +47,7 @@ pub struct ServerOptions {
     pub reader_io: ReaderIo,
     /// The file of the mapped store.
     pub store_path: PathBuf,
-    /// Bytes for objects in the mapped store.
+    /// Bytes for objects in the mapped store; with 0, it takes memory as it fills, up to its share of the machine.
     pub store_capacity_bytes: u64,
     /// The maximum number of keys in the mapped store; `None` derives it from the capacity.
     pub store_entries_max: Option<u64>,
@@ -102,7 +102,7 @@ impl ServerOptions {
             node: NodeConfig {
                 key_bytes_max: limits.key_bytes_max as usize,
                 value_bytes_max: limits.value_bytes_max as usize,
-                buffer_bytes_max: limits.buffer_bytes_max,
+                buffer_bytes_max: limits.buffer_bytes(),
                 route: replication.route,
                 chain_from_bytes: replication.chain_from_bytes as usize,
                 piece_bytes: replication.piece_bytes as usize,

@@ -70,14 +70,21 @@ pub(super) fn shared_settings(options: &ServerOptions) -> Vec<(String, u64)> {
         ("control.lease_drift_margin_ms", lease.drift_margin.as_millis() as u64),
         ("limits.key_bytes_max", node.key_bytes_max as u64),
         ("limits.value_bytes_max", node.value_bytes_max as u64),
-        ("limits.buffer_bytes_max", node.buffer_bytes_max),
-        ("limits.outbox_bytes_max", limits.outbox_bytes_max as u64),
-        ("limits.partial_bytes_max", limits.partial_bytes_max as u64),
         ("server.writers", options.writers as u64),
         ("server.writer_port_step", options.writer_port_step.into()),
-        ("store.capacity_bytes", options.store_capacity_bytes),
     ];
-    settings.map(|(key, value)| (key.to_owned(), value)).into()
+    // Automatic values are left out, so that they stay automatic at the new server.
+    let automatic =
+        star_core::config::LimitsConfig { value_bytes_max: node.value_bytes_max as u64, ..Default::default() };
+    let sizes = [
+        ("limits.buffer_bytes_max", node.buffer_bytes_max, automatic.buffer_bytes()),
+        ("limits.outbox_bytes_max", limits.outbox_bytes_max as u64, automatic.outbox_bytes()),
+        ("limits.partial_bytes_max", limits.partial_bytes_max as u64, automatic.partial_bytes()),
+        ("store.capacity_bytes", options.store_capacity_bytes, 0),
+    ];
+    let chosen =
+        sizes.into_iter().filter(|(_, value, automatic)| value != automatic).map(|(key, value, _)| (key, value));
+    settings.into_iter().chain(chosen).map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
 fn seeds(servers: &[ServerInfo]) -> Vec<Member> {
@@ -106,5 +113,26 @@ pub(super) async fn report(plane: ControlPlane, trouble: watch::Receiver<Option<
             told = Some(status);
         }
         tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use star_core::config::Config;
+
+    use super::*;
+
+    #[test]
+    fn a_new_server_copies_only_the_sizes_that_are_set() {
+        let sizes = |config: &Config| {
+            let keys =
+                shared_settings(&ServerOptions::from_config(config, "a").unwrap()).into_iter().map(|(key, _)| key);
+            keys.filter(|key| key.contains("_bytes")).collect::<Vec<_>>()
+        };
+        let mut config = Config::default();
+        config.limits.value_bytes_max = 1 << 30;
+        assert_eq!(sizes(&config), ["limits.key_bytes_max", "limits.value_bytes_max"]);
+        (config.limits.outbox_bytes_max, config.store.capacity_bytes) = (1 << 30, 4 << 30);
+        assert_eq!(sizes(&config)[2..], ["limits.outbox_bytes_max", "store.capacity_bytes"]);
     }
 }

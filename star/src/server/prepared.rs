@@ -69,7 +69,7 @@ impl PreparedServer {
         };
         let readers = readers::start(&reader_options, store, &waker)?;
         if options.store_huge_pages {
-            let (huge_bytes, file_bytes) = (store.huge_bytes(), store.file_bytes());
+            let (huge_bytes, file_bytes) = (store.huge_bytes(), store.reserved_bytes());
             info!(
                 huge_bytes,
                 file_bytes, "huge pages are enabled: huge_bytes of the store file use them, the rest uses normal pages"

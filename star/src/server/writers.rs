@@ -58,6 +58,7 @@ fn divide_resources(options: &ServerOptions, threads: usize) -> ServerOptions {
         return options;
     }
     let count = threads as u64;
+    // An automatic size stays 0: such stores divide the machine's memory themselves.
     options.store_capacity_bytes /= count;
     options.store_entries_max = options.store_entries_max.map(|entries| (entries / count).max(1));
     options.readers = (star_readers::thread_count(options.readers) / threads).max(1);

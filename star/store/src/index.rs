@@ -6,7 +6,10 @@
 //! if the key's bucket is still that one: see [`Table::is_home`].
 //! A slot is one word, so a writer killed at any instruction leaves each slot as it was before or as it is after.
 
-use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::{
+    ops::Range,
+    sync::atomic::Ordering::{Acquire, Relaxed, Release},
+};
 
 use star_core::store::Hint;
 
@@ -21,10 +24,13 @@ mod chain;
 mod extent;
 mod grow;
 mod links;
+mod reserved;
 
 pub(crate) use chain::{Chain, Leftover};
 pub(crate) use extent::Extent;
+pub(crate) use grow::KEYS_PER_BUCKET;
 pub(crate) use links::{Links, find_extent};
+pub(crate) use reserved::Buckets;
 
 const OFFSET_BITS: u32 = 46;
 const OBJECT: u64 = 1 << 46;
@@ -143,6 +149,11 @@ impl Table {
     #[inline]
     pub(crate) fn at_word(bucket: u64) -> usize {
         HEADER_BYTES / WORD + bucket as usize * BUCKET_WORDS
+    }
+
+    /// Returns the offsets of some buckets in the file.
+    pub(crate) fn bytes_of(buckets: Range<u64>) -> Range<usize> {
+        Self::at_word(buckets.start) * WORD..Self::at_word(buckets.end) * WORD
     }
 
     /// The bucket after this one in its chain; None at the end, and where the word is not a bucket's number.
@@ -278,10 +289,14 @@ impl Table {
 #[derive(Debug)]
 pub(crate) struct Index {
     pub(crate) table: Table,
+    /// The most keys for now: `entries_limit`, or less if the reserved buckets are for fewer.
     entries_max: u64,
+    entries_limit: u64,
+    /// The buckets that have memory. No other is accessed.
+    reserved: Buckets,
     /// Slots that are taken.
     taken: u64,
-    /// Overflow buckets that are in no chain.
+    /// Reserved overflow buckets that are in no chain.
     free: Vec<u32>,
     /// Grows whenever a slot moves, or may come to be another key's. Begins with 1.
     moves: u64,
@@ -289,19 +304,22 @@ pub(crate) struct Index {
 
 impl Index {
     /// The index of a new file, whose words are all 0.
-    pub(crate) fn empty(memory: &Memory, geometry: &Geometry) -> Self {
+    pub(crate) fn empty(memory: &Memory, geometry: &Geometry, reserved: Buckets) -> Self {
         Extent::of(1).store(memory);
-        let free = (0..geometry.overflow as u32).rev().collect();
-        Self { table: Table::new(geometry), entries_max: geometry.entries_max, taken: 0, free, moves: 1 }
+        Self::recovered(geometry, reserved, 0, (0..reserved.overflow as u32).rev().collect())
     }
 
     /// The index of a file whose slots were checked, with these overflow buckets in no chain.
-    pub(crate) fn recovered(geometry: &Geometry, taken: u64, free: Vec<u32>) -> Self {
-        Self { table: Table::new(geometry), entries_max: geometry.entries_max, taken, free, moves: 1 }
+    pub(crate) fn recovered(geometry: &Geometry, reserved: Buckets, taken: u64, free: Vec<u32>) -> Self {
+        let (table, entries_limit) = (Table::new(geometry), geometry.entries_max);
+        let mut index = Self { table, entries_max: 0, entries_limit, reserved, taken, free, moves: 1 };
+        index.extend_to(reserved);
+        index
     }
 
     /// Refuses new keys beyond `entries`, which is at most what the index was made for.
     pub(crate) fn limit_to(&mut self, entries: u64) {
+        self.entries_limit = self.entries_limit.min(entries);
         self.entries_max = self.entries_max.min(entries);
     }
 

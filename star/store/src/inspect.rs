@@ -21,6 +21,7 @@ use crate::{
     notes::Notes,
     pins::{self, PinTable},
     recover::hash_of,
+    sparse::written_buckets,
 };
 
 /// How often a bucket that changes is looked at again.
@@ -272,7 +273,10 @@ impl StoreFile {
             let mut contents = Vec::new();
             // It stays the same for the keys of this bucket while the bucket does.
             let extent = state.still.as_ref().map_or_else(|| Extent::load(&self.memory), |still| still.extent);
-            let whole = self.each(home, state, |slot| contents.push(self.content(home, extent, slot)));
+            let ticket = Table::begin(&self.memory, home);
+            let is_stable =
+                || state.still.is_some() || ticket.is_some_and(|ticket| Table::unchanged(&self.memory, ticket));
+            let whole = self.each(home, state, |slot| contents.push(self.content(home, extent, slot, is_stable)));
             if !whole {
                 contents.push(Content::Damaged("a cycle in a bucket chain"));
             }
@@ -296,8 +300,9 @@ impl StoreFile {
         let still = still.then(|| {
             let (memory, table) = (&self.memory, &self.table);
             let hash_of = |slot| hash_of(memory, &self.geometry, slot);
-            let extent = find_extent(memory, table, hash_of);
-            let links = Links::check(memory, table, extent, hash_of);
+            let written = written_buckets(&self.file, memory, &self.geometry);
+            let extent = find_extent(memory, table, written, hash_of);
+            let links = Links::check(memory, table, (extent, written), hash_of);
             Still { extent, leftover: Leftover::of(memory, table, extent), links }
         });
         State { still }
@@ -325,7 +330,7 @@ impl StoreFile {
         still.then(look)
     }
 
-    fn content(&self, home: u64, extent: Extent, slot: Slot) -> Content {
+    fn content(&self, home: u64, extent: Extent, slot: Slot, is_stable: impl Fn() -> bool) -> Content {
         let Some(block) = Block::read(&self.memory, &self.geometry, slot.block_at()) else {
             return Content::Damaged("a slot that points to no valid block");
         };
@@ -345,6 +350,10 @@ impl StoreFile {
         let Some(encoding) = block.unmarked_encoding() else {
             return Content::Damaged("a value with an unknown encoding");
         };
+        // The length of a reused block may reach into a hole of the file. The caller tries again after such a change.
+        if !is_stable() {
+            return Content::Mark;
+        }
         let mut value = Vec::new();
         let copied = self.memory.copy(block.value_at() / WORD, block.shape.value_bytes(), &mut value);
         let (version, dirty) = (block.version(&self.memory), slot.is_dirty());

@@ -51,7 +51,9 @@ const ENTRIES_DEFAULT_MIN: u64 = 1024;
 pub struct Options {
     /// The file, best on a memory file system: `/dev/shm/star/<cluster>/<server>`.
     pub path: PathBuf,
-    /// Bytes for objects with their keys, at least 1 MiB; rounded up to whole pages of 64 KiB.
+    /// Bytes for objects with their keys, at least 1 MiB; rounded up to whole pages of 64 KiB. They are reserved at once.
+    ///
+    /// 0 is automatic: the store takes memory as it fills, up to its share of the machine.
     pub capacity_bytes: u64,
     /// The most keys; without it one per 128 bytes of capacity. The index takes about 20 bytes for each, beside the capacity.
     pub entries_max: Option<u64>,
@@ -65,6 +67,12 @@ pub struct Options {
     pub group: GroupAccess,
     /// Whether to ask for huge pages. Where the system has none, ordinary ones do as well, at less speed.
     pub huge_pages: bool,
+}
+
+impl Options {
+    pub(crate) fn is_automatic(&self) -> bool {
+        self.capacity_bytes == 0
+    }
 }
 
 /// The places of everything in a file, in bytes from its start unless the name says otherwise.

@@ -24,6 +24,8 @@ pub use star_journal as journal;
 mod layout;
 mod lease_clock;
 mod lock;
+#[cfg(feature = "writer")]
+mod machine;
 mod mapping;
 mod memory;
 #[cfg(feature = "writer")]
@@ -41,6 +43,8 @@ mod recover;
 #[cfg(feature = "writer")]
 mod room;
 mod rooms;
+#[cfg(feature = "writer")]
+mod sparse;
 #[cfg(test)]
 mod tests;
 mod trust;

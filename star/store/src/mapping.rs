@@ -4,7 +4,7 @@
 //! show 2 MiB with one entry of its tables instead of 512, which a reader of many small objects feels in every read.
 #![allow(unsafe_code, reason = "only the system knows what an address is")]
 
-use std::{fs, fs::File, io, ptr, ptr::NonNull};
+use std::{fs, fs::File, io, ops::Range, ptr, ptr::NonNull};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, mmap_anonymous, munmap};
 
@@ -97,12 +97,17 @@ impl Mapping {
         self.bytes
     }
 
-    /// Asks the system to put what is mapped into huge pages, as far as whole ones fit. Nothing is different after it but
+    /// Asks the system to put a range of the mapping into huge pages, as far as whole ones fit. Nothing is different after it but
     /// speed, also where it cannot be done; [`Self::huge_bytes`] says what came of it.
-    pub(crate) fn make_huge(&self) {
-        let whole = self.bytes / HUGE_BYTES * HUGE_BYTES;
+    pub(crate) fn make_huge(&self, range: Range<usize>) {
+        let whole = range.start.next_multiple_of(HUGE_BYTES)..range.end.min(self.bytes) / HUGE_BYTES * HUGE_BYTES;
+        if whole.is_empty() {
+            return;
+        }
         // SAFETY: changes where the bytes lie in the machine, and not what they are, for all who map them.
-        unsafe { libc::madvise(self.address.as_ptr().cast(), whole, libc::MADV_COLLAPSE) };
+        unsafe {
+            libc::madvise(self.address.as_ptr().wrapping_add(whole.start).cast(), whole.len(), libc::MADV_COLLAPSE)
+        };
     }
 
     /// Bytes that this process sees in huge pages; 0 where the system does not say.
@@ -166,7 +171,7 @@ mod tests {
         let bytes: Vec<u8> = (0..5 << 20).map(|i: u32| (i / 7) as u8).collect();
         file.write_all_at(&bytes, 0).unwrap();
         let mapping = Mapping::new(&file, 0, 5 << 20, true).unwrap();
-        mapping.make_huge();
+        mapping.make_huge(0..5 << 20);
         assert!(mapping.huge_bytes() <= 4 << 20, "only whole ones");
         // SAFETY: nobody writes the file any more.
         let seen = unsafe { std::slice::from_raw_parts(mapping.address(), mapping.bytes()) };

@@ -77,8 +77,8 @@ impl Memory {
     }
 
     /// Asks for huge pages; see [`Mapping::make_huge`].
-    pub(crate) fn make_huge(&self) {
-        self.map.make_huge();
+    pub(crate) fn make_huge(&self, range: Range<usize>) {
+        self.map.make_huge(range);
     }
 
     /// Bytes that this process sees in huge pages.
@@ -88,8 +88,8 @@ impl Memory {
 
     #[inline]
     fn words(&self) -> &[AtomicU64] {
-        // SAFETY: the mapping is alive as long as `self`, starts at a page, and is `len` bytes long, which the
-        // preallocated file backs. All shared access to it is atomic; plain reads are only made through `bytes`, whose
+        // SAFETY: the mapping is alive as long as `self`, starts at a page, and is `len` bytes long, as the
+        // file is. All shared access to it is atomic; plain reads are only made through `bytes`, whose
         // callers exclude writers. Atomic loads of this size are allowed on read-only memory.
         unsafe { slice::from_raw_parts(self.map.address().cast(), self.map.bytes() / WORD) }
     }

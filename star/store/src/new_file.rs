@@ -26,7 +26,6 @@ use crate::{
     file::{Locked, failed, permit},
     header,
     layout::{MAGIC, WORD},
-    room::reserve,
 };
 
 /// The place of a file that is being made. Dropped before [`Self::install`], it leaves nothing.
@@ -38,8 +37,8 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// Makes a file with all of its room reserved, so that no later store can fail for want of it.
-    pub(crate) fn prepare(path: &Path, bytes: usize, group: GroupAccess) -> Result<(Locked, Self), OpenError> {
+    /// Makes an empty file.
+    pub(crate) fn prepare(path: &Path, group: GroupAccess) -> Result<(Locked, Self), OpenError> {
         let directory = directory_of(path);
         fs::create_dir_all(directory).map_err(failed("create the directory of", path))?;
         sweep(path);
@@ -50,7 +49,6 @@ impl Place {
         };
         let file = Locked::take(file, path)?;
         permit(&file, path, group)?;
-        reserve(&file, bytes).map_err(failed("reserve space for", path))?;
         Ok((file, place))
     }
 
@@ -96,7 +94,7 @@ fn open_new(path: &Path, flags: libc::c_int) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).custom_flags(flags).mode(0o600).open(path)
 }
 
-fn directory_of(path: &Path) -> &Path {
+pub(crate) fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 

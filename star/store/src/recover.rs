@@ -10,7 +10,7 @@ use crate::{
     block::{BLOCK_ALIGN, Block},
     checksum,
     header::Header,
-    index::{Chain, Index, Leftover, Links, Slot, Table, find_extent, tag},
+    index::{Buckets, Chain, Index, Leftover, Links, Slot, Table, find_extent, tag},
     layout::Geometry,
     memory::Memory,
 };
@@ -55,18 +55,20 @@ pub(crate) struct Parts {
 }
 
 /// Mends the index and rebuilds the rest from it. Blocks are only read, so being killed in here loses nothing.
-pub(crate) fn recover(memory: &Memory, geometry: &Geometry) -> Parts {
+///
+/// Buckets beyond `written` are zero, and may have no memory.
+pub(crate) fn recover(memory: &Memory, geometry: &Geometry, written: Buckets) -> Parts {
     let table = Table::new(geometry);
     let mut allocator = Allocator::new(geometry.area_bytes);
     let mut keys = vec![BTreeSet::new(); usize::from(geometry.stars)];
     let mut highest = vec![Version(0); usize::from(geometry.stars)];
     let (mut objects, mut torn) = (0, Vec::new());
     let mut linked = vec![false; geometry.overflow as usize];
-    let mut chain = Chain { table, memory, linked: &mut linked, kept: Vec::new() };
+    let mut chain = Chain { table, memory, linked: &mut linked, linked_end: 0, kept: Vec::new() };
     let hash_of = |slot| hash_of(memory, geometry, slot);
-    let extent = find_extent(memory, &table, hash_of);
+    let extent = find_extent(memory, &table, written, hash_of);
     extent.store(memory);
-    Links::check(memory, &table, extent, hash_of).mend(memory, &table);
+    Links::check(memory, &table, (extent, written), hash_of).mend(memory, &table);
     let leftover = Leftover::of(memory, &table, extent);
     for home in 0..extent.used() {
         let mut refused = Vec::new();
@@ -95,8 +97,9 @@ pub(crate) fn recover(memory: &Memory, geometry: &Geometry) -> Parts {
         // A slot whose block another one of the bucket keeps was moving to the front when the writer was killed.
         torn.extend(refused.into_iter().filter(|refused| !chain.kept.contains(&refused.block_at)));
     }
-    table.empty_unused(memory, extent);
-    let free = chain.free();
+    Table::empty_unused(memory, extent, written);
+    let reserved = Buckets { overflow: written.overflow.max(chain.linked_end), ..written };
+    let free = chain.free(reserved.overflow);
     let header = Header(memory);
     // A damaged count must not make the report overflow.
     let torn_count = torn.len() as u64;
@@ -109,7 +112,7 @@ pub(crate) fn recover(memory: &Memory, geometry: &Geometry) -> Parts {
         unreadable_notes: Vec::new(),
         kept_size: None,
     };
-    Parts { index: Index::recovered(geometry, objects, free), allocator, keys, highest, recovered, torn }
+    Parts { index: Index::recovered(geometry, reserved, objects, free), allocator, keys, highest, recovered, torn }
 }
 
 /// Takes an object over if everything about it is right, and returns its star and version: None if not.

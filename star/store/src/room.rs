@@ -11,8 +11,10 @@ use rustix::{
     io::Errno,
 };
 
+use crate::machine::Resource;
+
 /// What `statfs` says of files in memory. They count towards the memory of a container.
-const TMPFS_MAGIC: u64 = 0x0102_1994;
+pub(crate) const TMPFS_MAGIC: u64 = 0x0102_1994;
 
 /// Where the system shows the limits of containers.
 const CGROUPS: &str = "/sys/fs/cgroup";
@@ -27,8 +29,8 @@ pub(crate) fn reserve(file: &File, bytes: usize) -> io::Result<()> {
     {
         // The system would kill this process, without a word.
         return Err(full(&format!(
-            "the store needs {}, but the container's memory limit leaves only {}. Raise the limit, lower [store] capacity_bytes, \
-             or put [store] directory on a disk",
+            "the store needs {}, but the container's memory limit leaves only {}. Raise the limit, or lower [store] \
+             capacity_bytes; 0 takes memory only as needed",
             mib(bytes as u64),
             mib(left)
         )));
@@ -37,8 +39,8 @@ pub(crate) fn reserve(file: &File, bytes: usize) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::StorageFull => {
             let free = fstatvfs(file).map_or(0, |found| found.f_bavail * found.f_frsize);
             Err(full(&format!(
-                "no space left: {} are free, and the store needs {}. Lower [store] capacity_bytes, or use a larger file system for \
-                 [store] directory (in a container, raise --shm-size)",
+                "no space left: {} are free, and the store needs {}. Lower [store] capacity_bytes (0 takes memory only as needed), or \
+                 use a larger file system for [store] directory (in a container, raise --shm-size)",
                 mib(free),
                 mib(bytes as u64)
             )))
@@ -74,6 +76,11 @@ fn mib(bytes: u64) -> String {
 
 /// The memory that the limits on this process leave, if there are any. `groups` is its `/proc/self/cgroup`.
 fn memory_left(root: &Path, groups: &str) -> Option<u64> {
+    cgroup_memory(root, groups).map(|memory| memory.free_bytes)
+}
+
+/// Returns the tightest memory limit on this process, and the least that any limit leaves. `groups` is its `/proc/self/cgroup`.
+pub(crate) fn cgroup_memory(root: &Path, groups: &str) -> Option<Resource> {
     let group = |line: &str| {
         let (_, rest) = line.split_once(':')?;
         let (controllers, path) = rest.split_once(':')?;
@@ -88,20 +95,25 @@ fn memory_left(root: &Path, groups: &str) -> Option<u64> {
     let left = |(root, path, names): (PathBuf, String, [&str; 2])| {
         let group = root.join(path);
         let above: Vec<_> = group.ancestors().filter(|group| group.starts_with(&root)).map(Path::to_owned).collect();
-        above.into_iter().filter_map(move |group| left_in(&group, names)).min()
+        above.into_iter().filter_map(move |group| left_in(&group, names)).reduce(Resource::min)
     };
-    groups.lines().filter_map(group).filter_map(left).min()
+    groups.lines().filter_map(group).filter_map(left).reduce(Resource::min)
 }
 
-fn left_in(group: &Path, [limit, usage]: [&str; 2]) -> Option<u64> {
+fn left_in(group: &Path, [limit, usage]: [&str; 2]) -> Option<Resource> {
     let number = |name: &str| fs::read_to_string(group.join(name)).ok()?.trim().parse::<u64>().ok();
     let limit = number(limit)?;
+    if limit > 1 << 62 {
+        // Cgroups of version 1 show this instead of no limit, and their statistics are slow to read.
+        return Some(Resource { bytes: limit, free_bytes: limit });
+    }
     // The system gives up copies of files on disks when memory is short.
     let stat = fs::read_to_string(group.join("memory.stat")).unwrap_or_default();
     let of = |name: &str| stat.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
     let both = |active, inactive| Some(of(active)? + of(inactive)?);
     let cached = both("total_active_file ", "total_inactive_file ").or_else(|| both("active_file ", "inactive_file "));
-    Some(limit.saturating_sub(number(usage)?.saturating_sub(cached.unwrap_or_default())))
+    let free_bytes = limit.saturating_sub(number(usage)?.saturating_sub(cached.unwrap_or_default()));
+    Some(Resource { bytes: limit, free_bytes })
 }
 
 #[cfg(test)]
@@ -122,6 +134,7 @@ mod tests {
         group(root, "a", &[("memory.stat", "anon 9\nactive_file 30\ninactive_file 70\n")]);
         group(root, "a/b", &[("memory.max", "max\n"), ("memory.current", "250\n")]);
         assert_eq!(memory_left(root, "0::/a/b\n"), Some(150));
+        assert_eq!(cgroup_memory(root, "0::/a/b\n").map(|memory| memory.bytes), Some(300));
         assert_eq!(memory_left(root, "0::/\n"), None, "no limit");
         assert_eq!(memory_left(root, "0::/not/shown/here\n"), None);
 

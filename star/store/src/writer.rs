@@ -51,6 +51,8 @@ pub struct MappedStore {
     allocator: Allocator,
     /// Room for marks, which no object takes away.
     marks: Allocator,
+    /// Set if the file is sparse.
+    growth: Option<Growth>,
     /// The keys that have an object, by star, in order.
     keys: Vec<BTreeSet<CompactString>>,
     /// The expiry times and runs of each star.
@@ -98,16 +100,6 @@ impl MappedStore {
         Arc::clone(&self.reads)
     }
 
-    /// Bytes of the file.
-    pub fn file_bytes(&self) -> u64 {
-        self.geometry.file_bytes as u64
-    }
-
-    /// Bytes of the file that lie in huge pages; 0 where the system has none for it. Asks the system.
-    pub fn huge_bytes(&self) -> u64 {
-        self.memory.huge_bytes()
-    }
-
     fn header(&self) -> Header<'_> {
         Header(&self.memory)
     }
@@ -128,13 +120,6 @@ impl MappedStore {
         let block = Block::read(&self.memory, &self.geometry, slot.block_at()).expect("a slot leads to a block");
         debug_assert!(block.has_key(&self.memory, key.as_str()), "no slot has moved");
         Some((position, slot, block))
-    }
-
-    fn no_space(&self, wanted_bytes: usize) -> NoSpace {
-        if let Some(rebuild) = &self.rebuild {
-            rebuild.record_shortage(self.index.has_room_for_key(self.placed), wanted_bytes);
-        }
-        NoSpace { wanted_bytes: wanted_bytes as u64, free_bytes: self.allocator.free_bytes() }
     }
 
     fn block_of(&self, place: Place) -> Block {
@@ -298,6 +283,14 @@ impl Store for MappedStore {
 
     fn free_bytes(&self) -> u64 {
         self.allocator.free_bytes() + self.evictable_bytes()
+    }
+
+    fn assured_bytes(&self) -> u64 {
+        self.bytes_that_replicas_have()
+    }
+
+    fn reserve_ahead(&mut self, now: Time) -> bool {
+        self.growth.is_none() || self.grow_ahead(now)
     }
 
     /// With many keys each bucket and each block lies in a page of its own, and to come to them takes longer than all else
@@ -484,6 +477,7 @@ impl fmt::Debug for MappedStore {
 
 mod catalog;
 mod giving;
+mod growth;
 mod journaling;
 mod moving;
 mod mutate;
@@ -494,6 +488,7 @@ mod snapshots;
 mod tiering;
 mod watching;
 
+use growth::Growth;
 use journaling::Journaling;
 use rebuild::Rebuild;
 pub use rooms::Sealed;

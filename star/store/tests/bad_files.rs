@@ -282,7 +282,7 @@ fn impossible_options_are_refused() {
     for options in [
         Options { stars: 0, ..small(&path) },
         Options { stars: 1025, ..small(&path) },
-        Options { capacity_bytes: 0, ..small(&path) },
+        Options { capacity_bytes: 1, ..small(&path) },
         Options { capacity_bytes: u64::MAX, entries_max: None, ..small(&path) },
         Options { entries_max: Some(0), ..small(&path) },
         Options { cluster: "x".repeat(65), ..small(&path) },

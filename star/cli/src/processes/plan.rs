@@ -263,8 +263,12 @@ impl Drop for Plan {
 fn place_for_stores(config: &Config) -> PathBuf {
     let (wanted, instead) = (&config.store.directory, std::env::temp_dir());
     let servers = config.cluster.servers.len() as u64;
-    // Beside the objects a file has its index and its marks.
-    let needed = servers * (config.store.capacity_bytes + config.store.capacity_bytes / 4);
+    let needed = match config.store.capacity_bytes {
+        // Automatic stores start in less, but would soon be full.
+        0 => servers * 2 * config.limits.value_bytes_max,
+        // Beside the objects a file has its index and its marks.
+        capacity => servers * (capacity + capacity / 4),
+    };
     let why = match free_bytes(wanted) {
         Some(free) if free >= needed => return wanted.clone(),
         Some(free) => format!("has {} free, and {servers} servers need {}", output::bytes(free), output::bytes(needed)),

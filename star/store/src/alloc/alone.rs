@@ -21,7 +21,7 @@ impl Allocator {
         let (wanted, slack) = (units(pages_of(bytes)), SYSTEM_PAGE_UNITS - 1);
         let taken = match self.extents.take(wanted + slack) {
             Some(taken) => taken,
-            None if self.release_spares() => self.extents.take(wanted + slack)?,
+            None if self.replenish(bytes) => self.extents.take(wanted + slack)?,
             None => return None,
         };
         let start = taken.next_multiple_of(SYSTEM_PAGE_UNITS);
@@ -63,9 +63,10 @@ impl Allocator {
         offset.is_multiple_of(UNIT_BYTES).then_some(*units as usize * UNIT_BYTES)
     }
 
-    /// The longest free run, in bytes.
+    /// The longest free run, in bytes, with what the area can grow by.
     pub(crate) fn largest_free_bytes(&self) -> u64 {
-        self.extents.longest().next().map_or(0, |(_, units)| units * UNIT_BYTES as u64)
+        let longest = self.extents.longest().next().map_or(0, |(_, units)| units * UNIT_BYTES as u64);
+        longest.max(self.extents.free_at_end() * UNIT_BYTES as u64 + self.growth_bytes())
     }
 }
 

@@ -22,6 +22,10 @@ pub(super) struct Extents {
     free_pages: Vec<u64>,
     /// No word of `free_pages` before this one has a bit.
     first_word: usize,
+    /// The number of units.
+    end: u64,
+    /// Whether more units may follow.
+    grows: bool,
 }
 
 impl Extents {
@@ -33,16 +37,39 @@ impl Extents {
             by_length: BTreeSet::new(),
             free_pages: vec![0; pages.div_ceil(64)],
             first_word: 0,
+            end: units,
+            grows: false,
         };
         this.give(0, units);
         this
+    }
+
+    /// Adds free units, or removes some, so that there are `end`: a whole number of pages.
+    pub(super) fn move_end(&mut self, end: u64) {
+        let old = std::mem::replace(&mut self.end, end);
+        self.grows = true;
+        if end < old {
+            let taken = self.take_at(end, old - end);
+            assert!(taken, "only free units are removed");
+        }
+        self.free_pages.resize((end / PAGE_UNITS).div_ceil(64) as usize, 0);
+        if end > old {
+            self.give(old, end - old);
+        }
+    }
+
+    /// Returns the number of free units behind the last taken one.
+    pub(super) fn free_at_end(&self) -> u64 {
+        let last = self.by_start.last_key_value().filter(|(start, length)| *start + *length == self.end);
+        last.map_or(0, |(_, length)| *length)
     }
 
     /// Takes a run of units: the end of the smallest free run that holds it, so that pages come from low places and
     /// large blocks from high ones.
     pub(super) fn take(&mut self, units: u64) -> Option<u64> {
         let (length, start) = *self.by_length.range((units, 0)..).next()?;
-        let at = start + length - units;
+        // What is left of the last run must stay at the end, where growth extends it.
+        let at = if self.grows && start + length == self.end { start } else { start + length - units };
         self.split(start, length, at, units);
         Some(at)
     }

@@ -6,6 +6,7 @@
 mod alone;
 mod classes;
 mod extents;
+mod growth;
 mod room;
 #[cfg(test)]
 mod tests;
@@ -15,6 +16,7 @@ use std::collections::BTreeMap;
 pub(crate) use alone::pages_of;
 use classes::{CLASS_BYTES, CLASSES, class_of};
 use extents::{Extents, PAGE_UNITS, UNIT_BYTES};
+pub(crate) use growth::Backing;
 use room::Emptying;
 pub(crate) use room::{Window, cost_of};
 
@@ -40,8 +42,11 @@ pub(crate) struct Allocator {
     emptying: Vec<Emptying>,
     used_bytes: u64,
     capacity_bytes: u64,
-    /// The most bytes that may be in use. Below the capacity only in a store that had to grow for a replay.
+    /// The most bytes that may be in use. Below the capacity only in a store that was enlarged for a replay, and above it only in an area
+    /// that can grow.
     limit_bytes: u64,
+    /// The source of further memory, if the area can grow.
+    backing: Option<Box<dyn Backing>>,
 }
 
 /// A page that is divided into blocks of one class.
@@ -91,6 +96,7 @@ impl Allocator {
             used_bytes: 0,
             capacity_bytes: area_bytes as u64,
             limit_bytes: area_bytes as u64,
+            backing: None,
         }
     }
 
@@ -123,7 +129,7 @@ impl Allocator {
     pub(crate) fn allocate_beyond_limit(&mut self, bytes: usize) -> Option<usize> {
         let offset = match self.try_allocate(bytes) {
             Some(offset) => offset,
-            None if self.release_spares() => self.try_allocate(bytes)?,
+            None if self.replenish(bytes) => self.try_allocate(bytes)?,
             None => return None,
         };
         self.used_bytes += rounded(bytes);

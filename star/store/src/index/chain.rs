@@ -11,6 +11,8 @@ pub(crate) struct Chain<'a> {
     pub(crate) memory: &'a Memory,
     /// The overflow buckets that some chain already has.
     pub(crate) linked: &'a mut Vec<bool>,
+    /// Above the number of every overflow bucket that stays in a chain.
+    pub(crate) linked_end: u64,
     /// The blocks that a bucket keeps, for as long as it is mended.
     pub(crate) kept: Vec<usize>,
 }
@@ -49,6 +51,7 @@ impl Chain<'_> {
                 self.linked[(bucket - self.table.buckets) as usize] = false;
             } else {
                 memory.store(Table::at_word(bucket) + NEXT, next_word, Relaxed);
+                self.linked_end = self.linked_end.max((bucket + 1).saturating_sub(self.table.buckets));
                 before = bucket;
             }
             let Some(next) = next else { break };
@@ -65,9 +68,9 @@ impl Chain<'_> {
         !std::mem::replace(linked, true)
     }
 
-    /// Empties every bucket that is in no chain, so that it can be linked again; returns their numbers.
-    pub(crate) fn free(&self) -> Vec<u32> {
-        let free: Vec<u32> = (0..self.linked.len() as u32).rev().filter(|i| !self.linked[*i as usize]).collect();
+    /// Empties those of the first `count` overflow buckets that are in no chain, so that they can be linked again; returns their numbers.
+    pub(crate) fn free(&self, count: u64) -> Vec<u32> {
+        let free: Vec<u32> = (0..count as u32).rev().filter(|i| !self.linked[*i as usize]).collect();
         for bucket in &free {
             let at_word = Table::at_word(self.table.buckets + u64::from(*bucket));
             (at_word..at_word + BUCKET_WORDS).for_each(|word| self.memory.store(word, 0, Relaxed));

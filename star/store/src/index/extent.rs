@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::Table;
+use super::{Buckets, Table};
 use crate::{
     layout::{BUCKET_SLOTS, EXTENT_WORD},
     words::Words,
@@ -60,17 +60,21 @@ impl Extent {
         Some(last & !(1 << last.ilog2()))
     }
 
+    /// Returns whether a writer of this table can have stored it.
+    pub(crate) fn is_valid(self, table: &Table) -> bool {
+        (1..=table.buckets).contains(&self.used()) && self == Self::of(self.used())
+    }
+
     /// What the file says, if it can be; else what the buckets say: those behind the last one in use are empty. One more
     /// may not be, if its writer was killed when it had begun to fill it.
-    pub(crate) fn recovered(memory: &impl Words, table: &Table) -> Self {
+    pub(crate) fn recovered(memory: &impl Words, table: &Table, written: Buckets) -> Self {
         let said = Self::load(memory);
         let is_taken = |bucket: &u64| {
             let slots = Table::at_word(*bucket) + 1..=Table::at_word(*bucket) + BUCKET_SLOTS;
             slots.into_iter().any(|at_word| memory.load(at_word, Relaxed) != 0)
         };
-        let last = (0..table.buckets).rev().find(is_taken).unwrap_or(0);
-        let is_sound = (1..=table.buckets).contains(&said.used()) && said == Self::of(said.used());
-        if is_sound && last <= said.used() { said } else { Self::of(last + 1) }
+        let last = (0..written.homes).rev().find(is_taken).unwrap_or(0);
+        if said.is_valid(table) && last <= said.used() { said } else { Self::of(last + 1) }
     }
 }
 

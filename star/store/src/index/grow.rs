@@ -11,19 +11,19 @@ use crate::{layout::BUCKET_SLOTS, words::Words};
 
 /// Keys for each bucket in use, on average, until all buckets are. The buckets that wait for their turn to be split have up
 /// to half as many again: with 3, one key in fifteen of theirs is in a continuation.
-const KEYS_PER_BUCKET: u64 = 3;
+pub(crate) const KEYS_PER_BUCKET: u64 = 3;
 
 impl Index {
     /// Takes as many buckets into use as so many keys will need. There is none yet.
     pub(crate) fn make_ready_for(&mut self, memory: &impl Words, keys: u64) {
         debug_assert_eq!(self.taken, 0, "what is in a bucket would have to move");
-        Extent::of((keys / KEYS_PER_BUCKET).clamp(1, self.table.buckets)).store(memory);
+        Extent::of((keys / KEYS_PER_BUCKET).clamp(1, self.reserved.homes)).store(memory);
     }
 
     /// Splits a bucket if the ones in use have as many keys as they are meant for. `hash_of` is the hash of a slot's key.
     pub(crate) fn grow(&mut self, memory: &impl Words, hash_of: impl FnMut(Slot) -> u64) {
         let used = Extent::load(memory).used();
-        if self.taken > KEYS_PER_BUCKET * used && used < self.table.buckets {
+        if self.taken > KEYS_PER_BUCKET * used && used < self.reserved.homes {
             self.split(memory, used, hash_of);
         }
     }

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering::{Relaxed, Release};
 
-use super::{Extent, NEXT, Slot, Table};
+use super::{Buckets, Extent, NEXT, Slot, Table};
 use crate::{layout::BUCKET_WORDS, memory::Memory};
 
 /// Buckets that are asked for their keys, and possible ends of those in use, at most: where the number of buckets is in doubt.
@@ -13,18 +13,22 @@ const ASKED_MAX: u64 = 4096;
 const ENDS_MAX: usize = 16;
 
 /// The buckets in use, by what the file says if that can be, else by where the keys are. `hash_of` is the hash of a slot's key, if
-/// there is a key.
-pub(crate) fn find_extent(memory: &Memory, table: &Table, hash_of: impl Fn(Slot) -> Option<u64>) -> Extent {
-    let (said, by_slots) = (Extent::load(memory), Extent::recovered(memory, table));
+/// there is a key. Buckets beyond `written` are zero, and are not read.
+pub(crate) fn find_extent(
+    memory: &Memory,
+    table: &Table,
+    written: Buckets,
+    hash_of: impl Fn(Slot) -> Option<u64>,
+) -> Extent {
+    let (said, by_slots) = (Extent::load(memory), Extent::recovered(memory, table, written));
     if said == by_slots {
         return said;
     }
-    let taken = (0..table.buckets).rev().filter(|bucket| Table::taken(memory, *bucket).next().is_some());
+    let taken = (0..written.homes).rev().filter(|bucket| Table::taken(memory, *bucket).next().is_some());
     let ends = taken.take(ENDS_MAX).map(|last| Extent::of(last + 1));
-    let is_sound = (1..=table.buckets).contains(&said.used()) && said == Extent::of(said.used());
-    let candidates: Vec<Extent> = is_sound.then_some(said).into_iter().chain(ends).collect();
+    let candidates: Vec<Extent> = said.is_valid(table).then_some(said).into_iter().chain(ends).collect();
     let mut fits = vec![0; candidates.len()];
-    for bucket in (0..table.buckets).step_by((table.buckets / ASKED_MAX).max(1) as usize) {
+    for bucket in (0..written.homes).step_by((written.homes / ASKED_MAX).max(1) as usize) {
         for hash in Table::taken(memory, bucket).filter_map(&hash_of) {
             for (candidate, fits) in candidates.iter().zip(&mut fits) {
                 *fits += u64::from(table.home_among(*candidate, hash) == bucket);
@@ -48,7 +52,12 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    pub(crate) fn check(memory: &Memory, table: &Table, extent: Extent, hash_of: impl Fn(Slot) -> Option<u64>) -> Self {
+    pub(crate) fn check(
+        memory: &Memory,
+        table: &Table,
+        (extent, written): (Extent, Buckets),
+        hash_of: impl Fn(Slot) -> Option<u64>,
+    ) -> Self {
         let mut links = Self::default();
         let mut linked = vec![false; table.overflow as usize];
         let homes = |bucket: u64| {
@@ -67,7 +76,8 @@ impl Links {
                 bucket = next;
             }
         }
-        let lost = (table.buckets..).zip(&linked).filter(|(_, linked)| !**linked).map(|(bucket, _)| bucket);
+        let lost =
+            (0..written.overflow).filter(|number| !linked[*number as usize]).map(|number| table.buckets + number);
         links.lost.extend(lost.filter_map(|bucket| Some((*homes(bucket).first()?, bucket))));
         links
     }
@@ -108,8 +118,8 @@ impl Table {
     }
 
     /// Empties the buckets that are not in use: damage may have left something there, and so may a writer that was killed.
-    pub(crate) fn empty_unused(&self, memory: &Memory, extent: Extent) {
-        for bucket in extent.used()..self.buckets {
+    pub(crate) fn empty_unused(memory: &Memory, extent: Extent, written: Buckets) {
+        for bucket in extent.used()..written.homes {
             let words = Self::at_word(bucket) + 1..Self::at_word(bucket) + BUCKET_WORDS;
             words
                 .filter(|at_word| memory.load(*at_word, Relaxed) != 0)

@@ -212,7 +212,7 @@ fn a_key_that_moves_to_another_bucket_is_never_absent() {
         let writer = thread::spawn(move || {
             let geometry = Geometry::new(1, 8, 1 << 20).expect("two buckets");
             writer.meet();
-            Index::recovered(&geometry, 1, Vec::new()).split(&*writer, 1, |_| MOVING);
+            Index::recovered(&geometry, Table::new(&geometry).all(), 1, Vec::new()).split(&*writer, 1, |_| MOVING);
         });
         model.meet();
         let aim = table().aim(&*model, MOVING);

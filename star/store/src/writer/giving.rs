@@ -17,9 +17,8 @@ const FETCHED_BYTES: usize = 256;
 
 impl MappedStore {
     /// Whether the index has room for one more value that is placed.
-    pub(super) fn has_entry_for(&self, key: &Key) -> bool {
-        self.index.has_room_for_key(self.placed)
-            || self.index.has_room_for_mark(self.placed) && self.find(key).is_some()
+    pub(super) fn has_entry_for(&mut self, key: &Key) -> bool {
+        self.reserve_entries(self.placed) || self.index.has_room_for_mark(self.placed) && self.find(key).is_some()
     }
 
     /// A block for a value that comes now.
@@ -65,6 +64,7 @@ impl MappedStore {
             return Some(offset);
         }
         self.room_among_values(bytes, |allocator| allocator.allocate(bytes))
+            .or_else(|| self.grow_for_replay(bytes).then(|| self.allocator.allocate(bytes))?)
     }
 
     /// Room for a block where values have to leave memory for it, or to move.

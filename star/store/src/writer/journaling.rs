@@ -15,7 +15,10 @@ use super::{
     snapshots::{ActiveSnapshot, COPIED_PER_WRITTEN},
 };
 use crate::journal::{Body, Engine, Entry, Event, Journal, JournalError};
-use crate::{checksum, index::Slot};
+use crate::{
+    checksum,
+    index::{KEYS_PER_BUCKET, Slot},
+};
 
 /// The number of objects whose buckets are prefetched together during a restore.
 const PREFETCH_OBJECTS: usize = 16;
@@ -52,6 +55,7 @@ impl MappedStore {
     /// Puts the objects of a journal's snapshots into this store, which is empty.
     pub fn restore(&mut self, journal: &Journal) -> Result<(), JournalError> {
         self.attach_value_log(journal.values(), journal.options());
+        while self.index.reserved().homes * KEYS_PER_BUCKET < journal.count() && self.grow_index() {}
         self.index.make_ready_for(&*self.memory, journal.count());
         let mut files = vec![BTreeSet::new(); self.keys.len()];
         let mut keys = vec![BTreeSet::new(); self.keys.len()];

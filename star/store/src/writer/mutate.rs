@@ -20,7 +20,7 @@ impl MappedStore {
     /// Marks a key dirty, and adds a slot for it if it has none.
     pub(super) fn mark(&mut self, key: &Key, hint: Hint) -> Result<Hint, NoSpace> {
         let Some((position, slot, block)) = self.find_at(key, hint) else {
-            let has_space = self.index.has_room_for_mark(self.placed);
+            let has_space = self.index.has_room_for_mark(self.placed) || self.reserve_entries(self.placed);
             return if has_space { self.insert_mark(key).map(|()| Hint::default()) } else { Err(self.no_space(0)) };
         };
         if block.is_hidden() {

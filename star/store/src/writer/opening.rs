@@ -4,22 +4,29 @@ use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc};
 
 use star_core::{Key, StarId, object::Catalog, store::Store};
 
-use super::{MappedStore, tiering::Tiering};
+use super::{
+    MappedStore,
+    growth::{AREA_BYTES_MIN, explain_shortage, first_buckets, geometry_for, geometry_instead_of, reserve_tables},
+    tiering::Tiering,
+};
 use crate::{
     alloc::Allocator,
     checksum::Arriving,
     error::OpenError,
     file::{self, OldFile, failed},
     header::Header,
-    index::Index,
+    index::{Index, Table},
     layout::{Geometry, Options},
+    machine::Need,
     memory::Memory,
     new_file::{self, Place},
     notes::{Applying, Notes},
     notices::Journal,
     pins::{self, Limbo},
     recover::{Parts, Recovered, adopt_pinned, recover},
+    room::reserve,
     rooms::Rooms,
+    sparse::{SparseFile, allocated_bytes, written_buckets},
     trust,
 };
 
@@ -29,7 +36,7 @@ impl MappedStore {
     /// Makes an empty store. An old one at the path is replaced, and its readers are told; any other file is refused.
     /// The old one's room is free again when its last reader has let go, so there must be room for both.
     pub fn create(options: &Options) -> Result<Self, OpenError> {
-        let geometry = Geometry::of_options(options)?;
+        let geometry = geometry_for(options)?;
         trust::check_place(&options.path)?;
         let old = OldFile::claim(&options.path)?;
         let (store, place) = Self::prepare(options, &geometry)?;
@@ -61,19 +68,32 @@ impl MappedStore {
     fn prepare(options: &Options, geometry: &Geometry) -> Result<(Self, Place), OpenError> {
         let path = options.path.as_path();
         let boot = file::boot_id()?;
-        let (file, place) = Place::prepare(path, geometry.file_bytes, options.group)?;
+        let (file, place) = Place::prepare(path, options.group)?;
+        let is_sparse = options.is_automatic();
+        let (buckets, area_bytes) = if is_sparse {
+            let buckets = first_buckets(geometry);
+            file.set_len(geometry.file_bytes as u64)
+                .and_then(|()| reserve_tables(&SparseFile::new(&file, None)?, geometry, buckets))
+                .map_err(explain_shortage)
+                .map_err(failed("reserve space for", path))?;
+            (buckets, AREA_BYTES_MIN)
+        } else {
+            reserve(&file, geometry.file_bytes).map_err(failed("reserve space for", path))?;
+            (Table::new(geometry).all(), geometry.area_bytes)
+        };
         let memory = Memory::writable(&file, geometry.file_bytes).map(Arc::new).map_err(failed("map", path))?;
-        if options.huge_pages {
-            memory.make_huge();
+        if options.huge_pages && !is_sparse {
+            memory.make_huge(0..geometry.file_bytes);
         }
         let header = Header(&memory);
         header.begin_life();
         header.set_writer(options.incarnation, std::process::id(), boot);
         header.describe(geometry, &options.cluster);
         header.end_change();
-        let store = Self {
-            index: Index::empty(&memory, geometry),
-            allocator: Allocator::new(geometry.area_bytes),
+        let mut store = Self {
+            index: Index::empty(&memory, geometry, buckets),
+            allocator: Allocator::new(area_bytes),
+            growth: None,
             marks: Allocator::new(geometry.marks_bytes),
             keys: vec![BTreeSet::new(); usize::from(geometry.stars)],
             limbo: Limbo::new(geometry),
@@ -96,6 +116,12 @@ impl MappedStore {
             memory,
             geometry: *geometry,
         };
+        if is_sparse {
+            store
+                .start_growth(options.huge_pages)
+                .map_err(explain_shortage)
+                .map_err(failed("reserve space for", path))?;
+        }
         Ok((store, place))
     }
 
@@ -105,17 +131,18 @@ impl MappedStore {
     /// A store of another size than the options ask for gets the new one, with all that is in it; where that cannot be done, it
     /// stays as it is, and [`Recovered::kept_size`] says why. A file that is refused is left as it was.
     pub fn open(options: &Options) -> Result<(Self, Recovered), OpenError> {
-        let wanted = Geometry::of_options(options)?;
+        let wanted = geometry_for(options)?;
         trust::check_place(&options.path)?;
         new_file::sweep(&options.path);
         let (mut store, mut recovered) = Self::open_as_it_is(options, &wanted)?;
+        let wanted = geometry_instead_of(&store.geometry, options, wanted);
         if store.geometry != wanted {
             match store.resized(options, &wanted) {
                 Ok(resized) => store = resized,
                 Err(why) => {
                     recovered.kept_size = Some(why);
-                    if options.huge_pages {
-                        store.memory.make_huge();
+                    if options.huge_pages && store.growth.is_none() {
+                        store.memory.make_huge(0..store.geometry.file_bytes);
                     }
                 }
             }
@@ -134,12 +161,27 @@ impl MappedStore {
         agree(path, "cluster.name", &options.cluster, &header.cluster().unwrap_or_default())?;
         agree(path, "cluster.stars", &wanted.stars, &geometry.stars)?;
         file::permit(&file, path, options.group)?;
+        let stays = geometry == geometry_instead_of(&geometry, options, *wanted);
+        let is_reserved = allocated_bytes(&file) >= geometry.file_bytes as u64
+            || stays && !options.is_automatic() && reserve_existing(&file, &geometry);
         // Not for a file that is about to be left.
-        if options.huge_pages && geometry == *wanted {
-            memory.make_huge();
+        let huge_pages = options.huge_pages && stays;
+        if huge_pages && is_reserved {
+            memory.make_huge(0..geometry.file_bytes);
+        }
+        let written = if is_reserved {
+            Table::new(&geometry).all()
+        } else {
+            written_buckets(&file, &memory, &geometry).max(first_buckets(&geometry))
+        };
+        if !is_reserved {
+            // A copy of the file may have holes where the original had zeros.
+            SparseFile::new(&file, None)
+                .and_then(|sparse| reserve_tables(&sparse, &geometry, written))
+                .map_err(failed("reserve space for", path))?;
         }
         header.begin_life();
-        let Parts { index, mut allocator, keys, highest, mut recovered, torn } = recover(&memory, &geometry);
+        let Parts { index, mut allocator, keys, highest, mut recovered, torn } = recover(&memory, &geometry, written);
         let notes = Notes::new(&memory, &geometry);
         recovered.unreadable_notes = notes.mend();
         if header.is_of(boot) {
@@ -159,6 +201,7 @@ impl MappedStore {
         let mut store = Self {
             index,
             allocator,
+            growth: None,
             marks: Allocator::new(geometry.marks_bytes),
             keys,
             limbo,
@@ -181,6 +224,9 @@ impl MappedStore {
             memory,
             geometry,
         };
+        if !is_reserved {
+            store.start_growth(huge_pages).map_err(failed("reserve space for", path))?;
+        }
         store.finish_notes();
         store.build_catalogs();
         Ok((store, recovered))
@@ -206,6 +252,15 @@ impl MappedStore {
             notes.finish_applying(star, is_applied.then_some(seq));
         }
     }
+}
+
+/// Reserves all of an existing file, and returns whether there was enough memory.
+fn reserve_existing(file: &fs::File, geometry: &Geometry) -> bool {
+    let missing_bytes = geometry.file_bytes as u64 - allocated_bytes(file).min(geometry.file_bytes as u64);
+    SparseFile::new(file, None).is_ok_and(|sparse| {
+        sparse.machine().is_some_and(|machine| machine.available(Need::Essential) >= missing_bytes)
+            && sparse.reserve(0, 0..geometry.file_bytes).is_ok()
+    })
 }
 
 /// Whether an option is as the file has it.

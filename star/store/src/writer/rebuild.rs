@@ -9,18 +9,22 @@
 //! - With more write threads, each store is smaller, and the first journals still hold all stars.
 //!
 //! No fixed reserve covers all of these. So a replay that runs short starts again in a larger file. Afterwards the configured sizes
-//! limit new writes, so the excess does not add up over restarts.
+//! limit new writes, so the excess does not add up over restarts. A store of automatic size grows beyond its share instead.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
 };
 
 use tracing::{info, warn};
 
-use super::MappedStore;
+use super::{MappedStore, growth::geometry_for};
 use crate::{
     error::OpenError,
+    file::failed,
     journal::{Journal, JournalError},
     layout::{Geometry, Options},
 };
@@ -74,7 +78,7 @@ impl MappedStore {
         journal: &Journal,
         mut replay: impl FnMut(Self) -> Result<T, E>,
     ) -> Result<T, E> {
-        let configured = Geometry::of_options(options)?;
+        let configured = geometry_for(options)?;
         let mut options = Options { entries_max: Some(configured.entries_max), ..options.clone() };
         for _ in 0..ATTEMPTS_MAX {
             let rebuild = Arc::new(Rebuild { configured, refused_bytes: 0.into(), lacks_entries: false.into() });
@@ -82,6 +86,15 @@ impl MappedStore {
             store.rebuild = Some(Arc::clone(&rebuild));
             let result = store.restore(journal).map_err(E::from).and_then(|()| replay(store));
             let Some(grown) = rebuild.grown(&options) else { return result };
+            if options.is_automatic() && rebuild.refused_bytes.load(Relaxed) > 0 {
+                let why = "the keys and small values of the journal do not fit. Free memory, or space in [store] directory (in a \
+                           container, raise --shm-size)";
+                return Err(failed("reserve space for", &options.path)(io::Error::new(
+                    io::ErrorKind::StorageFull,
+                    why,
+                ))
+                .into());
+            }
             options = grown;
             info!(
                 capacity_bytes = options.capacity_bytes,
@@ -96,7 +109,11 @@ impl MappedStore {
     pub(super) fn end_rebuild(&mut self) {
         let Some(rebuild) = self.rebuild.take() else { return };
         let Geometry { area_bytes, entries_max, .. } = rebuild.configured;
-        self.allocator.limit_to(area_bytes as u64);
+        if self.growth.is_some() {
+            self.allocator.review_limit();
+        } else {
+            self.allocator.limit_to(area_bytes as u64);
+        }
         self.index.limit_to(entries_max);
         let resident_bytes = self.allocator.used_bytes().saturating_sub(self.evictable_bytes());
         if resident_bytes > area_bytes as u64 || self.objects > entries_max {

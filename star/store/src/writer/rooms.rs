@@ -46,12 +46,12 @@ impl MappedStore {
         if self.rooms.has_lock(lock) {
             return Err(RoomError::LockInUse { lock });
         }
+        let has_entry = self.has_entry_for(key);
         let full = || self.no_space(usize::try_from(value_bytes).unwrap_or(usize::MAX));
         let shape =
             usize::try_from(value_bytes).ok().and_then(|bytes| Shape::new(key.len(), bytes)).ok_or_else(full)?;
-        let has_entry = self.has_entry_for(key);
         let open_bytes = self.rooms.bytes().0 + shape.total() as u64;
-        if !has_entry || open_bytes > self.geometry.area_bytes as u64 / ROOMS_PART {
+        if !has_entry || open_bytes > self.allocator.limit_bytes() / ROOMS_PART {
             return Err(full().into());
         }
         let offset = self.room_alone(shape.total()).ok_or_else(|| self.no_space(shape.total()))?;

@@ -35,6 +35,9 @@ impl MappedStore {
             "{} has changed: resizing the object store by copying its objects into a new file", asked.setting);
         let (mut new, place) = Self::prepare(options, wanted).map_err(|error| asked.has_no_file(self, &error))?;
         if self.copy_to(&mut new).is_none() {
+            if new.growth.is_some() {
+                return Err(asked.has_no_space(self));
+            }
             return Err(asked.is_too_small(self));
         }
         Notes::new(&self.memory, &self.geometry).copy_to(Notes::new(&new.memory, wanted));
@@ -86,7 +89,7 @@ impl MappedStore {
     }
 
     fn take_copy(&mut self, old: &Self, block: Block) -> Option<()> {
-        if !self.index.has_room_for_key(0) {
+        if !self.reserve_entries(0) {
             return None;
         }
         let key = Key::new(std::str::from_utf8(old.key_of(block)).ok()?);
@@ -117,6 +120,9 @@ impl Asked {
             return Self { setting: "store.entries_max", value, kept: old.entries_max.to_string() };
         }
         let [value, kept] = [wanted.area_bytes, old.area_bytes].map(size);
+        let value = if options.is_automatic() { "0".to_owned() } else { value };
+        // The length of a sparse file was never a setting.
+        let kept = if store.growth.is_some() { "0".to_owned() } else { kept };
         Self { setting: "store.capacity_bytes", value, kept }
     }
 
@@ -129,14 +135,19 @@ impl Asked {
         )
     }
 
-    fn has_no_file(&self, store: &MappedStore, error: &OpenError) -> String {
+    fn has_no_space(&self, store: &MappedStore) -> String {
         let Self { setting, value, kept } = self;
         let directory = store.path.parent().unwrap_or(&store.path).display();
+        format!(
+            "the object store was not resized to {setting} = {value}: {directory} has no space for both the old and the new file. \
+             Free space there, or set {setting} back to {kept}"
+        )
+    }
+
+    fn has_no_file(&self, store: &MappedStore, error: &OpenError) -> String {
+        let Self { setting, value, .. } = self;
         match error {
-            OpenError::Io { source, .. } if is_for_want_of_room(source) => format!(
-                "the object store was not resized to {setting} = {value}: {directory} has no space for both the old and the new file. \
-                 Free space there, or set {setting} back to {kept}"
-            ),
+            OpenError::Io { source, .. } if is_for_want_of_room(source) => self.has_no_space(store),
             error => format!("the object store was not resized to {setting} = {value}: {error}"),
         }
     }

@@ -47,7 +47,7 @@ impl MappedStore {
         (bytes, free_bytes): (usize, u64),
         allocate: impl Fn(&mut Allocator) -> Option<usize>,
     ) -> Option<usize> {
-        let (bytes, area) = (bytes as u64, self.geometry.area_bytes as u64);
+        let (bytes, area) = (bytes as u64, self.allocator.area_bytes());
         if !self.can_evict() || self.tiering.large_bytes + self.allocator.free_bytes() < bytes {
             return None;
         }
@@ -76,7 +76,7 @@ impl MappedStore {
 
     /// Advances the clock hands until `budget` is spent. Fails with the location of a candidate that is not on disk yet.
     fn sweep(&mut self, budget: usize) -> Result<(), Spot> {
-        let pages = (self.geometry.area_bytes / PAGE_BYTES) as u64;
+        let pages = self.allocator.area_bytes() / PAGE_BYTES as u64;
         let mut spent = 0;
         while spent < budget {
             if self.tiering.front_hand < self.tiering.back_hand + (pages / HAND_GAP_DIVISOR).max(1) {

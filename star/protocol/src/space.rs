@@ -1,0 +1,247 @@
+//! Makes sure that every member has space for a write before the leader stamps it: a stamp cannot be taken back, and a commit needs all
+//! members.
+//!
+//! The leader *promises* a write that fits its share of the space that every store has. For any other write it *asks* the members first,
+//! and they allocate the value before they respond.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use star_core::{
+    error::ErrorCode,
+    ids::{Seq, ServerId},
+    message::ResponseBody,
+    protocol::Effects,
+    replication::retransmit::retransmit_timeout,
+    store::Store,
+    time::Time,
+};
+
+use crate::{
+    context::Context,
+    message::{Body, Message, Operation, WriteHead, WriteId},
+    replica::Replica,
+};
+
+/// The feature level that decodes the messages of this module.
+const LEVEL: u32 = 3;
+
+/// How often a member repeats [`Body::MemoryLow`], and how long the leader acts on it.
+const WARN_EVERY: Duration = Duration::from_millis(250);
+const WARNING_LASTS: Duration = Duration::from_secs(1);
+
+/// A member offers to leave once it has had no space for a stamped write for this long. Eviction or a delete may free some before.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What to do about [`ErrorCode::NoSpace`], if memory is full.
+pub(crate) const FREE_MEMORY: &str =
+    "Delete objects, or increase [store] capacity_bytes; if that is 0, free memory and space in [store] directory";
+
+/// What one replica knows of the space in its star.
+#[derive(Debug, Default)]
+pub(crate) struct Space {
+    /// At the leader: the uncommitted writes that it has asked about in this view. They are not part of `promised_bytes`.
+    pub(crate) inquiries: BTreeMap<WriteId, Inquiry>,
+    /// At the leader: until when it asks about every write.
+    asks_until: Time,
+    /// At a member: when it may next send [`Body::MemoryLow`].
+    next_warning: Time,
+    /// At a member: `ready` when a stamped write first found no space, and the time.
+    stalled: Option<(Seq, Time)>,
+    /// At an origin: its writes that the leader refuses because of its disk.
+    disk_refusals: BTreeSet<WriteId>,
+}
+
+/// A write about which the leader has asked the members.
+#[derive(Debug)]
+pub(crate) struct Inquiry {
+    key_hash: u64,
+    /// The members that have not responded; empty after a refusal.
+    awaited: Vec<ServerId>,
+    is_refused: bool,
+    asked_at: Time,
+    repeats: u32,
+}
+
+impl Replica {
+    /// At the leader: returns whether all members have space for a write, or `None` if [`Self::ask_for_space`] must find out.
+    #[inline]
+    pub(crate) fn has_space<S: Store, E: Effects<Message>>(
+        &self,
+        cx: &Context<'_, S, E>,
+        head: &WriteHead,
+    ) -> Option<bool> {
+        if head.operation == Operation::Delete {
+            return Some(true);
+        }
+        if !cx.store.has_disk_room() {
+            return Some(false);
+        }
+        let promised_bytes = cx.shared.promised_bytes + u64::from(head.value_bytes);
+        let can_promise = cx.now >= self.space.asks_until && self.fits_share(promised_bytes, cx.store.assured_bytes());
+        if can_promise && self.space.inquiries.is_empty() {
+            Some(true)
+        } else {
+            self.space_by_inquiry(cx, head, can_promise)
+        }
+    }
+
+    #[cold]
+    fn space_by_inquiry<S: Store, E: Effects<Message>>(
+        &self,
+        cx: &Context<'_, S, E>,
+        head: &WriteHead,
+        can_promise: bool,
+    ) -> Option<bool> {
+        if let Some(inquiry) = self.space.inquiries.get(&head.id) {
+            return inquiry.awaited.is_empty().then_some(!inquiry.is_refused);
+        }
+        // A value does not overtake an earlier one for the same key.
+        let is_earlier = |inquiry: &Inquiry| inquiry.key_hash == head.key.hash() && !inquiry.awaited.is_empty();
+        if self.peers.is_empty() || can_promise && !self.space.inquiries.values().any(is_earlier) {
+            return Some(true);
+        }
+        if self.peers.iter().any(|peer| cx.level_of(*peer) < LEVEL) {
+            return Some(
+                self.fits_share(cx.shared.promised_bytes + u64::from(head.value_bytes), cx.store.free_bytes()),
+            );
+        }
+        if self.keeps_promises(cx) { None } else { Some(false) }
+    }
+
+    /// Returns whether values that are placed here fit one leader's share of the space. The leaders of other stars promise the same space
+    /// at the same time.
+    fn fits_share(&self, promised_bytes: u64, free_bytes: u64) -> bool {
+        promised_bytes * self.view.members.len() as u64 <= free_bytes + promised_bytes
+    }
+
+    /// Returns whether this server's own promises still fit its share. Otherwise a value that it has just placed takes space that other
+    /// members need for them.
+    fn keeps_promises<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+        self.fits_share(cx.shared.promised_bytes, cx.store.free_bytes())
+    }
+
+    /// At the leader: asks the members to allocate a write's value, unless it has asked already.
+    pub(crate) fn ask_for_space<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
+        let Some(write) = self.buffer.get(&id).filter(|_| !self.space.inquiries.contains_key(&id)) else { return };
+        self.broadcast(cx, Body::AskSpace(write.head.clone()));
+        let (key_hash, awaited) = (write.head.key.hash(), self.peers.clone());
+        self.space.inquiries.insert(id, Inquiry { key_hash, awaited, is_refused: false, asked_at: cx.now, repeats: 0 });
+    }
+
+    pub(crate) fn on_ask_space<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        from: ServerId,
+        head: WriteHead,
+    ) {
+        let write = head.id;
+        self.take_write(cx, head, &[]);
+        let is_allocated = self.buffer.contains_key(&write) && self.keeps_promises(cx);
+        self.send(cx, from, Body::Space { write, is_allocated });
+        self.advance(cx);
+    }
+
+    pub(crate) fn on_space<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        from: ServerId,
+        id: WriteId,
+        is_allocated: bool,
+    ) {
+        let Some(inquiry) = self.space.inquiries.get_mut(&id).filter(|inquiry| inquiry.awaited.contains(&from)) else {
+            return;
+        };
+        inquiry.is_refused = !is_allocated;
+        inquiry.awaited.retain(|member| is_allocated && *member != from);
+        if inquiry.awaited.is_empty() {
+            self.stamp(cx, id);
+            self.advance(cx);
+        }
+    }
+
+    /// Reserves memory for the next writes, and warns the leader if there is none. The warning must precede the acks of this turn, because
+    /// they let the leader promise more.
+    #[inline]
+    pub(crate) fn reserve_memory<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        if !cx.store.reserve_ahead(cx.now) && cx.now >= self.space.next_warning {
+            let leader = self.view.leader;
+            if self.peers.contains(&leader) && cx.level_of(leader) >= LEVEL {
+                self.space.next_warning = cx.now + WARN_EVERY;
+                self.send(cx, leader, Body::MemoryLow);
+            }
+        }
+    }
+
+    pub(crate) fn on_memory_low(&mut self, now: Time) {
+        self.space.asks_until = now + WARNING_LASTS;
+    }
+
+    /// Forgets the responses of an earlier view. Its leader may have been another, which needs the warning too.
+    pub(crate) fn reset_space(&mut self) {
+        self.space.inquiries.clear();
+        self.space.next_warning = Time::ZERO;
+    }
+
+    /// Repeats questions that may be lost, and forgets what is finished.
+    pub(crate) fn maintain_space<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        let mut inquiries = std::mem::take(&mut self.space.inquiries);
+        inquiries.retain(|id, inquiry| {
+            let Some(write) = self.buffer.get(id) else { return false };
+            let timeout = retransmit_timeout(cx.config.repair_after, inquiry.repeats, write.head.value_bytes);
+            if write.seq.is_none() && !inquiry.awaited.is_empty() && cx.now.since(inquiry.asked_at) >= timeout {
+                (inquiry.asked_at, inquiry.repeats) = (cx.now, inquiry.repeats + 1);
+                cx.effects.broadcast(&inquiry.awaited, &self.message(Body::AskSpace(write.head.clone())));
+            }
+            true
+        });
+        self.space.inquiries = inquiries;
+        self.space.disk_refusals.retain(|id| self.buffer.contains_key(id));
+        let is_member = self.view.is_member(cx.me());
+        self.space.stalled.take_if(|(ready, _)| !is_member || *ready != self.ready || *ready == self.log.last());
+    }
+
+    /// Records that a stamped write has found no space here.
+    pub(crate) fn record_stall(&mut self, now: Time) {
+        self.space.stalled.get_or_insert((self.ready, now));
+    }
+
+    /// Returns since when this member has blocked the star for lack of memory, if that is too long.
+    pub(crate) fn stalled_since(&self, now: Time) -> Option<Time> {
+        self.space.stalled.map(|(_, since)| since).filter(|since| now.since(*since) >= STALL_TIMEOUT)
+    }
+
+    /// At the leader: counts a refusal, and tells the origin if the disk is the reason. A stamp has no field for that.
+    pub(crate) fn report_no_space<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, write: WriteId) {
+        cx.shared.counters.no_space += 1;
+        if !cx.store.has_disk_room() && self.peers.contains(&write.origin) && cx.level_of(write.origin) >= LEVEL {
+            self.send(cx, write.origin, Body::DiskFull { write });
+        }
+    }
+
+    pub(crate) fn on_disk_full(&mut self, write: WriteId) {
+        self.space.disk_refusals.insert(write);
+    }
+
+    /// At the origin: returns the response to a write that the leader has refused for lack of space.
+    #[cold]
+    pub(crate) fn no_space_error<S: Store, E: Effects<Message>>(
+        &self,
+        cx: &Context<'_, S, E>,
+        write: WriteId,
+    ) -> ResponseBody {
+        let (star, leader) = (self.star, self.view.leader);
+        let why = if self.space.disk_refusals.contains(&write) || !cx.store.has_disk_room() {
+            format!(
+                "the journal disk of a replica of star {star} is nearly full. Delete objects, or free space on that disk"
+            )
+        } else if self.leader_acks && cx.level_of(leader) < LEVEL {
+            "the leader's memory or journal disk is nearly full. Delete objects; `star status` shows which".to_owned()
+        } else {
+            format!("the memory of a replica of star {star} is full. {FREE_MEMORY}")
+        };
+        ResponseBody::error(ErrorCode::NoSpace, format!("the write was not applied: {why}"))
+    }
+}
