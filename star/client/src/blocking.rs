@@ -145,7 +145,7 @@ impl BlockingClient {
 
     #[cold]
     fn ask(&self, key: KeyRef<'_>) -> Result<Option<Object>, ClientError> {
-        self.runtime.block_on(self.client.get_from_server(key.to_key()))
+        self.runtime.block_on(self.client.get_or_load(key))
     }
 
     /// Deletes the object of `key` if `condition` holds. See [`StarClient::delete`] for the result.

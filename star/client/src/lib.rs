@@ -26,6 +26,7 @@ mod ears;
 mod error;
 mod health;
 mod list;
+mod load;
 mod many;
 mod mapped;
 mod names;
@@ -91,7 +92,7 @@ pub struct Options {
     pub only_given: bool,
     /// The size in bytes below which [`StarClient::get_ref`] copies an object instead of pinning it in shared memory. The default is 0.
     ///
-    /// A process can pin 896 objects at a time, and gets copies beyond that. Use 4096 if it holds many small objects for a long time.
+    /// A client can pin 896 different objects at a time, and gets copies beyond that. Use 4096 if it holds many small objects for a long time.
     pub in_place_from_bytes: usize,
 }
 
@@ -328,7 +329,7 @@ impl StarClient {
         match self.inner.servers.read_mapped(key) {
             MappedRead::Answer(answer) => Ok(answer),
             // What waits is apart, and on the heap: a read that does not wait must not make room for it.
-            MappedRead::AskServer => Box::pin(self.get_from_server(key.to_key())).await,
+            MappedRead::AskServer => Box::pin(self.get_or_load(key)).await,
         }
     }
 
@@ -337,7 +338,7 @@ impl StarClient {
     /// The result is a copy if no mapped store can serve the key, or if [`Options::in_place_from_bytes`] asks for one.
     ///
     /// A write can reach the local mapped store shortly after it was acknowledged. For an object of 1 MiB or more this call waits up to
-    /// a second for that, so that the processes of a machine share one copy.
+    /// a second for that, so that the processes of a machine share one copy. It also waits while the server loads an evicted object.
     #[inline]
     pub async fn get_ref(&self, key: &str) -> Result<Option<ObjectRef>, ClientError> {
         let key = KeyRef::new(key);

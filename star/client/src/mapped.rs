@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use star_core::{Clock, ClusterState, KeyRef, Time, Version, store::Encoding};
-use star_objstore::{AHEAD, Answer, AtPath, Place, Reader, Reason, Ref};
+use star_objstore::{AHEAD, Answer, AtPath, Evicted, Place, Reader, Reason, Ref};
 
 use super::{Object, Value, store_set::StoreSet};
 
@@ -59,7 +59,7 @@ pub(super) enum MappedRead<T> {
 pub(super) enum LocalRead {
     /// The object, or `None` if the key has none.
     Ready(Option<ObjectRef>),
-    /// A write is in flight or the lease has lapsed, so a later poll may succeed.
+    /// A write is in flight, bytes are evicted, or the server has no lease or has restarted, so a later poll may succeed.
     Pending,
     /// This store cannot serve the key.
     Unavailable,
@@ -120,10 +120,15 @@ impl ObjectRef {
 }
 
 impl ObjectRef {
-    /// Returns the location of the bytes in the store's file, or `None` for a copy. It is valid until `self` is dropped.
+    /// Returns the location of the bytes in the store's file. It is valid until `self` is dropped.
+    ///
+    /// Returns `None` for a copy, and for an object in chunks, which is not contiguous in the file.
     pub fn place(&self) -> Option<io::Result<Place>> {
         match self {
-            Self::InPlace(object) => Some(object.place()),
+            Self::InPlace(object) => match object.place() {
+                Err(error) if error.kind() == io::ErrorKind::Unsupported => None,
+                place => Some(place),
+            },
             Self::Copied(_) => None,
         }
     }
@@ -258,8 +263,19 @@ impl Mapped {
         match self.get_ref(key) {
             Ok(MappedRead::Answer(answer)) => LocalRead::Ready(answer),
             Ok(MappedRead::AskServer) | Err(Reason::NoLease) => LocalRead::Pending,
+            Err(Reason::Moved) if self.path(None).is_some() => LocalRead::Pending,
             Err(_) => LocalRead::Unavailable,
         }
+    }
+
+    /// Checks that the server has a lease, and serves the key's star.
+    pub(super) fn check_serving(&self, key: KeyRef<'_>) -> Result<(), Reason> {
+        self.with(key, |reader| reader.check_serving(key))
+    }
+
+    /// Returns what the server must load of the key's object.
+    pub(super) fn evicted(&self, key: KeyRef<'_>) -> Option<Evicted> {
+        self.held(|held| held.reader_of(key)?.evicted(key))
     }
 
     /// Whether the key has an object, if this store can answer.

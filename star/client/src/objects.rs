@@ -23,6 +23,9 @@ use crate::{CasOutcome, ClientError, Object, StarClient, outcome};
 /// How often a read of a whole object starts again because the object was replaced meanwhile.
 const READ_ATTEMPTS: usize = 8;
 
+/// Chunks are whole memory pages on any machine, so that readers can map them side by side.
+const PAGE_BYTES_MAX: usize = 64 << 10;
+
 /// The number of concurrent deletes of [`StarClient::delete_prefix`].
 const DELETES_IN_FLIGHT: usize = 256;
 
@@ -215,7 +218,8 @@ impl StarClient {
     }
 
     pub(crate) fn chunk_bytes(&self) -> usize {
-        self.value_bytes_max().map_or(CHUNK_BYTES, |limit| limit.min(CHUNK_BYTES))
+        let bytes = self.value_bytes_max().map_or(CHUNK_BYTES, |limit| limit.min(CHUNK_BYTES));
+        if bytes < PAGE_BYTES_MAX { bytes } else { bytes - bytes % PAGE_BYTES_MAX }
     }
 
     /// Reads an object that does not fit into one response.
@@ -233,7 +237,7 @@ impl StarClient {
     }
 
     /// Sends a read. A server before 0.1.2 has only plain objects, and sends the whole value instead.
-    async fn read_object(
+    pub(crate) async fn read_object(
         &self,
         key: &Key,
         part: ReadPart,

@@ -221,7 +221,7 @@ impl StarClient {
         failed.filter(|_| answers == 0).map_or(Ok(sum), Err)
     }
 
-    async fn capacity_of(&self, server: &Server) -> Result<Capacity, ClientError> {
+    pub(super) async fn capacity_of(&self, server: &Server) -> Result<Capacity, ClientError> {
         match self.inner.servers.ask_local(server, &Local::Capacity, self.inner.options.give_up_after).await? {
             ResponseBody::Capacity(capacity) => Ok(capacity),
             ResponseBody::Error(failure) => Err(ClientError::Refused(failure)),

@@ -17,6 +17,7 @@ use star_core::{
     network::{NetworkError, TcpClient},
     status::ServerStatus,
 };
+use star_objstore::{Evicted, Reason};
 use tokio::{task::JoinSet, time::timeout};
 
 use super::{
@@ -389,6 +390,24 @@ impl Servers {
         match self.mapped.poll(key) {
             LocalRead::Ready(answer) => LocalRead::Ready(answer.map(|object| self.fit(object))),
             other => other,
+        }
+    }
+
+    /// Returns what the local server must load of the key's object.
+    pub(super) fn evicted(&self, key: KeyRef<'_>) -> Option<Evicted> {
+        self.mapped.evicted(key)
+    }
+
+    /// Returns whether the local server has a lease, and serves the key's star.
+    pub(super) fn is_serving_locally(&self, key: KeyRef<'_>) -> bool {
+        self.mapped.check_serving(key).is_ok()
+    }
+
+    /// Opens the new store of a restarted server now, instead of within a second.
+    pub(super) fn reopen_if_replaced(&self, key: KeyRef<'_>) {
+        if self.mapped.check_serving(key) == Err(Reason::Moved) {
+            // Otherwise reads use TCP.
+            let _ = self.open_mapped();
         }
     }
 

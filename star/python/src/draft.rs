@@ -3,7 +3,7 @@
 
 use std::ffi::c_int;
 
-use pyo3::{exceptions::PyOSError, ffi, prelude::*};
+use pyo3::{ffi, prelude::*};
 use star_client::ObjectRef;
 
 use crate::object::fill_buffer_view;
@@ -30,10 +30,9 @@ unsafe impl Sync for Draft {}
 impl Draft {
     pub(crate) fn new(object: &ObjectRef) -> PyResult<Self> {
         let bytes = object.len();
-        let (start, owner) = if let ObjectRef::InPlace(object) = object {
-            let pin = object.again().ok_or_else(|| {
-                PyOSError::new_err("cannot pin the object: this process holds too many objects; release some of them")
-            })?;
+        let (start, owner) = if let ObjectRef::InPlace(object) = object
+            && let Some(pin) = object.again()
+        {
             let mut draft = star_objstore::Draft::new(pin)?;
             (draft.as_mut_ptr(), Owner::Mapped(draft))
         } else {

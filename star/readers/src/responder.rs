@@ -128,7 +128,7 @@ fn look_up(reader: &Reader, batch: &mut Batch<'_>, key: KeyRef<'_>, value: &mut 
     match found {
         Some(((), version, encoding)) => Some(ResponseBody::Value { version, encoding }),
         None if is_long => None,
-        None => match reader.get(key, value) {
+        None => match reader.get_short(key, VALUE_BYTES_MAX, value) {
             Answer::Found { version, encoding } => Some(ResponseBody::Value { version, encoding }),
             Answer::NotFound => Some(ResponseBody::NotFound),
             Answer::Ask(_) => None,

@@ -16,7 +16,7 @@ use star_objstore::{Changes, MappedStore, RoomError, Sealed};
 
 use super::Node;
 
-/// How often it is looked whether producers have let go of rooms.
+/// How often it is looked whether producers have let go of rooms, and readers of replaced objects.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// The longest that a question for notices is kept waiting.
 const WAIT_MAX: Duration = Duration::from_secs(10);
@@ -167,7 +167,7 @@ impl LocalService<Node> for StoreService {
         if now.since(self.looked) >= LOOK_EVERY {
             self.looked = now;
             node.set_wall_clock(Clock.now(), Clock.unix_ms());
-            node.store_mut().look_after_rooms();
+            node.store_mut().release_pinned();
         }
         let has_lease = node.has_lease(now);
         let store = node.store_mut();

@@ -12,6 +12,7 @@
 mod alloc;
 mod block;
 mod checksum;
+mod chunk;
 mod error;
 mod file;
 mod forks;
@@ -67,7 +68,9 @@ pub use read_stats::ReadStats;
 #[cfg(feature = "writer")]
 #[doc(hidden)]
 pub use read_stats::Reads;
-pub use reader::{AHEAD, Answer, Batch, Candidate, Draft, Listing, Place, Reader, Reason, Ref, let_go};
+pub use reader::{
+    AHEAD, Answer, Batch, Candidate, Chunk, Draft, Evicted, EvictedChunks, Listing, Place, Reader, Reason, Ref, let_go,
+};
 #[cfg(feature = "writer")]
 pub use recover::Recovered;
 pub use rooms::{Claim, ROOM_BYTES_MIN, ROOM_LOCKS, Room, RoomError};

@@ -11,6 +11,12 @@ use rustix::mm::{MapFlags, ProtFlags, mmap, mmap_anonymous, munmap};
 /// Bytes of a huge page. Where a system has others, they are not used.
 pub(crate) const HUGE_BYTES: usize = 2 << 20;
 
+/// Returns the size of this machine's memory pages.
+pub(crate) fn page_bytes() -> usize {
+    // SAFETY: the call has no preconditions, and cannot fail for this name.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
+}
+
 /// A part of a file, shared with everyone who maps it, until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Mapping {
@@ -50,15 +56,6 @@ impl Mapping {
         let address = unsafe { mmap(target, bytes, rights, MapFlags::SHARED | MapFlags::FIXED, file, offset as u64)? };
         this.address = found(address.cast())?;
         Ok(this)
-    }
-
-    /// The same for reading and writing, where what is written stays in this process.
-    pub(crate) fn draft(file: &File, offset: usize, bytes: usize) -> io::Result<Self> {
-        let rights = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: at an address of the system's choice, where nothing else is.
-        let address = unsafe { mmap(ptr::null_mut(), bytes, rights, MapFlags::PRIVATE, file, offset as u64)? };
-        let address = found(address.cast())?;
-        Ok(Self { address, bytes, taken: (address, bytes) })
     }
 
     /// Puts memory of this process in the place of the file, all zeros. Called in a process that was just forked.

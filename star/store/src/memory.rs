@@ -53,11 +53,6 @@ impl Memory {
         start..start + self.map.bytes()
     }
 
-    /// Maps a part of a file so that what is written stays in this process. Pages that were not written show the file.
-    pub(crate) fn draft(file: &File, offset: usize, bytes: usize) -> io::Result<Self> {
-        Ok(Self { map: Mapping::draft(file, offset, bytes)?, writable: true })
-    }
-
     /// See [`Mapping::detach`].
     pub(crate) fn detach(&self) {
         self.map.detach();
@@ -243,6 +238,18 @@ impl Memory {
         }
         // SAFETY: all of these bytes were written.
         unsafe { buffer.set_len(bytes) };
+        true
+    }
+
+    /// Appends `bytes` bytes from a word's start to `buffer`. Returns false, and appends nothing, past the end.
+    pub(crate) fn append(&self, at_word: usize, bytes: usize, buffer: &mut Vec<u8>) -> bool {
+        let Some(cells) = self.words().get(at_word..at_word.saturating_add(bytes.div_ceil(WORD))) else { return false };
+        buffer.reserve(bytes);
+        // SAFETY: the spare capacity has space for `bytes` bytes, and all of them are written before they count.
+        unsafe {
+            copy_words(cells, bytes, buffer.spare_capacity_mut().as_mut_ptr().cast());
+            buffer.set_len(buffer.len() + bytes);
+        }
         true
     }
 

@@ -23,18 +23,24 @@ use crate::{
 
 mod batch;
 mod candidate;
+mod chunks;
 mod copy_on_write;
+mod joined;
 mod list;
 mod look;
 mod reference;
+mod shared;
+mod slow_path;
 
 pub use batch::Batch;
 pub use candidate::Candidate;
+pub use chunks::{Chunk, Evicted, EvictedChunks};
 pub use copy_on_write::Draft;
 pub use list::Listing;
-use look::{Live, Surroundings, again};
+use look::{Live, Surroundings};
 pub(crate) use reference::Left;
 pub use reference::{Place, Ref, let_go};
+pub(crate) use shared::SharedPins;
 
 /// Keys whose memory is worth asking for at a time, before they are read: of 8, 16 and 32, what was fastest.
 pub const AHEAD: usize = 16;
@@ -65,7 +71,7 @@ pub enum Answer {
 /// Why a reader cannot answer by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// A write to the key is under way.
+    /// A write to the key is under way, its object is due to expire, or some of its bytes are evicted.
     Dirty,
     /// The server holds no lease now, so the file may be behind.
     NoLease,
@@ -75,7 +81,8 @@ pub enum Reason {
     Moved,
     /// The key's bucket kept changing, or its writer was stopped while it changed it.
     Contended,
-    /// No more can be pinned: this reader has too many objects in place, or may not write the pin table. A copy may do.
+    /// No more can be pinned: this reader has too many objects in place, may not write the pin table, or cannot map the
+    /// object's chunks as one buffer. A copy may do.
     NoPin,
 }
 
@@ -201,11 +208,17 @@ impl Reader {
     #[inline]
     pub fn contains<'k>(&self, key: impl Into<KeyRef<'k>>) -> Result<bool, Reason> {
         let key = key.into();
-        let live = &mut Live(&self.clock);
-        match self.glance::<_, _, HEAD_READ_BYTES>(key, live, |_| Some(())) {
-            Ok(()) => Ok(true),
-            Err(_) => again(|| self.look(key, live, |_| Some(Ok(())))).unwrap_or(Err(Reason::Contended)),
+        match self.glance::<_, _, HEAD_READ_BYTES>(key, &mut Live(&self.clock), |found| found.block.encoding()) {
+            Ok(_) => Ok(true),
+            Err(_) => self.contains_again(key),
         }
+    }
+
+    /// Checks that the server has a lease now, and serves the key's star. It says nothing about the key itself.
+    pub fn check_serving<'k>(&self, key: impl Into<KeyRef<'k>>) -> Result<(), Reason> {
+        let header = Header(&self.memory);
+        let permit = header.permit(key.into().star(self.geometry.stars))?;
+        header.confirm(permit, |until| self.clock.is_before(until)).map_err(|_| Reason::NoLease)
     }
 
     /// Stars of the cluster.
@@ -247,30 +260,12 @@ impl Reader {
             key,
             surroundings,
             #[inline(always)]
-            |found| if found.copy_into(buffer) { found.what() } else { None },
+            |found| found.what().filter(|_| found.copy_into(buffer)),
         );
         match seen {
             Ok((version, encoding)) => Answer::Found { version, encoding },
-            Err(_) => self.copy_again(key, buffer, surroundings),
+            Err(_) => self.copy_again(key, None, buffer, surroundings),
         }
-    }
-
-    #[cold]
-    #[inline(never)]
-    fn copy_again<S: Surroundings>(&self, key: KeyRef<'_>, buffer: &mut Vec<u8>, surroundings: &mut S) -> Answer {
-        let mut what = None;
-        let answer = again(|| {
-            self.look(key, surroundings, |found| {
-                what = found.what();
-                (found.copy_into(buffer) && what.is_some()).then_some(Ok(()))
-            })
-        });
-        if let (Some(Ok(true)), Some((version, encoding))) = (answer, what) {
-            return Answer::Found { version, encoding };
-        }
-        // What a look copied that came to nothing.
-        buffer.clear();
-        answer.map_or(Answer::Ask(Reason::Contended), |answer| answer.map_or_else(Answer::Ask, |_| Answer::NotFound))
     }
 
     #[inline(always)]
@@ -306,24 +301,6 @@ impl Reader {
                 None
             }
         }
-    }
-
-    #[cold]
-    #[inline(never)]
-    fn pin_again<S: Surroundings>(&self, key: KeyRef<'_>, surroundings: &mut S) -> Result<Option<Ref>, Reason> {
-        let Some(holder) = &self.holder else { return Err(Reason::NoPin) };
-        again(|| {
-            let mut pinned = None;
-            let found = self.look(key, surroundings, |found| {
-                found.block.encoding()?;
-                let Some(pin) = holder.pin(found.block.at) else { return Some(Err(Reason::NoPin)) };
-                pinned = Some(Ref::new(pin, found.head()));
-                Some(Ok(()))
-            })?;
-            // What was pinned in a look that came to nothing ends here.
-            Some(found.map(|found| pinned.filter(|_| found)))
-        })
-        .unwrap_or(Err(Reason::Contended))
     }
 }
 

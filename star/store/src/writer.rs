@@ -168,15 +168,6 @@ fn is_dirty(slot: Slot, block: Block) -> bool {
     if block.is_hidden() { block.is_changing() } else { slot.is_dirty() }
 }
 
-/// What readers hold of objects that are not there any more.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pinned {
-    /// How many they are.
-    pub objects: u64,
-    /// Bytes that they take, with their keys.
-    pub bytes: u64,
-}
-
 impl Store for MappedStore {
     fn place(&mut self, key: &Key, encoding: impl Into<StoredEncoding>, value_bytes: usize) -> Result<Place, NoSpace> {
         self.place_block(key, encoding.into(), value_bytes).map(|block| Place(block.at as u64))
@@ -476,6 +467,7 @@ impl fmt::Debug for MappedStore {
 }
 
 mod catalog;
+mod chunks;
 mod giving;
 mod growth;
 mod journaling;
@@ -488,6 +480,7 @@ mod snapshots;
 mod tiering;
 mod watching;
 
+pub use giving::Pinned;
 use growth::Growth;
 use journaling::Journaling;
 use rebuild::Rebuild;

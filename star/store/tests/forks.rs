@@ -11,7 +11,7 @@ use std::{
     sync::{Mutex, MutexGuard},
 };
 
-use common::{allow, options, set, value};
+use common::{allow, chunk_keys, delete, options, pattern, set, set_chunks, set_head, value};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use star_core::Key;
 use star_objstore::{Draft, MappedStore, Reader, Ref, let_go};
@@ -144,6 +144,33 @@ fn parent_and_child_pin_independently() {
     assert_eq!(fixture.pinned(), 2, "the child holds both objects");
     assert!(child.step(), "the child still pins what the parent dropped");
     assert_eq!(fixture.pinned(), 0, "the child is running, and pins nothing");
+}
+
+#[test]
+fn a_child_keeps_an_inherited_object_in_chunks() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(&directory.path().join("store"));
+    let (key, value) = (fixture.key.clone(), pattern(1, 200_000));
+    let run = set_chunks(&mut fixture.store, &key, 1, &value, 64 << 10);
+    set_head(&mut fixture.store, &key, 1, vec![run]);
+    let held = fixture.hold();
+    let object = &raw const held;
+    let mut child = Child::fork(vec![Box::new(move || {
+        // SAFETY: in the child this is a copy that nobody else uses or drops.
+        let object = unsafe { object.read() };
+        let draft = Draft::new(object.again().unwrap()).unwrap();
+        let are_intact = *object == *value && *draft == *value;
+        drop((object, draft));
+        let_go();
+        are_intact
+    })]);
+    drop(held);
+    fixture.write();
+    chunk_keys(&key, run).for_each(|chunk| delete(&mut fixture.store, &chunk));
+    fixture.churn();
+    assert_eq!(fixture.pinned(), 4, "the head and three mapped chunks");
+    assert!(child.step());
+    assert_eq!(fixture.pinned(), 0);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //!
 //! Small blocks share pages of one size class; large ones get runs of units. A page whose blocks are all free goes back.
 
+mod aligned;
 mod alone;
 mod classes;
 mod extents;
@@ -11,8 +12,10 @@ mod room;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use aligned::LEAD_BYTES;
+pub(crate) use aligned::{aligned_span, stale_header_offset};
 pub(crate) use alone::pages_of;
 use classes::{CLASS_BYTES, CLASSES, class_of};
 use extents::{Extents, PAGE_UNITS, UNIT_BYTES};
@@ -38,6 +41,8 @@ pub(crate) struct Allocator {
     classes: [Class; CLASSES],
     /// The large blocks: first unit and units.
     large: BTreeMap<u64, u64>,
+    /// The first units of the large blocks that are aligned, and so begin within that unit.
+    aligned: BTreeSet<u64>,
     /// Windows that are being emptied: nothing is allocated there. Empty but while blocks are moved.
     emptying: Vec<Emptying>,
     used_bytes: u64,
@@ -92,6 +97,7 @@ impl Allocator {
             idle: Vec::new(),
             classes: [Class { first: NONE, spare: NONE }; CLASSES],
             large: BTreeMap::new(),
+            aligned: BTreeSet::new(),
             emptying: Vec::new(),
             used_bytes: 0,
             capacity_bytes: area_bytes as u64,
@@ -164,7 +170,7 @@ impl Allocator {
     pub(crate) fn blocks_from(&self, page: usize, bytes_min: usize) -> Vec<usize> {
         let Some(slab) = self.slabs.get(self.slab_of_page[page] as usize) else {
             let large = self.large.range(extents::units_of_page(page));
-            return large.map(|(unit, _)| *unit as usize * UNIT_BYTES).collect();
+            return large.map(|(unit, _)| self.offset_of_large(*unit)).collect();
         };
         let bytes = CLASS_BYTES[usize::from(slab.class)];
         let taken = |block: &usize| slab.map[block / 64] >> (block % 64) & 1 == 1;
@@ -174,17 +180,19 @@ impl Allocator {
 
     /// Takes this very room, for a block that was found in the file. False if any of it is taken, or no block of this
     /// size can stand there.
-    pub(crate) fn claim(&mut self, offset: usize, bytes: usize) -> bool {
+    pub(crate) fn claim(&mut self, offset: usize, mut bytes: usize) -> bool {
         if offset.checked_add(bytes).is_none_or(|end| end as u64 > self.capacity_bytes) {
             return false;
         }
         let claimed = match class_of(bytes) {
             Some(class) => self.claim_small(class, offset),
             None => {
-                let unit = (offset / UNIT_BYTES) as u64;
-                let claimed = offset.is_multiple_of(UNIT_BYTES) && self.extents.take_at(unit, units(bytes));
+                let (unit, lead) = ((offset / UNIT_BYTES) as u64, offset % UNIT_BYTES);
+                bytes += lead;
+                let claimed = [0, LEAD_BYTES].contains(&lead) && self.extents.take_at(unit, units(bytes));
                 if claimed {
                     self.large.insert(unit, units(bytes));
+                    self.aligned.extend((lead > 0).then_some(unit));
                 }
                 claimed
             }
@@ -216,11 +224,14 @@ impl Allocator {
 
     /// Gives a block's room back. `bytes` as it was asked for.
     pub(crate) fn free(&mut self, offset: usize, bytes: usize) {
-        self.used_bytes -= rounded(bytes);
         let Some(class) = class_of(bytes) else {
-            self.large.remove(&((offset / UNIT_BYTES) as u64));
-            return self.give((offset / UNIT_BYTES) as u64, units(bytes));
+            let (unit, bytes) = ((offset / UNIT_BYTES) as u64, offset % UNIT_BYTES + bytes);
+            self.used_bytes -= rounded(bytes);
+            self.large.remove(&unit);
+            self.aligned.remove(&unit);
+            return self.give(unit, units(bytes));
         };
+        self.used_bytes -= rounded(bytes);
         let index = self.slab_of_page[offset / PAGE_BYTES];
         let slab = &mut self.slabs[index as usize];
         let block = (offset % PAGE_BYTES) / CLASS_BYTES[class];

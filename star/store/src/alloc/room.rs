@@ -150,7 +150,7 @@ impl Allocator {
         let Window(range) = window;
         let mut large: Vec<(u64, u64)> = self.large_in(range).collect();
         large.sort_unstable_by_key(|(_, units)| Reverse(*units));
-        let mut blocks: Vec<usize> = large.into_iter().map(|(unit, _)| unit as usize * UNIT_BYTES).collect();
+        let mut blocks: Vec<usize> = large.into_iter().map(|(unit, _)| self.offset_of_large(unit)).collect();
         for page in pages(range) {
             if let Some(slab) = self.slabs.get(self.slab_of_page[page] as usize) {
                 let taken = (0..usize::from(slab.blocks)).filter(|block| slab.map[block / 64] >> (block % 64) & 1 == 1);

@@ -72,6 +72,10 @@ impl Holder {
         PinTable::pin_at(quick.as_slice(), own, block_at).then(|| NonNull::from(&quick[own]))
     }
 
+    pub(crate) fn records(&self) -> &Records {
+        &self.records
+    }
+
     /// Whether a pin of this reader stands. Nobody may be about to pin more.
     pub(crate) fn has_pins(&self) -> bool {
         self.records.has_pins()

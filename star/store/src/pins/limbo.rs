@@ -2,19 +2,20 @@
 
 use std::{collections::BTreeSet, fs::File};
 
-use super::PinTable;
+use super::{PinSet, PinTable, set::runs_at};
 use crate::{
     block::Block,
+    chunk::MAPPED_BYTES_MIN,
     layout::{Geometry, PIN_RECORD_WORDS, WORD},
     lock,
     memory::Memory,
 };
 
-/// Blocks that wait for their pins to end. Bounded by the pin table: each has a pin.
+/// Blocks that wait for their pins to end. Each has a pin, or is a chunk of a pinned head.
 #[derive(Debug)]
 pub(crate) struct Limbo {
     table: PinTable,
-    pins_at: usize,
+    geometry: Geometry,
     blocks: Vec<Block>,
     /// Blocks given back since the waiting ones were looked at.
     since: usize,
@@ -25,7 +26,7 @@ const LOOK_EVERY: usize = 64;
 
 impl Limbo {
     pub(crate) fn new(geometry: &Geometry) -> Self {
-        Self { table: PinTable::of_file(geometry), pins_at: geometry.pins_at, blocks: Vec::new(), since: 0 }
+        Self { table: PinTable::of_file(geometry), geometry: *geometry, blocks: Vec::new(), since: 0 }
     }
 
     /// Blocks that wait.
@@ -36,7 +37,7 @@ impl Limbo {
     /// Keeps a block that no bucket names if a pin does; false if its room may be used again.
     pub(crate) fn keeps(&mut self, memory: &Memory, block: Block) -> bool {
         self.since += 1;
-        let pinned = self.table.is_pinned(memory, block.at);
+        let pinned = self.is_pinned(memory, block);
         if pinned {
             self.blocks.push(block);
         }
@@ -46,19 +47,36 @@ impl Limbo {
     /// The same for many blocks that no bucket names, with one look at the pins: returns those whose room may be used again.
     pub(crate) fn keeps_of(&mut self, memory: &Memory, mut blocks: Vec<Block>) -> Vec<Block> {
         self.since += blocks.len();
-        let pinned = self.pinned(memory);
-        self.blocks.extend(blocks.extract_if(.., |block| pinned.contains(&block.at)));
+        let pins = self.pins(memory);
+        self.blocks.extend(blocks.extract_if(.., |block| pins.protects(memory, *block)));
         blocks
     }
 
+    /// Keeps a block that a pin protects.
+    pub(crate) fn add(&mut self, block: Block) {
+        self.blocks.push(block);
+    }
+
+    /// Scans the pins, after a fence.
+    pub(crate) fn pins(&self, memory: &Memory) -> PinSet {
+        PinSet::new(memory, &self.geometry, self.pinned(memory))
+    }
+
     /// Where the blocks begin that readers have pinned now.
-    pub(crate) fn pinned(&self, memory: &Memory) -> BTreeSet<usize> {
+    fn pinned(&self, memory: &Memory) -> BTreeSet<usize> {
         self.table.all(memory).into_iter().map(|(_, block_at)| block_at).collect()
     }
 
-    /// Whether a reader has pinned a block. A pin that this misses ends at once, if no bucket offers the block any more.
+    /// Returns whether a pin protects a block. A reader whose pin this misses does not use the block, if no bucket offers it any more.
+    #[inline]
     pub(crate) fn is_pinned(&self, memory: &Memory, block: Block) -> bool {
         self.table.is_pinned(memory, block.at)
+            || block.shape.value_bytes() >= MAPPED_BYTES_MIN && self.is_chunk_of_pinned_head(memory, block)
+    }
+
+    #[cold]
+    fn is_chunk_of_pinned_head(&self, memory: &Memory, block: Block) -> bool {
+        block.mapped_run(memory).is_some() && self.pins(memory).names_run_of(memory, block)
     }
 
     /// Returns the offsets of those `blocks` that are pinned, after it has ended the pins of dead readers on them.
@@ -67,8 +85,15 @@ impl Limbo {
             return BTreeSet::new();
         }
         let offsets: BTreeSet<usize> = blocks.iter().map(|block| block.at).collect();
-        self.clear_dead(memory, file, |block_at| offsets.contains(&block_at));
-        &self.pinned(memory) & &offsets
+        let runs: BTreeSet<_> = blocks.iter().filter_map(|block| block.mapped_run(memory)).collect();
+        let names_run =
+            |at| !runs.is_empty() && runs_at(memory, &self.geometry, at).iter().any(|run| runs.contains(run));
+        self.clear_dead(memory, file, |at| offsets.contains(&at) || names_run(at));
+        if runs.is_empty() {
+            return &self.pinned(memory) & &offsets;
+        }
+        let pins = self.pins(memory);
+        blocks.iter().filter(|block| pins.protects(memory, **block)).map(|block| block.at).collect()
     }
 
     /// Whether enough was given back for another look at what waits; so each look costs a write little.
@@ -82,8 +107,7 @@ impl Limbo {
         if self.blocks.is_empty() {
             return Vec::new();
         }
-        self.bury(memory, file);
-        let pinned = self.pinned(memory);
+        let pinned = self.pinned_by_live_readers(memory, file, &self.blocks);
         self.blocks.extract_if(.., |block| !pinned.contains(&block.at)).collect()
     }
 
@@ -94,17 +118,11 @@ impl Limbo {
         self.blocks = self.pinned(memory).into_iter().filter_map(&mut adopt).collect();
     }
 
-    /// Ends the pins of dead readers that a waiting block waits for.
-    fn bury(&self, memory: &Memory, file: &File) {
-        let waiting: BTreeSet<usize> = self.blocks.iter().map(|block| block.at).collect();
-        self.clear_dead(memory, file, |block_at| waiting.contains(&block_at));
-    }
-
     fn clear_dead(&self, memory: &Memory, file: &File, matters: impl Fn(usize) -> bool) {
         let records: BTreeSet<usize> =
             self.table.all(memory).into_iter().filter(|(_, at)| matters(*at)).map(|(record, _)| record).collect();
         for record in records {
-            let byte = self.pins_at + record * PIN_RECORD_WORDS * WORD;
+            let byte = self.geometry.pins_at + record * PIN_RECORD_WORDS * WORD;
             // While this lock is held nobody can claim the record; where the system cannot say, its owner lives.
             if lock::try_lock(file, byte).unwrap_or(false) {
                 self.table.clear(memory, record);

@@ -8,6 +8,7 @@ mod holder;
 mod inherited;
 mod limbo;
 mod records;
+mod set;
 
 use std::{
     fs::File,
@@ -17,6 +18,8 @@ use std::{
 pub(crate) use holder::Holder;
 pub(crate) use inherited::{InheritedPins, holder_of, release_inherited};
 pub(crate) use limbo::Limbo;
+pub(crate) use records::Records;
+pub(crate) use set::PinSet;
 
 use crate::{
     layout::{Geometry, PIN_RECORD_WORDS, PIN_RECORDS, WORD},

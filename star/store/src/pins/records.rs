@@ -21,6 +21,7 @@ use crate::{
     layout::{Geometry, PIN_RECORD_WORDS, PIN_RECORDS, PINS_BYTES, WORD},
     lock,
     memory::Memory,
+    reader::SharedPins,
 };
 
 /// Records that one reader may claim: enough for 896 pins.
@@ -38,6 +39,8 @@ pub(crate) struct Records {
     pins_at: usize,
     numbers: [AtomicU16; RECORDS_MAX],
     claimed: AtomicUsize,
+    /// The objects whose references share a pin.
+    pub(crate) shared: SharedPins,
     owner: OwnerProcess,
 }
 
@@ -61,6 +64,7 @@ impl Records {
             pins_at: geometry.pins_at,
             numbers,
             claimed,
+            shared: SharedPins::new(),
             owner,
         })
     }

@@ -6,14 +6,18 @@ use std::{
     ops::{Deref, DerefMut},
 };
 
-use super::{Place, Ref};
-use crate::{layout::SYSTEM_PAGE_BYTES, memory::Memory};
+use super::{
+    Ref,
+    joined::{ChunkLayout, Joined},
+    shared::Body,
+};
+use crate::mapping::page_bytes;
 
 /// A writable copy-on-write view of an object's bytes.
 ///
 /// Changes are private to this process, and each modified page takes memory. The object in the store is unchanged.
 pub struct Draft {
-    memory: Memory,
+    mapping: Joined,
     /// The offset of the value in the mapping.
     value_at: usize,
     /// Keeps the object pinned, because unmodified pages are still shared with the store.
@@ -23,11 +27,15 @@ pub struct Draft {
 impl Draft {
     /// Creates a copy-on-write mapping of a pinned object.
     pub fn new(object: Ref) -> io::Result<Self> {
-        let Place { file, offset } = object.place()?;
-        let offset = usize::try_from(offset).map_err(io::Error::other)?;
-        let value_at = offset % SYSTEM_PAGE_BYTES;
-        let memory = Memory::draft(&file, offset - value_at, (value_at + object.len()).max(1))?;
-        Ok(Self { memory, value_at, object })
+        let records = object.records().ok_or(io::ErrorKind::NotFound)?;
+        if let Some(Body::Chunks(_, layout)) = object.shared().map(|shared| &shared.body) {
+            return Ok(Self { mapping: Joined::map(records.file(), layout, true)?, value_at: 0, object });
+        }
+        let offset = object.as_ptr().addr() - records.mapped().start;
+        let value_at = offset % page_bytes();
+        let pages = offset - value_at..offset + object.len().max(1);
+        let layout = ChunkLayout { ranges: vec![pages], tail: Vec::new() };
+        Ok(Self { mapping: Joined::map(records.file(), &layout, true)?, value_at, object })
     }
 }
 
@@ -36,7 +44,8 @@ impl Deref for Draft {
 
     fn deref(&self) -> &[u8] {
         // SAFETY: the server stores nothing to these bytes while the object is pinned, and only `self` writes to this mapping.
-        unsafe { self.memory.bytes(self.value_at, self.object.len()) }
+        let mapped = unsafe { self.mapping.bytes() };
+        &mapped[self.value_at..][..self.object.len()]
     }
 }
 
@@ -44,7 +53,8 @@ impl DerefMut for Draft {
     fn deref_mut(&mut self) -> &mut [u8] {
         let bytes = self.object.len();
         // SAFETY: as above; nobody else has this mapping.
-        unsafe { self.memory.bytes_mut(self.value_at, bytes) }
+        let mapped = unsafe { self.mapping.bytes_mut() };
+        &mut mapped[self.value_at..][..bytes]
     }
 }
 

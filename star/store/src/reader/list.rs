@@ -1,6 +1,6 @@
 //! The keys that a reader finds.
 
-use star_core::{Key, StarId};
+use star_core::{Key, StarId, object::is_internal};
 
 use super::{
     Reader, Reason,
@@ -112,6 +112,7 @@ impl Reader {
                     if block.copy_key(&self.memory, &mut name)
                         && let Ok(text) = std::str::from_utf8(&name)
                         && text.starts_with(prefix)
+                        && !is_internal(text)
                     {
                         found.push((Key::new(text), slot.is_dirty()));
                     }

@@ -9,15 +9,22 @@ use std::{
     ptr::NonNull,
     slice,
     sync::{
-        Mutex, MutexGuard,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering::Release},
     },
 };
 
 use star_core::{Version, store::Encoding};
 
-use super::Reader;
-use crate::{block::Block, memory::Memory, pins, pins::Holder};
+use super::{
+    Reader,
+    shared::{Body, SHARED_BYTES_MIN, SharedObject},
+};
+use crate::{
+    block::Block,
+    memory::Memory,
+    pins::{self, Holder, Records},
+};
 
 /// An object in the mapped file, pinned: its bytes stay where and as they are until this is dropped, also after the
 /// object was replaced or removed, and after its reader was dropped. They are aligned to 8 bytes, from 4 KiB on to 64.
@@ -29,11 +36,11 @@ use crate::{block::Block, memory::Memory, pins, pins::Holder};
 /// would be a store of which the processor does not know where it goes until the object is there; and until then it would
 /// not begin the next read.
 pub struct Ref {
-    /// Where the block begins.
+    /// Where the block begins. Without `pin`, it is instead the pointer of an `Arc<SharedObject>`.
     block: NonNull<Head>,
     /// The word of the pin table, which is also what keeps both mappings where they are: see [`leave`]. A count that
     /// threads share would cost as much as the rest of a read.
-    pin: NonNull<AtomicU64>,
+    pin: Option<NonNull<AtomicU64>>,
 }
 
 /// A block's first two words: lengths and encoding, and the version.
@@ -49,31 +56,75 @@ impl Ref {
     /// was found does; dropped, it ends the pin.
     #[inline(always)]
     pub(super) fn new(pin: NonNull<AtomicU64>, block: NonNull<Head>) -> Self {
-        Self { block, pin }
+        Self { block, pin: Some(pin) }
+    }
+
+    /// Creates a reference that shares the pin of `object`.
+    pub(super) fn of_shared(object: Arc<SharedObject>) -> Self {
+        let object = NonNull::new(Arc::into_raw(object).cast_mut()).expect("an `Arc` is not null");
+        Self { block: object.cast(), pin: None }
+    }
+
+    /// Returns the shared object, unless this reference has a pin of its own.
+    #[inline]
+    pub(super) fn shared(&self) -> Option<&SharedObject> {
+        // SAFETY: without a pin, `block` is from `Arc::into_raw`, and `self` owns that count.
+        self.pin.is_none().then(|| unsafe { self.block.cast::<SharedObject>().as_ref() })
+    }
+
+    /// Returns the reference that owns the pin.
+    #[inline]
+    fn stored(&self) -> &Self {
+        self.shared().map_or(self, |shared| &shared.stored)
+    }
+
+    /// Returns the pin records of the reader that found the object.
+    pub(super) fn records(&self) -> Option<Arc<Records>> {
+        pins::holder_of(self.stored().pin?.addr().get())
     }
 
     /// The object's version.
     pub fn version(&self) -> Version {
-        Version(self.head()[1])
+        Version(self.stored().head()[1])
     }
 
     /// How the bytes came in.
     pub fn encoding(&self) -> Encoding {
-        self.block().encoding().expect("a number that was known when the object was found")
+        match self.shared() {
+            Some(shared) => shared.encoding,
+            None => self.block().encoding().expect("a number that was known when the object was found"),
+        }
     }
 
     /// Where the bytes lie in the file of their store; they stay there as long as this does. Asks the system for a handle of the file.
+    ///
+    /// Fails with [`io::ErrorKind::Unsupported`] for an object in chunks, which is not contiguous in the file.
     pub fn place(&self) -> io::Result<Place> {
-        let holder = pins::holder_of(self.pin.addr().get()).ok_or(io::ErrorKind::NotFound)?;
-        let offset = self.as_ptr().addr() - holder.mapped().start;
-        Ok(Place { file: holder.file().try_clone()?, offset: offset as u64 })
+        if self.shared().is_some_and(|shared| matches!(shared.body, Body::Chunks(..))) {
+            return Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                "an object in chunks has no single place in the file",
+            ));
+        }
+        let records = self.records().ok_or(io::ErrorKind::NotFound)?;
+        let offset = self.as_ptr().addr() - records.mapped().start;
+        Ok(Place { file: records.file().try_clone()?, offset: offset as u64 })
     }
 
     /// Holds the same object once more. `None` if this process holds as many as it can.
     pub fn again(&self) -> Option<Self> {
-        let holder = pins::holder_of(self.pin.addr().get())?;
-        let pin = holder.add_pin(self.block.addr().get() - holder.mapped().start)?;
-        Some(Self { pin, ..*self })
+        if self.pin.is_none() {
+            // SAFETY: `block` is from `Arc::into_raw`, and `self` keeps the count above zero.
+            unsafe { Arc::increment_strong_count(self.block.cast::<SharedObject>().as_ptr()) };
+            return Some(Self { ..*self });
+        }
+        let records = self.records()?;
+        let at = self.block.addr().get() - records.mapped().start;
+        let pin = || Some(Self::new(records.add_pin(at)?, self.block));
+        if self.len() < SHARED_BYTES_MIN {
+            return pin();
+        }
+        records.shared.get(at).or_else(|| Some(records.shared.insert(at, SharedObject::plain(pin()?))))
     }
 
     /// The block as it lies in itself.
@@ -82,6 +133,7 @@ impl Ref {
         Block::of_first_word(0, self.head()[0])
     }
 
+    /// Only for a reference that has a pin of its own.
     #[inline]
     fn head(&self) -> &Head {
         // SAFETY: the writer of the file stores to a block only before its publishing and after no pin names it. This
@@ -96,6 +148,9 @@ impl Deref for Ref {
 
     #[inline]
     fn deref(&self) -> &[u8] {
+        if let Some(shared) = self.shared() {
+            return shared.bytes();
+        }
         let block = self.block();
         // SAFETY: as for the head; all of the block was found to lie in the area, or it would not have been pinned.
         unsafe {
@@ -113,10 +168,25 @@ impl AsRef<[u8]> for Ref {
 impl Drop for Ref {
     #[inline]
     fn drop(&mut self) {
-        // SAFETY: the mapping is there until its pins are found gone, and this one is gone with the very access.
-        // Release: what was read of the block was read before.
-        unsafe { self.pin.as_ref() }.store(0, Release);
+        match self.pin {
+            // SAFETY: the mapping is there until its pins are found gone, and this one is gone with the very access.
+            // Release: what was read of the block was read before.
+            Some(pin) => unsafe { pin.as_ref() }.store(0, Release),
+            // SAFETY: this reference owns one count.
+            None => unsafe { release_shared(self.block.cast()) },
+        }
     }
+}
+
+/// Drops one count of a shared object. It is not inlined, so that the drop of a plain pin stays short.
+///
+/// # Safety
+/// `object` is from [`Arc::into_raw`], and the caller owns that count.
+#[cold]
+#[inline(never)]
+unsafe fn release_shared(object: NonNull<SharedObject>) {
+    // SAFETY: by the caller's promise.
+    drop(unsafe { Arc::from_raw(object.as_ptr()) });
 }
 
 impl fmt::Debug for Ref {

@@ -5,15 +5,25 @@ use star_core::{
     store::{NoSpace, StoredEncoding},
 };
 
-use super::{MappedStore, Pinned};
+use super::{MappedStore, chunks::Footprint};
 use crate::{
     alloc::Allocator,
     block::{Block, LARGE_BYTES, Shape},
+    chunk::is_mapped_chunk,
     rooms::State,
 };
 
 /// So much of the next block is fetched while this one is written; the processor itself sees what comes behind.
 const FETCHED_BYTES: usize = 256;
+
+/// What readers hold of objects that are not there any more.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Pinned {
+    /// How many they are.
+    pub objects: u64,
+    /// Bytes that they take, with their keys.
+    pub bytes: u64,
+}
 
 impl MappedStore {
     /// Whether the index has room for one more value that is placed.
@@ -47,11 +57,19 @@ impl MappedStore {
         value_bytes: usize,
     ) -> Result<Block, NoSpace> {
         let shape = Shape::new(key.len(), value_bytes).ok_or_else(|| self.no_space(value_bytes))?;
-        let offset = self.room_for(shape.total()).ok_or_else(|| self.no_space(shape.total()))?;
+        let at = self.allocate_block(key, shape).ok_or_else(|| self.no_space(shape.total()))?;
         if let Some(next) = self.allocator.next(shape.total()) {
             self.memory.prefetch(self.geometry.area_at + next, shape.total().min(FETCHED_BYTES));
         }
-        Ok(Block::create(&self.memory, self.geometry.area_at + offset, key, encoding, shape))
+        Ok(Block::create(&self.memory, at, key, encoding, shape))
+    }
+
+    /// Returns the file offset for a new block. It evicts or moves other blocks if it must.
+    #[inline]
+    pub(super) fn allocate_block(&mut self, key: &Key, shape: Shape) -> Option<usize> {
+        let footprint = Footprint { bytes: shape.total(), is_aligned: is_mapped_chunk(key, shape.value_bytes()) };
+        let span = self.room_for(footprint.span())?;
+        Some(self.position_in(span, footprint))
     }
 
     fn room_for(&mut self, bytes: usize) -> Option<usize> {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::MappedStore;
+use super::{MappedStore, chunks::Footprint};
 use crate::{
     alloc::{Window, cost_of},
     block::Block,
@@ -60,7 +60,10 @@ impl MappedStore {
             return false;
         }
         let left = (MOVED_MIN + MOVED_PARTS * bytes as u64).min(MOVED_MAX);
-        let mut held = self.limbo.pinned(&self.memory);
+        let pins = self.limbo.pins(&self.memory);
+        let chunks = self.mapped_chunks(&pins);
+        let mut held = pins.blocks;
+        held.extend(chunks);
         held.extend(self.rooms.blocks_at());
         self.gather(bytes, &mut Work { left, held }, 0)
     }
@@ -131,12 +134,13 @@ impl MappedStore {
         if !work.spend(cost_of(bytes)) {
             return false;
         }
-        let mut offset = self.allocator.allocate(bytes);
-        if offset.is_none() && nested < NESTED_MAX && self.gather(bytes, work, nested + 1) {
-            offset = self.allocator.allocate(bytes);
+        let footprint = Footprint::of(*block, &self.memory);
+        let mut offset = self.allocator.allocate(footprint.span());
+        if offset.is_none() && nested < NESTED_MAX && self.gather(footprint.span(), work, nested + 1) {
+            offset = self.allocator.allocate(footprint.span());
         }
         let Some(offset) = offset else { return false };
-        let at = self.geometry.area_at + offset;
+        let at = self.position_in(offset, footprint);
         self.memory.copy_within(block.at, at, bytes);
         let moved = Slot::new(*hash, at, slot.has_object(), slot.is_dirty());
         Index::replace(&*self.memory, *position, moved);

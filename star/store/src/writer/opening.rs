@@ -196,6 +196,7 @@ impl MappedStore {
         // After the new incarnation: a producer that locks its room only now sees that one, and lets go.
         let mut rooms = Rooms::new(options.incarnation);
         rooms.recover(&file, &geometry, &mut allocator).map_err(failed("find the rooms of", path))?;
+        super::chunks::reserve_mapped_chunks(&memory, &file, &geometry, &mut allocator, &mut limbo);
         header.end_change();
         pins::show_writer(&file, &geometry);
         let mut store = Self {

@@ -351,6 +351,9 @@ impl MappedStore {
         let (stored, version) = (self.location_of(block), block.version(&self.memory));
         if self.tiering.faults.of(key).is_none() {
             if self.tiering.fetch_cache.get(key, version).is_some() {
+                if by_client {
+                    self.load_from_cache_later(key, version);
+                }
                 return 0;
             }
             self.read_value(key, block, stored, if by_client { Purpose::Client } else { Purpose::Server });

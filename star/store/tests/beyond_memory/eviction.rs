@@ -15,7 +15,7 @@ use star_core::{
     note::Note,
     store::{Encoding, Store},
 };
-use star_objstore::{Answer, MappedStore, Reader, Reason};
+use star_objstore::{Answer, Evicted, MappedStore, Reader, Reason};
 
 use crate::{
     common,
@@ -125,6 +125,41 @@ fn a_pinned_value_is_not_evicted_until_its_pin_ends() {
     drop(held);
     server.fill(1_200, 2);
     assert!(server.read("pinned"), "it was evicted");
+}
+
+#[test]
+fn a_large_evicted_value_returns_to_a_full_store() {
+    let mut server = Server::new();
+    let reader = Reader::open(server.store.path()).unwrap();
+    assert!(server.try_set("large", 1, 3 << 20));
+    server.fill(1_200, 1);
+    assert!(matches!(reader.evicted(&Key::new("large")), Some(Evicted::Value)));
+    assert!(server.read("large"));
+    assert!(*reader.get_ref(&Key::new("large")).unwrap().unwrap() == *value("large", 1, 3 << 20));
+}
+
+#[test]
+fn evicted_chunks_return_aligned_and_stay_while_their_head_is_pinned() {
+    let mut server = Server::new();
+    let reader = Reader::open(server.store.path()).unwrap();
+    let (key, bytes) = (Key::new("large"), common::pattern(1, (6 << 20) + 50_000));
+    let run = common::set_chunks(&mut server.store, &key, 1, &bytes, 256 << 10);
+    common::set_head(&mut server.store, &key, 1, vec![run]);
+    // The first round leaves some chunks in memory, and some as candidates. The second one evicts all.
+    for writes in [200, 1_200] {
+        server.fill(writes, 1);
+        assert_eq!(reader.get_ref(&key).err(), Some(Reason::Dirty));
+        let Some(Evicted::Chunks(evicted)) = reader.evicted(&key) else { panic!("nothing is evicted") };
+        for chunk in &evicted.chunks {
+            server.idle_until("a load", |server| server.store.missing_bytes(&chunk.key, true) == 0);
+        }
+        let held = reader.get_ref(&key).unwrap().unwrap();
+        drop(evicted);
+        server.fill(600, 1);
+        assert!(*held == *bytes);
+        assert_eq!(server.store.pinned().bytes, 0, "no chunk was evicted into limbo");
+        assert!(*Reader::open(server.store.path()).unwrap().get_ref(&key).unwrap().unwrap() == *bytes);
+    }
 }
 
 #[test]

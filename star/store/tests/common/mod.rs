@@ -12,7 +12,8 @@ use std::{
 use star_core::{
     Incarnation, Key, StarId, Time, Version,
     config::GroupAccess,
-    store::{Encoding, Store},
+    object::{NewTrailer, ObjectInfo, Run},
+    store::{Encoding, Store, StoredEncoding},
 };
 use star_objstore::{MappedStore, Options};
 
@@ -69,6 +70,36 @@ pub(crate) fn set(store: &mut impl Store, key: &Key, version: u64, value: &[u8])
     }
     store.publish(key, place, Version(version), false);
     true
+}
+
+/// Writes `data` with a trailer.
+pub(crate) fn set_extended(store: &mut impl Store, key: &Key, data: &[u8], info: ObjectInfo, runs: Vec<Run>) {
+    let version = info.version;
+    let place = store.place_value(key, StoredEncoding::Extended, &NewTrailer::new(info, runs).append_to(data)).unwrap();
+    store.publish(key, place, version, false);
+}
+
+/// The keys of a run's chunks.
+pub(crate) fn chunk_keys(key: &Key, run: Run) -> impl Iterator<Item = Key> {
+    (0..run.chunks() as u32).map(move |index| run.id.chunk_key(index, key.star(STARS), STARS))
+}
+
+/// Writes the chunks of `value` for an object of `key`.
+pub(crate) fn set_chunks(store: &mut impl Store, key: &Key, id: u128, value: &[u8], chunk_bytes: usize) -> Run {
+    let run = Run::new(id.into(), value.len() as u64, chunk_bytes as u32);
+    chunk_keys(key, run).zip(value.chunks(chunk_bytes)).for_each(|(key, chunk)| assert!(set(store, &key, 1, chunk)));
+    run
+}
+
+/// Writes an object that consists of `runs`.
+pub(crate) fn set_head(store: &mut impl Store, key: &Key, version: u64, runs: Vec<Run>) {
+    let size = runs.iter().map(|run| run.bytes).sum();
+    set_extended(store, key, &[], ObjectInfo::plain(Version(version), size, Encoding::Raw), runs);
+}
+
+/// Bytes that differ with `seed` and do not repeat.
+pub(crate) fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
+    (0..bytes.div_ceil(8) as u64).flat_map(|at| mix(seed << 40 | at).to_le_bytes()).take(bytes).collect()
 }
 
 pub(crate) fn delete(store: &mut impl Store, key: &Key) {

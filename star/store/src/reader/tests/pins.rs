@@ -151,6 +151,28 @@ fn a_damaged_object_keeps_its_room_while_it_is_pinned() {
     assert!(scene.store().release_pinned());
 }
 
+#[test]
+fn a_dead_reader_keeps_no_chunks() {
+    use star_core::{
+        object::{NewTrailer, ObjectInfo, Run},
+        store::StoredEncoding,
+    };
+    let mut scene = Scene::forever();
+    let (key, run) = (Key::new(KEY), Run::new(1.into(), 20_000, 1 << 16));
+    let chunk = run.id.chunk_key(0, key.star(2), 2);
+    scene.set_key(&chunk, &"x".repeat(20_000));
+    let head = NewTrailer::new(ObjectInfo::plain(Version(0), 20_000, Encoding::Raw), vec![run]).append_to(&[]);
+    let place = scene.store().place_value(&key, StoredEncoding::Extended, &head).unwrap();
+    scene.store().publish(&key, place, Version(9), false);
+    let reader = scene.reader();
+    std::mem::forget(reader.get_ref(&key).unwrap().unwrap());
+    scene.store().remove(&chunk, false);
+    assert!(!scene.store().release_pinned());
+    reader.holder.as_ref().unwrap().die();
+    assert!(scene.store().release_pinned());
+    assert_eq!(scene.store().pinned().objects, 0);
+}
+
 /// A reader that is killed: its process's locks go, and whatever it had stored in the pin table stays.
 #[test]
 fn what_dead_readers_pinned_comes_back() {

@@ -15,6 +15,7 @@ use crate::{
     layout::{Geometry, WORD},
     notes::Notes,
     pins,
+    writer::chunks::Footprint,
 };
 
 /// How often the log hears how far it is.
@@ -59,7 +60,7 @@ impl MappedStore {
     fn fits(&self, wanted: &Geometry) -> bool {
         let mut room = Allocator::new(wanted.area_bytes);
         wanted.area_bytes >= self.geometry.area_bytes
-            || self.blocks().all(|block| room.allocate(block.shape.total()).is_some())
+            || self.blocks().all(|block| room.allocate(Footprint::of(block, &self.memory).span()).is_some())
     }
 
     /// The blocks of all objects, bucket by bucket.
@@ -93,7 +94,9 @@ impl MappedStore {
             return None;
         }
         let key = Key::new(std::str::from_utf8(old.key_of(block)).ok()?);
-        let at = self.geometry.area_at + self.allocator.allocate(block.shape.total())?;
+        let footprint = Footprint::of(block, &old.memory);
+        let span = self.allocator.allocate(footprint.span())?;
+        let at = self.position_in(span, footprint);
         let copy = Block::create(&self.memory, at, &key, block.unmarked_encoding()?, block.shape);
         self.memory.write(copy.value_at(), old.value_of(block));
         // Version and checksum: a value that is damaged on its way is found by whoever checks it next.

@@ -18,8 +18,14 @@ use crate::{
 /// The most bytes of values that were fetched from disk but not loaded into the store.
 const FETCH_CACHE_BYTES: usize = 64 << 20;
 
+/// The most values that one turn loads from that cache.
+const CACHE_LOADS_MAX: usize = 16;
+
 /// The number of keys that one step of the warm-up after a start visits.
 const WARM_UP_KEYS: usize = 64;
+
+/// The warm-up starts a read only while fewer bytes are in flight, because each read has a buffer on the heap.
+const WARM_UP_BYTES: u64 = 16 << 20;
 
 /// Compaction starts a read only while fewer reads and bytes are in flight. Clients' reads queue behind them.
 const BACKGROUND_READS_MAX: usize = 128;
@@ -43,6 +49,8 @@ pub(super) struct InFlight {
     /// How many of them began in the background, and their bytes.
     background_reads: usize,
     background_bytes: u64,
+    /// Cached values that clients have read in this turn.
+    to_load: Vec<(Key, Version)>,
 }
 
 #[derive(Debug)]
@@ -72,6 +80,14 @@ impl FetchCache {
         if let Some((version, _)) = self.values.get_mut(key) {
             *version = Version(0);
         }
+    }
+
+    /// Removes a value, and returns it.
+    fn take(&mut self, key: &Key, version: Version) -> Option<Vec<u8>> {
+        let (of, value) = self.values.get_mut(key).filter(|(of, _)| *of == version)?;
+        *of = Version(0);
+        self.bytes -= value.len();
+        Some(std::mem::take(value))
     }
 
     pub(super) fn put(&mut self, key: &Key, version: Version, value: Vec<u8>) {
@@ -117,8 +133,32 @@ impl MappedStore {
         io_pool.fetch(ValueRead::new(key.clone(), version, encoding, stored));
     }
 
+    /// Has a cached value loaded at the end of the turn. Otherwise readers of the mapped file would not see it while it is cached.
+    pub(super) fn load_from_cache_later(&self, key: &Key, version: Version) {
+        let (to_load, entry) = (&mut self.tiering.in_flight.borrow_mut().to_load, (key.clone(), version));
+        if to_load.len() < CACHE_LOADS_MAX && !to_load.contains(&entry) {
+            to_load.push(entry);
+        }
+    }
+
+    #[cold]
+    fn load_from_cache(&mut self) {
+        for (key, version) in std::mem::take(&mut self.tiering.in_flight.get_mut().to_load) {
+            if self.find(&key).is_some_and(|(.., block)| block.is_evicted())
+                && self.tiering.faults.of(&key).is_none()
+                && let Some(value) = self.tiering.fetch_cache.take(&key, version)
+                && self.load(&key, &value).is_none()
+            {
+                self.tiering.fetch_cache.put(&key, version, value);
+            }
+        }
+    }
+
     /// Processes the reads that have ended. Returns the keys that the server waits for, and those that were repaired.
     pub(in crate::writer) fn finish_reads(&mut self) -> Vec<Key> {
+        if !self.tiering.in_flight.get_mut().to_load.is_empty() {
+            self.load_from_cache();
+        }
         let mut keys = std::mem::take(&mut self.tiering.repaired);
         let Disk::IoPool(io_pool) = &self.tiering.disk else { return keys };
         for read in io_pool.take_fetched() {
@@ -174,11 +214,13 @@ impl MappedStore {
         }
     }
 
-    /// Brings an evicted value back into memory, and returns its block. `None` if there is no space.
+    /// Brings an evicted value back into memory, and returns its block. It evicts others if it must. `None` if there is no space.
     pub(super) fn load(&mut self, key: &Key, value: &[u8]) -> Option<Block> {
-        let (position, _, stub) = self.find(key)?;
         let shape = Shape::new(key.len(), value.len())?;
-        let at = self.geometry.area_at + self.allocator.allocate(shape.total())?;
+        let at = self.allocate_block(key, shape)?;
+        self.tiering.record_placed(value.len());
+        // The allocation may have moved the stub.
+        let (position, _, stub) = self.find(key).expect("an evicted object has a stub");
         let block = Block::create(&self.memory, at, key, stub.told_encoding(), shape);
         self.memory.write(block.value_at(), value);
         block.seal(&self.memory, stub.version(&self.memory), key.hash(), checksum::of_value(value));
@@ -193,16 +235,21 @@ impl MappedStore {
 
     /// Loads evicted values after a start, while a quarter of the store is free.
     pub(super) fn warm_up(&mut self) {
-        let has_space = self.allocator.free_bytes() > self.allocator.limit_bytes() / 4;
-        if !has_space || self.tiering.in_flight.get_mut().reads.len() >= WARM_UP_KEYS / 2 {
+        let reads = &self.tiering.in_flight.get_mut().reads;
+        if self.tiering.warming.is_none() || reads.len() >= WARM_UP_KEYS / 2 {
             return;
         }
+        let mut bytes: u64 = reads.values().map(|read| u64::from(read.stored.value_bytes)).sum();
+        let spare_bytes = self.allocator.free_bytes().saturating_sub(self.allocator.limit_bytes() / 4);
         for _ in 0..WARM_UP_KEYS {
+            if bytes >= spare_bytes.min(WARM_UP_BYTES) {
+                return;
+            }
             let Some(key) = self.tiering.warming.as_mut().and_then(|walk| walk.next(&self.keys)) else {
                 self.tiering.warming = None;
                 return;
             };
-            self.fetch_if_evicted(&key, true);
+            bytes += self.fetch_if_evicted(&key, true) as u64;
         }
     }
 }
