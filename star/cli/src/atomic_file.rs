@@ -43,6 +43,16 @@ impl AtomicFile {
         Ok(Self { file, path, part: Some(part) })
     }
 
+    /// Returns the open file.
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Returns whether [`Self::finish`] replaces a regular file. A device or a pipe is written directly.
+    pub(crate) fn is_regular(&self) -> bool {
+        self.part.is_some()
+    }
+
     /// Syncs the file, renames it to its final name, and syncs the directory.
     pub(crate) fn finish(mut self) -> io::Result<()> {
         let Some(part) = &self.part else { return Ok(()) };

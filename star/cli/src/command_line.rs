@@ -7,10 +7,27 @@ use clap::{Args, Parser, Subcommand};
 use crate::{
     args::GlobalArgs,
     commands::{
-        backup::BackupArgs, check::CheckArgs, completions::CompletionsArgs, config::ConfigArgs, del::DelArgs,
-        demo::DemoArgs, fault::FaultArgs, get::GetArgs, ls::LsArgs, model::ModelArgs, restore::RestoreArgs,
-        serve::ServeArgs, server::ServerArgs, set::SetArgs, shell::ShellArgs, status::StatusArgs, store::StoreArgs,
-        up::UpArgs, watch::WatchArgs,
+        backup::BackupArgs,
+        check::CheckArgs,
+        completions::CompletionsArgs,
+        config::ConfigArgs,
+        copy::{CpArgs, SyncArgs},
+        del::DelArgs,
+        demo::DemoArgs,
+        fault::FaultArgs,
+        get::GetArgs,
+        ls::LsArgs,
+        model::ModelArgs,
+        restore::RestoreArgs,
+        serve::ServeArgs,
+        server::ServerArgs,
+        set::SetArgs,
+        shell::ShellArgs,
+        stat::StatArgs,
+        status::StatusArgs,
+        store::StoreArgs,
+        up::UpArgs,
+        watch::WatchArgs,
     },
 };
 
@@ -22,6 +39,8 @@ Examples:
   star set photo @photo.jpg              store a file; `-` reads the value from stdin
   star set greeting hi --if-version 1    compare-and-set: write only if the version is still 1
   star ls photos/ --json                 list the keys that start with photos/
+  star cp -r photos star://photos        copy a directory; swap the arguments to copy it back
+  star sync site star://site --delete    copy only what changed, and delete what is gone
   star watch photos/                     print changes as they happen
   star backup objects.bak                back up all objects; `star restore` restores them
   star model push mlp mlp.onnx           store a model; `star model load mlp` loads it into Triton
@@ -66,10 +85,16 @@ pub(crate) enum Command {
     Set(SetArgs),
     /// Print an object
     Get(GetArgs),
-    /// Delete an object
+    /// Print an object's size, version, times and attributes
+    Stat(StatArgs),
+    /// Delete an object, or all objects with a prefix
     Del(DelArgs),
     /// List keys
     Ls(LsArgs),
+    /// Copy files to the cluster, or objects to files
+    Cp(CpArgs),
+    /// Copy what differs between a directory and a prefix, in either direction
+    Sync(SyncArgs),
     /// Print changes as they happen
     Watch(WatchArgs),
     /// Store models, and load them into Triton

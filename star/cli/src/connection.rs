@@ -27,9 +27,28 @@ pub fn servers(connect: &[String], config: &Config) -> Vec<(String, String)> {
 
 /// A client of the cluster that the flags or the configuration name.
 pub async fn client(global: &GlobalArgs, args: &ConnectArgs) -> Result<StarClient, CliError> {
+    connect(global, args, |options| options).await
+}
+
+/// Like [`client`], for commands that transfer single objects. Only the servers limit the size of a value.
+pub(crate) async fn transfer_client(global: &GlobalArgs, args: &ConnectArgs) -> Result<StarClient, CliError> {
+    connect(global, args, without_frame_limit).await
+}
+
+/// Lifts the limit on messages that follows from this program's own `[limits] value_bytes_max`.
+pub(crate) fn without_frame_limit(mut options: Options) -> Options {
+    options.network.frame_bytes_max = Options::default().network.frame_bytes_max;
+    options
+}
+
+async fn connect(
+    global: &GlobalArgs,
+    args: &ConnectArgs,
+    adjust: fn(Options) -> Options,
+) -> Result<StarClient, CliError> {
     let config = settings::load(global)?;
     let addrs: Vec<String> = servers(&global.connect, &config).into_iter().map(|(_, addr)| addr).collect();
-    let options = options(&config, args.timeout, args.transport.into());
+    let options = adjust(options(&config, args.timeout, args.transport.into()));
     // Each server that hangs takes its time; all of them together must not take more than is allowed.
     match tokio::time::timeout(args.timeout, StarClient::connect(&addrs, options)).await {
         Ok(connected) => Ok(connected?),

@@ -82,6 +82,16 @@ impl CliError {
         matches!(self.error.downcast_ref(), Some(star_control::PlaneError::Unreachable { .. }))
     }
 
+    /// Returns the client's error, if that is the cause.
+    pub(crate) fn client_error(&self) -> Option<&ClientError> {
+        self.error.downcast_ref()
+    }
+
+    /// Returns whether a signal ended the work.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        self.exit == Exit::Interrupted
+    }
+
     /// Adds what was being done.
     #[must_use]
     pub fn context(self, context: impl Into<String>) -> Self {

@@ -15,6 +15,7 @@ pub mod connection;
 pub mod error;
 pub mod faults;
 mod fetch;
+mod interrupt;
 mod judgement;
 mod laboratory;
 pub mod names;
@@ -22,6 +23,7 @@ pub mod output;
 pub mod processes;
 pub mod settings;
 pub mod status;
+mod transfer;
 mod value;
 
 use std::process::ExitCode;

@@ -54,6 +54,21 @@ pub fn key_field(key: &str) -> String {
     if key.contains('\n') { format!("{key:?}") } else { key.to_owned() }
 }
 
+/// Escapes all control characters, so that a key or a file name can neither break a line nor control a terminal.
+pub(crate) fn printable(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for one in text.chars() {
+        if one.is_control() { shown.extend(one.escape_default()) } else { shown.push(one) }
+    }
+    shown
+}
+
+/// Formats milliseconds since 1970 in UTC: `2026-12-27T04:46:26Z`.
+pub(crate) fn time(unix_ms: u64) -> String {
+    let since_epoch = Duration::from_millis(unix_ms.min(star::Expiry::TIME_MS_MAX));
+    humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + since_epoch).to_string()
+}
+
 /// Prints a note for people beside the output. The work goes on if nobody reads it.
 pub fn note(text: impl AsRef<str>) {
     let _ = writeln!(anstream::stderr().lock(), "{}", text.as_ref());

@@ -1,8 +1,7 @@
-//! Values on their way in and out of the program: words, files, stdin and stdout, JSON.
+//! Values in memory on their way in and out of the program, and progress bars. `transfer` streams objects of any size.
 
 use std::{
-    fs::{self, File, Metadata},
-    io::{self, IsTerminal, Read, Write},
+    io::{self, IsTerminal, Write},
     path::Path,
     time::Duration,
 };
@@ -12,123 +11,13 @@ use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
-use star::Object;
-use star_core::{Version, config::expand_home, store::Encoding};
+use star_core::{Version, store::Encoding};
 
 use crate::{error::CliError, output};
 
 /// Transfers of more bytes than this show progress to whoever looks on.
 const PROGRESS_FROM_BYTES: u64 = 4 << 20;
 const PIECE_BYTES: usize = 1 << 20;
-/// Files from this length on are read into room in the store of a server of this machine, where there is one.
-const ROOM_BYTES_MIN: u64 = 64 << 10;
-
-/// The value that a word of the command line stands for: `@file`, `-` for stdin, `@@…` for a word that begins with @,
-/// else the word itself. Without a word it comes from stdin.
-pub(crate) fn read(word: Option<&str>, bytes_max: u64) -> Result<Bytes, CliError> {
-    match word {
-        None if io::stdin().is_terminal() => Err(CliError::usage("no value given")
-            .hint("pass VALUE, @FILE, or - to type it (end with Ctrl-D): star set KEY VALUE")),
-        // Scripts that lack the value run with an empty stdin: nothing must take an object's place by mistake.
-        None => match read_all(io::stdin().lock(), None, bytes_max, "stdin")? {
-            value if value.is_empty() => Err(CliError::usage("no value given, and stdin is empty")
-                .hint("to store an empty value, run: star set KEY ''")),
-            value => Ok(value),
-        },
-        Some("-") => read_all(io::stdin().lock(), None, bytes_max, "stdin"),
-        Some(word) => match word.strip_prefix('@') {
-            Some(rest) if rest.starts_with('@') => Ok(Bytes::copy_from_slice(rest.as_bytes())),
-            Some(path) => read_file(&expand_home(path.into()), bytes_max),
-            None => Ok(Bytes::copy_from_slice(word.as_bytes())),
-        },
-    }
-}
-
-/// A file that is long enough to be read where its bytes are to stay.
-#[derive(Debug)]
-pub(crate) struct LargeFile {
-    file: File,
-    length: usize,
-    name: String,
-}
-
-/// The file that a word of the command line stands for, if it is one of 64 KiB or more.
-pub(crate) fn large_file(word: Option<&str>, bytes_max: u64) -> Result<Option<LargeFile>, CliError> {
-    let Some(path) = word.and_then(|word| word.strip_prefix('@')).filter(|path| !path.starts_with('@')) else {
-        return Ok(None);
-    };
-    // Whatever is no such file is read as others are, or refused as they are. A pipe must not be opened twice.
-    let is_large = |found: &Metadata| found.is_file() && (ROOM_BYTES_MIN..=bytes_max).contains(&found.len());
-    let place = expand_home(path.into());
-    let Some(found) = fs::metadata(&place).ok().filter(is_large) else { return Ok(None) };
-    let file = File::open(place).map_err(|error| CliError::from(error).context(format!("cannot read {path}")))?;
-    Ok(Some(LargeFile { file, length: found.len() as usize, name: path.to_owned() }))
-}
-
-impl LargeFile {
-    /// Its length in bytes.
-    pub(crate) fn length(&self) -> usize {
-        self.length
-    }
-
-    /// Reads all of it into a buffer of its length.
-    pub(crate) fn read_into(mut self, target: &mut [u8]) -> Result<(), CliError> {
-        let failed = |error: io::Error| CliError::from(error).context(format!("cannot read {}", self.name));
-        let shown = (self.length as u64 > PROGRESS_FROM_BYTES).then(|| bar(self.length as u64, "reading"));
-        for piece in target.chunks_mut(PIECE_BYTES) {
-            self.file.read_exact(piece).map_err(failed)?;
-            if let Some(bar) = &shown {
-                bar.inc(piece.len() as u64);
-            }
-        }
-        if let Some(bar) = shown {
-            bar.finish_and_clear();
-        }
-        if self.file.read(&mut [0]).map_err(failed)? > 0 {
-            return Err(CliError::new(format!("{} grew while it was read", self.name)).hint("try again"));
-        }
-        Ok(())
-    }
-}
-
-fn read_file(path: &Path, bytes_max: u64) -> Result<Bytes, CliError> {
-    let failed = |error: io::Error| CliError::from(error).context(format!("cannot read {}", path.display()));
-    let file = File::open(path).map_err(failed)?;
-    let found = file.metadata().map_err(failed)?;
-    if found.is_dir() {
-        return Err(CliError::usage(format!("{} is a directory", path.display()))
-            .hint("store it as an archive: tar c DIR | star set KEY -"));
-    }
-    read_all(file, Some(found.len()), bytes_max, &path.display().to_string())
-}
-
-fn read_all(mut input: impl Read, length: Option<u64>, bytes_max: u64, name: &str) -> Result<Bytes, CliError> {
-    let too_large = || {
-        let limit = output::bytes(bytes_max);
-        CliError::new(format!("{name} exceeds the object size limit of {limit}")).hint(crate::error::RAISE_VALUE_LIMIT)
-    };
-    if length.is_some_and(|length| length > bytes_max) {
-        return Err(too_large());
-    }
-    let bar = length.filter(|length| *length > PROGRESS_FROM_BYTES).map(|length| bar(length, "reading"));
-    let mut value = Vec::with_capacity(length.unwrap_or(0) as usize);
-    loop {
-        let read = input.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut value);
-        if read.map_err(|error| CliError::from(error).context(format!("cannot read {name}")))? == 0 {
-            break;
-        }
-        if value.len() as u64 > bytes_max {
-            return Err(too_large());
-        }
-        if let Some(bar) = &bar {
-            bar.set_position(value.len() as u64);
-        }
-    }
-    if let Some(bar) = bar {
-        bar.finish_and_clear();
-    }
-    Ok(value.into())
-}
 
 /// What a JSON text is stored as: a JSON string as its characters, any other value as its text.
 pub(crate) fn from_json(text: &[u8]) -> Result<(Bytes, Encoding), CliError> {
@@ -161,10 +50,6 @@ pub(crate) struct JsonObject<'a> {
 }
 
 impl<'a> JsonObject<'a> {
-    pub(crate) fn new(key: &'a str, object: &Object) -> Self {
-        Self::of_parts(key, &object.value, object.encoding, object.version)
-    }
-
     pub(crate) fn of_parts(key: &'a str, bytes: &[u8], encoding: Encoding, version: Version) -> Self {
         let text = std::str::from_utf8(bytes).ok();
         let value = text.and_then(|text| match encoding {
@@ -212,14 +97,32 @@ fn write_all(out: &mut impl Write, value: &[u8]) -> io::Result<()> {
 }
 
 fn bar(length: u64, what: &'static str) -> ProgressBar {
-    let style = ProgressStyle::with_template("{msg} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec}")
-        .expect("a template that indicatif knows");
-    ProgressBar::new(length).with_style(style).with_message(what)
+    ProgressBar::new(length).with_style(bar_style()).with_message(what)
+}
+
+/// Returns the style of a progress bar that counts bytes.
+pub(crate) fn bar_style() -> ProgressStyle {
+    ProgressStyle::with_template("{msg} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec}")
+        .expect("a template that indicatif knows")
 }
 
 /// Shows how far something of `bytes` bytes has come, if they are many.
 pub(crate) fn progress(bytes: u64, what: &'static str) -> ProgressBar {
     if bytes > PROGRESS_FROM_BYTES { bar(bytes, what) } else { ProgressBar::hidden() }
+}
+
+/// Shows the progress of a stream: a bar if its length is known, and otherwise the bytes so far.
+pub(crate) fn stream_progress(bytes: Option<u64>, what: &'static str) -> ProgressBar {
+    let shown = match bytes {
+        _ if !output::stderr_is_terminal() => return ProgressBar::hidden(),
+        Some(bytes) => progress(bytes, what),
+        None => {
+            let style = ProgressStyle::with_template("{spinner} {msg} {bytes} {bytes_per_sec} {elapsed}");
+            ProgressBar::new_spinner().with_style(style.expect("a template that indicatif knows")).with_message(what)
+        }
+    };
+    shown.enable_steady_tick(Duration::from_millis(100));
+    shown
 }
 
 /// Shows that something takes its time, if a person looks on and `bytes` are many (or not known).
@@ -235,46 +138,12 @@ pub(crate) fn waiting(what: impl Into<std::borrow::Cow<'static, str>>, bytes: Op
 
 #[cfg(test)]
 mod tests {
+    use star::Object;
+
     use super::*;
 
     fn object(value: &[u8], encoding: Encoding) -> Object {
         Object { value: Bytes::copy_from_slice(value).into(), version: Version(3), encoding }
-    }
-
-    #[test]
-    fn a_word_is_itself_a_file_or_escaped() {
-        assert_eq!(read(Some("plain"), 10).expect("a word"), "plain");
-        assert_eq!(read(Some("@@at"), 10).expect("a word"), "@at");
-        assert!(read(Some("@/does/not/exist"), 10).is_err());
-        let directory = tempfile::tempdir().expect("a directory");
-        let path = directory.path().join("value");
-        std::fs::write(&path, b"0123456789").expect("a file");
-        let word = format!("@{}", path.display());
-        assert_eq!(read(Some(&word), 10).expect("a file"), "0123456789");
-        assert!(read(Some(&word), 9).is_err(), "one byte too many");
-        assert!(read_all(&b"0123456789"[..], None, 9, "stdin").is_err(), "also where the length is not known");
-    }
-
-    #[test]
-    fn a_large_file_is_read_where_it_is_to_stay() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let path = directory.path().join("value");
-        let word = format!("@{}", path.display());
-        let bytes: Vec<u8> = (0..200_000_u32).map(|i| (i / 3) as u8).collect();
-        std::fs::write(&path, &bytes).expect("a file");
-        let open = || large_file(Some(&word), 1 << 20).expect("a file").expect("a large one");
-        let mut target = vec![0; open().length()];
-        open().read_into(&mut target).expect("all of it");
-        assert!(target == bytes);
-        let (shorter, longer) = (open(), open());
-        std::fs::write(&path, &bytes[..100_000]).expect("a file");
-        assert!(shorter.read_into(&mut target).is_err(), "it has become shorter");
-        std::fs::write(&path, [&bytes[..], b"more"].concat()).expect("a file");
-        assert!(longer.read_into(&mut target).is_err(), "it has become longer");
-        for (word, bytes_max) in [(word.as_str(), 100_000), ("@@at", 10), ("plain", 10), ("-", 10)] {
-            assert!(large_file(Some(word), bytes_max).expect("nothing wrong").is_none(), "{word}");
-        }
-        assert!(large_file(Some("@/does/not/exist"), 10).expect("nothing wrong").is_none());
     }
 
     #[test]
@@ -287,7 +156,10 @@ mod tests {
 
     #[test]
     fn objects_look_like_on_the_wire() {
-        let text = |object: &Object| serde_json::to_string(&JsonObject::new("k", object)).expect("JSON");
+        let text = |object: &Object| {
+            serde_json::to_string(&JsonObject::of_parts("k", &object.value, object.encoding, object.version))
+                .expect("JSON")
+        };
         let plain = text(&object(b"text", Encoding::Raw));
         assert_eq!(plain, r#"{"status":"OK","key":"k","value":"text","version":3}"#);
         let long = text(&object(b"[1.50, 123456789012345678901]", Encoding::Json));

@@ -14,6 +14,16 @@ fn wrong_flags_are_usage_errors() {
         (&["get"], "<KEY>"),
         (&["set", "k", "v", "--if-version", "one"], "one"),
         (&["set", "k", "v", "--if-version", "1", "--if-absent"], "cannot be used with"),
+        (&["set", "k", "v", "--ttl", "0s"], "expire at once"),
+        (&["set", "k", "v", "--attribute", "=v"], "NAME=VALUE"),
+        (&["get", "k", "--range", "9-1"], "ends before"),
+        (&["del"], "<KEY>"),
+        (&["del", "k", "--dry-run"], "cannot be used with"),
+        (&["del", "--all"], "<KEY>"),
+        (&["del", "--prefix", ""], "--all"),
+        (&["cp", "a", "b"], "neither"),
+        (&["sync", "star://a", "star:b"], "both"),
+        (&["cp", "star://a", "b", "--ttl", "1h"], "only to copies to star://"),
         (&["get", "k", "--transport", "pigeon"], "pigeon"),
         (&["get", "k", "--timeout", "soon"], "soon"),
         (&["get", "k", "--set", "nonsense"], "section.key=value"),
@@ -110,7 +120,7 @@ fn help_and_completions_come_without_a_cluster() {
     assert!(help.contains("Examples:") && help.contains("Exit codes:"), "{help}");
     for shell in ["bash", "zsh", "fish"] {
         let script = place.run(&["completions", shell]).expect(0).stdout;
-        assert!(script.contains("status") && script.contains("bench"), "{shell}: {script}");
+        assert!(["status", "bench", "sync", "dry-run"].iter().all(|word| script.contains(word)), "{shell}: {script}");
     }
 }
 

@@ -54,6 +54,11 @@ fn the_command_line_examples_work() {
 }
 
 #[test]
+fn the_files_examples_work() {
+    run_examples("docs/use/files.md");
+}
+
+#[test]
 fn the_backup_examples_work() {
     run_examples("docs/operate/backup.md");
 }

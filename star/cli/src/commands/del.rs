@@ -1,24 +1,42 @@
-//! `star del`: removes an object.
+//! `star del`: removes an object, or all objects with a prefix.
 
 use clap::Args;
 use serde_json::json;
-use star::CasOutcome;
+use star::{CasOutcome, StarClient};
 use star_core::{Version, message::Condition};
 
-use super::{get, set};
+use super::{get, ls::Pages, set};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     connection,
-    error::{CliResult, Exit},
-    output,
+    error::{CliError, CliResult, Exit},
+    output, value,
 };
 
+const EXAMPLES: &str = "\
+Examples:
+  star del greeting
+  star del --prefix tmp/ --dry-run    print what would be deleted
+  star del --prefix tmp/              delete every key that starts with tmp/
+  star del --prefix '' --all          delete every object of the cluster
+--prefix is not a transaction: keys that are written meanwhile may stay. It succeeds if no key matches.
+Exit code 3: key not found. 4: the object has a different version.";
+
 #[derive(Debug, Args)]
-#[command(after_help = "Exit code 3: key not found. 4: the object has a different version.")]
+#[command(after_help = EXAMPLES)]
 pub(crate) struct DelArgs {
     /// The key
-    #[arg(allow_negative_numbers = true)]
-    key: String,
+    #[arg(allow_negative_numbers = true, required_unless_present = "prefix")]
+    key: Option<String>,
+    /// Delete all objects whose keys start with this
+    #[arg(long, value_name = "PREFIX", allow_negative_numbers = true, conflicts_with_all = ["key", "if_version"])]
+    prefix: Option<String>,
+    /// Confirm an empty prefix, which matches every key
+    #[arg(long, conflicts_with = "key")]
+    all: bool,
+    /// With --prefix, print the keys and delete nothing
+    #[arg(short = 'n', long, conflicts_with = "key")]
+    dry_run: bool,
     /// Delete only if the object has this version
     #[arg(long, value_name = "VERSION")]
     if_version: Option<u64>,
@@ -28,19 +46,58 @@ pub(crate) struct DelArgs {
 
 pub(crate) fn run(global: &GlobalArgs, args: &DelArgs) -> CliResult {
     let condition = args.if_version.map_or(Condition::Always, |version| Condition::IfVersion(Version(version)));
+    if args.prefix.as_deref() == Some("") && !args.all && !args.dry_run {
+        return Err(
+            CliError::usage("the prefix is empty, so it matches every key").hint("to delete all objects, add --all")
+        );
+    }
     connection::runtime()?.block_on(async {
         let client = connection::client(global, &args.connect).await?;
-        match client.delete(&args.key, condition).await? {
-            None => get::missing(global, &args.key),
+        if let Some(prefix) = &args.prefix {
+            return delete_prefix(global, &client, prefix, args.dry_run).await;
+        }
+        let key = args.key.as_deref().unwrap_or_default();
+        match client.delete(key, condition).await? {
+            None => get::missing(global, key),
             Some(CasOutcome::Written(version)) if global.json => {
-                output::json_line(&json!({"status": "OK", "key": args.key, "version": version}))?;
+                output::json_line(&json!({"status": "OK", "key": key, "version": version}))?;
                 Ok(Exit::Done)
             }
             Some(CasOutcome::Written(_)) => {
                 output::line("deleted")?;
                 Ok(Exit::Done)
             }
-            Some(conflict) => set::report(global, &args.key, conflict),
+            Some(conflict) => set::report(global, key, conflict),
         }
     })
+}
+
+async fn delete_prefix(global: &GlobalArgs, client: &StarClient, prefix: &str, dry_run: bool) -> CliResult {
+    let (mut pages, mut count) = (Pages::new(client, prefix, usize::MAX), 0);
+    if dry_run {
+        while let Some(keys) = pages.next().await? {
+            count += keys.len() as u64;
+            for key in keys {
+                if global.json {
+                    output::json_line(&json!({"action": "delete", "key": key}))?;
+                } else {
+                    output::line(format!("delete {}", output::printable(&key)))?;
+                }
+            }
+        }
+    } else {
+        let progress = value::waiting("deleting", None);
+        let failed = |error| CliError::from(error).context("some objects with the prefix may be left");
+        while let Some(keys) = pages.next().await.map_err(failed)? {
+            count += client.delete_many(&keys).await.map_err(failed)?;
+            progress.set_message(format!("deleted {}", output::objects(count)));
+        }
+        progress.finish_and_clear();
+    }
+    if global.json {
+        output::json_line(&json!({"status": "OK", "prefix": prefix, "deleted": count, "dry_run": dry_run}))?;
+    } else {
+        output::line(format!("{} {}", if dry_run { "would delete" } else { "deleted" }, output::objects(count)))?;
+    }
+    Ok(Exit::Done)
 }

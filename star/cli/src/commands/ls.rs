@@ -1,5 +1,7 @@
 //! `star ls`: lists keys.
 
+mod entries;
+
 use std::io::{self, Write};
 
 use clap::Args;
@@ -21,7 +23,9 @@ Examples:
   star ls                     the first 1000 keys
   star ls photos/ --all       every key that starts with photos/
   star ls --limit 10 --json   {\"keys\":[…],\"more\":true}
-  star ls tmp/ --all -z | xargs -0 -n 1 star del
+  star ls -l photos/          with times (UTC) and sizes; an object of a plain `set` has no time
+  star ls photos/ -d /        one level, like a directory: photos/2026/ stands for all keys below it
+  star ls tmp/ --all -z | xargs -0 -n 1 star stat
 Keys are fetched in pages, so a listing is not a point-in-time snapshot.";
 
 #[derive(Debug, Args)]
@@ -39,6 +43,15 @@ pub(crate) struct LsArgs {
     /// End each key with a NUL byte instead of a line break, for `xargs -0`
     #[arg(short = 'z', long)]
     null: bool,
+    /// Also print each object's modification time and size
+    #[arg(short, long, conflicts_with = "null")]
+    long: bool,
+    /// With -l, print sizes such as 1.5 GiB instead of bytes
+    #[arg(short = 'H', long, requires = "long")]
+    human_readable: bool,
+    /// Combine the keys that contain this after the prefix into one entry for each common prefix
+    #[arg(short, long, value_name = "TEXT", allow_hyphen_values = true)]
+    delimiter: Option<String>,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -47,6 +60,9 @@ pub(crate) fn run(global: &GlobalArgs, args: &LsArgs) -> CliResult {
     connection::runtime()?.block_on(async {
         let client = connection::client(global, &args.connect).await?;
         let limit = if args.all { usize::MAX } else { args.limit };
+        if args.long || args.delimiter.is_some() {
+            return entries::print(global, args, &client, limit).await;
+        }
         if global.json {
             let (keys, more) = keys(&client, &args.prefix, limit).await?;
             output::json_line(&json!({"keys": keys, "more": more}))?;
@@ -57,10 +73,14 @@ pub(crate) fn run(global: &GlobalArgs, args: &LsArgs) -> CliResult {
             if args.null { print_with_nul(&keys)? } else { print_lines(&keys)? }
         }
         if pages.more {
-            output::note(format!("stopped after {limit} keys; use --all or a higher --limit to list more"));
+            note_limit(limit);
         }
         Ok(Exit::Done)
     })
+}
+
+fn note_limit(limit: usize) {
+    output::note(format!("stopped after {limit} keys; use --all or a higher --limit to list more"));
 }
 
 /// Prints one key a line. Fails in a pipe at a key with a line break, which the reader would take for two other keys.

@@ -4,6 +4,7 @@ pub(crate) mod backup;
 pub(crate) mod check;
 pub(crate) mod completions;
 pub(crate) mod config;
+pub(crate) mod copy;
 pub(crate) mod del;
 pub(crate) mod demo;
 pub(crate) mod fault;
@@ -15,6 +16,7 @@ pub(crate) mod serve;
 pub(crate) mod server;
 pub(crate) mod set;
 pub(crate) mod shell;
+pub(crate) mod stat;
 pub(crate) mod status;
 pub(crate) mod store;
 pub(crate) mod up;
@@ -40,6 +42,9 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Get(args) => get::run(&global, &args),
         Command::Del(args) => del::run(&global, &args),
         Command::Ls(args) => ls::run(&global, &args),
+        Command::Stat(args) => stat::run(&global, &args),
+        Command::Cp(args) => copy::cp(&global, &args),
+        Command::Sync(args) => copy::sync(&global, &args),
         Command::Watch(args) => watch::run(&global, &args),
         Command::Model(args) => model::run(&global, &args),
         Command::Status(args) => status::run(&global, &args),

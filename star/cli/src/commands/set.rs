@@ -1,27 +1,33 @@
 //! `star set`: stores an object.
 
-use bytes::Bytes;
+use std::path::Path;
+
 use clap::Args;
+use indicatif::ProgressBar;
 use serde_json::json;
-use star::{CasOutcome, StarClient};
-use star_core::{Version, message::Condition, store::Encoding};
+use star::CasOutcome;
+use star_core::{Version, message::Condition};
 
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     connection,
     error::{CliError, CliResult, Exit},
+    interrupt::Interrupt,
     output, settings,
-    value::{self, LargeFile},
+    transfer::{self, AttributeArgs, Input, Upload},
+    value,
 };
 
 const EXAMPLES: &str = "\
 Examples:
   star set greeting 'good morning'
-  star set photos/cat @cat.jpg           store a file
+  star set photos/cat @cat.jpg           store a file of any size
   tar c . | star set backup -            read the value from stdin
   star set lock me --if-absent           write only if the key does not exist; exit code 4 if it does
   star set config '{\"a\": 1}' --json-value
-A file of 64 KiB or more is read directly into a local server's shared memory, if available.
+  star set session token --ttl 30min     delete the object after 30 minutes
+  star set logo @logo.png --content-type image/png --attribute author=kim
+The key changes only after the whole input has been read. Ctrl-C or a read error stores nothing.
 To store a value that starts with @, double it: @@home.";
 
 #[derive(Debug, Args)]
@@ -43,6 +49,8 @@ pub(crate) struct SetArgs {
     #[arg(long)]
     json_value: bool,
     #[command(flatten)]
+    attributes: AttributeArgs,
+    #[command(flatten)]
     connect: ConnectArgs,
 }
 
@@ -53,49 +61,45 @@ pub(crate) fn run(global: &GlobalArgs, args: &SetArgs) -> CliResult {
         None if args.if_absent => Condition::IfAbsent,
         None => Condition::Always,
     };
-    if !args.json_value
-        && let Some(file) = value::large_file(args.value.as_deref(), config.limits.value_bytes_max)?
-    {
-        return connection::runtime()?.block_on(async {
-            let client = connection::client(global, &args.connect).await?;
-            report(global, &args.key, store_file(&client, &args.key, file, condition).await?)
-        });
+    let mut options = args.attributes.options()?;
+    warn_of_file_name(args.value.as_deref());
+    transfer::run(async {
+        let mut input = Input::of_word(args.value.as_deref()).await?;
+        if args.json_value {
+            let (bytes, encoding) = value::from_json(&read_json(input, config.limits.value_bytes_max).await?)?;
+            (input, options.encoding) = (Input::of_bytes(bytes.into()), encoding);
+        }
+        let client = connection::transfer_client(global, &args.connect).await?;
+        let (progress, interrupt) = (progress(&input), Interrupt::on_signals_if(input.is_long())?);
+        let upload =
+            Upload { client: &client, key: &args.key, options, condition, progress: &progress, interrupt: &interrupt };
+        let outcome = upload.store(input, config.limits.value_bytes_max).await?;
+        progress.finish_and_clear();
+        report(global, &args.key, outcome)
+    })
+}
+
+/// Warns if the value is the name of a file, because the user probably meant the file's contents.
+fn warn_of_file_name(word: Option<&str>) {
+    if let Some(word) = word.filter(|word| *word != "-" && !word.starts_with('@') && Path::new(word).is_file()) {
+        let file = output::printable(word);
+        output::note(format!(
+            "warning: this stores the text {word:?}, not that file. To store the file, write @{file}"
+        ));
     }
-    let bytes = value::read(args.value.as_deref(), config.limits.value_bytes_max)?;
-    let (bytes, encoding) = if args.json_value { value::from_json(&bytes)? } else { (bytes, Encoding::Raw) };
-    connection::runtime()?.block_on(store(global, args, bytes, encoding, condition))
 }
 
-/// Reads a file into room for it, in the store of a server of this machine if there is one, and stores what is there.
-pub(super) async fn store_file(
-    client: &StarClient,
-    key: &str,
-    file: LargeFile,
-    condition: Condition,
-) -> Result<CasOutcome, CliError> {
-    let length = file.length();
-    let mut room = client.create(key, length).await?;
-    file.read_into(&mut room)?;
-    let waiting = value::waiting(format!("storing {}", output::bytes(length as u64)), Some(length as u64));
-    let outcome = room.seal_if(condition).await;
-    waiting.finish_and_clear();
-    Ok(outcome?)
+/// Reads a whole JSON text, which must be in memory to be validated.
+async fn read_json(mut input: Input, bytes_max: u64) -> Result<Vec<u8>, CliError> {
+    input.read_all(bytes_max).await?.ok_or_else(|| {
+        let text = format!("{} exceeds the limit of {} for --json-value", input.name(), output::bytes(bytes_max));
+        CliError::new(text).hint("omit --json-value, or add `--set limits.value_bytes_max=SIZE`")
+    })
 }
 
-async fn store(
-    global: &GlobalArgs,
-    args: &SetArgs,
-    bytes: Bytes,
-    encoding: Encoding,
-    condition: Condition,
-) -> CliResult {
-    let client = connection::client(global, &args.connect).await?;
-    let length = bytes.len() as u64;
-    let waiting = value::waiting(format!("storing {}", output::bytes(length)), Some(length));
-    let outcome = client.write(&args.key, bytes, encoding, condition).await;
-    waiting.finish_and_clear();
-    let outcome = outcome?;
-    report(global, &args.key, outcome)
+/// Shows the progress of a long upload.
+pub(super) fn progress(input: &Input) -> ProgressBar {
+    if input.is_long() { value::stream_progress(input.size(), "storing") } else { ProgressBar::hidden() }
 }
 
 /// Says what came of a write with a condition.

@@ -47,7 +47,8 @@ The demo starts a temporary cluster. After each of steps 1 to 4, it compares eve
   3. Restore the original contents.
   4. Kill all servers, remove their mapped stores, and restart them from their journals.
   5. Check the recorded history of all clients for linearizability.
-Symbolic links and directories named .git, .star or target are skipped. Exit code 1: a check failed.";
+Symbolic links, files above limits.value_bytes_max, and directories named .git, .star or target are skipped.
+Exit code 1: a check failed.";
 
 /// Room in each store beside twice the tree's bytes: for versions under way and the store's own overhead.
 const STORE_EXTRA_BYTES: u64 = 64 << 20;

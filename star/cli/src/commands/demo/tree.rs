@@ -98,7 +98,7 @@ impl Tree {
         let length = fs::metadata(path).map_err(|error| error.to_string())?.len();
         if length > limits.value_bytes_max {
             let limit = output::bytes(limits.value_bytes_max);
-            return Err(format!("{} exceeds the object size limit of {limit}", output::bytes(length)));
+            return Err(format!("{} exceeds the demo's object size limit of {limit}", output::bytes(length)));
         }
         if self.bytes + length > bytes_max {
             return Err(format!("the total would exceed {}; raise --limit", output::bytes(bytes_max)));

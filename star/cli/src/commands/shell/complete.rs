@@ -57,8 +57,9 @@ impl Complete for Completer {
             [command] if takes_key(command) => self.keys(word),
             _ => Vec::new(),
         };
-        // Keys with blanks would need quotes.
-        let fits = |text: &String| text.starts_with(word) && !text.contains(char::is_whitespace);
+        // Keys with blanks would need quotes, and control characters would reach the terminal.
+        let is_plain = |text: &str| !text.contains(|one: char| one.is_whitespace() || one.is_control());
+        let fits = |text: &String| text.starts_with(word) && is_plain(text);
         let pair = |text: String| Pair { replacement: format!("{text} "), display: text };
         Ok((start, candidates.into_iter().filter(fits).map(pair).collect()))
     }

@@ -46,7 +46,7 @@ pub(crate) struct ShellArgs {
 pub(crate) fn run(global: &GlobalArgs, args: &ShellArgs) -> CliResult {
     let runtime = Rc::new(connection::runtime()?);
     let config = settings::load(global)?;
-    let client = runtime.block_on(connection::client(global, &args.connect))?;
+    let client = runtime.block_on(connection::transfer_client(global, &args.connect))?;
     let session = Session::new(global.clone(), args.connect.clone(), &config, client);
     if io::stdin().is_terminal() { interactive(&runtime, session) } else { script(&runtime, session) }
 }

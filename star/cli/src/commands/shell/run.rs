@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use star::{CasOutcome, Options, Page, StarClient, Transport};
+use star::{CasOutcome, Options, Page, StarClient, Transport, WriteOptions};
 use star_core::{
     Clock, Version,
     config::Config,
@@ -13,17 +13,19 @@ use star_core::{
 use super::words;
 use crate::{
     args::{ConnectArgs, GlobalArgs},
-    commands::{fault, get, set, status as status_command},
+    commands::{fault, get, set, stat, status as status_command},
     connection,
     error::{CliError, CliResult, Exit},
+    interrupt::Interrupt,
     output, settings,
     status::{self, ClusterStatus},
-    value::{self, JsonObject},
+    transfer::{Download, Input, Upload},
 };
 
 /// Name, arguments, and what it does.
 pub(super) const COMMANDS: &[(&str, &str, &str)] = &[
     ("get", "KEY", "print an object"),
+    ("stat", "KEY", "print an object's size, version and attributes"),
     ("set", "KEY VALUE", "store an object; VALUE may be @FILE"),
     ("put", "KEY VALUE", "alias of set"),
     ("cas", "KEY VERSION VALUE", "store an object only if the key has this version (0: does not exist)"),
@@ -119,16 +121,8 @@ impl Session {
     async fn command(&mut self, words: &[&str]) -> CliResult {
         match words {
             [] => Ok(Exit::Done),
-            ["get", key] => match self.client().get(key).await? {
-                Some(object) if self.json() => {
-                    Ok(output::json_line(&JsonObject::new(key, &object)).map(|()| Exit::Done)?)
-                }
-                Some(object) => {
-                    output::data_line(String::from_utf8_lossy(&object.value))?;
-                    Ok(Exit::Done)
-                }
-                None => get::missing(&self.global, key),
-            },
+            ["get", key] => self.get(key).await,
+            ["stat", key] => stat::print(&self.global, self.client(), key).await,
             ["set" | "put", key, value] => self.set(key, value, Condition::Always).await,
             ["cas", key, version, value] => {
                 let version = version.parse().map_err(|_| {
@@ -166,17 +160,32 @@ impl Session {
         }
     }
 
+    async fn get(&self, key: &str) -> CliResult {
+        let Some(download) = Download::open_bytes(self.client(), key, (..).into()).await? else {
+            return get::missing(&self.global, key);
+        };
+        if self.json() {
+            get::print_json(key, download, false).await?;
+        } else if download.fits_memory() {
+            output::data_line(String::from_utf8_lossy(&download.read_all().await?))?;
+        } else {
+            let text = format!("{key:?} has {}, which is too much to print here", output::bytes(download.length()));
+            return Err(CliError::new(text).hint("use `star get KEY -o FILE`, or `star get KEY --range 0-1023`"));
+        }
+        Ok(Exit::Done)
+    }
+
     async fn set(&self, key: &str, word: &str, condition: Condition) -> CliResult {
         if word == "-" {
             return Err(CliError::usage("the shell cannot read a value from stdin").hint("use @FILE"));
         }
-        let outcome = match value::large_file(Some(word), self.value_bytes_max)? {
-            Some(file) => set::store_file(self.client(), key, file, condition).await?,
-            None => {
-                let bytes = value::read(Some(word), self.value_bytes_max)?;
-                self.client().compare_and_set(key, condition, bytes).await?
-            }
-        };
+        let input = Input::of_word(Some(word)).await?;
+        let progress = set::progress(&input);
+        // The shell handles Ctrl-C itself, by dropping the command.
+        let (options, interrupt) = (WriteOptions::default(), &Interrupt::default());
+        let upload = Upload { client: self.client(), key, options, condition, progress: &progress, interrupt };
+        let outcome = upload.store(input, self.value_bytes_max).await?;
+        progress.finish_and_clear();
         set::report(&self.global, key, outcome)
     }
 
@@ -246,6 +255,7 @@ impl Session {
         let timeout = self.connect.timeout;
         // Not its mapped store either: who names a server wants to hear that server.
         let options = connection::options(&settings::load(&self.global)?, timeout, Transport::Tcp);
+        let options = connection::without_frame_limit(options);
         let client =
             StarClient::connect(std::slice::from_ref(&server.addr), Options { only_given: true, ..options }).await?;
         self.used = Some((name.to_owned(), client));

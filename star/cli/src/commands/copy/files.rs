@@ -1,0 +1,227 @@
+//! Walks a directory tree in the byte order of its relative paths, which is the order of keys in a listing.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, Metadata},
+    io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    time::UNIX_EPOCH,
+};
+
+use star::Expiry;
+use tokio::sync::mpsc;
+
+use super::exclude::Exclude;
+use crate::{error::CliError, output, transfer::blocking};
+
+/// How many entries the walking thread may be ahead.
+const ENTRIES_AHEAD: usize = 1024;
+
+/// What `sync` compares of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct FileState {
+    pub(super) size: u64,
+    /// `None` for a time that an object cannot record.
+    pub(super) modified_ms: Option<u64>,
+}
+
+impl FileState {
+    pub(super) fn of(found: &Metadata) -> Self {
+        let since_epoch = found.modified().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let modified_ms = since_epoch.and_then(|span| u64::try_from(span.as_millis()).ok());
+        Self { size: found.len(), modified_ms: modified_ms.filter(|ms| (1..=Expiry::TIME_MS_MAX).contains(ms)) }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Entry {
+    /// The path from the root.
+    pub(super) path: String,
+    pub(super) kind: Kind,
+}
+
+#[derive(Debug)]
+pub(super) enum Kind {
+    File(FileState),
+    /// Something that cannot be an object, with the reason.
+    Unsupported(&'static str),
+    Unreadable(io::Error),
+}
+
+/// A cursor over the entries below a directory. It holds one directory's entries for each level.
+#[derive(Debug)]
+pub(super) struct Files {
+    /// `None` marks the end, so that a thread that has failed cannot pass for a complete walk.
+    entries: mpsc::Receiver<Option<Entry>>,
+    peeked: Option<Entry>,
+    has_ended: bool,
+    is_empty: bool,
+    /// The paths that [`Self::may_contain`] has passed, and below which it knows nothing.
+    unknown: BTreeSet<String>,
+}
+
+impl Files {
+    /// Starts the walk. Fails if the root cannot be read.
+    pub(super) async fn open(root: &Path, exclude: &Exclude, follow_symlinks: bool) -> Result<Self, CliError> {
+        let (sender, entries) = mpsc::channel(ENTRIES_AHEAD);
+        let mut walk =
+            Walk { root: root.to_owned(), exclude: exclude.clone(), follow_symlinks, sender, above: Vec::new() };
+        let opened = blocking(move || {
+            walk.above.push(identity(&fs::metadata(&walk.root)?));
+            let is_empty = fs::read_dir(&walk.root)?.next().is_none();
+            Ok((walk.children("")?, walk, is_empty))
+        });
+        let (children, mut walk, is_empty) = opened.await.map_err(|error| {
+            let name = output::printable(&root.to_string_lossy());
+            CliError::from(error).context(format!("cannot read the directory {name}"))
+        })?;
+        tokio::task::spawn_blocking(move || walk.visit(children).and_then(|()| walk.sender.blocking_send(None).ok()));
+        Ok(Self { entries, peeked: None, has_ended: false, is_empty, unknown: BTreeSet::new() })
+    }
+
+    /// Returns whether the root has no entries, not even excluded ones.
+    pub(super) fn is_empty(&self) -> bool {
+        self.is_empty
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Option<Entry>, CliError> {
+        if self.peeked.is_some() || self.has_ended {
+            return Ok(self.peeked.take());
+        }
+        let entry = self.entries.recv().await.ok_or_else(|| CliError::new("the walk of the directory ended early"))?;
+        self.has_ended = entry.is_none();
+        Ok(entry)
+    }
+
+    /// Returns `false` only if the tree certainly has no such file. Calls must pass ascending paths.
+    pub(super) async fn may_contain(&mut self, path: &str) -> Result<bool, CliError> {
+        let mut is_found = false;
+        while let Some(entry) = self.next().await? {
+            if entry.path.as_str() > path {
+                self.peeked = Some(entry);
+                break;
+            }
+            is_found |= entry.path == path;
+            if !matches!(entry.kind, Kind::File(_)) {
+                self.unknown.insert(entry.path);
+            }
+        }
+        Ok(is_found || path.match_indices('/').any(|(end, _)| self.unknown.contains(&path[..end])))
+    }
+}
+
+/// A device and an inode.
+type Identity = (u64, u64);
+
+fn identity(found: &Metadata) -> Identity {
+    (found.dev(), found.ino())
+}
+
+enum Child {
+    /// A folder, whose path ends with `/`.
+    Folder(String, Identity),
+    Other(Entry),
+}
+
+impl Child {
+    fn path(&self) -> &str {
+        match self {
+            Self::Folder(path, _) | Self::Other(Entry { path, .. }) => path,
+        }
+    }
+}
+
+struct Walk {
+    root: PathBuf,
+    exclude: Exclude,
+    follow_symlinks: bool,
+    sender: mpsc::Sender<Option<Entry>>,
+    /// The folders from the root to the current one.
+    above: Vec<Identity>,
+}
+
+impl Walk {
+    /// Sends the children and all entries below them. Returns `None` if the cursor was dropped.
+    fn visit(&mut self, children: Vec<Child>) -> Option<()> {
+        for child in children {
+            let entry = match child {
+                Child::Other(entry) => entry,
+                Child::Folder(mut path, identity) => {
+                    self.above.push(identity);
+                    let visited = self.children(&path).map(|children| self.visit(children));
+                    self.above.pop();
+                    match visited {
+                        Ok(None) => return None,
+                        Ok(Some(())) => continue,
+                        Err(error) => {
+                            path.pop();
+                            Entry { path, kind: Kind::Unreadable(error) }
+                        }
+                    }
+                }
+            };
+            self.sender.blocking_send(Some(entry)).ok()?;
+        }
+        Some(())
+    }
+
+    /// Returns the sorted children of a folder, whose path is empty or ends with `/`.
+    fn children(&self, folder: &str) -> io::Result<Vec<Child>> {
+        let mut children = Vec::new();
+        for entry in fs::read_dir(self.root.join(folder))? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let path = format!("{folder}{}", name.to_string_lossy());
+            let found = if self.follow_symlinks { fs::metadata(entry.path()) } else { entry.metadata() };
+            if self.exclude.matches(&path, found.as_ref().is_ok_and(Metadata::is_dir)) {
+                continue;
+            }
+            let kind = match found {
+                _ if name.to_str().is_none() => Kind::Unsupported("its name is not valid UTF-8, so it cannot be a key"),
+                Ok(found) if found.is_file() => Kind::File(FileState::of(&found)),
+                Ok(found) if found.is_symlink() => Kind::Unsupported("it is a symbolic link"),
+                Ok(found) if !found.is_dir() => Kind::Unsupported("it is not a regular file"),
+                Ok(found) if self.above.contains(&identity(&found)) => {
+                    Kind::Unsupported("it is a loop: it leads to a directory above itself")
+                }
+                Ok(found) => {
+                    children.push(Child::Folder(path + "/", identity(&found)));
+                    continue;
+                }
+                Err(error) => Kind::Unreadable(error),
+            };
+            children.push(Child::Other(Entry { path, kind }));
+        }
+        children.sort_unstable_by(|one, other| one.path().cmp(other.path()));
+        Ok(children)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn files_come_in_key_order_and_what_was_not_read_may_exist() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let sorted = ["a b", "a-/x", "a.txt", "a/b.c", "a/b/c", "a0", "link.txt", "é"];
+        for path in sorted.map(|path| directory.path().join(path)) {
+            fs::create_dir_all(path.parent().expect("a parent")).and_then(|()| fs::write(&path, "")).expect("a file");
+        }
+        let exclude = Exclude::new(&[]).expect("no patterns");
+        let mut files = Files::open(directory.path(), &exclude, false).await.expect("a walk");
+        for path in sorted {
+            assert_eq!(files.next().await.expect("an entry").expect(path).path, path);
+        }
+        assert!(files.next().await.expect("the end").is_none());
+
+        std::os::unix::fs::symlink("a", directory.path().join("link")).expect("a link");
+        let mut files = Files::open(directory.path(), &exclude, false).await.expect("a walk");
+        let expected =
+            [("a", false), ("a/b/c", true), ("link", true), ("link.u", false), ("link/x/y", true), ("z", false)];
+        for (path, may_exist) in expected {
+            assert_eq!(files.may_contain(path).await.expect("an answer"), may_exist, "{path}");
+        }
+    }
+}

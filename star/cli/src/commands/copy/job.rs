@@ -1,0 +1,259 @@
+//! Copies or deletes one file or object.
+
+use std::{
+    fs::{File, Metadata},
+    io::{self, ErrorKind},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use indicatif::ProgressBar;
+use rustix::fs::{Mode, OFlags};
+use star::{CasOutcome, Condition, ErrorCode, ObjectInfo, StarClient, Version, WriteOptions};
+use star_core::Clock;
+
+use super::{directory::Confined, files::FileState, location::SCHEME};
+use crate::{
+    error::CliError,
+    interrupt::Interrupt,
+    transfer::{Download, Input, Upload, blocking},
+};
+
+/// What an upload or a download in chunks buffers at most.
+const STREAM_BUFFER_BYTES: u64 = 20 << 20;
+
+/// A file is read only when its modification time is this old. A later write then changes that time, in spite of the kernel's coarse
+/// clock, so the next `sync` notices it.
+const FILE_AGE_MIN_MS: u64 = 20;
+
+/// How a copy decides that its target is up to date.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Compare {
+    Never,
+    /// By size and modification time, or by the bytes if the object has no time.
+    Times,
+    Bytes,
+}
+
+/// What all jobs of a command share.
+#[derive(Debug)]
+pub(super) struct Context {
+    pub(super) client: StarClient,
+    pub(super) options: WriteOptions,
+    pub(super) compare: Compare,
+    pub(super) dry_run: bool,
+    pub(super) follow_symlinks: bool,
+    pub(super) progress: ProgressBar,
+    pub(super) interrupt: Interrupt,
+}
+
+#[derive(Debug)]
+pub(super) enum Job {
+    /// `follow` allows the last component of `path` to be a symbolic link. `existing` is the object at the time of the listing.
+    Upload {
+        path: PathBuf,
+        follow: bool,
+        state: FileState,
+        key: String,
+        existing: Option<ObjectInfo>,
+    },
+    Download {
+        key: String,
+        info: ObjectInfo,
+        target: Confined,
+    },
+    /// A download to a path that the user has named, which may be a link or a device.
+    DownloadAs {
+        key: String,
+        info: ObjectInfo,
+        path: PathBuf,
+    },
+    DeleteObject {
+        key: String,
+        version: Version,
+    },
+    DeleteFile(Confined),
+}
+
+/// The result of a job that has not failed.
+#[derive(Debug)]
+pub(super) enum Outcome {
+    /// With the number of bytes.
+    Copied(u64),
+    Unchanged,
+    Deleted,
+    /// Another client has deleted the object since the listing.
+    Vanished,
+    /// The target cannot be written, with the reason.
+    Unsupported(String),
+    /// A file has the place of a folder, or the reverse.
+    Blocked(String),
+}
+
+impl Job {
+    /// Returns the name of what is copied or deleted.
+    pub(super) fn subject(&self) -> String {
+        match self {
+            Self::Upload { path, .. } => path.to_string_lossy().into_owned(),
+            Self::Download { key, .. } | Self::DownloadAs { key, .. } | Self::DeleteObject { key, .. } => {
+                format!("{SCHEME}{key}")
+            }
+            Self::DeleteFile(target) => target.name(),
+        }
+    }
+
+    /// Returns the name of a copy's target.
+    pub(super) fn target(&self) -> String {
+        match self {
+            Self::Upload { key, .. } | Self::DeleteObject { key, .. } => format!("{SCHEME}{key}"),
+            Self::Download { target, .. } | Self::DeleteFile(target) => target.name(),
+            Self::DownloadAs { path, .. } => path.to_string_lossy().into_owned(),
+        }
+    }
+
+    /// Returns the number of bytes to copy.
+    pub(super) fn size(&self) -> u64 {
+        match self {
+            Self::Upload { state, .. } => state.size,
+            Self::Download { info, .. } | Self::DownloadAs { info, .. } => info.size,
+            Self::DeleteObject { .. } | Self::DeleteFile(_) => 0,
+        }
+    }
+
+    /// Estimates the job's memory.
+    pub(super) fn buffer_bytes(&self) -> u64 {
+        match self {
+            // An object without a time is a plain value, which arrives as a whole.
+            Self::Download { info, .. } | Self::DownloadAs { info, .. } | Self::Upload { existing: Some(info), .. }
+                if info.modified_ms.is_none() =>
+            {
+                self.size().max(info.size)
+            }
+            _ => self.size().saturating_mul(2).min(STREAM_BUFFER_BYTES),
+        }
+    }
+
+    pub(super) async fn run(&self, context: &Context) -> Result<Outcome, CliError> {
+        match self {
+            Self::Upload { path, follow, state, key, existing } => {
+                let open = || {
+                    let (path, follow) = (path.clone(), *follow);
+                    blocking(move || open_regular(&path, follow))
+                };
+                if let Some(info) = existing
+                    && context.is_unchanged(key, info, *state, async { Ok(open().await?.0) }).await?
+                {
+                    return Ok(Outcome::Unchanged);
+                }
+                context.upload(path, open().await?, key).await
+            }
+            Self::Download { key, info, target } => context.download(key, info, target).await,
+            Self::DownloadAs { info, .. } if context.dry_run => Ok(Outcome::Copied(info.size)),
+            Self::DownloadAs { key, path, .. } => {
+                let Some(mut download) = context.open(key).await? else { return Ok(Outcome::Vanished) };
+                download.save(path, download.info().modified(), &context.progress, &context.interrupt).await?;
+                Ok(Outcome::Copied(download.length()))
+            }
+            Self::DeleteObject { .. } | Self::DeleteFile(_) if context.dry_run => Ok(Outcome::Deleted),
+            Self::DeleteObject { key, version } => {
+                match context.client.delete(key, Condition::IfVersion(*version)).await? {
+                    None | Some(CasOutcome::Conflict(Version(0))) => Ok(Outcome::Vanished),
+                    Some(CasOutcome::Written(_)) => Ok(Outcome::Deleted),
+                    Some(CasOutcome::Conflict(_)) => Err(CliError::new("another client has written it meanwhile")),
+                }
+            }
+            Self::DeleteFile(target) => {
+                let target = target.clone();
+                blocking(move || target.remove()).await?;
+                Ok(Outcome::Deleted)
+            }
+        }
+    }
+}
+
+impl Context {
+    async fn open(&self, key: &str) -> Result<Option<Download>, CliError> {
+        self.interrupt.guard(async { Ok(Download::open(&self.client, key, (..).into()).await?) }).await
+    }
+
+    /// Compares a file with an object. It opens `file` only if the bytes must be compared.
+    async fn is_unchanged(
+        &self,
+        key: &str,
+        info: &ObjectInfo,
+        state: FileState,
+        file: impl Future<Output = io::Result<File>>,
+    ) -> Result<bool, CliError> {
+        if self.compare == Compare::Never || info.size != state.size {
+            return Ok(false);
+        }
+        if self.compare == Compare::Times && info.modified_ms.is_some() {
+            return Ok(info.modified_ms == state.modified_ms);
+        }
+        let compared = self.interrupt.guard(async {
+            let Some(download) = self.open(key).await? else { return Ok(false) };
+            download.equals(file.await?).await
+        });
+        match compared.await {
+            // An upload repairs the object.
+            Err(error) if error.client_error().is_some_and(|error| error.has_code(ErrorCode::Damaged)) => Ok(false),
+            compared => compared,
+        }
+    }
+
+    async fn upload(&self, path: &Path, (file, opened): (File, Metadata), key: &str) -> Result<Outcome, CliError> {
+        let state = FileState::of(&opened);
+        if self.dry_run {
+            return Ok(Outcome::Copied(state.size));
+        }
+        if state.modified_ms.is_some_and(|modified| Clock.unix_ms().abs_diff(modified) < FILE_AGE_MIN_MS) {
+            tokio::time::sleep(Duration::from_millis(FILE_AGE_MIN_MS)).await;
+        }
+        let mut options = self.options.clone();
+        options.modified_ms = Some(state.modified_ms.unwrap_or(0));
+        if options.attributes.content_type.is_none() {
+            options.attributes.content_type = mime_guess::from_path(path).first_raw().map(str::to_owned);
+        }
+        let Self { client, progress, interrupt, .. } = self;
+        let upload = Upload { client, key, options, condition: Condition::Always, progress, interrupt };
+        upload.stream(Input::of_file("the file".to_owned(), file, opened)).await?;
+        Ok(Outcome::Copied(state.size))
+    }
+
+    async fn download(&self, key: &str, info: &ObjectInfo, target: &Confined) -> Result<Outcome, CliError> {
+        let [inspected, compared, created] = [(); 3].map(|()| target.clone());
+        let existing = match blocking(move || inspected.metadata()).await {
+            Ok(existing) => existing,
+            Err(error) => {
+                return match error.kind() {
+                    ErrorKind::Unsupported | ErrorKind::InvalidFilename => Ok(Outcome::Unsupported(error.to_string())),
+                    ErrorKind::NotADirectory | ErrorKind::IsADirectory => Ok(Outcome::Blocked(error.to_string())),
+                    _ => Err(error.into()),
+                };
+            }
+        };
+        if let Some(found) = &existing
+            && self.is_unchanged(key, info, FileState::of(found), blocking(move || compared.open())).await?
+        {
+            return Ok(Outcome::Unchanged);
+        }
+        if self.dry_run {
+            return Ok(Outcome::Copied(info.size));
+        }
+        let Some(mut download) = self.open(key).await? else { return Ok(Outcome::Vanished) };
+        let new = blocking(move || created.create(existing.as_ref())).await?;
+        self.interrupt.guard(download.write_to(new.file.try_clone()?, "the file", &self.progress)).await?;
+        let modified = download.info().modified();
+        blocking(move || new.finish(modified)).await?;
+        Ok(Outcome::Copied(download.length()))
+    }
+}
+
+/// Opens a regular file. It does not block if a pipe has replaced the file since the walk.
+fn open_regular(path: &Path, follow: bool) -> io::Result<(File, Metadata)> {
+    let mut flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    flags.set(OFlags::NOFOLLOW, !follow);
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    let found = file.metadata()?;
+    if found.is_file() { Ok((file, found)) } else { Err(io::Error::other("it is not a regular file")) }
+}

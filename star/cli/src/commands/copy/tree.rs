@@ -1,0 +1,168 @@
+//! Plans the copies and deletes between a directory and a prefix. Both sides are read in key order, so neither is held in memory.
+
+use std::path::PathBuf;
+
+use super::{
+    directory::{Confined, check_path},
+    exclude::Exclude,
+    files::{Entry, Files, Kind},
+    job::{Compare, Job},
+    location::{Direction, SCHEME, folder_prefix},
+    objects::Objects,
+    queue::Queue,
+};
+use crate::{
+    error::{CliError, Exit},
+    output::{self, printable},
+};
+
+#[derive(Debug)]
+pub(super) struct Tree {
+    root: PathBuf,
+    /// Empty, or ends with `/`.
+    prefix: String,
+    is_upload: bool,
+    exclude: Exclude,
+}
+
+impl Tree {
+    pub(super) fn new(direction: &Direction, exclude: Exclude) -> Result<Self, CliError> {
+        let (root, key, is_upload) = match direction {
+            Direction::Upload { paths, key } if paths.len() == 1 => (&paths[0], key, true),
+            Direction::Download { keys, path } if keys.len() == 1 => (path, &keys[0], false),
+            _ => {
+                let error =
+                    CliError::usage("-r copies the contents of one directory or prefix, but there are several sources");
+                return Err(error.hint("name the directory that contains them, or copy them one at a time"));
+            }
+        };
+        if root.exists() && !root.is_dir() {
+            let error = CliError::usage(format!("{} is not a directory", printable(&root.to_string_lossy())));
+            return Err(error.hint("copy a single file with `star cp`, without -r"));
+        }
+        Ok(Self { root: root.clone(), prefix: folder_prefix(key), is_upload, exclude })
+    }
+
+    /// Copies the source to the target.
+    pub(super) async fn copy(&self, queue: &mut Queue) -> Result<(), CliError> {
+        if self.is_upload { self.upload(queue).await } else { self.download(queue).await }
+    }
+
+    /// Copies the source to the target, and then deletes what only the target has.
+    pub(super) async fn mirror(&self, queue: &mut Queue) -> Result<(), CliError> {
+        queue.defer_blocked();
+        self.copy(queue).await?;
+        queue.drain().await?;
+        if queue.report.has_failures() {
+            // What failed may have been renamed, and the target's old name may be its last readable copy.
+            queue.context.progress.suspend(|| output::note("nothing is deleted, because some copies failed"));
+        } else if self.is_upload {
+            self.delete_objects(queue).await?;
+        } else if self.root.exists() {
+            self.delete_files(queue).await?;
+        }
+        queue.drain().await?;
+        queue.retry_blocked().await
+    }
+
+    async fn upload(&self, queue: &mut Queue) -> Result<(), CliError> {
+        let follow = queue.context.follow_symlinks;
+        let mut files = Files::open(&self.root, &self.exclude, follow).await?;
+        let mut objects = Objects::new(&queue.context.client, &self.prefix);
+        while let Some(entry) = files.next().await? {
+            let Kind::File(state) = entry.kind else {
+                self.report_entry(queue, &entry);
+                continue;
+            };
+            let existing =
+                if queue.context.compare == Compare::Never { None } else { objects.find(&entry.path).await? };
+            let (path, key) = (self.root.join(&entry.path), self.key(&entry.path));
+            queue.push(Job::Upload { path, follow, state, key, existing }).await?;
+        }
+        Ok(())
+    }
+
+    async fn download(&self, queue: &mut Queue) -> Result<(), CliError> {
+        let mut objects = self.source_objects(queue).await?;
+        while let Some((path, info)) = objects.next().await? {
+            if self.exclude.matches(&path, false) {
+                continue;
+            }
+            if let Err(reason) = check_path(&path) {
+                self.skip_key(queue, &path, reason);
+            } else if objects.is_folder(&path).await? {
+                self.skip_key(queue, &path, "other keys need its name for a directory");
+            } else {
+                let target = Confined::new(&self.root, &path);
+                queue.push(Job::Download { key: self.key(&path), info, target }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_objects(&self, queue: &mut Queue) -> Result<(), CliError> {
+        let mut files = Files::open(&self.root, &self.exclude, queue.context.follow_symlinks).await?;
+        let mut objects = Objects::new(&queue.context.client, &self.prefix);
+        while let Some((path, info)) = objects.next().await? {
+            if self.exclude.matches(&path, false) || files.may_contain(&path).await? {
+                continue;
+            }
+            if files.is_empty() {
+                // The directory may be the mount point of a disk that is not mounted.
+                let text = format!(
+                    "{} is empty, so --delete would delete every object",
+                    printable(&self.root.to_string_lossy())
+                );
+                return Err(CliError::new(text).hint("if you want that, use `star del --prefix`"));
+            }
+            match check_path(&path) {
+                Ok(()) => queue.push(Job::DeleteObject { key: self.key(&path), version: info.version }).await?,
+                Err(reason) => self.skip_key(queue, &path, reason),
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_files(&self, queue: &mut Queue) -> Result<(), CliError> {
+        let mut objects = self.source_objects(queue).await?;
+        let mut files = Files::open(&self.root, &self.exclude, false).await?;
+        while let Some(entry) = files.next().await? {
+            if objects.find(&entry.path).await?.is_some() {
+                continue;
+            }
+            match entry.kind {
+                Kind::File(_) => queue.push(Job::DeleteFile(Confined::new(&self.root, &entry.path))).await?,
+                _ => self.report_entry(queue, &entry),
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the objects of a source. A prefix without any is a missing source, not an empty one.
+    async fn source_objects(&self, queue: &mut Queue) -> Result<Objects, CliError> {
+        let mut objects = Objects::new(&queue.context.client, &self.prefix);
+        if objects.peek().await?.is_none() {
+            let error = CliError::new(format!("no object has a key that starts with {:?}", self.prefix));
+            return Err(error.exit(Exit::NotFound).hint("`star ls --delimiter /` shows the prefixes"));
+        }
+        Ok(objects)
+    }
+
+    fn key(&self, path: &str) -> String {
+        format!("{}{path}", self.prefix)
+    }
+
+    fn skip_key(&self, queue: &mut Queue, path: &str, reason: &str) {
+        queue.report.skipped(&format!("{SCHEME}{}", self.key(path)), reason);
+    }
+
+    /// Reports an entry that is not a regular file.
+    fn report_entry(&self, queue: &mut Queue, entry: &Entry) {
+        let path = self.root.join(&entry.path);
+        match &entry.kind {
+            Kind::File(_) => {}
+            Kind::Unsupported(reason) => queue.report.skipped(&path.to_string_lossy(), reason),
+            Kind::Unreadable(error) => queue.report.failed(&path.to_string_lossy(), &error.to_string()),
+        }
+    }
+}

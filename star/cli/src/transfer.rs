@@ -1,0 +1,35 @@
+//! Streams single objects between the cluster and files or pipes, with bounded memory.
+//!
+//! Files and pipes are read and written on other threads. The runtime's thread must stay free to send chunks, and to renew the holds
+//! that keep them.
+
+mod attributes;
+mod download;
+mod input;
+mod upload;
+
+use std::{io, time::Duration};
+
+pub(crate) use self::{attributes::AttributeArgs, download::Download, input::Input, upload::Upload};
+use crate::{connection, error::CliResult};
+
+/// Transfers of more bytes than this show progress and handle signals.
+pub(crate) const LONG_BYTES: u64 = 4 << 20;
+
+/// How long the end of a command waits for a thread. A read of a pipe may never return.
+const THREADS_END_WITHIN: Duration = Duration::from_millis(500);
+
+/// Runs a command that transfers objects.
+pub(crate) fn run(command: impl Future<Output = CliResult>) -> CliResult {
+    let runtime = connection::runtime()?;
+    let result = runtime.block_on(command);
+    runtime.shutdown_timeout(THREADS_END_WITHIN);
+    result
+}
+
+/// Runs blocking I/O on another thread.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
+}

@@ -1,0 +1,95 @@
+//! Stores an [`Input`] as one object.
+
+use indicatif::ProgressBar;
+use star::{CasOutcome, Condition, StarClient, Version, WriteOptions};
+
+use super::input::{Input, SHORT_STREAM_BYTES};
+use crate::{error::CliError, interrupt::Interrupt, output};
+
+/// One write. An interrupt or a failing input ends it before the commit, so the key stays as it was.
+#[derive(Debug)]
+pub(crate) struct Upload<'a> {
+    pub(crate) client: &'a StarClient,
+    pub(crate) key: &'a str,
+    pub(crate) options: WriteOptions,
+    pub(crate) condition: Condition,
+    pub(crate) progress: &'a ProgressBar,
+    pub(crate) interrupt: &'a Interrupt,
+}
+
+impl Upload<'_> {
+    /// Stores the input with a plain SET where possible, because older servers accept that and older clients read it in place.
+    ///
+    /// `configured_bytes_max` stands in for the value limit of servers that do not report theirs.
+    pub(crate) async fn store(self, mut input: Input, configured_bytes_max: u64) -> Result<CasOutcome, CliError> {
+        let reported = self.client.value_bytes_max().map(|limit| limit as u64);
+        // An older server would send the whole value for this check.
+        if input.is_long() && self.condition != Condition::Always && reported.is_some() {
+            let version = self.client.stat(self.key).await?.map_or(Version(0), |info| info.version);
+            if !self.condition.holds(version) {
+                return Ok(CasOutcome::Conflict(version));
+            }
+        }
+        if !self.options.is_plain() {
+            return self.stream(input).await;
+        }
+        let limit = reported.unwrap_or(configured_bytes_max);
+        let buffer_max = match input.size() {
+            Some(size) if size > limit => None,
+            Some(size) if input.is_file() => return self.fill_room(input, size as usize).await,
+            None if reported.is_some() => Some(limit.min(SHORT_STREAM_BYTES)),
+            _ => Some(limit),
+        };
+        if let Some(bytes_max) = buffer_max
+            && let Some(value) = self.interrupt.guard(input.read_all(bytes_max)).await?
+        {
+            self.progress.inc(value.len() as u64);
+            return Ok(self.client.write(self.key, value.into(), self.options.encoding, self.condition).await?);
+        }
+        if reported.is_none() {
+            let text = format!("{} exceeds the object size limit of {}", input.name(), output::bytes(limit));
+            return Err(CliError::new(text).hint(
+                "objects of any size need release 0.1.2 or later on all servers. If the servers have a higher limit, add \
+                 `--set limits.value_bytes_max=SIZE`",
+            ));
+        }
+        self.stream(input).await
+    }
+
+    /// Stores the input with its options, in chunks if it is long.
+    pub(crate) async fn stream(self, mut input: Input) -> Result<CasOutcome, CliError> {
+        let mut writer = self.client.writer(self.key, self.options);
+        let copied = self.interrupt.guard(async {
+            while let Some(piece) = input.next().await? {
+                writer.append(&piece).await?;
+                self.progress.inc(piece.len() as u64);
+            }
+            Ok(())
+        });
+        match copied.await {
+            Ok(()) => Ok(writer.commit(self.condition).await?),
+            // An abort would wait as long again for servers that are gone.
+            Err(error) if error.client_error().is_some_and(star::ClientError::retry) => Err(error),
+            Err(error) => {
+                writer.abort().await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Reads a file into a room (write buffer), which lies in the store of a server on this machine if there is one.
+    async fn fill_room(self, mut input: Input, length: usize) -> Result<CasOutcome, CliError> {
+        let mut room = self.client.create(self.key, length).await?;
+        let filled = self.interrupt.guard(async {
+            let mut offset = 0;
+            while let Some(piece) = input.next().await? {
+                room.get_mut(offset..offset + piece.len()).ok_or_else(|| input.changed())?.copy_from_slice(&piece);
+                offset += piece.len();
+                self.progress.inc(piece.len() as u64);
+            }
+            if offset == length { Ok(()) } else { Err(input.changed()) }
+        });
+        filled.await?;
+        Ok(room.seal_if(self.condition).await?)
+    }
+}

@@ -1,0 +1,198 @@
+//! `star cp` and `star sync` against a real server.
+
+mod support;
+
+use std::{
+    fs,
+    os::unix::fs::{PermissionsExt, symlink},
+};
+
+use star::{BlockingClient, Options};
+use support::{Place, Run, Running, shell};
+
+fn cluster() -> (Place, Running) {
+    let place = Place::new(1).with("[limits]\nvalue_bytes_max = \"1 MiB\"");
+    let servers = Running::serve(&place);
+    (place, servers)
+}
+
+fn write(place: &Place, path: &str, bytes: impl AsRef<[u8]>) {
+    let path = place.path().join(path);
+    fs::create_dir_all(path.parent().expect("a parent")).and_then(|()| fs::write(path, bytes)).expect("a file");
+}
+
+/// Runs a command with `--json`, and returns its counts: copied, unchanged, deleted and skipped.
+#[track_caller]
+fn counts(place: &Place, command: &str, code: i32) -> [u64; 4] {
+    let args: Vec<&str> = command.split(' ').chain(["--json"]).collect();
+    let run = place.run(&args).expect(code);
+    let summary: serde_json::Value = serde_json::from_str(run.stdout.lines().last().expect("a line")).expect("JSON");
+    assert_eq!(summary["status"] == "OK", code == 0, "{run:#?}");
+    ["copied", "unchanged", "deleted", "skipped"].map(|name| summary[name].as_u64().expect(name))
+}
+
+fn keys(place: &Place) -> String {
+    place.run(&["ls"]).expect(0).stdout.trim_end().replace('\n', " ")
+}
+
+fn files(place: &Place, directory: &str) -> String {
+    shell(place, &format!("cd {directory} && find . ! -type d | cut -c3- | LC_ALL=C sort"))
+        .trim_end()
+        .replace('\n', " ")
+}
+
+#[test]
+fn a_tree_comes_back_and_only_changes_are_copied_again() {
+    let (place, _servers) = cluster();
+    let large: Vec<u8> = (0..3_000_000_u32).map(|number| (number % 251) as u8).collect();
+    write(&place, "in/a/large.bin", large);
+    for name in ["a.txt", "a b/ü 日本.JPG", "-n", "line\nbreak", &"n".repeat(255)] {
+        write(&place, &format!("in/{name}"), name);
+    }
+    // More than one page of a listing.
+    (0..1010).for_each(|number| write(&place, &format!("in/empty/{number}"), ""));
+    assert_eq!(shell(&place, "touch -d @0 in/a.txt"), "");
+
+    assert_eq!(counts(&place, "sync in star://p --dry-run", 0), [1016, 0, 0, 0]);
+    assert_eq!(keys(&place), "");
+    assert_eq!(counts(&place, "cp -r in star:p", 0), [1016, 0, 0, 0]);
+    assert_eq!(place.run(&["stat", "p/a b/ü 日本.JPG", "--json"]).expect(0).json()["content_type"], "image/jpeg");
+    assert_eq!(counts(&place, "sync star://p out --dry-run --delete", 0), [1016, 0, 0, 0]);
+    assert!(!place.path().join("out").exists());
+    assert_eq!(counts(&place, "sync star://p/ out", 0), [1016, 0, 0, 0]);
+    assert_eq!(shell(&place, "diff -r in out"), "");
+    for sides in ["in star://p", "out/ star://p", "star://p in", "star://p out"] {
+        assert_eq!(counts(&place, &format!("sync --delete {sides}"), 0), [0, 1016, 0, 0], "{sides}");
+    }
+
+    write(&place, "in/-n", "-N");
+    place.run(&["set", "p/a.txt", "A.TXT"]).expect(0);
+    assert_eq!(counts(&place, "sync in star://p --exclude *.txt --exclude empty", 0), [1, 4, 0, 0]);
+    fs::set_permissions(place.path().join("out/a.txt"), fs::Permissions::from_mode(0o700)).expect("a file");
+    assert_eq!(counts(&place, "sync star://p out", 0), [2, 1014, 0, 0]);
+    assert_eq!(shell(&place, "cat out/-n out/a.txt; stat -c %a out/a.txt"), "-NA.TXT700\n");
+
+    assert_eq!(shell(&place, "printf xx >out/-n; touch -r in/-n out/-n"), "");
+    assert_eq!(counts(&place, "sync star://p out --exclude empty", 0), [0, 6, 0, 0]);
+    assert_eq!(counts(&place, "sync star://p out --exclude empty --checksum", 0), [1, 5, 0, 0]);
+    let closed = shell(&place, "{ star cp -rv star://p again; echo $? >code; } | true; cat code; diff -r out again");
+    assert_eq!(closed, "0\n", "a closed pipe does not stop the copy");
+}
+
+#[test]
+fn single_files_get_the_names_that_cp_would_give() {
+    let (place, _servers) = cluster();
+    write(&place, "a/x", "one");
+    write(&place, "b/x", "two");
+    write(&place, "b/y", "three");
+    for command in ["cp a/x star://k", "cp a/x star://d/", "cp a/x star://", "cp a/x b/y star://e --ttl 1h"] {
+        counts(&place, command, 0);
+    }
+    assert_eq!(keys(&place), "d/x e/x e/y k x");
+    for command in
+        ["cp star://k out/", "cp star://k out/named", "cp star://e/x star://e/y out", "cp star://k /dev/null"]
+    {
+        counts(&place, command, 0);
+    }
+    assert_eq!(files(&place, "out"), "k named x y");
+    assert_eq!(counts(&place, "sync star://e out", 0), [0, 2, 0, 0]);
+    for (command, code, wanted) in [
+        ("cp a star://k", 2, "-r"),
+        ("cp a/x b/x star://d/", 2, "two sources"),
+        ("cp missing star://k", 1, "missing"),
+        ("cp star://e out", 3, "-r"),
+        ("sync a/x star://k", 2, "not a directory"),
+    ] {
+        let run = place.run(&command.split(' ').collect::<Vec<_>>()).expect(code);
+        assert!(run.stderr.contains(wanted), "{command}: {run:#?}");
+    }
+}
+
+#[test]
+fn no_key_writes_or_deletes_outside_the_target() {
+    let (place, _servers) = cluster();
+    write(&place, "work/outside/precious", "precious");
+    write(&place, "work/out/extra", "");
+    symlink("../outside", place.path().join("work/out/folder-link")).expect("a link");
+    symlink("../outside/precious", place.path().join("work/out/file-link")).expect("a link");
+    let (absolute, long) = (place.path().join("work/absolute").display().to_string(), "n".repeat(256));
+    let invalid = ["../x", &absolute, "a//b", "a/./b", "a/..", "nul\0", &long, "slash/", "../\x1b[2J"];
+    let others = ["folder-link/precious", "folder-link/new/x", "file-link", "both", "both.txt", "both/x", "good"];
+    let client = BlockingClient::connect(&place.addrs, Options::default()).expect("a client");
+    for path in invalid.into_iter().chain(others) {
+        client.set(&format!("p/{path}"), "from a key").expect("a write");
+    }
+    client.set("p/marker/", "").expect("a write");
+
+    assert_eq!(counts(&place, "cp -r star://p work/out", 1), [3, 0, 0, 13]);
+    assert_eq!(counts(&place, "cp star://p/a/.. work/out", 1), [0, 0, 0, 1]);
+    let run = place.run(&["sync", "--delete", "star://p", "work/out"]).expect(1);
+    assert!(run.stderr.contains(r"../\u{1b}[2J") && run.stderr.contains("symbolic link"), "{run:#?}");
+    assert_eq!(
+        files(&place, "work"),
+        "out/both.txt out/both/x out/file-link out/folder-link out/good outside/precious"
+    );
+    assert_eq!(shell(&place, "cat work/out/file-link"), "precious");
+
+    assert_eq!(counts(&place, "sync --delete work/out star://p --exclude both", 1)[2], 0, "what has no file stays");
+}
+
+#[test]
+fn delete_mirrors_the_source_but_keeps_what_is_excluded() {
+    let (place, _servers) = cluster();
+    for path in ["in/file", "in/folder/x", "out/file/deep/x", "out/folder", "out/gone/x", "out/keep.log"] {
+        write(&place, path, path);
+    }
+    for key in ["p/gone", "p/keep.log", "p-sibling", "p"] {
+        place.run(&["set", key, "v"]).expect(0);
+    }
+    assert_eq!(counts(&place, "sync in star://p --delete --exclude *.log", 0), [2, 0, 1, 0]);
+    assert_eq!(keys(&place), "p p-sibling p/file p/folder/x p/keep.log");
+    assert_eq!(
+        counts(&place, "sync star://p out --exclude *.log", 1),
+        [0, 0, 0, 2],
+        "only --delete removes what is in the way"
+    );
+    for flag in ["--dry-run", "--verbose"] {
+        assert_eq!(counts(&place, &format!("sync star://p out --delete --exclude *.log {flag}"), 0), [2, 0, 3, 0]);
+    }
+    assert_eq!(shell(&place, "diff -r in out"), "Only in out: keep.log\n");
+
+    fs::create_dir(place.path().join("empty")).expect("a directory");
+    place.run(&["sync", "missing", "star://p", "--delete"]).expect(1);
+    place.run(&["sync", "empty", "star://p", "--delete"]).expect(1);
+    place.run(&["sync", "star://missing", "out", "--delete"]).expect(3);
+    assert_eq!(keys(&place), "p p-sibling p/file p/folder/x p/keep.log");
+    assert_eq!(files(&place, "out"), "file folder/x keep.log");
+}
+
+#[test]
+fn what_cannot_be_read_is_skipped_and_not_deleted() {
+    let (place, _servers) = cluster();
+    for path in ["in/good", "in/locked/x", "in/moved/x", "in/old-name"] {
+        write(&place, path, path);
+    }
+    counts(&place, "sync in star://p", 0);
+    // In a user namespace of its own, even root is subject to permissions.
+    let sync_unprivileged = || {
+        let mut command = std::process::Command::new("unshare");
+        command.arg("-U").arg(support::star(place.path(), &[]).get_program()).current_dir(place.path());
+        let output = command.args(["sync", "in", "star://p", "--delete"]).output().expect("this test needs unshare");
+        let run = Run::of(&output).expect(1);
+        assert!(run.stderr.contains("Permission denied") && run.stderr.contains("nothing is deleted"), "{run:#?}");
+        assert_eq!(keys(&place), "p/good p/locked/x p/moved/x p/old-name");
+    };
+    assert_eq!(shell(&place, "mv in/old-name in/new-name; chmod 0 in/new-name"), "");
+    sync_unprivileged();
+    assert_eq!(shell(&place, "rm -f in/new-name; chmod 0 in/locked"), "");
+    sync_unprivileged();
+
+    let odd = r#"chmod 700 in/locked; mv in/moved elsewhere; ln -s ../elsewhere in/moved; ln -s .. in/locked/loop; mkfifo in/pipe
+        touch "in/$(printf '\377')""#;
+    assert_eq!(shell(&place, odd), "");
+    assert_eq!(counts(&place, "sync in star://p --delete", 1), [0, 2, 1, 4]);
+    assert_eq!(keys(&place), "p/good p/locked/x p/moved/x");
+    assert_eq!(counts(&place, "sync in star://p --delete --follow-symlinks", 1), [0, 3, 0, 3]);
+    write(&place, &format!("in/{}x", "a-long-name/".repeat(100)), "");
+    assert_eq!(counts(&place, "cp -r in star://q", 1), [2, 0, 0, 5], "a key above the limit does not stop the others");
+}
