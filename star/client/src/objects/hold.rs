@@ -37,6 +37,7 @@ struct State {
     client: StarClient,
     key: Key,
     id: RunId,
+    runs: Vec<RunId>,
     may_exist: AtomicBool,
 }
 
@@ -59,19 +60,24 @@ impl State {
 impl Hold {
     /// Takes a hold now.
     pub(super) async fn take(client: StarClient, key: Key, runs: Vec<RunId>) -> Result<Self, ClientError> {
-        let hold = Self::take_after(client, key, runs.clone(), RENEW_EVERY);
-        hold.state.write(runs).await?;
+        let hold = Self::take_after(client, key, runs, RENEW_EVERY);
+        hold.renew().await?;
         Ok(hold)
+    }
+
+    /// Writes the hold without waiting for the background task.
+    pub(super) async fn renew(&self) -> Result<(), ClientError> {
+        self.state.write(self.state.runs.clone()).await
     }
 
     /// Takes a hold in the background, if this value still exists after `delay`.
     pub(super) fn take_after(client: StarClient, key: Key, runs: Vec<RunId>, mut delay: Duration) -> Self {
-        let state = Arc::new(State { client, key, id: random_id(), may_exist: AtomicBool::new(false) });
+        let state = Arc::new(State { client, key, id: random_id(), runs, may_exist: AtomicBool::new(false) });
         let (renewing, runtime) = (Arc::clone(&state), Handle::current());
         let renewals = runtime.spawn(async move {
             loop {
                 sleep(delay).await;
-                delay = if renewing.write(runs.clone()).await.is_ok() { RENEW_EVERY } else { RETRY_AFTER };
+                delay = if renewing.write(renewing.runs.clone()).await.is_ok() { RENEW_EVERY } else { RETRY_AFTER };
             }
         });
         Self { state, renewals: renewals.abort_handle(), runtime }

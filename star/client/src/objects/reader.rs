@@ -90,6 +90,16 @@ impl ObjectReader {
         self.range.clone()
     }
 
+    /// Asks the servers now to keep this version for the reader. Otherwise that happens only once the read has lasted 2 s.
+    ///
+    /// It costs a write. Use it when a read starts again after `REPLACED`.
+    pub async fn hold(&self) -> Result<(), ClientError> {
+        match &self.hold {
+            Some(hold) => hold.renew().await,
+            None => Ok(()),
+        }
+    }
+
     /// Returns the next bytes without copying them, or `None` at the end.
     pub async fn next_bytes(&mut self) -> Result<Option<Bytes>, ClientError> {
         poll_fn(|context| self.poll_fill(context)).await?;
