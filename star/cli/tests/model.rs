@@ -14,6 +14,7 @@ use std::{
 
 use rustix::process::Signal;
 use serde_json::json;
+use star_core::{Key, message::RequestBody};
 use star_models::{Input, Models};
 use star_test_support::{block_on, free_port};
 use support::{Place, Running, run, star, wait_until};
@@ -236,6 +237,46 @@ fn followers_survive_every_kill_on_triton() {
     drop(servers);
 }
 
+/// Reads the files as 0.1.1 does: each part with one plain GET, which the server refuses above its limit.
+#[test]
+fn a_file_is_one_object_unless_a_released_follower_could_not_read_that() {
+    const LIMIT: usize = 5 << 20;
+    let place = Place::new(1).with("[limits]\nvalue_bytes_max = \"5 MiB\"");
+    let _server = Running::serve(&place);
+    write_model(&place.path().join("m"), 1);
+    let weights: Vec<u8> = (0..LIMIT + (2 << 20)).map(|at| (at % 251) as u8).collect();
+    let files = [("1/a", &weights[..LIMIT]), ("1/b", &weights[..])];
+    for (path, bytes) in files {
+        std::fs::write(place.path().join("m").join(path), bytes).expect("a file");
+    }
+    place.run(&["model", "push", "m", "m"]).expect(0);
+    block_on(async {
+        let client = star::StarClient::connect(&place.addrs, star::Options::default()).await.expect("a client");
+        let models = Models::new(client.clone());
+        let pushed = models.find("m").await.expect("a model");
+        for (number, (file, (_, wanted))) in pushed.model.files.iter().zip(files).enumerate() {
+            let (parts, mut bytes) = (file.bytes.div_ceil(file.part_bytes as u64), Vec::new());
+            assert_eq!(parts, number as u64 + 1, "{file:?}");
+            for part in 0..parts {
+                let key = Key::new(format!("model-parts/m/{}/{number}/{part}", pushed.model.push));
+                bytes.extend_from_slice(&client.call(RequestBody::Get { key }.into()).await.expect("a part").value);
+            }
+            assert!(bytes == wanted && models.read(&pushed, number).await.expect("a file") == wanted, "{file:?}");
+        }
+    });
+
+    for number in 0..100 {
+        std::fs::write(place.path().join(format!("m/1/file-{number}")), "").expect("a file");
+    }
+    let small = Place::new(1).with("[limits]\nvalue_bytes_max = \"4 KiB\"");
+    let _other = Running::serve(&small);
+    for (path, _) in files {
+        std::fs::remove_file(place.path().join("m").join(path)).expect("a file");
+    }
+    let refused = small.run(&["model", "push", "m", place.path().join("m").to_str().expect("UTF-8")]).expect(1);
+    assert!(refused.stderr.contains("the list of files of model \"m\" is too long"), "{refused:#?}");
+}
+
 /// 200 MiB, more than any value may have, in a cluster with a small limit.
 #[test]
 fn a_large_model_survives_kills_during_its_push() {
@@ -268,8 +309,8 @@ fn a_large_model_survives_kills_during_its_push() {
     let mut push = begin();
     servers.kill_last();
     assert!(push.0.remove(0).wait().expect("it ends").success(), "a push goes on when a server dies");
-    // 64 KiB each, and config.pbtxt is in the record.
-    assert_eq!(parts(), 1 + 3200, "nothing of the killed push is left");
+    // 100 KiB each, and config.pbtxt is in the record.
+    assert_eq!(parts(), 1 + 2048, "nothing of the killed push is left");
 
     block_on(async {
         let client = star::StarClient::connect(&place.addrs, star::Options::default()).await.expect("a client");

@@ -4,6 +4,7 @@
 //! [`Follower`] keeps a Triton at what is pushed. `DESIGN/integrations.md` has the layout in the store and its rules.
 
 mod error;
+mod files;
 mod follow;
 mod infer;
 mod load;

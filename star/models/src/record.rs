@@ -46,7 +46,7 @@ pub struct File {
     pub path: String,
     /// Its length.
     pub bytes: u64,
-    /// The length of each of its parts but the last.
+    /// The length of each of its parts but the last. A file of at most this length is one object.
     pub part_bytes: usize,
     /// XXH3 of its bytes, 128 bits, in hexadecimal digits.
     pub xxh3: String,

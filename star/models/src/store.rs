@@ -10,23 +10,15 @@
 //! - The old model's parts go away directly after the new one is in place. A reader that misses a part reads the record
 //!   again, and begins anew with the new model.
 
-use std::io::Read;
-
-use bytes::Bytes;
-use star_client::{CasOutcome, ClientError, StarClient};
-use star_core::{ErrorCode, Version, message::Condition, network::NetworkError, session::random_number};
-use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+use star_client::{CasOutcome, StarClient};
+use star_core::{Version, message::Condition, session::random_number};
 
 use crate::{
     ModelError, Source,
-    record::{File, Model, RECORDS, Record, check_name, part_key, parts_of, push_of, record_key},
-    source::Content,
+    files::is_too_large,
+    record::{Model, RECORDS, Record, check_name, parts_of, push_of, record_key},
 };
 
-/// The length of a part. Every usual limit of a cluster allows it; where one does not, parts are halved.
-const PART_BYTES: usize = 1 << 20;
-/// No cluster has a limit this small.
-const PART_BYTES_MIN: usize = 256;
 /// Keys of one page.
 const PAGE_KEYS: u32 = 1000;
 
@@ -142,19 +134,6 @@ impl Models {
         self.record(name).await?.pushed().ok_or_else(|| ModelError::NotPushed(name.to_owned()))
     }
 
-    /// The bytes of one of a model's files. [`ModelError::Damaged`] also if the model was replaced meanwhile.
-    pub async fn read(&self, pushed: &Pushed, number: usize) -> Result<Vec<u8>, ModelError> {
-        let Pushed { name, model, .. } = pushed;
-        let file = &model.files[number];
-        let damaged = || ModelError::Damaged { model: name.clone(), file: file.path.clone() };
-        let mut bytes = Vec::new();
-        for part in 0..file.bytes.div_ceil(file.part_bytes.max(1) as u64) {
-            let key = part_key(name, &model.push, number, part);
-            bytes.extend_from_slice(&self.client.get(&key).await?.ok_or_else(damaged)?.value);
-        }
-        if sum(xxh3_128(&bytes)) == file.xxh3 { Ok(bytes) } else { Err(damaged()) }
-    }
-
     /// What the store says of a name; an empty record if nothing.
     pub async fn record(&self, name: &str) -> Result<Stored, ModelError> {
         check_name(name)?;
@@ -183,61 +162,24 @@ impl Models {
 
     async fn write(&self, name: &str, expected: Version, record: &Record) -> Result<CasOutcome, ModelError> {
         let value = serde_json::to_vec(record).expect("a record serializes to JSON");
+        let too_long = |why: String| {
+            let cure = "push fewer files, such as one archive, or raise limits.value_bytes_max on the servers and for this client";
+            ModelError::wrong(format!("the list of files of model {name:?} is too long: {why}"), cure)
+        };
+        // A longer record would be stored in chunks, and a follower of 0.1.1 could then list no model at all.
+        if let Some(limit) = self.client.value_bytes_max().filter(|limit| value.len() > *limit) {
+            return Err(too_long(format!("it has {} bytes, and the limit is {limit}", value.len())));
+        }
         match self.client.compare_and_set(&record_key(name), Condition::IfVersion(expected), value).await {
-            Err(error) if is_too_large(&error) => {
-                let cure = "push fewer files, such as one archive, or raise limits.value_bytes_max on the servers and for this client";
-                Err(ModelError::wrong(format!("the list of files of model {name:?} is too long: {error}"), cure))
-            }
+            Err(error) if is_too_large(&error) => Err(too_long(error.to_string())),
             outcome => Ok(outcome?),
         }
     }
 
-    async fn store_file(
-        &self,
-        begun: &Stored,
-        push: &str,
-        number: usize,
-        path: &str,
-        content: &Content,
-        progress: &mut impl FnMut(u64),
-    ) -> Result<File, ModelError> {
-        let unreadable = |error| content.unreadable(&error);
-        let mut reader = content.open()?;
-        let (mut part_bytes, mut bytes, mut hash) = (PART_BYTES, 0, Xxh3::new());
-        let mut rest = Bytes::new();
-        for part in 0.. {
-            if rest.is_empty() {
-                let mut buffer = Vec::new();
-                reader.by_ref().take(part_bytes as u64).read_to_end(&mut buffer).map_err(unreadable)?;
-                rest = buffer.into();
-            }
-            if rest.is_empty() {
-                break;
-            }
-            // A push that has been overtaken need not go on.
-            if self.record(&begun.name).await?.version != begun.version {
-                return Err(ModelError::Overtaken(begun.name.clone()));
-            }
-            let key = part_key(&begun.name, push, number, part);
-            loop {
-                let piece = rest.slice(..part_bytes.min(rest.len()));
-                match self.client.set(&key, piece.clone()).await {
-                    // Only a file's first part can be: all later ones have its length. What is left of it comes next.
-                    Err(error) if is_too_large(&error) && part == 0 && piece.len() > PART_BYTES_MIN => {
-                        part_bytes = piece.len().next_power_of_two() / 2;
-                    }
-                    Err(error) => return Err(error.into()),
-                    Ok(_) => {
-                        hash.update(&piece);
-                        bytes += piece.len() as u64;
-                        progress(piece.len() as u64);
-                        rest = rest.split_off(piece.len());
-                        break;
-                    }
-                }
-            }
-        }
-        Ok(File { path: path.to_owned(), bytes, part_bytes, xxh3: sum(hash.digest128()) })
+    /// Fails if the record has changed since `mine` was written.
+    pub(crate) async fn check_not_overtaken(&self, mine: &Stored) -> Result<(), ModelError> {
+        let is_current = self.record(&mine.name).await?.version == mine.version;
+        if is_current { Ok(()) } else { Err(ModelError::Overtaken(mine.name.clone())) }
     }
 
     /// Removes what earlier pushes left behind. Only for whoever changed the record last.
@@ -245,9 +187,7 @@ impl Models {
         let keys = self.keys(&parts_of(&mine.name)).await?;
         // All of these were there before now. If nobody else has begun until now, none of them belongs to a push that can
         // still finish.
-        if self.record(&mine.name).await?.version != mine.version {
-            return Err(ModelError::Overtaken(mine.name.clone()));
-        }
+        self.check_not_overtaken(mine).await?;
         let current = mine.record.model.as_ref().map(|model| model.push.as_str());
         for key in keys.iter().filter(|key| push_of(&mine.name, key) != current) {
             self.client.delete(key, Condition::Always).await?;
@@ -273,17 +213,5 @@ impl Models {
                 return Ok(keys);
             }
         }
-    }
-}
-
-fn sum(hash: u128) -> String {
-    format!("{hash:032x}")
-}
-
-fn is_too_large(error: &ClientError) -> bool {
-    match error {
-        ClientError::Refused(failure) => failure.code == ErrorCode::TooLarge,
-        ClientError::Network(error) => matches!(error, NetworkError::RequestTooLarge { .. }),
-        _ => false,
     }
 }

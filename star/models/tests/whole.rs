@@ -86,7 +86,7 @@ async fn check_end(cluster: &StarCluster, models: &Models, source: &Source) {
     assert_eq!(writer_of(models.load_request("m").await.expect("a model").body()), b'4');
     let client = connect(cluster).await;
     let keys = client.list("model-parts/", None, 1000).await.expect("a list").keys;
-    assert_eq!(keys.len(), 4, "an empty file has no parts: {keys:?}");
+    assert_eq!(keys.len(), 3, "one object for each file that is not empty: {keys:?}");
     assert!(keys.iter().all(|key| key.contains(&last.model.push)), "{keys:?}");
 
     models.remove("m").await.expect("it is there");
