@@ -14,7 +14,7 @@ mod writers;
 use std::{net::TcpListener, sync::Arc};
 
 use star_control::{ClusterState, ControlEvent};
-use star_core::{Epoch, ServerId, config::Config, server::Server};
+use star_core::{Epoch, ServerId, config::Config, server::Server, store::Store};
 use star_host::{Companions, Company, ControlPlane, Host, HostError};
 use star_objstore::{AtPath, MappedStore, OpenError, Recovered};
 use tokio::sync::watch;
@@ -189,7 +189,7 @@ fn open_store(
     let path = options.path.display();
     match MappedStore::open(options) {
         Ok((store, found)) => {
-            let Recovered { objects, dropped, torn, .. } = found;
+            let (objects, Recovered { dropped, torn, .. }) = (store.usage().objects, &found);
             if !found.unreadable_notes.is_empty() {
                 let stars = found.unreadable_notes.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
                 warn!(%path, %stars, "the store's progress records for these stars are damaged: their objects are kept, but are used \

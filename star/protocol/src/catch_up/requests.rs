@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use star_core::{
     ids::{Seq, ServerId},
+    object::is_internal,
     protocol::Effects,
     replication::catch_up::Since,
     store::Store,
@@ -227,7 +228,8 @@ impl Replica {
             return None;
         }
         let changes = self.skip_values(cx, changes, values)?;
-        let (next, count) = (changes.next.clone(), changes.objects.len());
+        let count = changes.objects.iter().filter(|changed| !is_internal(changed.key.as_str())).count();
+        let next = changes.next.clone();
         let new_bytes = new_bytes(cx.store, &changes.objects);
         self.take_or_count(cx, changes, values)?;
         cx.shared.copy_pace.took(cx.now, new_bytes, cx.config.copy_bytes_per_second);

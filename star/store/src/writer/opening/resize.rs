@@ -2,7 +2,7 @@
 
 use std::{mem, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use star_core::{Clock, Key, Time};
+use star_core::{Clock, Key, Time, store::Store};
 use tracing::info;
 
 use super::is_for_want_of_room;
@@ -32,7 +32,7 @@ impl MappedStore {
             return Err(asked.is_too_small(self));
         }
         let (path, used_bytes) = (self.path.display(), self.allocator.used_bytes());
-        info!(%path, from = self.geometry.area_bytes, to = wanted.area_bytes, objects = self.objects, used_bytes,
+        info!(%path, from = self.geometry.area_bytes, to = wanted.area_bytes, objects = self.usage().objects, used_bytes,
             "{} has changed: resizing the object store by copying its objects into a new file", asked.setting);
         let (mut new, place) = Self::prepare(options, wanted).map_err(|error| asked.has_no_file(self, &error))?;
         if self.copy_to(&mut new).is_none() {
@@ -131,7 +131,7 @@ impl Asked {
 
     fn is_too_small(&self, store: &MappedStore) -> String {
         let Self { setting, value, kept } = self;
-        let (objects, used) = (store.objects, size(store.allocator.used_bytes() as usize));
+        let (objects, used) = (store.usage().objects, size(store.allocator.used_bytes() as usize));
         format!(
             "the object store was not resized: {setting} = {value} is too small for its {objects} objects of {used}. Raise {setting}, \
              or set it back to {kept}"
