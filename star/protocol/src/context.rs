@@ -15,8 +15,17 @@ use star_core::{
 };
 
 use super::{
-    config::NodeConfig, journal::Journal, linger::Linger, message::Message, objects::WallClock, pace::CopyPace,
-    peer_batch::PeerBatches, slow::SlowLinks, status::Counters, value_repair::RepairPass, write_batch::BatchedWrite,
+    config::NodeConfig,
+    journal::Journal,
+    linger::Linger,
+    message::Message,
+    objects::{Arrived, WallClock},
+    pace::CopyPace,
+    peer_batch::PeerBatches,
+    slow::SlowLinks,
+    status::Counters,
+    value_repair::RepairPass,
+    write_batch::BatchedWrite,
 };
 
 /// The server around a replica, for one step.
@@ -58,6 +67,8 @@ pub(crate) struct Shared {
     /// Bytes of the responses that are being assembled from chunks.
     pub(crate) assembling_bytes: usize,
     pub(crate) wall_clock: WallClock,
+    /// Writes with a lifetime that wait for the clocks of other members.
+    pub(crate) awaiting_clocks: Vec<Arrived>,
     /// Lists of keys.
     pub(crate) lists: Lists,
     /// The latest state of the cluster.

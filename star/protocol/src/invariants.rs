@@ -134,6 +134,11 @@ impl<S: Store> StarNode<S> {
         if held != counted {
             return Err(format!("{held} writes of this server are in flight, but the counter is {counted}"));
         }
+        let assemblies = self.replicas.iter().flat_map(|replica| &replica.assemblies);
+        let (held, counted): (usize, _) = (assemblies.map(|one| one.wanted_bytes).sum(), self.shared.assembling_bytes);
+        if held != counted {
+            return Err(format!("{held} bytes of responses are being assembled, but the counter is {counted}"));
+        }
         self.replicas.iter().try_for_each(|replica| replica.check(&self.store))
     }
 }

@@ -27,6 +27,7 @@ use super::{
     disk_space::is_retry_due,
     journal::{Attachment, JournalBug},
     message::{Body, Message},
+    objects::Arrived,
     peer_batch::Section,
     replica::Replica,
     status::PlaneStatus,
@@ -182,6 +183,7 @@ impl<S: Store> StarNode<S> {
                         replica.adopt(&mut cx, view);
                     }
                     self.shared.journal.cluster(&cluster);
+                    self.send_wall_clock(effects);
                 }
             }
             Control::Joined { id, incarnation } => {
@@ -290,7 +292,7 @@ impl<S: Store> Requests<Message> for StarNode<S> {
         request: ObjectRequest,
         value: Bytes,
     ) {
-        self.handle_object_request(effects, token, request, value);
+        self.handle_object_request(effects, Arrived { at: self.shared.now, token, request, value });
     }
 
     fn status(&self) -> String {
@@ -309,12 +311,17 @@ impl<S: Store> Protocol for StarNode<S> {
             Input::Request { token, request } => self.on_request(effects, token, request),
             Input::Message { from, message } => self.on_peer(effects, from, message),
             Input::Control(control) => self.on_control(effects, control),
-            Input::LinkUp(peer) => self.each_replica(effects, |replica, cx| replica.on_link_up(cx, peer)),
+            Input::LinkUp(peer) => {
+                self.shared.wall_clock.on_link_up(peer);
+                self.send_wall_clock(effects);
+                self.each_replica(effects, |replica, cx| replica.on_link_up(cx, peer));
+            }
             Input::LinkDown(_) => {}
             Input::Tick => {
                 self.each_replica(effects, |replica, cx| replica.on_tick(cx));
                 self.watch_links(effects);
                 self.send_wall_clock(effects);
+                self.retry_awaiting_clocks(effects);
                 self.repair_values(effects);
                 self.checkpoint_when_due();
                 self.shared.journal.may_record_committed = true;

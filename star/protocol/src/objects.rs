@@ -4,6 +4,7 @@
 mod assembly;
 mod bug;
 mod chunks;
+mod clock_wait;
 mod expiry;
 mod requests;
 mod wall_clock;
@@ -13,19 +14,37 @@ use star_core::{
     ids::RequestId,
     key::Key,
     message::Condition,
+    object::Trailer,
     protocol::Effects,
     replication::requests::{NewWrite, Operation},
-    store::Store,
+    store::{Store, StoredEncoding},
 };
 
 pub use self::bug::ObjectBug;
-pub(crate) use self::{assembly::Assembly, chunks::Collector, wall_clock::WallClock};
-use crate::{context::Context, message::Message, replica::Replica};
+pub(crate) use self::{
+    assembly::Assembly, chunks::Collector, clock_wait::Arrived, expiry::Expiration, wall_clock::WallClock,
+};
+use crate::{
+    context::Context,
+    message::Message,
+    replica::{Buffered, Replica},
+};
 
 /// The leader starts no delete of its own while this many of the star's writes are uncommitted, so that clients' writes come first.
 const UNCOMMITTED_MAX: u64 = 4096;
 
+/// Returns the trailer of an uncommitted write.
+fn trailer_of<'s>(store: &'s impl Store, write: &Buffered) -> Option<Trailer<'s>> {
+    let is_extended = write.head.operation == Operation::Set(StoredEncoding::Extended) && write.is_complete();
+    Trailer::split(store.placed(write.place.filter(|_| is_extended)?)).map(|(_, trailer)| trailer)
+}
+
 impl Replica {
+    /// Returns the last stamped write that changes a key, unless it is committed.
+    fn latest_write(&self, key: &Key) -> Option<&Buffered> {
+        self.buffer.get(&self.log.get(self.dirty.get(key)?.last)?.write)
+    }
+
     /// Returns whether this server leads the star, and would stamp a write of its own at once.
     fn can_delete<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
         self.installed
@@ -48,14 +67,16 @@ impl Replica {
         self.originate(cx, None, NewWrite { key, operation, condition, request_id, value, is_admitted: true }, None);
     }
 
-    /// Deletes expired objects and unreferenced chunks, and continues reads of chunks.
+    /// Deletes expired objects and unreferenced chunks, and continues the reads that wait for chunks or for expiry.
     pub(crate) fn maintain_objects<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.continue_assemblies(cx);
+        std::mem::take(&mut self.postponed).into_iter().for_each(|read| self.read(cx, read));
+        let was_refused = self.collector.record_shortages(cx.shared.counters.no_space);
         self.collector.review(cx.now, cx.store.catalog(self.star), cx.config.garbage_delay);
         let last = self.log.last();
         if self.can_delete(cx) && last.0 - self.committed.0 < UNCOMMITTED_MAX {
             self.expire_due(cx);
-            self.collect_chunks(cx);
+            self.collect_chunks(cx, was_refused);
         }
         if self.log.last() > last {
             self.advance(cx);

@@ -19,7 +19,7 @@ use super::{
     config::{Bug, DirtyReads},
     context::Context,
     message::{Body, Message},
-    objects::ObjectBug,
+    objects::{Expiration, ObjectBug},
     replica::{Replica, Waiter},
 };
 
@@ -59,21 +59,21 @@ impl Replica {
         if let Some(refusal) = self.refuse_service(cx) {
             return cx.answer(read.asker, &refusal, &[]);
         }
+        if cx.config.has_bug(ObjectBug::ExpiredByOwnClock) && self.seems_due(cx, &read.key) {
+            return cx.answer(read.asker, &ResponseBody::NotFound, &[]);
+        }
+        if self.leads(cx.me()) {
+            match self.expire_if_due(cx, &read.key) {
+                Expiration::NotDue => {}
+                Expiration::Stamped => self.advance(cx),
+                Expiration::Postponed => return self.postponed.push(read),
+            }
+        } else if self.seems_due(cx, &read.key) {
+            return self.ask_leader(cx, read);
+        }
         if cx.store.look_up(&read.key).1 && !cx.config.has_bug(Bug::DirtyReadAtOnce) {
             cx.shared.counters.reads_dirty += 1;
             return self.read_dirty(cx, read);
-        }
-        if self.seems_due(cx, &read.key) {
-            if cx.config.has_bug(ObjectBug::ExpiredByOwnClock) {
-                return cx.answer(read.asker, &ResponseBody::NotFound, &[]);
-            } else if !self.leads(cx.me()) {
-                return self.ask_leader(cx, read);
-            }
-        }
-        if self.expire_if_due(cx, &read.key) {
-            self.wait(self.last_change(&read.key), Waiter::Read(read));
-            self.advance(cx);
-            return self.release_waiters(cx);
         }
         let waiting = self.fetching.len();
         self.respond(cx, read);
@@ -183,8 +183,10 @@ impl Replica {
         if !self.installed || !self.leads(cx.me()) {
             return; // The asker asks again.
         }
-        if self.expire_if_due(cx, key) {
-            self.advance(cx);
+        match self.expire_if_due(cx, key) {
+            Expiration::NotDue => {}
+            Expiration::Stamped => self.advance(cx),
+            Expiration::Postponed => return,
         }
         let seq = self.last_change(key);
         if seq <= self.committed {

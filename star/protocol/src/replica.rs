@@ -85,6 +85,8 @@ pub struct Replica {
     pub(crate) fetching: Vec<Read>,
     /// Reads that wait for a chunk from the disk.
     pub(crate) assemblies: Vec<Assembly>,
+    /// At the leader: reads of objects that are due, and cannot be deleted yet.
+    pub(crate) postponed: Vec<Read>,
     pub(crate) collector: Collector,
     /// Questions for objects that wait for such values, one of each server.
     pub(crate) questions: Vec<Question>,
@@ -202,6 +204,7 @@ impl Replica {
             last_asked: 0,
             fetching: Vec::new(),
             assemblies: Vec::new(),
+            postponed: Vec::new(),
             collector: Collector::default(),
             questions: Vec::new(),
             promised_bytes: 0,
@@ -381,6 +384,7 @@ impl Replica {
             && self.asked.is_empty()
             && self.fetching.is_empty()
             && self.assemblies.is_empty()
+            && self.postponed.is_empty()
             && (self.installed || !self.view.exists() || self.peers.is_empty())
     }
 

@@ -112,7 +112,8 @@ impl<S: Store> StarNode<S> {
 
     /// Whether nothing is unfinished at this server.
     pub fn is_idle(&self) -> bool {
-        self.replicas.iter().all(super::replica::Replica::is_idle)
+        self.shared.awaiting_clocks.is_empty()
+            && self.replicas.iter().all(super::replica::Replica::is_idle)
             && self.shared.lists.is_empty()
             && self.shared.gathers.is_empty()
     }

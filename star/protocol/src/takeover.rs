@@ -401,6 +401,7 @@ impl Replica {
             cx.answer(read.asker, &refusal, &[]);
         }
         std::mem::take(&mut self.fetching).iter().for_each(|read| cx.answer(read.asker, &refusal, &[]));
+        std::mem::take(&mut self.postponed).iter().for_each(|read| cx.answer(read.asker, &refusal, &[]));
         std::mem::take(&mut self.assemblies).into_iter().for_each(|assembly| assembly.fail(cx, &refusal));
     }
 }

@@ -31,7 +31,7 @@ pub(crate) struct Assembly {
     left: Peekable<ChunkRanges>,
     bytes: Vec<u8>,
     /// The final length of `bytes`, which counts against the server's limit.
-    wanted_bytes: usize,
+    pub(crate) wanted_bytes: usize,
 }
 
 fn response(kind: ReadKind, info: ObjectInfo, offset: u64) -> ResponseBody {
@@ -39,6 +39,11 @@ fn response(kind: ReadKind, info: ObjectInfo, offset: u64) -> ResponseBody {
         ReadKind::Get => ResponseBody::Value { version: info.version, encoding: info.encoding },
         ReadKind::Object { .. } => ObjectResponse::Bytes(info, offset).into(),
     }
+}
+
+/// Returns whether the object that a read has found is still the key's, and no write to the key is in flight.
+fn is_current(store: &impl Store, read: &Read, info: &ObjectInfo) -> bool {
+    store.look_up(&read.key) == (Some(info.version), false)
 }
 
 impl Replica {
@@ -104,10 +109,14 @@ impl Replica {
         while let Some(part) = assembly.left.peek() {
             let key = part.run.chunk_key(part.index, self.star, cx.config.stars);
             if cx.store.missing_bytes(&key, true) > 0 {
-                return match self.refuse_unreadable(cx, &key) {
-                    Some(refusal) => assembly.fail(cx, &refusal),
-                    None => self.assemblies.push(assembly),
-                };
+                match self.refuse_unreadable(cx, &key) {
+                    None => return self.assemblies.push(assembly),
+                    Some(refusal) if is_current(cx.store, &assembly.read, &assembly.info) => {
+                        return assembly.fail(cx, &refusal);
+                    }
+                    // Other servers may have deleted their copies, so the failed repair says nothing of the key's object.
+                    Some(_) => break,
+                }
             }
             let Some(bytes) = cx.store.get(&key).object.and_then(|chunk| chunk.value.get(part.range.clone())) else {
                 break;
@@ -119,7 +128,7 @@ impl Replica {
         cx.shared.assembling_bytes -= wanted_bytes;
         if bytes.len() == wanted_bytes {
             cx.answer(read.asker, &response(read.kind, info, offset), &bytes);
-        } else if cx.store.look_up(&read.key).0 == Some(info.version) && self.serves(cx.me()) {
+        } else if is_current(cx.store, &read, &info) && self.serves(cx.me()) {
             let text = format!("a chunk of {:?} is lost. Write the object again, or delete it", read.key);
             cx.answer(read.asker, &ResponseBody::error(ErrorCode::Damaged, text), &[]);
         } else {

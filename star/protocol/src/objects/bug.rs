@@ -22,11 +22,25 @@ pub enum ObjectBug {
     ExpiryUnconditional,
     /// The leader judges expiry by its own clock alone.
     OwnClockTrusted,
+    /// A hold references no runs.
+    HoldKeepsNothing,
+    /// Due objects stay until a request needs them.
+    ExpiredOnlyByReads,
+    /// A read that waits for a write returns its object, although that was due before the read.
+    UncommittedDeadlineIgnored,
+    /// A leader that cannot delete a due object yet returns it.
+    ReadNotPostponed,
+    /// The leader judges a condition without deleting a due object first.
+    ConditionSeesDueObject,
+    /// A server computes deadlines from its own clock alone.
+    DeadlineByOwnClock,
+    /// A server computes a deadline although it knows the clocks of no majority.
+    DeadlineWithoutMajority,
 }
 
 impl ObjectBug {
     /// All of them.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 16] = [
         Self::ChunksNotChecked,
         Self::UncommittedDeleteIgnored,
         Self::UncommittedReferenceIgnored,
@@ -36,5 +50,12 @@ impl ObjectBug {
         Self::DueObjectServed,
         Self::ExpiryUnconditional,
         Self::OwnClockTrusted,
+        Self::HoldKeepsNothing,
+        Self::ExpiredOnlyByReads,
+        Self::UncommittedDeadlineIgnored,
+        Self::ReadNotPostponed,
+        Self::ConditionSeesDueObject,
+        Self::DeadlineByOwnClock,
+        Self::DeadlineWithoutMajority,
     ];
 }

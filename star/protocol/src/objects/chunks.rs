@@ -15,15 +15,15 @@ use star_core::{
     message::Condition,
     object::{Catalog, ChunkRanges, RunId, Trailer, is_internal},
     protocol::Effects,
-    store::{Store, StoredEncoding},
+    store::Store,
     time::Time,
 };
 
-use super::ObjectBug;
+use super::{ObjectBug, trailer_of};
 use crate::{
     context::Context,
     message::{Message, Operation, WriteHead},
-    replica::{Buffered, Replica},
+    replica::Replica,
 };
 
 /// The most chunks of a star whose deletes start in one tick.
@@ -39,11 +39,16 @@ pub(crate) struct Collector {
     /// Those whose delay had passed at the last review.
     due: Vec<RunId>,
     next_review: Time,
-    /// [`star_core::status::Counters::no_space`] at the last collection.
+    /// [`star_core::status::Counters::no_space`] at the last tick.
     shortages: u64,
 }
 
 impl Collector {
+    /// Records the server's count of refusals for lack of space, and returns whether it has grown.
+    pub(super) fn record_shortages(&mut self, shortages: u64) -> bool {
+        std::mem::replace(&mut self.shortages, shortages) != shortages
+    }
+
     pub(super) fn review(&mut self, now: Time, catalog: &Catalog, delay: Duration) {
         if now < self.next_review {
             return;
@@ -54,11 +59,6 @@ impl Collector {
         let due = self.unreferenced_since.iter().filter(|(_, since)| now.since(**since) >= delay);
         self.due = due.map(|(run, _)| *run).collect();
     }
-}
-
-fn trailer_of<'s>(store: &'s impl Store, write: &Buffered) -> Option<Trailer<'s>> {
-    let is_extended = write.head.operation == Operation::Set(StoredEncoding::Extended) && write.is_complete();
-    Trailer::split(store.placed(write.place.filter(|_| is_extended)?)).map(|(_, trailer)| trailer)
 }
 
 impl Replica {
@@ -79,8 +79,7 @@ impl Replica {
 
     /// Returns the length that a key's value has after all stamped writes.
     fn latest_value_bytes<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, key: &Key) -> Option<usize> {
-        let write = self.dirty.get(key).and_then(|dirty| self.buffer.get(&self.log.get(dirty.last)?.write));
-        match write.map(|write| &write.head) {
+        match self.latest_write(key).map(|write| &write.head) {
             Some(head) if head.operation != Operation::Delete => Some(head.value_bytes as usize),
             Some(_) if !cx.config.has_bug(ObjectBug::UncommittedDeleteIgnored) => None,
             _ => cx.store.header_of(key).map(|header| header.value_bytes),
@@ -107,9 +106,11 @@ impl Replica {
     }
 
     /// At the leader: stamps deletes of chunks without references. The delay lets readers finish, unless space is short.
-    pub(super) fn collect_chunks<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        let shortages = cx.shared.counters.no_space;
-        let was_refused = std::mem::replace(&mut self.collector.shortages, shortages) != shortages;
+    pub(super) fn collect_chunks<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        was_refused: bool,
+    ) {
         let garbage = cx.store.catalog(self.star).garbage();
         if garbage.is_empty() || cx.config.has_bug(ObjectBug::GarbageKept) {
             return;

@@ -1,9 +1,9 @@
 //! Expiry. An object expires when its star's leader deletes it, which is a write like any other. So clocks decide only when that
 //! happens, and every history stays linearizable.
 
-use star_core::{key::Key, message::Condition, protocol::Effects, store::Store};
+use star_core::{key::Key, message::Condition, object::Trailer, protocol::Effects, store::Store};
 
-use super::ObjectBug;
+use super::{ObjectBug, trailer_of};
 use crate::{
     context::Context,
     message::{Message, Operation, WriteId},
@@ -13,33 +13,54 @@ use crate::{
 /// The most objects of a star that expire in the background in one tick.
 const DELETES_PER_TICK: usize = 256;
 
-fn is_due(store: &impl Store, key: &Key, now_ms: u64) -> bool {
-    let deadline = store.header_of(key).and_then(|header| header.trailer?.expires_ms());
-    deadline.is_some_and(|deadline| deadline <= now_ms)
+/// What the leader has done about a key's deadline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Expiration {
+    /// The key has no object that is due.
+    NotDue,
+    /// The delete is stamped. [`Replica::advance`] is due.
+    Stamped,
+    /// The object may be due, but cannot be deleted yet. A read must not return it, and is tried again.
+    Postponed,
 }
 
 impl Replica {
-    /// Returns whether an object is due by this server's clock, so that a read must ask the leader.
-    pub(crate) fn seems_due<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, key: &Key) -> bool {
-        cx.store.catalog(self.star).has_deadlines()
-            && is_due(cx.store, key, cx.shared.wall_clock.own_ms(cx.now))
-            && !cx.config.has_bug(ObjectBug::DueObjectServed)
+    /// Returns whether the object that a key has after all stamped writes is due at `now_ms`.
+    fn is_due<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, key: &Key, now_ms: u64) -> bool {
+        let trailer = match self.latest_write(key) {
+            Some(_) if cx.config.has_bug(ObjectBug::UncommittedDeadlineIgnored) => None,
+            Some(write) => trailer_of(cx.store, write),
+            None if cx.store.catalog(self.star).has_deadlines() => cx.store.header_of(key).and_then(|one| one.trailer),
+            None => None,
+        };
+        trailer.and_then(Trailer::expires_ms).is_some_and(|deadline| deadline <= now_ms)
     }
 
-    /// At the leader: stamps the delete of an object if it is due. Returns whether it did; [`Self::advance`] is then due.
+    /// Returns whether an object is due by this server's clock, so that a read must ask the leader.
+    pub(crate) fn seems_due<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, key: &Key) -> bool {
+        self.is_due(cx, key, cx.shared.wall_clock.own_ms(cx.now)) && !cx.config.has_bug(ObjectBug::DueObjectServed)
+    }
+
+    /// At the leader: stamps the delete of an object if it is due.
     pub(crate) fn expire_if_due<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         key: &Key,
-    ) -> bool {
-        let expires = cx.store.catalog(self.star).has_deadlines()
-            && self.can_delete(cx)
-            && !self.dirty.contains_key(key)
-            && self.expiry_time_ms(cx).is_some_and(|now_ms| is_due(cx.store, key, now_ms));
-        if expires {
-            self.expire(cx, key.clone());
+    ) -> Expiration {
+        // Most objects have no deadline, and need no comparison of clocks.
+        if !self.is_due(cx, key, u64::MAX) {
+            return Expiration::NotDue;
         }
-        expires
+        let majority_ms = self.expiry_time_ms(cx);
+        if !self.is_due(cx, key, majority_ms.unwrap_or_else(|| cx.shared.wall_clock.own_ms(cx.now))) {
+            return Expiration::NotDue;
+        }
+        // A view change may give the version of an uncommitted write to another object, so a delete must not name it.
+        if majority_ms.is_some() && self.can_delete(cx) && !self.dirty.contains_key(key) {
+            self.expire(cx, key.clone());
+            return Expiration::Stamped;
+        }
+        if cx.config.has_bug(ObjectBug::ReadNotPostponed) { Expiration::NotDue } else { Expiration::Postponed }
     }
 
     /// At the leader: expires the object of a write that is about to be stamped, if the write's outcome depends on it.
@@ -48,7 +69,7 @@ impl Replica {
         let Some(write) = self.buffer.get(&id).filter(|write| write.seq.is_none()) else { return };
         let is_internal_delete = write.is_own && write.asker.is_none();
         let depends = write.head.condition != Condition::Always || write.head.operation == Operation::Delete;
-        if depends && !is_internal_delete {
+        if depends && !is_internal_delete && !cx.config.has_bug(ObjectBug::ConditionSeesDueObject) {
             let key = write.head.key.clone();
             self.expire_if_due(cx, &key);
         }
@@ -58,6 +79,9 @@ impl Replica {
     pub(super) fn expire_due<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let catalog = cx.store.catalog(self.star);
         let Some(now_ms) = catalog.has_deadlines().then(|| self.expiry_time_ms(cx)).flatten() else { return };
+        if cx.config.has_bug(ObjectBug::ExpiredOnlyByReads) {
+            return;
+        }
         let due = catalog.due(now_ms).filter(|key| !self.dirty.contains_key(*key));
         for key in due.take(DELETES_PER_TICK).cloned().collect::<Vec<_>>() {
             if self.can_delete(cx) {

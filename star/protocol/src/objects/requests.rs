@@ -17,6 +17,7 @@ use star_core::{
     store::{Store, StoredEncoding},
 };
 
+use super::{Arrived, ObjectBug, clock_wait::has_lifetime};
 use crate::{
     message::Message,
     node::StarNode,
@@ -31,6 +32,7 @@ enum Step {
     Read(Key, ReadKind),
     Write(NewWrite),
     List(List),
+    AwaitClocks(ObjectRequest, Bytes),
 }
 
 fn check(refusal: Option<ResponseBody>) -> Result<(), ResponseBody> {
@@ -49,9 +51,7 @@ impl<S: Store> StarNode<S> {
     pub(crate) fn handle_object_request<E: Effects<Message>>(
         &mut self,
         effects: &mut E,
-        token: Token,
-        request: ObjectRequest,
-        value: Bytes,
+        Arrived { at, token, request, value }: Arrived,
     ) {
         let asker = Asker::Client(token);
         match self.validate(effects, token, request, value) {
@@ -61,6 +61,7 @@ impl<S: Store> StarNode<S> {
             }
             Ok(Step::Write(write)) => self.begin(effects, asker, write),
             Ok(Step::List(list)) => self.begin_list(list),
+            Ok(Step::AwaitClocks(request, value)) => self.await_clocks(effects, Arrived { at, token, request, value }),
             Err(refusal) => effects.reply(token, &refusal, &[]),
         }
     }
@@ -81,7 +82,11 @@ impl<S: Store> StarNode<S> {
             let (replica, cx) = self.parts(star.0.into(), effects);
             check(replica.refuse_service(&cx))?;
             now_ms = replica.write_time_ms(&cx);
+            let lacks_clocks = has_lifetime(&request) && !replica.knows_time(&cx);
             self.check_level()?;
+            if lacks_clocks {
+                return Ok(Step::AwaitClocks(request, value));
+            }
         }
         let extended = Operation::Set(StoredEncoding::Extended);
         Ok(match request {
@@ -137,6 +142,7 @@ impl<S: Store> StarNode<S> {
 
     fn hold_value(&self, runs: &[RunId], now_ms: u64) -> Result<Bytes, ResponseBody> {
         check_run_count(runs.len())?;
+        let runs = if self.config.has_bug(ObjectBug::HoldKeepsNothing) { &[] } else { runs };
         let mut info = ObjectInfo::default();
         info.expires_ms = Expiry::AfterMs(self.config.hold_ttl.as_millis() as u64).deadline_ms(now_ms);
         Ok(NewTrailer::new(info, runs.iter().map(|id| Run::new(*id, 0, 0)).collect()).append_to(&[]).into())

@@ -53,6 +53,11 @@ impl WallClock {
         self.peers.insert(from, Reading(unix_ms, now));
     }
 
+    /// Has this server's time sent to a peer again, which may have lost it with its link or its process.
+    pub(crate) fn on_link_up(&mut self, peer: ServerId) {
+        self.informed.remove(&peer);
+    }
+
     /// Returns the times of this server and of those `peers` that have reported lately, the latest first.
     fn times(&self, now: Time, peers: &[ServerId]) -> Vec<u64> {
         let reports = peers.iter().filter_map(|peer| self.peers.get(peer));
@@ -74,8 +79,14 @@ impl Replica {
 
     /// Returns the time of a new write: the median of the known clocks, or the later of two medians, so that doubt prolongs a lifetime.
     pub(super) fn write_time_ms<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> u64 {
-        let times = cx.shared.wall_clock.times(cx.now, &self.peers);
+        let peers = if cx.config.has_bug(ObjectBug::DeadlineByOwnClock) { &[][..] } else { &self.peers };
+        let times = cx.shared.wall_clock.times(cx.now, peers);
         times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or_default()
+    }
+
+    /// Returns whether this server knows enough clocks to compute a deadline.
+    pub(super) fn knows_time<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+        self.expiry_time_ms(cx).is_some() || cx.config.has_bug(ObjectBug::DeadlineWithoutMajority)
     }
 }
 
