@@ -1,7 +1,7 @@
 //! Runs of the Star protocol: what a seed stands for, and how to run it again.
 
 use star_core::store::MemoryStore;
-use star_protocol::{Bug as StarBug, JournalBug, StarNode};
+use star_protocol::{Bug as StarBug, JournalBug, ObjectBug, StarNode};
 
 use crate::{
     random::Random,
@@ -38,6 +38,8 @@ pub struct Campaign {
     pub late: bool,
     /// Whether some servers and the control plane's majority are lost, and the others recover. No disk is damaged then.
     pub disaster: bool,
+    /// Whether clients use objects with chunks and lifetimes, and servers have wall clocks.
+    pub objects: bool,
     /// A mistake put in on purpose.
     pub bug: Option<Bug>,
 }
@@ -89,12 +91,15 @@ pub enum Bug {
     Journal(JournalBug),
     /// With the disks.
     Disk(DiskBug),
+    /// In the rules of chunks and expiry.
+    Object(ObjectBug),
 }
 
 impl Bug {
     /// All of them.
     pub fn all() -> impl Iterator<Item = Self> {
         let protocol = StarBug::ALL.into_iter().map(Self::Star).chain(JournalBug::ALL.into_iter().map(Self::Journal));
+        let protocol = protocol.chain(ObjectBug::ALL.into_iter().map(Self::Object));
         protocol.chain(ControlBug::ALL.into_iter().map(Self::Control)).chain(DiskBug::ALL.into_iter().map(Self::Disk))
     }
 
@@ -116,6 +121,7 @@ impl Bug {
             Self::Control(bug) => format!("{bug:?}"),
             Self::Journal(bug) => format!("{bug:?}"),
             Self::Disk(bug) => format!("{bug:?}"),
+            Self::Object(bug) => format!("{bug:?}"),
         }
     }
 }
@@ -150,6 +156,10 @@ impl Campaign {
         if self.disaster {
             settings = settings.with_disasters(&mut random);
         }
+        if self.objects {
+            settings = settings.with_objects(&mut random);
+            subject.objects = settings.objects;
+        }
         match self.bug {
             Some(Bug::Star(bug)) => subject.bug = Some(bug),
             Some(Bug::Control(bug)) => {
@@ -158,6 +168,7 @@ impl Campaign {
             }
             Some(Bug::Journal(bug)) => subject.journal_bug = Some(bug),
             Some(Bug::Disk(bug)) => settings.disk_bug = Some(bug),
+            Some(Bug::Object(bug)) => subject.object_bug = Some(bug),
             None => {}
         }
         settings.hides_log_ends = self.bug.is_some_and(Bug::is_masked_by_comparison);
@@ -198,6 +209,7 @@ impl Campaign {
             (self.busy, " --busy"),
             (self.late, " --late"),
             (self.disaster, " --disaster"),
+            (self.objects, " --objects"),
         ];
         let flags = flags.into_iter().filter(|(is_on, _)| *is_on).map(|(_, flag)| flag.to_owned());
         options.into_iter().flatten().chain(flags).collect()

@@ -37,6 +37,8 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --late          some messages arrive out of order, as after a broken connection
   --disaster      some servers and the control plane's majority are lost, and the others recover from an old cluster
                   document; the control plane's voters change too, and no disk is damaged
+  --objects       clients upload objects in chunks, stall and die, and give objects lifetimes; wall clocks are wrong,
+                  values are damaged, and stores are small
   --bug NAME      plant a bug, to check that it is detected
 
 Exit code 0: no seed failed; 1: a seed failed (the output has the command that replays it); 2: invalid usage.";
@@ -137,6 +139,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--soon" => (options.campaign.journals, options.campaign.soon) = (true, true),
             "--busy" => options.campaign.busy = true,
             "--disaster" => options.campaign.disaster = true,
+            "--objects" => options.campaign.objects = true,
             "--late" => options.campaign.late = true,
             "--backups" => (options.campaign.journals, options.campaign.backups) = (true, true),
             "--bug" => {

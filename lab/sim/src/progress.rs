@@ -10,7 +10,11 @@ use std::{
 
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
-use star_sim::{campaign::Campaign, fleet::Reached, world::faults::FaultKind};
+use star_sim::{
+    campaign::Campaign,
+    fleet::Reached,
+    world::{ObjectCounts, faults::FaultKind},
+};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// How often it is shown and kept, in seconds.
@@ -147,6 +151,9 @@ impl Run {
         );
         for (kind, count) in FaultKind::ALL.iter().zip(total.faults_by_kind) {
             let _ = write!(text, " {kind:?} {count}");
+        }
+        if total.objects != ObjectCounts::default() {
+            let _ = write!(text, "\n{:?}", total.objects);
         }
         if total.went_around > 0 {
             let _ = write!(

@@ -10,13 +10,16 @@ use star_core::{
     store::{MemoryStore, Snapshot},
     time::Time,
 };
-use star_protocol::{Bug, Control, DirtyReads, JournalBug, LinkWatch, NodeConfig, Recovered, Route, StarNode};
+use star_protocol::{
+    Body, Bug, Control, DirtyReads, JournalBug, LinkWatch, NodeConfig, ObjectBug, Recovered, Route, StarNode,
+};
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     random::Random,
     subject::{Glance, Identity, Stamped, Subject},
+    world::settings::{OBJECT_BYTES_MAX, ObjectSettings},
 };
 
 /// So few that servers which catch up find that much is forgotten.
@@ -24,6 +27,9 @@ pub(crate) const SESSIONS_FEW: usize = 24;
 
 /// Large enough that no world fills it.
 const CAPACITY_BYTES: u64 = 64 << 20;
+
+/// The size of a store with `--objects`, where a reservation may take most of it.
+const OBJECTS_CAPACITY_BYTES: u64 = 1 << 20;
 
 /// What the servers of a world have in common.
 #[derive(Clone, Debug)]
@@ -52,6 +58,10 @@ pub struct StarSettings {
     pub is_durable: bool,
     /// Whether values are only on their disks until they are asked for.
     pub values_on_disk: bool,
+    /// The settings of the option `--objects`.
+    pub objects: Option<ObjectSettings>,
+    /// A planted bug of chunks or expiry.
+    pub object_bug: Option<ObjectBug>,
     /// A mistake with the journal, put in on purpose.
     pub journal_bug: Option<JournalBug>,
     /// A mistake put in on purpose.
@@ -75,6 +85,8 @@ impl StarSettings {
             sessions_max: config.sessions_max,
             is_durable: config.is_durable,
             values_on_disk: false,
+            objects: None,
+            object_bug: None,
             journal_bug: None,
             bug: None,
         }
@@ -96,6 +108,8 @@ impl StarSettings {
             sessions_max: *random.pick(&[SESSIONS_FEW, 1 << 16, 1 << 16, 1 << 16]),
             is_durable: false,
             values_on_disk: false,
+            objects: None,
+            object_bug: None,
             journal_bug: None,
             bug: None,
         }
@@ -117,12 +131,13 @@ impl StarSettings {
 }
 
 fn store(settings: &StarSettings, identity: &Identity) -> MemoryStore {
-    let store = MemoryStore::new(identity.stars, CAPACITY_BYTES);
+    let capacity_bytes = if settings.objects.is_some() { OBJECTS_CAPACITY_BYTES } else { CAPACITY_BYTES };
+    let store = MemoryStore::new(identity.stars, capacity_bytes);
     if settings.values_on_disk { store.with_values_on_disk() } else { store }
 }
 
 fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
-    NodeConfig {
+    let mut config = NodeConfig {
         route: settings.route,
         dirty_reads: settings.dirty_reads,
         piece_bytes: settings.piece_bytes,
@@ -137,9 +152,16 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         sessions_max: settings.sessions_max,
         is_durable: settings.is_durable,
         journal_bug: settings.journal_bug,
+        object_bug: settings.object_bug,
         bug: settings.bug,
         ..NodeConfig::new(identity.id, identity.name.clone(), identity.incarnation, identity.stars)
+    };
+    if let Some(objects) = settings.objects {
+        config.value_bytes_max = OBJECT_BYTES_MAX as usize;
+        config.hold_ttl = Duration::from_nanos(objects.hold_ttl);
+        config.garbage_delay = Duration::from_nanos(objects.garbage_delay);
     }
+    config
 }
 
 impl Subject for StarNode<MemoryStore> {
@@ -292,5 +314,17 @@ impl Subject for StarNode<MemoryStore> {
 
     fn went_around(&self) -> u64 {
         self.counters().went_around
+    }
+
+    fn as_star(&self) -> Option<&Self> {
+        Some(self)
+    }
+
+    fn as_star_mut(&mut self) -> Option<&mut Self> {
+        Some(self)
+    }
+
+    fn reported_time_ms(message: &Self::Message) -> Option<u64> {
+        if let Body::WallClock { unix_ms } = message.body { Some(unix_ms) } else { None }
     }
 }

@@ -11,6 +11,8 @@ use star_core::{
     time::Time,
 };
 
+use crate::campaign::Star;
+
 /// A protocol that the world can host.
 pub trait Subject: Protocol<Control: Clone> + Sized {
     /// What is the same for all servers of a world, planted bugs among it.
@@ -129,6 +131,21 @@ pub trait Subject: Protocol<Control: Clone> + Sized {
     /// How many of its writes went around slow links.
     fn went_around(&self) -> u64 {
         0
+    }
+
+    /// Returns this server if it runs the Star protocol, which alone stores objects in chunks.
+    fn as_star(&self) -> Option<&Star> {
+        None
+    }
+
+    /// Returns this server for changes if it runs the Star protocol.
+    fn as_star_mut(&mut self) -> Option<&mut Star> {
+        None
+    }
+
+    /// Returns the wall-clock time that a message reports, in milliseconds since 1970.
+    fn reported_time_ms(_message: &Self::Message) -> Option<u64> {
+        None
     }
 }
 

@@ -1,7 +1,7 @@
 //! Every planted bug is found, by the check that is there for it, within the stated number of seeds: what the checks
 //! cannot find, they do not check. The same seed without the bug must pass, or the finding says nothing.
 
-use star_protocol::{Bug as Star, JournalBug as Journal};
+use star_protocol::{Bug as Star, JournalBug as Journal, ObjectBug as Object};
 use star_sim::{
     campaign::{Bug, Campaign, Mode},
     world::settings::{ControlBug as Control, DiskBug as Disk},
@@ -103,6 +103,30 @@ const WITH_DISASTERS: [(Bug, Mode, &str, u64); 5] = [
     (Bug::Control(Control::LostServerAdmitted), Mode::Kills, "a lost server keeps its data", 20),
 ];
 
+/// The bugs of chunks and expiry.
+const WITH_OBJECTS: [(Bug, Mode, &str, u64); 10] = [
+    (Bug::Object(Object::ChunksNotChecked), Mode::Turnover, "a head has all its chunks", 5),
+    (Bug::Object(Object::UncommittedDeleteIgnored), Mode::Turnover, "a head has all its chunks", 20),
+    (Bug::Object(Object::UncommittedReferenceIgnored), Mode::Turnover, "a head has all its chunks", 20),
+    (Bug::Object(Object::HoldKeepsNothing), Mode::Turnover, "a hold keeps its chunks", 30),
+    (Bug::Object(Object::GarbageKept), Mode::Turnover, "an unreferenced chunk is left", 5),
+    (Bug::Object(Object::ExpiredOnlyByReads), Mode::Turnover, "is left at server", 5),
+    (Bug::Object(Object::ExpiredByOwnClock), Mode::Turnover, "not linearizable", 20),
+    (Bug::Object(Object::OwnClockTrusted), Mode::Turnover, "not linearizable", 60),
+    (Bug::Object(Object::DueObjectServed), Mode::Turnover, "no read after the deadline", 20),
+    (Bug::Object(Object::DeadlineByOwnClock), Mode::Turnover, "a deadline follows from the lifetime", 40),
+];
+
+/// Those that hardly any seed shows; `object_rules.rs` has a script for each.
+const OBJECT_SCRIPTS: [Object; 6] = [
+    Object::ReferencesNotRechecked,
+    Object::ExpiryUnconditional,
+    Object::ConditionSeesDueObject,
+    Object::ReadNotPostponed,
+    Object::UncommittedDeadlineIgnored,
+    Object::DeadlineWithoutMajority,
+];
+
 /// Those that hardly any seed shows; `star_protocol::journal` and `star/control/tests/newcomer.rs` have their histories as tests.
 const HISTORIES: [Bug; 8] = [
     Bug::Control(Control::NewcomerTakenOut),
@@ -156,6 +180,11 @@ fn each_planted_bug_of_disaster_recovery_is_found_by_its_check() {
 }
 
 #[test]
+fn each_planted_bug_of_objects_is_found_by_its_check() {
+    are_found(&WITH_OBJECTS, Campaign { objects: true, ..Campaign::default() });
+}
+
+#[test]
 fn every_bug_is_stated() {
     let stated: Vec<Bug> = STATED
         .iter()
@@ -163,8 +192,10 @@ fn every_bug_is_stated() {
         .chain(&SYNCED_SOON)
         .chain(&WITH_DAMAGE)
         .chain(&WITH_DISASTERS)
+        .chain(&WITH_OBJECTS)
         .map(|(stated, ..)| *stated)
         .chain(HISTORIES)
+        .chain(OBJECT_SCRIPTS.map(Bug::Object))
         .collect();
     for bug in Bug::all() {
         assert!(stated.contains(&bug), "{bug:?} has no check");

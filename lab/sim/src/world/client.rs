@@ -135,7 +135,7 @@ impl<S: Subject> World<S> {
     }
 
     pub(super) fn reach(&mut self, server: ServerId, token: Token, request: Box<Request>) {
-        let attempt = self.clients[token.connection as usize].attempts.get(&token.request);
+        let attempt = self.clients.get(token.connection as usize).and_then(|one| one.attempts.get(&token.request));
         // On its way while a star went on with a store after a full stop: no client may count on that, see `again_or_give_up`.
         if attempt.and_then(|attempt| attempt.text_again).is_some_and(|resumed| resumed != self.resumed) {
             return;

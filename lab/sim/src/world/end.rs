@@ -7,7 +7,7 @@ use star_control::View;
 use star_core::ids::{ServerId, StarId};
 
 use super::{
-    Server, World,
+    ObjectCounts, Server, World,
     client::Client,
     faults::FaultKind,
     settings::{MS, SECOND},
@@ -75,6 +75,9 @@ pub struct Summary {
     /// How often a lost server came back with its data, and was refused.
     #[serde(default)]
     pub refused: u64,
+    /// What the clients of objects met.
+    #[serde(default)]
+    pub objects: ObjectCounts,
     /// Messages between servers.
     pub messages: u64,
     /// Messages that were lost.
@@ -129,6 +132,7 @@ impl Summary {
         self.disasters += other.disasters;
         self.lossy_disasters += other.lossy_disasters;
         self.refused += other.refused;
+        self.objects.add(&other.objects);
         self.messages += other.messages;
         self.lost += other.lost;
         self.keys += other.keys;
@@ -161,6 +165,7 @@ impl<S: Subject> World<S> {
             while self.steps < steps && self.now < time && self.next()? {}
         }
         self.heal_and_check()?;
+        let objects = self.finish_objects();
         // Requests that are under way at an early end are in no history yet, and others may have read what they wrote.
         let judged = if self.is_over || self.disasters.lossy > 0 { Judged::default() } else { self.judge()? };
         let nodes = || self.servers.iter().filter_map(|server| server.node.as_ref());
@@ -185,6 +190,7 @@ impl<S: Subject> World<S> {
             disasters: self.disasters.count,
             lossy_disasters: self.disasters.lossy,
             refused: self.disasters.refused,
+            objects,
             messages: self.network.sent,
             lost: self.network.lost,
             keys: judged.keys,
@@ -196,12 +202,14 @@ impl<S: Subject> World<S> {
     fn heal_and_check(&mut self) -> Result<(), String> {
         self.trace.event(self.now, &[90], &[], || "EVERYTHING IS HEALED");
         self.heal();
+        self.heal_objects();
         // A lease that ran out just before the end may still cost a server its place.
         self.come_to_rest(self.settings.lease.ttl.as_nanos() as u64)?;
         if self.settings.restart_all && !self.is_over {
             self.restart_all()?;
         }
         self.read_everywhere();
+        self.read_all_objects();
         self.come_to_rest(0)?;
         if self.is_over {
             return Ok(());
@@ -262,7 +270,7 @@ impl<S: Subject> World<S> {
         if let Some(client) = self.clients.iter().find(|client| client.under_way.is_some()) {
             return Some(format!("client {} waits for an answer", client.number));
         }
-        self.checks.at_rest(&self.servers, &self.book, self.now).err()
+        self.checks.at_rest(&self.servers, &self.book, self.now).err().or_else(|| self.unfinished_objects())
     }
 
     /// Whether a star has as many members as it should, all of them serving, and everybody knows it and has a lease.

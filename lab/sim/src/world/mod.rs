@@ -15,6 +15,7 @@ pub mod faults;
 mod foundations;
 mod loss;
 mod network;
+mod objects;
 mod parcel;
 mod plane;
 mod queue;
@@ -41,6 +42,7 @@ use self::{
     disaster::Disasters,
     faults::{FaultKind, Undo},
     network::Network,
+    objects::{ObjectEvent, Objects, is_object_request},
     parcel::{Outgoing, Parcel},
     plane::Plane,
     queue::Queue,
@@ -51,6 +53,7 @@ use self::{
 pub(crate) use self::{book::Book, foundations::Foundations, server::Server};
 pub use self::{
     end::{Failure, Summary},
+    objects::ObjectCounts,
     settings::Settings,
     trace::Trace,
 };
@@ -106,6 +109,7 @@ pub struct World<S: Subject> {
     /// Whether a machine has failed whose server acknowledged before it synced.
     has_failed_machines: bool,
     disasters: Disasters,
+    objects: Option<Objects>,
 }
 
 /// What can happen. `life` is the server's life that it is meant for. Small, because each is moved several times: what
@@ -176,6 +180,7 @@ pub(crate) enum Event<S: Subject> {
     Fault,
     Cut(ScriptedCut),
     Undo(u64),
+    Object(ObjectEvent),
 }
 
 impl<S: Subject> World<S> {
@@ -217,6 +222,7 @@ impl<S: Subject> World<S> {
             logs_repaired: 0,
             has_failed_machines: false,
             disasters: Disasters::default(),
+            objects: Objects::new(seed, &settings),
             settings,
             subject,
         };
@@ -233,6 +239,7 @@ impl<S: Subject> World<S> {
             ids.iter().filter(|to| *to != from).for_each(|to| self.connect(*from, *to));
         }
         (0..self.settings.workload.clients).for_each(|client| self.queue.plan(0, Event::Wake(client)));
+        self.begin_objects();
         self.settings.script.iter().for_each(|cut| self.queue.plan(cut.at, Event::Cut(*cut)));
         if self.settings.faults.weights.iter().any(|weight| *weight > 0) {
             self.queue.plan(self.settings.faults.every.1, Event::Fault);
@@ -276,12 +283,16 @@ impl<S: Subject> World<S> {
                 }
             }
             Event::Wake(client) => self.wake(client),
+            Event::Answer { token, answer } if is_object_request(token) => {
+                self.on_object_response(token, &answer.0, &answer.1)?;
+            }
             Event::Answer { token, answer } => self.answered(token, &answer.0, &answer.1)?,
             Event::Again { client, operation } => self.again(client, operation),
             Event::Patience { client, attempt } => self.lose_patience(client, attempt),
             Event::Fault => self.fault(),
             Event::Cut(cut) => self.cut_as_scripted(cut),
             Event::Undo(number) => self.undo(number),
+            Event::Object(event) => self.on_object_event(event),
         }
         Ok(true)
     }
@@ -309,7 +320,8 @@ impl<S: Subject> World<S> {
     fn note_answer(&mut self, server: ServerId, token: Token, body: &ResponseBody) -> Result<(), String> {
         let Self { clients, servers, foundations, book, settings, .. } = self;
         let one = &servers[usize::from(server.0)];
-        let Some(attempt) = clients[token.connection as usize].attempt(token.request) else { return Ok(()) };
+        let client = clients.get_mut(token.connection as usize);
+        let Some(attempt) = client.and_then(|client| client.attempt(token.request)) else { return Ok(()) };
         if !attempt.asked.is_write() {
             lease_exclusion::check(server, one.held_lease(self.now), body)?;
         }

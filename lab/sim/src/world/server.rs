@@ -294,12 +294,15 @@ impl<S: Subject> World<S> {
         let batch = 1 + self.servers[at].turn_random.below(TURN_INPUTS_MAX);
         let mut effects = std::mem::take(&mut self.effects);
         self.servers[at].lease_in_turn = self.servers[at].lease_until;
+        self.before_turn(id);
         for _ in 0..batch {
             let Some(arrival) = self.servers[at].inbox.pop_front() else { break };
+            self.before_input(id, &arrival);
             let Some(input) = self.input(id, arrival) else { continue };
             self.steps += 1;
             let node = self.servers[at].node.as_mut().ok_or("a server that is gone takes a turn")?;
             node.step(now, input, &mut effects);
+            self.record_expiry_times(id);
         }
         let stars = u64::from(self.settings.stars);
         // A log can be cut only after its last snapshot.
@@ -331,6 +334,7 @@ impl<S: Subject> World<S> {
         }
         self.sync(id);
         self.lease_is_held(id)?;
+        self.check_objects(id)?;
         self.checks.after_turn(&self.servers, &self.book, &self.foundations, self.now, id)
     }
 

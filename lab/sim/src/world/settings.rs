@@ -18,6 +18,9 @@ pub const SECOND: u64 = 1_000 * MS;
 /// The fastest and the slowest clock, in millionths: a little less than the share of the drift margin in a lease.
 const DRIFT_MAX: u64 = 95_000;
 
+/// The largest object of the clients of objects, and the servers' `value_bytes_max` in their runs.
+pub const OBJECT_BYTES_MAX: u64 = 100;
+
 /// The settings of a world. All times are in nanoseconds, all shares in millionths.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -71,6 +74,8 @@ pub struct Settings {
     pub hides_log_ends: bool,
     /// How often some servers and the control plane's majority are lost, and the others recover. The plane's voters then change too.
     pub disasters: u64,
+    /// The clients of objects with chunks and lifetimes, if there are any. Servers have wall clocks only then.
+    pub objects: Option<ObjectSettings>,
     /// A mistake of the disks' keepers, put in on purpose.
     pub disk_bug: Option<DiskBug>,
     /// A mistake of the agents, put in on purpose.
@@ -79,6 +84,36 @@ pub struct Settings {
     pub workload: Workload,
     /// What breaks.
     pub faults: Faults,
+}
+
+/// The settings of the option `--objects`.
+#[derive(Clone, Copy, Debug)]
+pub struct ObjectSettings {
+    /// The number of clients.
+    pub clients: usize,
+    /// The number of keys.
+    pub keys: usize,
+    /// How long a hold lasts.
+    pub hold_ttl: u64,
+    /// How long chunks without references stay.
+    pub garbage_delay: u64,
+    /// What is wrong with the wall clocks.
+    pub clocks: ClockFaults,
+    /// Whether values become unreadable at one server.
+    pub damages_values: bool,
+    /// If set, only this many bytes of each store can be used until the faults end.
+    pub usable_bytes: Option<u64>,
+}
+
+/// What is wrong with the servers' wall clocks. A wrong clock also jumps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClockFaults {
+    /// Nothing.
+    None,
+    /// All are wrong by about the lifetime of an object.
+    Skewed,
+    /// One is wrong by an hour.
+    OneWild,
 }
 
 /// A link that is cut in one direction.
@@ -189,6 +224,7 @@ impl Settings {
             late: false,
             hides_log_ends: false,
             disasters: 0,
+            objects: None,
             disk_bug: None,
             control_bug: None,
             workload: Workload::random(random, delay_max),
@@ -305,6 +341,30 @@ impl Settings {
         if self.servers > 2 && random.chance(300_000) {
             (self.stars, self.replicas) = (1, Some(2));
         }
+        self
+    }
+
+    /// Replaces all but one of the clients by clients of objects with chunks and lifetimes.
+    #[must_use]
+    pub fn with_objects(mut self, random: &mut Random) -> Self {
+        let clocks = *random.pick(&[ClockFaults::None, ClockFaults::None, ClockFaults::Skewed, ClockFaults::OneWild]);
+        if clocks == ClockFaults::None {
+            // Servers extrapolate their peers' times, so drift would blur the checks of deadlines.
+            self.clock_drift_max = self.clock_drift_max.min(200);
+        }
+        self.objects = Some(ObjectSettings {
+            clients: random.between(3, 8) as usize,
+            keys: random.between(1, 4) as usize,
+            hold_ttl: random.between(50, 400) * MS,
+            garbage_delay: random.between(10, 100) * MS,
+            clocks,
+            damages_values: random.chance(300_000),
+            usable_bytes: random.chance(200_000).then(|| random.between(1_200, 2_500)),
+        });
+        let workload = &mut self.workload;
+        (workload.clients, workload.keys, workload.value_bytes_max) = (1, 2, 16);
+        // The check of that client's lists knows only its own keys.
+        workload.weights[4] = 0;
         self
     }
 

@@ -1,0 +1,143 @@
+//! The servers' wall clocks, and the bounds that follow from them for deadlines and expiry.
+
+use star_core::{
+    ids::{ServerId, StarId},
+    key::Key,
+};
+
+use crate::{
+    random::Random,
+    world::settings::{ClockFaults, MS, SECOND, Settings},
+};
+
+/// The true time at the start of a run, in milliseconds since 1970.
+const START_MS: u64 = 1_800_000_000_000;
+
+/// The largest error of a skewed clock.
+const SKEW_MS: i64 = 300;
+
+/// The error of a wildly wrong clock.
+const WILD_MS: i64 = 3_600_000;
+
+/// More than any skew and any delay of a message, and much less than [`WILD_MS`].
+const COARSE_TOLERANCE_MS: u64 = 120_000;
+
+/// How long a server uses a peer's report at most, by the true time.
+const REPORT_LIFETIME: u64 = 6 * SECOND;
+
+/// Returns the true time in milliseconds since 1970.
+pub(super) fn true_ms(now: u64) -> u64 {
+    START_MS + now / MS
+}
+
+/// A report of a wall clock that a server has received.
+struct Report {
+    link: (ServerId, ServerId),
+    /// When its receiver stops using it.
+    used_until: u64,
+    /// How long it was on its way.
+    delay_ms: u64,
+}
+
+pub(super) struct Clocks {
+    faults: ClockFaults,
+    random: Random,
+    /// By server: the error of its clock, and the highest one so far. Reports outlive a jump.
+    offsets_ms: Vec<(i64, i64)>,
+    /// The server whose clock may be wildly wrong.
+    wild: usize,
+    /// Whether that server was ever the only member of a star, so that its clock alone counted.
+    was_wild_alone: bool,
+    /// The error from rounding, and from extrapolating a report with a monotonic clock that drifts.
+    error_ms: u64,
+    reports: Vec<Report>,
+    /// By star, in the order of time: upper bounds of what the clocks of a majority of a leader's view had reached.
+    reached_ms: Vec<Vec<(u64, u64)>>,
+}
+
+impl Clocks {
+    pub(super) fn new(faults: ClockFaults, world: &Settings, mut random: Random) -> Self {
+        let servers = usize::from(world.servers);
+        let mut clocks = Self {
+            faults,
+            wild: random.below(servers as u64) as usize,
+            random,
+            offsets_ms: vec![(0, i64::MIN); servers],
+            was_wild_alone: false,
+            error_ms: 2 + world.clock_drift_max * (REPORT_LIFETIME / MS) / 1_000_000,
+            reports: Vec::new(),
+            reached_ms: vec![Vec::new(); world.stars.into()],
+        };
+        for server in 0..servers {
+            clocks.jump(server);
+        }
+        clocks
+    }
+
+    /// Returns what a server's clock shows.
+    pub(super) fn time_ms(&self, server: ServerId, now: u64) -> u64 {
+        true_ms(now).saturating_add_signed(self.offsets_ms[usize::from(server.0)].0)
+    }
+
+    fn set(&mut self, server: usize, offset_ms: i64) {
+        self.offsets_ms[server] = (offset_ms, self.offsets_ms[server].1.max(offset_ms));
+    }
+
+    fn jump(&mut self, server: usize) -> i64 {
+        let offset_ms = match self.faults {
+            ClockFaults::Skewed => self.random.between(0, 2 * SKEW_MS as u64) as i64 - SKEW_MS,
+            ClockFaults::OneWild if server == self.wild => *self.random.pick(&[-WILD_MS, WILD_MS]),
+            ClockFaults::None | ClockFaults::OneWild => 0,
+        };
+        self.set(server, offset_ms);
+        offset_ms
+    }
+
+    /// Sometimes makes a clock jump. Returns its server and its new error.
+    pub(super) fn maybe_jump(&mut self) -> Option<(usize, i64)> {
+        let server = self.random.below(self.offsets_ms.len() as u64) as usize;
+        (self.faults != ClockFaults::None && self.random.chance(100_000)).then(|| (server, self.jump(server)))
+    }
+
+    /// Sets wrong clocks to one time, which is later than every deadline that they have produced.
+    pub(super) fn synchronize(&mut self) {
+        if self.faults != ClockFaults::None {
+            (0..self.offsets_ms.len()).for_each(|server| self.set(server, 24 * WILD_MS));
+        }
+    }
+
+    /// Records that a server receives a peer's time.
+    pub(super) fn record_report(&mut self, now: u64, link: (ServerId, ServerId), unix_ms: u64) {
+        if let Some(previous) = self.reports.iter_mut().rfind(|report| report.link == link) {
+            previous.used_until = previous.used_until.min(now);
+        }
+        let delay_ms = true_ms(now).saturating_sub(unix_ms);
+        self.reports.push(Report { link, used_until: now + REPORT_LIFETIME, delay_ms });
+    }
+
+    /// Records the members of a view in which a leader acts now.
+    pub(super) fn record_view(&mut self, now: u64, star: StarId, members: &[ServerId]) {
+        self.was_wild_alone |= self.faults == ClockFaults::OneWild && members == [ServerId(self.wild as u16)];
+        let mut offsets_ms: Vec<i64> = members.iter().map(|member| self.offsets_ms[usize::from(member.0)].1).collect();
+        offsets_ms.sort_unstable();
+        let reached_ms = true_ms(now).saturating_add_signed(offsets_ms[(members.len() - 1) / 2]) + self.error_ms;
+        self.reached_ms[usize::from(star.0)].push((now, reached_ms));
+    }
+
+    /// Returns the first moment from `written` on at which a leader was allowed to expire a key's object with this deadline.
+    pub(super) fn first_due(&self, key: &Key, written: u64, deadline_ms: u64) -> Option<u64> {
+        let reached = &self.reached_ms[usize::from(key.star(self.reached_ms.len() as u16).0)];
+        reached.iter().find(|(at, reached_ms)| *at >= written && *reached_ms >= deadline_ms).map(|(at, _)| *at)
+    }
+
+    /// Returns by how much a server's idea of a star's time may have been wrong since `since`. `None` unless all clocks are correct.
+    pub(super) fn tolerance_ms(&self, since: u64) -> Option<u64> {
+        let delays = self.reports.iter().filter(|report| report.used_until >= since).map(|report| report.delay_ms);
+        (self.faults == ClockFaults::None).then(|| delays.max().unwrap_or(0) + 2 * self.error_ms)
+    }
+
+    /// Returns the earliest time that a write which was sent at `call` may count its lifetime from.
+    pub(super) fn earliest_write_ms(&self, call: u64) -> u64 {
+        if self.was_wild_alone { 0 } else { true_ms(call) - self.tolerance_ms(call).unwrap_or(COARSE_TOLERANCE_MS) }
+    }
+}

@@ -1,0 +1,61 @@
+//! Checks the chunks, heads and catalogs in one server's store.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use star_core::{
+    ids::StarId,
+    key::Key,
+    object::{Catalog, RunId, Trailer, is_internal},
+    store::Store,
+};
+
+use super::{clocks::Clocks, ledger::Ledger, served_stars};
+use crate::campaign::Star;
+
+/// Longer than any short lifetime, so that nothing expires while the final checks run.
+const SOON_MS: u64 = 60_000;
+
+/// Checks that the catalogs match the objects, and that each readable head has all its chunks.
+pub(super) fn check(node: &Star, ledger: &mut Ledger, clocks: &Clocks, now: u64) -> Result<(), String> {
+    let (store, stars) = (node.store(), node.config().stars);
+    let values: BTreeMap<&Key, &[u8]> = store.objects().map(|(key, _, value)| (key, value)).collect();
+    let mut catalogs = vec![Catalog::default(); stars.into()];
+    for key in values.keys() {
+        let (header, star) = (store.header_of(key).expect("a listed key has an object"), key.star(stars));
+        catalogs[usize::from(star.0)].add(key, header.trailer);
+        if header.trailer.is_none() || is_internal(key.as_str()) {
+            continue;
+        }
+        let Some(write) = ledger.identify(key, &header.info(), clocks, now)? else { continue };
+        // A server that has just caught up may have deleted the chunks of a head that its log is about to replace.
+        if !served_stars(node).any(|served| served == star) || store.look_up(key).1 {
+            continue;
+        }
+        for (part, bytes) in ledger.writes[write].chunks(0..header.size()) {
+            if values.get(&part.run.chunk_key(part.index, star, stars)).copied() != Some(&bytes[..]) {
+                return Err(format!("a head has all its chunks: {key} lacks {part:?} of write {write}"));
+            }
+        }
+    }
+    match (0..stars).find(|star| *store.catalog(StarId(*star)) != catalogs[usize::from(*star)]) {
+        Some(star) => Err(format!("the catalog of star {star} differs from one that is built from the objects")),
+        None => Ok(()),
+    }
+}
+
+/// Describes a hold, an unreferenced chunk, or an object that is about to expire, in a star that the server serves.
+pub(super) fn leftover(node: &Star, now_ms: u64) -> Option<String> {
+    let store = node.store();
+    let keys: Vec<Key> = served_stars(node).flat_map(|star| store.keys(star)).collect();
+    let trailer = |key: &Key| store.header_of(key)?.trailer;
+    let referenced: BTreeSet<RunId> =
+        keys.iter().filter_map(trailer).flat_map(Trailer::runs).map(|run| run.id).collect();
+    keys.iter().find_map(|key| {
+        let what = match RunId::of_chunk(key.as_str()) {
+            Some(run) => (!referenced.contains(&run)).then_some("an unreferenced chunk"),
+            None if is_internal(key.as_str()) => Some("a hold"),
+            None => (trailer(key)?.expires_ms()? < now_ms + SOON_MS).then_some("a due object"),
+        };
+        Some(format!("{} is left at server {}: {key:?}", what?, node.config().me))
+    })
+}

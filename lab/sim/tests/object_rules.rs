@@ -1,0 +1,227 @@
+//! Scripts for the rules of chunks and expiry that random seeds rarely reach. Each must pass, and must fail with its planted bug.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use star_control::{ClusterState, ServerRecord, View};
+use star_core::{
+    ids::{Epoch, Incarnation, RequestId, ServerId},
+    key::Key,
+    message::{Condition, ObjectRequest, Request, RequestBody, ResponseBody, WriteOptions},
+    object::Run,
+    protocol::{Effect, Input, Protocol, TICK_MS, Token},
+    store::MemoryStore,
+    time::Time,
+};
+use star_protocol::{Control, Message, NodeConfig, ObjectBug};
+use star_sim::{campaign::Star, world::settings::MS};
+
+const VALUE: Bytes = Bytes::from_static(b"value");
+const HOUR_MS: u64 = 3_600_000;
+/// The lifetime of objects, and the delay of garbage collection.
+const SHORT_MS: u64 = 100;
+/// Longer than a server uses a report of a peer's clock.
+const REPORTS_OUTDATED_MS: u64 = 6_000;
+
+/// Three servers of one star. Server 0 leads it at first.
+struct Net {
+    nodes: Vec<Star>,
+    state: ClusterState,
+    now_ms: u64,
+    /// What each wall clock showed at the start.
+    clocks_ms: [u64; 3],
+    wire: Vec<(u16, u16, Message)>,
+    /// The links whose messages stay on the wire.
+    stalled: Vec<(u16, u16)>,
+    requests: u64,
+    responses: BTreeMap<u64, (ResponseBody, Bytes)>,
+}
+
+impl Net {
+    fn new(object_bug: Option<ObjectBug>) -> Self {
+        let (incarnation, level, garbage_delay) =
+            (Incarnation(1), ServerRecord::LEVEL, Duration::from_millis(SHORT_MS));
+        let config = |id| NodeConfig { object_bug, garbage_delay, ..NodeConfig::new(ServerId(id), "", incarnation, 1) };
+        let record = |id| ServerRecord { id: ServerId(id), incarnation, level, ..ServerRecord::default() };
+        let mut net = Self {
+            nodes: (0..3).map(|id| Star::new(config(id), MemoryStore::new(1, 1 << 20))).collect(),
+            state: ClusterState { servers: (0..3).map(record).collect(), ..ClusterState::new("x-1", 1) },
+            now_ms: 1_000,
+            clocks_ms: [2 * HOUR_MS; 3],
+            wire: Vec::new(),
+            stalled: Vec::new(),
+            requests: 0,
+            responses: BTreeMap::new(),
+        };
+        net.elect(0);
+        (0..3).for_each(|id| net.step(id, Input::Control(Control::Lease { until: Time(u64::MAX) })));
+        net.deliver();
+        net
+    }
+
+    fn step(&mut self, id: u16, input: Input<Message, Control>) {
+        let (node, now) = (&mut self.nodes[usize::from(id)], Time(self.now_ms * MS));
+        let mut effects: Vec<Effect<Message>> = Vec::new();
+        node.set_wall_clock(now, self.clocks_ms[usize::from(id)] + self.now_ms);
+        node.step(now, input, &mut effects);
+        node.end_turn(now, &mut effects);
+        node.check().expect("the server's invariants hold");
+        for effect in effects {
+            match effect {
+                Effect::Send { to, message } => self.wire.push((id, to.0, message)),
+                Effect::Reply { token, body, value } => drop(self.responses.insert(token.request, (body, value))),
+            }
+        }
+    }
+
+    fn deliver(&mut self) {
+        while let Some(at) = self.wire.iter().position(|(from, to, _)| !self.stalled.contains(&(*from, *to))) {
+            let (from, to, message) = self.wire.remove(at);
+            self.step(to, Input::Message { from: ServerId(from), message });
+        }
+    }
+
+    /// Ticks until every short delay has passed.
+    fn settle(&mut self) {
+        for _ in 0..3 * SHORT_MS / TICK_MS {
+            self.deliver();
+            self.now_ms += TICK_MS;
+            (0..3).for_each(|id| self.step(id, Input::Tick));
+        }
+        self.deliver();
+    }
+
+    fn resume_links(&mut self) {
+        self.stalled.clear();
+        self.settle();
+    }
+
+    fn elect(&mut self, leader: u16) {
+        let (epoch, members) = (self.state.stars[0].epoch.next(), (0..3).map(ServerId).collect());
+        self.state.stars[0] = View { epoch, founded: Epoch(1), members, leader: ServerId(leader), ..View::default() };
+        (0..3).for_each(|id| self.step(id, Input::Control(Control::Cluster(Arc::new(self.state.clone())))));
+    }
+
+    /// Sends a request, delivers the messages that follow, and returns the request's number.
+    fn ask(&mut self, id: u16, request: Request) -> u64 {
+        self.requests += 1;
+        self.step(id, Input::Request { token: Token { connection: 0, request: self.requests }, request });
+        self.deliver();
+        self.requests
+    }
+
+    fn is_written(&self, request: u64) -> bool {
+        matches!(self.responses[&request].0, ResponseBody::Written { .. })
+    }
+
+    /// Returns whether a write has succeeded, and its object can be read.
+    fn is_stored(&mut self, write: u64) -> bool {
+        let read = self.ask(2, get());
+        self.is_written(write) && self.responses[&read].1 == VALUE
+    }
+}
+
+fn get() -> Request {
+    RequestBody::Get { key: Key::new("k") }.into()
+}
+
+fn put(ttl_ms: Option<u64>, runs: Vec<Run>, condition: Condition) -> Request {
+    let options = ttl_ms.map(|ttl| WriteOptions::default().ttl(Duration::from_millis(ttl))).unwrap_or_default();
+    let value = if runs.is_empty() { VALUE } else { Bytes::new() };
+    ObjectRequest::Put { key: Key::new("k"), options, runs, condition, request_id: RequestId::Unnamed }
+        .with_value(value)
+}
+
+fn put_short_lived(net: &mut Net) {
+    let write = net.ask(0, put(Some(SHORT_MS), Vec::new(), Condition::Always));
+    assert!(net.is_written(write));
+}
+
+#[track_caller]
+fn check(bug: ObjectBug, is_right: impl Fn(&mut Net) -> bool) {
+    assert!(is_right(&mut Net::new(None)), "the script fails without a bug");
+    assert!(!is_right(&mut Net::new(Some(bug))), "the script does not find {bug:?}");
+}
+
+/// Lets server 0 stamp a delete that nobody receives. Server 1 then leads, stamps `write`, and gets the delete afterwards.
+fn survives_a_late_delete(net: &mut Net, write: Request) -> bool {
+    net.stalled = vec![(0, 1), (0, 2)];
+    net.settle();
+    net.elect(1);
+    let write = net.ask(1, write);
+    net.resume_links();
+    net.is_stored(write)
+}
+
+#[test]
+fn a_former_leader_does_not_delete_a_chunk_that_has_got_a_reference() {
+    check(ObjectBug::ReferencesNotRechecked, |net| {
+        let (key, run, request_id) = (Key::new("k"), Run::new(1.into(), VALUE.len() as u64, 8), RequestId::Unnamed);
+        net.ask(0, ObjectRequest::PutChunk { key, run: run.id, index: 0, request_id }.with_value(VALUE));
+        survives_a_late_delete(net, put(None, vec![run], Condition::Always))
+    });
+}
+
+#[test]
+fn a_former_leader_does_not_expire_a_later_object() {
+    check(ObjectBug::ExpiryUnconditional, |net| {
+        put_short_lived(net);
+        survives_a_late_delete(net, put(None, Vec::new(), Condition::Always))
+    });
+}
+
+#[test]
+fn a_condition_finds_no_object_after_the_deadline() {
+    check(ObjectBug::ConditionSeesDueObject, |net| {
+        put_short_lived(net);
+        net.now_ms += SHORT_MS;
+        let write = net.ask(1, put(None, Vec::new(), Condition::IfAbsent));
+        net.is_written(write)
+    });
+}
+
+#[test]
+fn a_read_of_a_due_object_waits_until_the_leader_knows_enough_clocks() {
+    for server in [0, 1] {
+        check(ObjectBug::ReadNotPostponed, |net| {
+            put_short_lived(net);
+            net.now_ms += REPORTS_OUTDATED_MS;
+            let read = net.ask(server, get());
+            net.settle();
+            net.responses[&read].0 == ResponseBody::NotFound
+        });
+    }
+}
+
+#[test]
+fn a_member_that_learns_of_a_commit_late_does_not_return_the_due_object() {
+    check(ObjectBug::UncommittedDeadlineIgnored, |net| {
+        net.stalled = vec![(2, 1)];
+        put_short_lived(net);
+        net.now_ms += SHORT_MS;
+        let read = net.ask(1, get());
+        net.resume_links();
+        net.responses[&read].0 == ResponseBody::NotFound
+    });
+}
+
+#[test]
+fn a_server_with_a_slow_clock_waits_for_other_clocks_before_it_sets_a_deadline() {
+    check(ObjectBug::DeadlineWithoutMajority, |net| {
+        net.clocks_ms[1] -= HOUR_MS;
+        net.now_ms += REPORTS_OUTDATED_MS;
+        let write = net.ask(1, put(Some(HOUR_MS / 2), Vec::new(), Condition::Always));
+        net.settle();
+        net.is_stored(write)
+    });
+}
+
+#[test]
+fn a_write_with_a_lifetime_is_refused_if_no_clocks_arrive() {
+    let mut net = Net::new(None);
+    net.stalled = vec![(0, 1), (2, 1)];
+    net.now_ms += REPORTS_OUTDATED_MS;
+    let write = net.ask(1, put(Some(HOUR_MS), Vec::new(), Condition::Always));
+    (0..10).for_each(|_| net.settle());
+    assert!(matches!(&net.responses[&write].0, ResponseBody::Error(failure) if failure.code.retry()));
+}

@@ -1,0 +1,35 @@
+//! Simulates clients that upload objects in chunks, stall and die, and give objects lifetimes, while wall clocks are wrong.
+
+use star_sim::{
+    campaign::{Campaign, Mode},
+    world::{ObjectCounts, Summary},
+};
+
+/// Runs seeds, and requires that they met every situation and that their histories were judged.
+fn run(like: Campaign, modes: &[Mode], seeds: u64) {
+    let mut total = Summary::default();
+    for (mode, seed) in modes.iter().flat_map(|mode| (0..seeds).map(|seed| (*mode, seed))) {
+        let campaign = Campaign { mode, objects: true, ..like };
+        match campaign.run(seed) {
+            Ok(summary) => total.add(&summary),
+            Err(failure) => panic!("seed {seed} fails {failure}\nrun it again: {}", campaign.replay(seed)),
+        }
+    }
+    let ObjectCounts { uploads, abandoned, incomplete, assembled, replaced, due, no_space } = total.objects;
+    assert!([uploads, abandoned, incomplete, assembled, replaced, due].iter().all(|count| *count > 5), "{total:?}");
+    assert!(no_space > 0 && total.undecided == 0, "{total:?}");
+}
+
+#[test]
+fn objects_are_old_or_new_and_leave_no_chunks_while_servers_fail() {
+    run(Campaign::default(), &[Mode::Turnover, Mode::Churn, Mode::Kills], 40);
+}
+
+#[test]
+fn objects_and_deadlines_survive_power_failures_and_damaged_journals() {
+    run(
+        Campaign { journals: true, damage: true, ..Campaign::default() },
+        &[Mode::Turnover, Mode::Kills, Mode::Loss],
+        60,
+    );
+}
