@@ -114,11 +114,11 @@ async fn send(
     let held = Duration::from_secs((request.remaining() as u64).min(HELD_BYTES_MAX) / HELD_BYTES_PER_SECOND);
     let patience = options.request_timeout;
     let mut decoder = Decoder::new(options.frame_bytes_max);
-    let mut buffer = BytesMut::new();
+    let mut buffer = BytesMut::with_capacity(4096);
     let (mut reader, mut writer) = stream.split();
     let mut ends = tokio::time::Instant::now() + patience;
     loop {
-        buffer.reserve(decoder.wanted_bytes(&buffer).clamp(4096, STEP_BYTES));
+        buffer.reserve(decoder.wanted_bytes(&buffer).clamp(1, STEP_BYTES));
         let has_more = request.has_remaining();
         tokio::select! {
             written = writer.write_buf(request), if has_more => {

@@ -23,10 +23,10 @@ use tokio::{
 };
 
 use super::{hold::Hold, replaced};
-use crate::{ClientError, StarClient, mapped::MappedRead};
+use crate::{ClientError, ObjectRef, StarClient, mapped::MappedRead};
 
 /// The number of chunks that are requested ahead.
-const CHUNKS_IN_FLIGHT: usize = 3;
+const CHUNKS_IN_FLIGHT: usize = 2;
 
 /// A read that lasts longer takes a hold. The servers keep the chunks of a replaced object for several times as long.
 const HOLD_AFTER: Duration = Duration::from_secs(2);
@@ -181,7 +181,12 @@ fn read_mapped_chunk(client: &StarClient, key: &Key, part: &ChunkRange) -> Optio
     let chunk_key = part.run.chunk_key(part.index, key.star(stars), stars);
     let MappedRead::Answer(Some(chunk)) = servers.pin_mapped(KeyRef::from(&chunk_key)) else { return None };
     // A copy, because the caller may keep the bytes for longer than the store can spare them.
-    chunk.get(part.range.clone()).map(Bytes::copy_from_slice)
+    let bytes = chunk.get(part.range.clone()).map(Bytes::copy_from_slice);
+    if let (ObjectRef::InPlace(chunk), true) = (&chunk, part.range.len() == part.chunk_bytes) {
+        // Otherwise a long stream would count the whole store as this process's memory.
+        chunk.release_pages();
+    }
+    bytes
 }
 
 impl AsyncRead for ObjectReader {

@@ -111,6 +111,22 @@ impl Ref {
         Ok(Place { file: records.file().try_clone()?, offset: offset as u64 })
     }
 
+    /// Removes the object's pages from this process's resident set, after a read that will not be repeated. They stay in the store, and
+    /// a later access maps them again.
+    pub fn release_pages(&self) {
+        /// The kernel maps this much around a fault. It is a multiple of every page size.
+        const AROUND: usize = 64 << 10;
+        let (start, Some(records)) = (self.as_ptr().addr(), self.records()) else { return };
+        let mapped = records.mapped();
+        if !mapped.contains(&start) {
+            return;
+        }
+        let end = (start + self.len()).next_multiple_of(AROUND).min(mapped.end);
+        let first = (start - start % AROUND).saturating_sub(AROUND).max(mapped.start);
+        // SAFETY: the range is in a shared mapping of the file, which the pin keeps. Dropping its page-table entries changes no byte.
+        unsafe { libc::madvise(self.as_ptr().with_addr(first).cast_mut().cast(), end - first, libc::MADV_DONTNEED) };
+    }
+
     /// Holds the same object once more. `None` if this process holds as many as it can.
     pub fn again(&self) -> Option<Self> {
         if self.pin.is_none() {
