@@ -24,7 +24,8 @@ impl Fetcher {
         let found = self.client.get_leading(&keys[..keys.len().min(self.keys_per_request)]).await?;
         let bytes: usize = found.iter().flatten().map(|object| object.value.len()).sum();
         let fitting = RESPONSE_BYTES * found.len() / bytes.max(1);
-        self.keys_per_request = fitting.clamp(1, KEYS_MAX.min(2 * found.len()));
+        // A short result does not reduce the next request: a mapped store stops at the first object that it cannot serve.
+        self.keys_per_request = fitting.clamp(1, KEYS_MAX.min(self.keys_per_request.max(2 * found.len())));
         Ok(found)
     }
 }
@@ -32,6 +33,12 @@ impl Fetcher {
 /// Adds the key to the error of a read.
 pub(crate) fn unreadable(key: &str, error: star::ClientError) -> CliError {
     CliError::from(error).context(format!("cannot read {key:?}"))
+}
+
+/// Returns whether a read failed because the object does not fit into one response.
+pub(crate) fn needs_stream(error: &star::ClientError) -> bool {
+    error.has_code(star::ErrorCode::TooLarge)
+        || matches!(error, star::ClientError::Network(star::NetworkError::AnswerTooLarge { .. }))
 }
 
 /// Returns whether a read failed because no server has an intact copy.

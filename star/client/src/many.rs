@@ -24,7 +24,8 @@ impl StarClient {
     /// Reads the first keys of a list: at least one, and as many more as fit into a bounded amount of memory.
     ///
     /// The result holds one answer of a server, which `[limits] value_bytes_max` bounds, or 1 MiB and one object from a mapped store.
-    /// Call it again with the remaining keys. An error is about the first key.
+    /// Call it again with the remaining keys. An error is about the first key. `TOO_LARGE` means that its object needs
+    /// [`Self::reader`].
     pub async fn get_leading(&self, keys: &[&str]) -> Result<Vec<Option<Object>>, ClientError> {
         let (mut found, mut bytes) = (Vec::new(), 0);
         for key in keys {
@@ -45,7 +46,7 @@ impl StarClient {
             }
         }
         if let (true, Some(first)) = (found.is_empty(), keys.first()) {
-            found.push(self.get(first).await?);
+            found.push(object(self.call(RequestBody::Get { key: Key::new(*first) }.into()).await?)?);
         }
         Ok(found)
     }

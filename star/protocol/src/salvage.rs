@@ -2,7 +2,7 @@
 //! snapshots) of stopped servers still have, and reports what is missing from all of them.
 //!
 //! Each star (shard) starts from the best intact prefix in any journal. The salvaged entries of all journals follow in order, and missing
-//! ones are skipped.
+//! ones are skipped. Chunks never change, so they are taken from any journal, and their deletes are ignored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,6 +13,7 @@ use star_core::{
     ClusterState, ServerRecord, View,
     ids::{Epoch, Seq, ServerId, StarId, Version},
     key::Key,
+    object::RunId,
     store::{MemoryStore, Object, Store, StoredEncoding},
     view::{LogEnd, RecoveryGoal},
 };
@@ -78,13 +79,14 @@ pub enum ReplicaKind {
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Merged<'a> {
-    /// The objects of all stars.
+    /// The stored values of all stars, including chunks and holds.
     pub objects: BTreeMap<Key, Found<'a>>,
     /// The stars that are not provably complete.
     pub losses: Vec<Loss>,
     /// The names of the members of the latest known views whose journals were not merged. They may have continued alone.
     pub other_members: BTreeSet<String>,
-    stars: u16,
+    /// The number of stars of the cluster.
+    pub stars: u16,
     deleted: BTreeMap<Key, Version>,
     sources: &'a [Source],
     /// The values of all salvaged entries, including those that were not applied.
@@ -164,6 +166,10 @@ fn last_valid(view: &View, epoch: Epoch) -> Seq {
     }
 }
 
+fn is_chunk(key: &Key) -> bool {
+    RunId::of_chunk(key.as_str()).is_some()
+}
+
 fn is_complete(replica: &Replica) -> bool {
     replica.ready >= replica.catch_up.goal
 }
@@ -199,7 +205,8 @@ impl<'a> Merged<'a> {
         for (index, source) in sources.iter().enumerate() {
             let store = &source.node.store;
             for (key, version, value) in store.objects() {
-                if bases[usize::from(key.star(stars).0)] == Some(index) {
+                let is_base = bases[usize::from(key.star(stars).0)] == Some(index);
+                if is_base || is_chunk(key) && !merged.objects.contains_key(key) {
                     let absent = store.value_fault(key).and_then(|_| store.summary(key));
                     let value = absent.map_or(Ok(value), |summary| Err(summary.digest));
                     let encoding = store.header_of(key).map(|header| header.encoding).unwrap_or_default();
@@ -298,7 +305,7 @@ impl<'a> Merged<'a> {
         let (Some(version), Some(head)) = (entry.stamp.effect(), &entry.head) else { return };
         if let Operation::Set(encoding) = head.operation {
             self.objects.insert(head.key.clone(), Found { version, encoding, value: Ok(&entry.value) });
-        } else {
+        } else if !is_chunk(&head.key) {
             self.objects.remove(&head.key);
             self.deleted.insert(head.key.clone(), version);
         }

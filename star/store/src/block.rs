@@ -133,6 +133,12 @@ impl Block {
         self.mark(memory, others | if is_changing { CHANGING } else { 0 });
     }
 
+    /// Returns the block as it was sealed, before eviction marked it.
+    pub(crate) fn unhidden(self) -> Self {
+        let marks = if self.is_hidden() { EVICTED | EVICTION_CANDIDATE | CHANGING } else { 0 };
+        Self { encoding: self.encoding & !marks, ..self }
+    }
+
     /// The encoding, whatever the marks.
     pub(crate) fn told_encoding(self) -> StoredEncoding {
         StoredEncoding::of_byte(self.encoding)

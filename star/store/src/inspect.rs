@@ -1,5 +1,7 @@
 //! A store's file as it is, for people: on a live one as on one that was left behind. Reads only, and needs no server.
 
+mod chunks;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
@@ -7,8 +9,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use star_core::{Clock, Incarnation, Key, StarId, Time, Version, store::StoredEncoding};
+use star_core::{Clock, Incarnation, Key, StarId, Time, Version, object::is_internal, store::StoredEncoding};
 
+use self::chunks::ChunkCheck;
+pub use self::chunks::{ChunkState, Lookup};
 use crate::{
     block::Block,
     checksum,
@@ -69,9 +73,9 @@ pub struct Stat {
     pub used_bytes: u64,
     /// The most keys.
     pub entries_max: u64,
-    /// Objects.
+    /// Objects, without chunks and holds.
     pub objects: u64,
-    /// Bytes of their values.
+    /// Bytes of all stored values.
     pub value_bytes: u64,
     /// Keys with a write under way.
     pub dirty: u64,
@@ -96,8 +100,10 @@ pub struct Found {
     pub version: Version,
     /// How its bytes came in.
     pub encoding: StoredEncoding,
-    /// Its bytes.
+    /// Its stored value, with a trailer if it has one. Empty if it is evicted.
     pub value: Vec<u8>,
+    /// Its value is only in the journal.
+    pub is_evicted: bool,
     /// A write to the key is under way.
     pub dirty: bool,
 }
@@ -109,6 +115,8 @@ pub struct Damage {
     pub bucket: u64,
     /// What is wrong.
     pub what: &'static str,
+    /// The key of an object that lacks an intact chunk.
+    pub key: Option<Key>,
 }
 
 /// What [`StoreFile::verify`] found.
@@ -139,6 +147,7 @@ enum Content {
     Object(Found, Block),
     Mark,
     Damaged(&'static str),
+    WrongChecksum(Key),
 }
 
 impl StoreFile {
@@ -187,7 +196,7 @@ impl StoreFile {
             whole: stars(&|star| notes.read(star).is_some_and(|note| note.whole)),
             whole_but_for_damage: stars(&|star| notes.is_whole_but_for_damage(star)),
         };
-        let state = self.state(still);
+        let (state, mut name) = (self.state(still), Vec::new());
         for home in self.homes(&state) {
             let mut keys = 0;
             let slots = self.slots(home, &state).unwrap_or_default();
@@ -195,9 +204,11 @@ impl StoreFile {
                 keys += 1;
                 stat.dirty += u64::from(slot.is_dirty());
                 if let Some(block) = Block::read(&self.memory, &self.geometry, slot.block_at())
-                    && slot.has_object()
+                    && (slot.has_object() || block.is_hidden())
                 {
-                    stat.objects += 1;
+                    let is_chunk_or_hold =
+                        block.copy_key(&self.memory, &mut name) && str::from_utf8(&name).is_ok_and(is_internal);
+                    stat.objects += u64::from(!is_chunk_or_hold);
                     stat.used_bytes += block.shape.total() as u64;
                     stat.value_bytes += block.shape.value_bytes() as u64;
                 }
@@ -215,7 +226,7 @@ impl StoreFile {
         let mut verified = Verified::default();
         let still = !self.in_use();
         let state = self.state(still);
-        let (mut keys, mut rooms) = (BTreeSet::new(), BTreeMap::new());
+        let (mut keys, mut rooms, mut chunks) = (BTreeSet::new(), BTreeMap::new(), ChunkCheck::default());
         for home in self.homes(&state) {
             let Some(contents) = self.contents(home, &state) else {
                 verified.unsettled += 1;
@@ -224,32 +235,43 @@ impl StoreFile {
             for content in contents {
                 let what = match content {
                     Content::Mark => continue,
-                    Content::Damaged(what) => Some(what),
-                    Content::Object(found, block) if still => {
-                        match (keys.insert(found.key), takes(&mut rooms, block)) {
-                            (false, _) => Some("a duplicate key"),
-                            (_, false) => Some("an object that overlaps another"),
-                            _ => None,
+                    Content::Damaged(what) => what,
+                    Content::WrongChecksum(key) if is_internal(key.as_str()) => {
+                        chunks.add_damaged(home, key);
+                        continue;
+                    }
+                    Content::WrongChecksum(_) => "an object that does not match its checksum",
+                    Content::Object(found, block) => {
+                        match (!still || keys.insert(found.key.clone()), !still || takes(&mut rooms, block)) {
+                            (false, _) => "a duplicate key",
+                            (_, false) => "an object that overlaps another",
+                            _ => {
+                                chunks.add(home, found);
+                                continue;
+                            }
                         }
                     }
-                    Content::Object(..) => None,
                 };
-                match what {
-                    Some(what) => verified.damage.push(Damage { bucket: home, what }),
-                    None => verified.objects += 1,
-                }
+                verified.damage.push(Damage { bucket: home, what, key: None });
             }
         }
+        chunks.finish(&Lookup::new(self, state), &mut verified);
         verified
     }
 
-    /// Calls `visit` for each whole object, in no order, until it returns false. Of a live file each object is as it was at
+    /// Prepares lookups of single keys, such as those of chunks.
+    pub fn lookup(&self) -> Lookup<'_> {
+        Lookup::new(self, self.state(!self.in_use()))
+    }
+
+    /// Calls `visit` for each intact object, but no chunk or hold, in no order, until it returns false. Of a live file each object is as it was at
     /// some moment: this is no linearizable read, and shows what a server without lease has.
     pub fn dump(&self, mut visit: impl FnMut(Found) -> bool) {
         let state = self.state(!self.in_use());
         for home in self.homes(&state) {
             for content in self.contents(home, &state).unwrap_or_default() {
                 if let Content::Object(found, _) = content
+                    && !is_internal(found.key.as_str())
                     && !visit(found)
                 {
                     return;
@@ -340,13 +362,15 @@ impl StoreFile {
         if self.table.home_among(extent, key.hash()) != home || slot.tag() != tag(key.hash()) {
             return Content::Damaged("a key in the wrong bucket");
         }
-        if !slot.has_object() {
+        // Eviction hides an object behind a dirty mark.
+        if !slot.has_object() && !block.is_hidden() {
             return if slot.is_dirty() {
                 Content::Mark
             } else {
                 Content::Damaged("a slot with neither an object nor a dirty mark")
             };
         }
+        let (is_evicted, block) = (block.is_evicted(), block.unhidden());
         let Some(encoding) = block.unmarked_encoding() else {
             return Content::Damaged("a value with an unknown encoding");
         };
@@ -360,14 +384,18 @@ impl StoreFile {
         // The key is compared as words too, with what fills the last one; that is not under the checksum.
         let sound = copied
             && block.has_key(&self.memory, key.as_str())
-            && block.intact(&self.memory, key.hash(), checksum::of_value(&value));
+            && block.intact(&self.memory, key.hash(), if is_evicted { 0 } else { checksum::of_value(&value) });
         if !sound {
-            return Content::Damaged("an object that does not match its checksum");
+            return Content::WrongChecksum(key);
         }
-        if block.at < self.geometry.area_at {
+        // Stubs may be in that area.
+        if block.at < self.geometry.area_at && !is_evicted {
             return Content::Damaged("an object in the area for dirty marks");
         }
-        Content::Object(Found { key, version, encoding, value, dirty }, block)
+        if is_evicted {
+            value.clear();
+        }
+        Content::Object(Found { key, version, encoding, value, is_evicted, dirty }, block)
     }
 
     /// Whether a process writes the file now. A lease that runs says so too.

@@ -58,7 +58,7 @@ pub use error::{AtPath, OpenError};
 pub use forks::Birthplace;
 pub use forks::OwnerProcess;
 #[cfg(feature = "writer")]
-pub use inspect::{Damage, Found, Stat, StoreFile, Verified};
+pub use inspect::{ChunkState, Damage, Found, Lookup, Stat, StoreFile, Verified};
 pub use layout::{CLUSTER_BYTES_MAX, Options, STARS_MAX};
 pub use memory::SHORT_BYTES;
 #[cfg(feature = "writer")]

@@ -1,25 +1,26 @@
 //! `star backup`: copies the objects of a running cluster to one file.
 
+mod copier;
+mod listing;
+mod sink;
+
 use std::{
-    io::{self, BufWriter, Write},
+    io::{self, Write},
     path::{Path, PathBuf},
 };
 
 use clap::Args;
 use serde_json::json;
-use star::{Object, StarClient};
+use star_core::object::OBJECTS_LEVEL;
 
-use super::ls::Pages;
+use self::{copier::Copier, listing::Listing, sink::Sink};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     atomic_file::{self, AtomicFile},
-    backup_file::Writer,
     cluster_state, connection,
     error::{CliError, CliResult, Exit},
-    fetch::{self, Fetcher},
     output,
     signals::Signals,
-    value,
 };
 
 const EXAMPLES: &str = "\
@@ -29,13 +30,10 @@ Examples:
   star backup - | gzip > objects.bak.gz      `-` is stdout
   star restore objects.bak                   restore them
 The cluster keeps serving, so a backup is not a point-in-time snapshot: each object is copied at some moment of the run.
+Objects keep their content type, metadata, modification time and expiry time.
 The backup contains every key that existed throughout the run. If that cannot be guaranteed, the command fails.
 The file is replaced only when the backup is complete and synced to disk. Only you can read it.
 If damaged objects make the backup fail, all their keys are listed.";
-
-const BUFFER_BYTES: usize = 1 << 20;
-/// The maximum number of reads of a key that is listed but not found.
-const REREADS: usize = 16;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -56,7 +54,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
             return Err(error.hint("name a file, or use a pipe: star backup - | gzip > FILE"));
         }
         // There is no file to remove, so signals keep their default action.
-        let (totals, _) = connection::runtime()?.block_on(copy(global, args, io::stdout().lock(), "stdout"))?;
+        let (totals, _) = connection::runtime()?.block_on(copy(global, args, io::stdout(), "stdout"))?;
         output::note(totals.summary("stdout"));
         return Ok(Exit::Done);
     }
@@ -104,70 +102,32 @@ impl Totals {
     }
 }
 
-async fn copy<W: Write>(global: &GlobalArgs, args: &BackupArgs, out: W, name: &str) -> Result<(Totals, W), CliError> {
+async fn copy<W>(global: &GlobalArgs, args: &BackupArgs, out: W, name: &str) -> Result<(Totals, W), CliError>
+where
+    W: Write + Send + 'static,
+{
     let client = connection::client(global, &args.connect).await?;
     // A list waits until every star has its first view.
     client.list(&args.prefix, None, 1).await?;
     let before = cluster_state::current(&client, args.connect.timeout).await?;
-    let (mut pages, mut fetcher) = (Pages::new(&client, &args.prefix, usize::MAX), Fetcher::new(&client));
-    let failed = |error: io::Error| unwritable(name, &error);
-    let mut writer = Writer::new(BufWriter::with_capacity(BUFFER_BYTES, out)).map_err(failed)?;
-    let (mut totals, mut damage) = (Totals::default(), None);
-    let progress = value::waiting("reading", None);
-    while let Some(page) = pages.next().await? {
-        let page: Vec<&str> = page.iter().map(String::as_str).collect();
-        let mut keys = page.as_slice();
-        while let Some(first) = keys.first() {
-            let found = match fetcher.get_leading(keys).await {
-                // The backup has failed. Keep reading, to list every damaged key.
-                Err(error) if fetch::is_damaged(&error) => {
-                    progress.suspend(|| output::note(format!("damaged: {}", output::key_field(first))));
-                    damage.get_or_insert_with(|| fetch::unreadable(first, error));
-                    keys = &keys[1..];
-                    continue;
-                }
-                found => found.map_err(|error| fetch::unreadable(first, error))?,
-            };
-            let (read, rest) = keys.split_at(found.len().min(keys.len()));
-            keys = rest;
-            for (key, object) in read.iter().zip(found) {
-                let object = if object.is_some() { object } else { confirm_deleted(&client, key).await? };
-                let Some(Object { value, version, encoding }) = object else { continue };
-                writer.add(key, version, encoding, &value).map_err(failed)?;
-                totals.objects += 1;
-                totals.value_bytes += value.len() as u64;
-            }
-            progress.set_message(totals.summary(name));
-        }
+    let mut listing = Listing::new(&client, &args.prefix);
+    let mut copier = Copier::new(&client, Sink::new(out, name)?);
+    while let Some(page) = listing.next().await? {
+        copier.copy_page(&page).await?;
     }
-    progress.finish_and_clear();
-    if let Some(error) = damage {
-        return Err(error);
-    }
+    let (totals, sink) = copier.finish()?;
     let after = cluster_state::current(&client, args.connect.timeout).await?;
-    if let Some(loss) = cluster_state::loss_between(&before, &after) {
+    // Objects may have had attributes since then.
+    let upgrade = (listing.lacks_descriptions() && after.level() >= OBJECTS_LEVEL)
+        .then(|| "the last server was upgraded".to_owned());
+    if let Some(loss) = cluster_state::loss_between(&before, &after).or(upgrade) {
         let error = CliError::new(format!("the backup may be incomplete: {loss} during the run"));
         return Err(error.hint("run the backup again, and keep your earlier backups"));
     }
-    let out = writer.finish().and_then(|buffered| buffered.into_inner().map_err(io::IntoInnerError::into_error));
-    Ok((totals, out.map_err(failed)?))
+    Ok((totals, sink.finish().await?))
 }
 
 /// Builds a write error without an `io::Error` as its source, because a broken pipe would then exit with code 0.
 fn unwritable(name: &str, error: &io::Error) -> CliError {
     CliError::new(format!("cannot write {name}: {error}"))
-}
-
-/// Checks that a listed key without an object was deleted. Returns its object if it was written again meanwhile.
-async fn confirm_deleted(client: &StarClient, key: &str) -> Result<Option<Object>, CliError> {
-    for _ in 0..REREADS {
-        if client.list(key, None, 1).await?.keys.first().is_none_or(|first| first != key) {
-            return Ok(None);
-        }
-        if let Some(object) = client.get(key).await.map_err(|error| fetch::unreadable(key, error))? {
-            return Ok(Some(object));
-        }
-    }
-    let error = CliError::new(format!("cannot back up {key:?}: the key is listed, but reads do not find it"));
-    Err(error.hint("write or delete that key"))
 }

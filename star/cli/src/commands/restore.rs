@@ -1,6 +1,9 @@
 //! `star restore`: writes the objects of a backup, or of stopped servers' journals, to a running cluster.
 
+mod descriptions;
 mod journal;
+mod object;
+mod restorer;
 
 use std::{
     fs::{self, File},
@@ -13,18 +16,20 @@ use bytes::Bytes;
 use clap::Args;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
-use star::{CasOutcome, ClientError, StarClient};
-use star_core::{Version, message::Condition, store::Encoding};
-use tokio::task::JoinSet;
+use star::StarClient;
+use star_core::{Version, object::OBJECTS_LEVEL};
 
-use super::store::merge::Journals;
+use self::{
+    object::{Mode, Source},
+    restorer::Restorer,
+};
+use super::store::{merge::Journals, stored_object::StoredObject};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
-    backup_file::{ObjectHeader, Reader},
+    backup_file::{ObjectHeader, Reader, ValuePosition},
     cluster_state, connection,
     error::{CliError, CliResult, Exit},
-    fetch::{self, Fetcher, is_damaged},
-    output,
+    output, settings,
     signals::Signals,
     value,
 };
@@ -39,18 +44,13 @@ Examples:
   star restore saved/a saved/b               several journals of one cluster, merged
 The whole file is verified before anything is written. Input from a pipe is first copied to a temporary file in $TMPDIR.
 Restored objects get versions higher than any in the backup. Objects that are not in the backup are kept.
+Attributes, modification times and expiry times are restored. Objects that have expired are not.
 A damaged object is replaced if the backup has the same version of it.
 After an interruption, run the command again to restore the rest.
 Journals are not changed. All their readable objects are restored, and what is missing or may be stale is listed.
-Exit code 1: some keys hold different objects and were skipped, or the journals show that writes may be missing.";
+Exit code 1: some keys were skipped, or the journals show that writes may be missing.";
 
-/// The maximum number of batches in flight.
-const IN_FLIGHT_BATCHES: usize = 8;
-/// The maximum number of value bytes in flight. A single larger object may exceed it.
-const IN_FLIGHT_BYTES: u64 = 16 << 20;
-/// The maximum number of objects in a batch.
-const BATCH_OBJECTS: usize = 64;
-const BATCH_BYTES: u64 = 1 << 20;
+const BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -78,8 +78,49 @@ pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
     let highest = verify(&file, &name)?;
     file.rewind().map_err(|error| unreadable(&name, &error))?;
     let progress = value::progress(file.metadata().map_or(0, |found| found.len()), "restoring");
-    let totals = restore(global, args, highest, progress, async |restorer| restorer.add_backup(&file, &name).await)?;
+    let totals = restore(global, args, highest, progress, async |restorer| add_backup(restorer, &file, &name).await)?;
     totals.map_or(Ok(Exit::Interrupted), |totals| totals.report(global, json!({})))
+}
+
+async fn add_backup(restorer: &mut Restorer<'_>, file: &File, name: &str) -> Result<(), CliError> {
+    let progress = restorer.progress.clone();
+    let mut reader = Reader::new(progress.wrap_read(BufReader::with_capacity(BUFFER_BYTES, file)), name)?;
+    while let Some(header) = reader.next()? {
+        if restorer.mode.is_one_write(&header.info) {
+            restorer.make_space(header.info.size).await?;
+            if let Some(value) = reader.read_value(&header)? {
+                restorer.add(header, value)?;
+            }
+        } else if let Some(position) = reader.skip_value(&header)? {
+            let end = progress.position();
+            restorer.stream(header, &ValueInFile { file, name, position, progress: &progress }).await?;
+            progress.set_position(end);
+        }
+    }
+    Ok(())
+}
+
+/// A value of a backup file that is read block by block.
+struct ValueInFile<'a> {
+    file: &'a File,
+    name: &'a str,
+    position: ValuePosition,
+    progress: &'a ProgressBar,
+}
+
+impl Source for ValueInFile<'_> {
+    fn read_at(&self, offset: u64) -> Result<Bytes, CliError> {
+        self.progress.set_position(self.position.of(offset));
+        self.position.read_at(self.file, offset).map_err(|error| unreadable(self.name, &error))
+    }
+}
+
+impl Source for StoredObject<'_> {
+    fn read_at(&self, offset: u64) -> Result<Bytes, CliError> {
+        let piece =
+            self.piece_at(offset).ok_or_else(|| CliError::new("its value is no longer readable in the journals"));
+        Ok(piece?.into_owned().into())
+    }
 }
 
 fn from_journals(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
@@ -91,19 +132,21 @@ fn from_journals(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
     report.print_findings();
     let highest = objects.merged.objects.values().map(|found| found.version).max().unwrap_or_default();
     let totals = restore(global, args, highest, value::waiting("restoring", None), async |restorer| {
-        for (key, found) in &objects.merged.objects {
-            let Some(value) = objects.value(key, *found) else {
+        for (key, object) in objects.iter() {
+            let Some(object) = object.filter(StoredObject::is_complete) else {
                 restorer.progress.suspend(|| report.add_unreadable(key));
                 continue;
             };
-            let (key, value) = (key.as_str().to_owned(), Bytes::from(value.into_owned()));
-            restorer.make_space(value.len() as u64).await?;
-            restorer.add(BackupObject {
-                key,
-                version: found.version,
-                encoding: found.encoding.plain().unwrap_or_default(),
-                value,
-            });
+            let header = ObjectHeader { key: key.as_str().to_owned(), info: object.info.clone() };
+            if !restorer.mode.is_one_write(&header.info) {
+                restorer.stream(header, &object).await?;
+                continue;
+            }
+            restorer.make_space(header.info.size).await?;
+            match object.read_all() {
+                Some(value) => restorer.add(header, value.into())?,
+                None => restorer.progress.suspend(|| report.add_unreadable(key)),
+            }
         }
         Ok(())
     })?;
@@ -124,19 +167,7 @@ fn restore(
     connection::runtime()?.block_on(async {
         let mut signals = Signals::new()?;
         let client = connection::client(global, &args.connect).await?;
-        let generation = generation(&client, args, highest).await?;
-        let mut restorer = Restorer {
-            global,
-            client: client.clone(),
-            mode: Mode { overwrites: args.overwrite, only_damaged: args.damaged, generation },
-            fetcher: Fetcher::new(&client),
-            totals: Totals::default(),
-            progress,
-            batch: Vec::new(),
-            batch_bytes: 0,
-            in_flight: JoinSet::new(),
-            in_flight_bytes: 0,
-        };
+        let mut restorer = Restorer::new(global, &client, mode(global, args, &client, highest).await?, progress);
         let write_all = async {
             add_all(&mut restorer).await?;
             restorer.finish().await
@@ -190,30 +221,45 @@ fn unreadable(name: &str, error: &io::Error) -> CliError {
     CliError::new(format!("cannot read {name}: {error}"))
 }
 
-/// Chooses the generation of the restored versions. It also exceeds versions that the old cluster assigned after the backup.
-async fn generation(client: &StarClient, args: &RestoreArgs, highest: Version) -> Result<Option<u32>, CliError> {
+/// Chooses how objects are written. The generation of their versions also exceeds those that the old cluster assigned after the backup.
+async fn mode(
+    global: &GlobalArgs,
+    args: &RestoreArgs,
+    client: &StarClient,
+    highest: Version,
+) -> Result<Mode, CliError> {
     let generation = highest.after_loss().generation();
     if generation > Version::GENERATION_MAX {
         let error = CliError::new(format!("the backup has version {highest}, which is too high to continue from"));
         return Err(error.hint("restore another backup: Star never assigns such versions"));
     }
-    if cluster_state::current(client, args.connect.timeout).await?.level() >= 1 {
-        return Ok(Some(generation));
+    let level = cluster_state::current(client, args.connect.timeout).await?.level();
+    if level < 1 {
+        output::note(
+            "warning: some servers run an older release, so restored objects may get lower versions than they had. A stale \
+             compare-and-set can then succeed. Upgrade all servers, and run the restore again",
+        );
     }
-    output::note(
-        "warning: some servers run an older release, so restored objects may get lower versions than they had. A stale \
-         compare-and-set can then succeed. Upgrade all servers, and run the restore again",
-    );
-    Ok(None)
+    let value_bytes_max = match client.value_bytes_max() {
+        Some(limit) => limit as u64,
+        None => settings::load(global)?.limits.frame_bytes_max(),
+    };
+    Ok(Mode {
+        overwrites: args.overwrite,
+        only_damaged: args.damaged,
+        generation: (level >= 1).then_some(generation),
+        only_plain: level < OBJECTS_LEVEL,
+        value_bytes_max,
+    })
 }
 
 /// Verifies the file, and returns its highest version.
 fn verify(file: &File, name: &str) -> Result<Version, CliError> {
     let mut highest = Version(0);
     let progress = value::progress(file.metadata().map_or(0, |found| found.len()), "checking");
-    let mut reader = Reader::new(progress.wrap_read(BufReader::with_capacity(BATCH_BYTES as usize, file)), name)?;
+    let mut reader = Reader::new(progress.wrap_read(BufReader::with_capacity(BUFFER_BYTES, file)), name)?;
     while let Some(header) = reader.next()? {
-        highest = highest.max(header.version);
+        highest = highest.max(header.info.version);
         reader.skip_value(&header)?;
     }
     progress.finish_and_clear();
@@ -227,20 +273,39 @@ struct Totals {
     unchanged: u64,
     /// Keys that hold different objects, and were skipped.
     conflicts: u64,
+    /// Objects whose expiry time has passed.
+    expired: u64,
+    /// Objects that older servers cannot store.
+    unsupported: u64,
+    /// Objects whose modification time older servers cannot store.
+    without_time: u64,
 }
 
 impl Totals {
     fn summary(&self) -> String {
         let (restored, unchanged) = (output::objects(self.restored), output::count(self.unchanged));
-        format!("{restored} restored, {unchanged} unchanged")
+        let expired =
+            if self.expired > 0 { format!(", {} expired", output::count(self.expired)) } else { String::new() };
+        format!("{restored} restored, {unchanged} unchanged{expired}")
     }
 
     /// Prints the totals. The fields of `details` extend or replace those of the JSON line.
     fn report(&self, global: &GlobalArgs, details: Value) -> CliResult {
-        let Self { restored, unchanged, conflicts } = *self;
-        let (status, exit) = if conflicts == 0 { ("OK", Exit::Done) } else { ("CONFLICT", Exit::Error) };
+        let Self { restored, unchanged, conflicts, expired, unsupported, without_time } = *self;
+        let (status, exit) = match (conflicts, unsupported) {
+            (0, 0) => ("OK", Exit::Done),
+            (_, 0) => ("CONFLICT", Exit::Error),
+            _ => ("INCOMPLETE", Exit::Error),
+        };
         if global.json {
-            let mut line = json!({"status": status, "restored": restored, "unchanged": unchanged, "others": conflicts});
+            let mut line = json!({
+                "status": status,
+                "restored": restored,
+                "unchanged": unchanged,
+                "others": conflicts,
+                "expired": expired,
+                "unsupported": unsupported,
+            });
             if let (Value::Object(line), Value::Object(details)) = (&mut line, details) {
                 line.extend(details);
             }
@@ -258,221 +323,16 @@ impl Totals {
                 )
             });
         }
+        if without_time > 0 {
+            let objects = output::objects(without_time);
+            output::note(format!("warning: servers before 0.1.2 store no modification times. This affects {objects}"));
+        }
+        if unsupported > 0 {
+            let objects = output::objects(unsupported);
+            output::note(format!(
+                "skipped {objects} that older servers cannot store. Upgrade them, and run the restore again"
+            ));
+        }
         Ok(exit)
-    }
-}
-
-/// An object of the backup.
-struct BackupObject {
-    key: String,
-    version: Version,
-    encoding: Encoding,
-    value: Bytes,
-}
-
-/// How objects are written.
-#[derive(Clone, Copy)]
-struct Mode {
-    overwrites: bool,
-    only_damaged: bool,
-    /// The generation of the new versions; `None` if some server cannot restore versions.
-    generation: Option<u32>,
-}
-
-/// What a key holds in the cluster, compared with the backup.
-#[derive(Clone, Copy)]
-enum Found {
-    Nothing,
-    /// A damaged object whose version is not known yet.
-    Unreadable,
-    Equal(Version),
-    Different(Version),
-    /// An object whose value is unreadable at every server.
-    Damaged(Version),
-}
-
-impl Found {
-    fn of(object: Option<&star::Object>, wanted: &BackupObject) -> Self {
-        match object {
-            None => Self::Nothing,
-            Some(found) if found.encoding == wanted.encoding && found.value == wanted.value => {
-                Self::Equal(found.version)
-            }
-            Some(found) => Self::Different(found.version),
-        }
-    }
-}
-
-enum Outcome {
-    Restored,
-    Unchanged,
-    /// The key holds a different object, of this version.
-    Different(String, Version),
-    /// The key holds a damaged object of this version, which is not the backup's.
-    Damaged(String, Version),
-}
-
-/// The value bytes of a batch, and the outcome of each of its objects.
-type BatchResult = (u64, Vec<Outcome>);
-
-struct Restorer<'g> {
-    global: &'g GlobalArgs,
-    client: StarClient,
-    fetcher: Fetcher,
-    mode: Mode,
-    totals: Totals,
-    progress: ProgressBar,
-    /// The objects of the next batch, and their value bytes.
-    batch: Vec<BackupObject>,
-    batch_bytes: u64,
-    in_flight: JoinSet<Result<BatchResult, CliError>>,
-    in_flight_bytes: u64,
-}
-
-impl Restorer<'_> {
-    async fn add_backup(&mut self, file: &File, name: &str) -> Result<(), CliError> {
-        let input = BufReader::with_capacity(BATCH_BYTES as usize, file);
-        let mut reader = Reader::new(self.progress.wrap_read(input), name)?;
-        while let Some(header) = reader.next()? {
-            self.make_space(header.value_bytes.into()).await?;
-            let value = reader.read_value(&header)?;
-            let ObjectHeader { key, version, encoding, .. } = header;
-            self.add(BackupObject { key, version, encoding, value });
-        }
-        Ok(())
-    }
-
-    /// Waits until a value of this size fits the limits of the next batch and of the writes in flight.
-    async fn make_space(&mut self, value_bytes: u64) -> Result<(), CliError> {
-        if self.batch.len() == BATCH_OBJECTS || self.batch_bytes + value_bytes > BATCH_BYTES {
-            self.start_batch().await?;
-        }
-        while self.in_flight.len() >= IN_FLIGHT_BATCHES
-            || !self.in_flight.is_empty() && self.in_flight_bytes + value_bytes > IN_FLIGHT_BYTES
-        {
-            self.finish_batch().await?;
-        }
-        Ok(())
-    }
-
-    fn add(&mut self, object: BackupObject) {
-        self.batch_bytes += object.value.len() as u64;
-        self.batch.push(object);
-    }
-
-    /// Writes the last batch, and waits for all writes.
-    async fn finish(&mut self) -> Result<(), CliError> {
-        self.start_batch().await?;
-        while !self.in_flight.is_empty() {
-            self.finish_batch().await?;
-        }
-        self.progress.finish_and_clear();
-        Ok(())
-    }
-
-    /// Compares a batch with the cluster, and starts its writes. Only one answer with the cluster's values is in memory at a time.
-    async fn start_batch(&mut self) -> Result<(), CliError> {
-        let (batch, bytes) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.batch_bytes));
-        let keys: Vec<&str> = batch.iter().map(|wanted| wanted.key.as_str()).collect();
-        let mut found = Vec::with_capacity(keys.len());
-        while found.len() < keys.len() {
-            let at = found.len();
-            match self.fetcher.get_leading(&keys[at..]).await {
-                Ok(objects) => {
-                    found.extend(objects.iter().zip(&batch[at..]).map(|(one, wanted)| Found::of(one.as_ref(), wanted)));
-                }
-                Err(error) if is_damaged(&error) => found.push(Found::Unreadable),
-                Err(error) => return Err(fetch::unreadable(keys[at], error)),
-            }
-        }
-        let (client, mode) = (self.client.clone(), self.mode);
-        self.in_flight_bytes += bytes;
-        self.in_flight.spawn(async move { Ok((bytes, put_all(client, batch, found, mode).await?)) });
-        Ok(())
-    }
-
-    async fn finish_batch(&mut self) -> Result<(), CliError> {
-        let Some(done) = self.in_flight.join_next().await else { return Ok(()) };
-        let (bytes, outcomes) = done.expect("write tasks neither panic nor are aborted")?;
-        self.in_flight_bytes -= bytes;
-        for outcome in outcomes {
-            match outcome {
-                Outcome::Restored => self.totals.restored += 1,
-                Outcome::Unchanged => self.totals.unchanged += 1,
-                Outcome::Different(key, version) => self.report_conflict(&key, version, "holds a different object")?,
-                Outcome::Damaged(key, version) => {
-                    self.report_conflict(&key, version, "holds a damaged object that differs from the backup")?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn report_conflict(&mut self, key: &str, version: Version, reason: &str) -> io::Result<()> {
-        self.totals.conflicts += 1;
-        self.progress.suspend(|| {
-            if self.global.json {
-                return output::json_line(&json!({"status": "CONFLICT", "key": key, "version": version}));
-            }
-            output::note(format!("skipped: {key:?} {reason}, version {version}"));
-            Ok(())
-        })
-    }
-}
-
-async fn put_all(
-    client: StarClient,
-    batch: Vec<BackupObject>,
-    found: Vec<Found>,
-    mode: Mode,
-) -> Result<Vec<Outcome>, CliError> {
-    let mut writes = JoinSet::new();
-    let is_selected = |(_, found): &(BackupObject, Found)| !mode.only_damaged || matches!(found, Found::Unreadable);
-    for (wanted, found) in batch.into_iter().zip(found).filter(is_selected) {
-        let client = client.clone();
-        writes.spawn(async move {
-            let written = put(&client, &wanted, found, mode).await;
-            written.map_err(|error| CliError::from(error).context(format!("cannot restore {:?}", wanted.key)))
-        });
-    }
-    let mut outcomes = Vec::with_capacity(writes.len());
-    while let Some(done) = writes.join_next().await {
-        outcomes.push(done.expect("write tasks neither panic nor are aborted")?);
-    }
-    Ok(outcomes)
-}
-
-/// Writes an object by compare-and-set, unless its key holds it already, or holds another one that must stay.
-async fn put(client: &StarClient, wanted: &BackupObject, mut found: Found, mode: Mode) -> Result<Outcome, ClientError> {
-    let BackupObject { key, version, encoding, value } = wanted;
-    loop {
-        let expected = match found {
-            // Another client has written or deleted the key meanwhile.
-            Found::Nothing | Found::Equal(_) | Found::Different(_) if mode.only_damaged => {
-                return Ok(Outcome::Unchanged);
-            }
-            Found::Equal(has) if has >= *version || mode.generation.is_none() => return Ok(Outcome::Unchanged),
-            Found::Different(has) if !mode.overwrites => return Ok(Outcome::Different(key.clone(), has)),
-            Found::Damaged(has) if has != *version && !mode.overwrites => {
-                return Ok(Outcome::Damaged(key.clone(), has));
-            }
-            Found::Equal(has) | Found::Different(has) | Found::Damaged(has) => has,
-            Found::Nothing => Version(0),
-            // No object has this version, so the conflict returns the real one.
-            Found::Unreadable => Version(u64::MAX),
-        };
-        let condition = match mode.generation {
-            Some(generation) => Condition::Restore { expected, generation },
-            None => Condition::IfVersion(expected),
-        };
-        found = match client.write(key, value.clone(), *encoding, condition).await? {
-            CasOutcome::Written(_) => return Ok(Outcome::Restored),
-            CasOutcome::Conflict(Version(0)) => Found::Nothing,
-            CasOutcome::Conflict(has) if mode.overwrites && !mode.only_damaged => Found::Different(has),
-            CasOutcome::Conflict(has) => match client.get(key).await {
-                Err(error) if is_damaged(&error) => Found::Damaged(has),
-                object => Found::of(object?.as_ref(), wanted),
-            },
-        };
     }
 }

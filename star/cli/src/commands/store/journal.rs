@@ -13,16 +13,19 @@ use star::protocol::{NodeConfig, Recovered, StarNode, salvage::with_logged_write
 use star_core::{
     Clock, Incarnation, ServerId,
     key::Key,
+    object::is_internal,
     store::{MemoryStore, Object, Store, Summary},
 };
 use star_objstore::journal::{Body, Entry, Journal, JournalError};
 
-use super::print_object;
+use super::{
+    dump::print_object,
+    stored_object::{Chunks, StoredObject},
+};
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult, Exit},
     output,
-    value::JsonObject,
 };
 
 /// What a server does with an incomplete journal.
@@ -98,13 +101,21 @@ impl OfflineJournal {
         if stars.is_none() && !self.damage.is_empty() {
             return Err(self.damaged("it has no readable record of its cluster".to_owned()));
         }
-        let (node, recovered) = self.replay(stars.unwrap_or(1))?;
+        let stars = stars.unwrap_or(1);
+        let (node, recovered) = self.replay(stars)?;
         let damaged_stars = recovered.logs.iter().filter(|(_, log)| log.is_damaged()).map(|(star, _)| star.0).collect();
         let entries = self.journal.objects().flat_map(|(_, objects)| objects).flatten();
         let stored = entries.filter(|entry| matches!(entry.body, Body::Stored(_)));
         let stored = stored.map(|entry| (entry.key.clone(), entry)).collect();
-        let uncommitted = node.store().dirty_keys().cloned().collect();
-        Ok(Contents { journal: &self.journal, store: with_logged_writes(node), stored, damaged_stars, uncommitted })
+        let uncommitted = node.store().dirty_keys().filter(|key| !is_internal(key.as_str())).cloned().collect();
+        Ok(Contents {
+            journal: &self.journal,
+            store: with_logged_writes(node),
+            stars,
+            stored,
+            damaged_stars,
+            uncommitted,
+        })
     }
 
     fn damaged(&self, what: String) -> JournalError {
@@ -116,6 +127,7 @@ impl OfflineJournal {
 struct Contents<'j> {
     journal: &'j Journal,
     store: MemoryStore,
+    stars: u16,
     /// The snapshots' objects whose values are in value files.
     stored: BTreeMap<Key, Entry<'j>>,
     /// The stars that have lost records.
@@ -125,7 +137,7 @@ struct Contents<'j> {
 }
 
 impl Contents<'_> {
-    /// Returns an object's value; `None` if it is unreadable.
+    /// Returns a key's stored value; `None` if it is unreadable.
     fn value(&self, key: &Key) -> Option<Cow<'_, [u8]>> {
         if self.store.value_fault(key).is_none() {
             return self.store.get(key).object.map(|object| Cow::Borrowed(object.value));
@@ -135,10 +147,31 @@ impl Contents<'_> {
         self.journal.value_of(self.stored.get(key).filter(is_current)?).ok()
     }
 
-    /// Reads every value, and returns the keys of the unreadable ones.
+    /// Iterates over the keys of the objects, without those of chunks and holds.
+    fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.store.objects().map(|(key, ..)| key).filter(|key| !is_internal(key.as_str()))
+    }
+
+    /// Returns a key's object; `None` if its stored value is unreadable.
+    fn object<'s>(&'s self, key: &'s Key) -> Option<StoredObject<'s>> {
+        let header = self.store.header_of(key)?;
+        StoredObject::new(self, key, header.version, header.encoding, self.value(key)?)
+    }
+
+    /// Reads every object, and returns the keys of those that are not completely readable.
     fn damaged_values(&self) -> Vec<String> {
-        let keys = self.store.objects().map(|(key, ..)| key);
-        keys.filter(|key| self.value(key).is_none()).map(|key| key.as_str().to_owned()).collect()
+        let is_damaged = |key: &&Key| !self.object(key).is_some_and(|object| object.is_complete());
+        self.keys().filter(is_damaged).map(|key| key.as_str().to_owned()).collect()
+    }
+}
+
+impl Chunks for Contents<'_> {
+    fn stars(&self) -> u16 {
+        self.stars
+    }
+
+    fn chunk(&self, key: &Key) -> Option<Cow<'_, [u8]>> {
+        self.value(key)
     }
 }
 
@@ -308,15 +341,9 @@ pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult 
     if let Some(key) = contents.damaged_values().first() {
         return Err(unreadable(key));
     }
-    let store = &contents.store;
-    for (key, version, _) in store.objects().filter(|(key, ..)| key.as_str().starts_with(prefix)) {
-        let value = contents.value(key).ok_or_else(|| unreadable(key.as_str()))?;
-        let encoding = store.header_of(key).and_then(|header| header.encoding.plain()).unwrap_or_default();
-        if global.json && contents.uncommitted.contains(key) {
-            output::json_line(&JsonObject::of_parts(key.as_str(), &value, encoding, version).uncommitted())?;
-        } else {
-            print_object(global, key.as_str(), &value, encoding, version)?;
-        }
+    for key in contents.keys().filter(|key| key.as_str().starts_with(prefix)) {
+        let object = contents.object(key).ok_or_else(|| unreadable(key.as_str()))?;
+        print_object(global, &object, contents.uncommitted.contains(key))?;
     }
     let uncommitted = contents.uncommitted.iter().map(Key::as_str).filter(|key| key.starts_with(prefix));
     let uncommitted: Vec<_> = uncommitted.map(output::key_field).collect();

@@ -1,12 +1,15 @@
 //! `star store stat`, `verify` and `dump` for a server's memory-mapped store file, whether the server is running or has stopped.
 
-use std::path::Path;
+use std::{borrow::Cow, path::Path};
 
 use serde_json::{Value, json};
-use star_core::{Clock, Time};
-use star_objstore::{Stat, StoreFile, Verified};
+use star_core::{Clock, Key, Time};
+use star_objstore::{ChunkState, Damage, Lookup, Stat, StoreFile, Verified};
 
-use super::print_object;
+use super::{
+    dump::print_object,
+    stored_object::{Chunks, StoredObject},
+};
 use crate::{
     args::GlobalArgs,
     error::{CliResult, Exit},
@@ -112,14 +115,16 @@ pub(super) fn verify(global: &GlobalArgs, path: &Path) -> CliResult {
     let Verified { objects, unsettled, damage } = file.verify();
     let path = file.path().display();
     if global.json {
-        let named: Vec<Value> = damage.iter().map(|one| json!({"bucket": one.bucket, "what": one.what})).collect();
+        let named: Vec<Value> = damage.iter().map(damage_json).collect();
         let line = json!({"file": path.to_string(), "objects": objects, "unsettled": unsettled, "damage": named});
         output::json_line(&line)?;
     } else {
         let count = output::objects(objects);
         output::line(format!("{path}: {count} intact, {}", output::errors(damage.len() as u64)))?;
         for one in damage.iter().take(DAMAGES_NAMED) {
-            output::line(format!("  bucket {}: {}", one.bucket, one.what))?;
+            let place =
+                one.key.as_ref().map_or_else(|| format!("bucket {}", one.bucket), |key| format!("{:?}", key.as_str()));
+            output::line(format!("  {place}: {}", one.what))?;
         }
         if damage.len() > DAMAGES_NAMED {
             output::line(format!("  and {} more", damage.len() - DAMAGES_NAMED))?;
@@ -137,21 +142,53 @@ pub(super) fn verify(global: &GlobalArgs, path: &Path) -> CliResult {
     Ok(Exit::Error)
 }
 
+fn damage_json(damage: &Damage) -> Value {
+    let mut fields = json!({"bucket": damage.bucket, "what": damage.what});
+    if let Some(key) = &damage.key {
+        fields["key"] = key.as_str().into();
+    }
+    fields
+}
+
 pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult {
     let file = StoreFile::open(path)?;
-    let mut written = Ok(());
+    let lookup = file.lookup();
+    let (mut written, mut evicted, mut exit) = (Ok(()), 0, Exit::Done);
     file.dump(|found| {
-        if found.key.as_str().starts_with(prefix) {
-            written = print_object(
-                global,
-                found.key.as_str(),
-                &found.value,
-                found.encoding.plain().unwrap_or_default(),
-                found.version,
-            );
+        if !found.key.as_str().starts_with(prefix) {
+            return true;
+        }
+        let state = if found.is_evicted { ChunkState::Evicted } else { lookup.chunks_of(&found) };
+        let object = StoredObject::new(&lookup, &found.key, found.version, found.encoding, Cow::Borrowed(&found.value));
+        match (state, object) {
+            (ChunkState::InMemory, Some(object)) => written = print_object(global, &object, false),
+            (ChunkState::Evicted, _) => evicted += 1,
+            _ => {
+                output::note(format!(
+                    "omitted, because a part of it is missing: {}",
+                    output::key_field(found.key.as_str())
+                ));
+                exit = Exit::Error;
+            }
         }
         written.is_ok()
     });
     written?;
-    Ok(Exit::Done)
+    if evicted > 0 {
+        let objects = output::objects(evicted);
+        output::note(format!(
+            "omitted {objects} with values on disk. A dump of the stopped server's journal has all objects"
+        ));
+    }
+    Ok(exit)
+}
+
+impl Chunks for Lookup<'_> {
+    fn stars(&self) -> u16 {
+        Lookup::stars(self)
+    }
+
+    fn chunk(&self, key: &Key) -> Option<Cow<'_, [u8]>> {
+        self.get(key).filter(|found| !found.is_evicted).map(|found| Cow::Owned(found.value))
+    }
 }

@@ -5,10 +5,13 @@ use std::{borrow::Cow, collections::BTreeMap, path::PathBuf};
 
 use serde_json::json;
 use star::protocol::salvage::{Found, Loss, Merged, Source};
-use star_core::{key::Key, store::Object};
+use star_core::{key::Key, object::is_internal, store::Object};
 use star_objstore::journal::{Entry, Journal};
 
-use super::journal::{OfflineJournal, digest_of, open_error};
+use super::{
+    journal::{OfflineJournal, digest_of, open_error},
+    stored_object::{Chunks, StoredObject},
+};
 use crate::error::CliError;
 
 /// Replayed journals of one cluster. No server can use them while they are open.
@@ -92,8 +95,16 @@ pub(crate) struct Objects<'j> {
 }
 
 impl<'j> Objects<'j> {
-    /// Reads an object's value from any journal that has an intact copy.
-    pub(crate) fn value(&self, key: &Key, found: Found<'j>) -> Option<Cow<'j, [u8]>> {
+    /// Iterates over the objects, without chunks and holds. An object is `None` if its stored value is unreadable.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Key, Option<StoredObject<'_>>)> {
+        self.merged.objects.iter().filter(|(key, _)| !is_internal(key.as_str())).map(move |(key, found)| {
+            let value = self.value(key, *found);
+            (key, value.and_then(|value| StoredObject::new(self, key, found.version, found.encoding, value)))
+        })
+    }
+
+    /// Reads a stored value from any journal that has an intact copy.
+    fn value(&self, key: &Key, found: Found<'j>) -> Option<Cow<'j, [u8]>> {
         let Found { version, encoding, .. } = found;
         match found.value {
             Ok(value) => Some(Cow::Borrowed(value)),
@@ -103,6 +114,16 @@ impl<'j> Objects<'j> {
                 values.find(|value| Object { value, encoding, version }.digest() == digest)
             }),
         }
+    }
+}
+
+impl Chunks for Objects<'_> {
+    fn stars(&self) -> u16 {
+        self.merged.stars
+    }
+
+    fn chunk(&self, key: &Key) -> Option<Cow<'_, [u8]>> {
+        self.value(key, *self.merged.objects.get(key)?)
     }
 }
 

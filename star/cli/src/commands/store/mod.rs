@@ -1,26 +1,26 @@
 //! `star store`: arguments and dispatch of the subcommands that inspect a server's memory-mapped store and journal (write-ahead log)
 //! directly, without contacting the server or modifying the files.
 
+mod dump;
 pub(super) mod journal;
 mod mapped;
 pub(super) mod merge;
 mod salvage;
+pub(super) mod stored_object;
 
 use std::{
     ffi::OsStr,
-    fs, io,
+    fs,
     path::{Path, PathBuf},
 };
 
 use clap::{Args, Subcommand};
-use star_core::{Version, store::Encoding};
 use star_objstore::journal::JournalError;
 
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult, Exit},
-    output, settings,
-    value::JsonObject,
+    settings,
 };
 
 const EXAMPLES: &str = "\
@@ -48,7 +48,7 @@ enum StoreCommand {
     Stat(FilesArgs),
     /// Verify each object's index entry, key and checksum, or all records of a journal
     Verify(FilesArgs),
-    /// Print every object: version, bytes and key; with --json also its value
+    /// Print every object: version, bytes and key; with --json also its value and attributes
     Dump(DumpArgs),
     /// Recover objects from the journals of stopped servers into a backup, and list what is missing
     Salvage(salvage::SalvageArgs),
@@ -138,12 +138,4 @@ fn files_of_cluster(global: &GlobalArgs) -> Result<Vec<PathBuf>, CliError> {
             .hint("name the file or directory to inspect, or the cluster's configuration with --config"));
     }
     Ok(files)
-}
-
-fn print_object(global: &GlobalArgs, key: &str, value: &[u8], encoding: Encoding, version: Version) -> io::Result<()> {
-    if global.json {
-        output::json_line(&JsonObject::of_parts(key, value, encoding, version))
-    } else {
-        output::data_line(format!("{}\t{}\t{}", version.0, value.len(), output::key_field(key)))
-    }
 }

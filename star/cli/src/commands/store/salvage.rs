@@ -2,7 +2,7 @@
 //! lists what is missing.
 
 use std::{
-    io::{self, BufWriter},
+    io::{self, BufWriter, Write},
     path::{Path, PathBuf},
 };
 
@@ -10,7 +10,10 @@ use clap::Args;
 use serde_json::json;
 use star::protocol::salvage::Loss;
 
-use super::merge::{Journals, Objects, loss_json, loss_lines};
+use super::{
+    merge::{Journals, Objects, loss_json, loss_lines},
+    stored_object::StoredObject,
+};
 use crate::{
     args::GlobalArgs,
     atomic_file::{self, AtomicFile},
@@ -77,16 +80,26 @@ fn check_target(SalvageArgs { directories, file }: &SalvageArgs) -> Result<(), C
 /// Writes the backup. It holds one value from the value files in memory at a time.
 fn write(path: &Path, objects: &Objects<'_>, report: &mut Report) -> io::Result<()> {
     let mut writer = Writer::new(BufWriter::new(AtomicFile::create(path)?))?;
-    for (key, found) in &objects.merged.objects {
-        let Some(value) = objects.value(key, *found) else {
-            report.unreadable.push(key.as_str().to_owned());
-            continue;
-        };
-        writer.add(key.as_str(), found.version, found.encoding.plain().unwrap_or_default(), &value)?;
-        report.objects += 1;
-        report.value_bytes += value.len() as u64;
+    for (key, object) in objects.iter() {
+        match object {
+            Some(object) if add(&mut writer, &object)? => {
+                report.objects += 1;
+                report.value_bytes += object.info.size;
+            }
+            _ => report.unreadable.push(key.as_str().to_owned()),
+        }
     }
     writer.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?.finish()
+}
+
+/// Writes an object. Returns false if one of its chunks is unreadable.
+fn add(writer: &mut Writer<impl Write>, object: &StoredObject<'_>) -> io::Result<bool> {
+    writer.begin(object.key.as_str(), &object.info)?;
+    for piece in object.pieces() {
+        let Some(piece) = piece else { return writer.abandon().map(|()| false) };
+        writer.append(&piece)?;
+    }
+    Ok(true)
 }
 
 impl Report {

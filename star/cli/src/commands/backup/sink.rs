@@ -1,0 +1,72 @@
+//! Writes a backup on another thread. A slow pipe must not block the runtime, whose tasks renew the holds of readers.
+
+use std::io::{self, Write};
+
+use star::ObjectInfo;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use super::unwritable;
+use crate::{backup_file::Writer, error::CliError};
+
+const BUFFER_BYTES: usize = 1 << 20;
+
+/// The output of a backup. One buffer is filled while the other is written.
+pub(super) struct Sink<W> {
+    /// The output's name in messages.
+    pub(super) name: String,
+    writer: Writer<Vec<u8>>,
+    /// The write in flight. It returns the output and its emptied buffer.
+    writing: JoinHandle<io::Result<(W, Vec<u8>)>>,
+}
+
+fn start_write<W: Write + Send + 'static>(mut out: W, mut buffer: Vec<u8>) -> JoinHandle<io::Result<(W, Vec<u8>)>> {
+    spawn_blocking(move || {
+        out.write_all(&buffer)?;
+        out.flush()?;
+        buffer.clear();
+        Ok((out, buffer))
+    })
+}
+
+impl<W: Write + Send + 'static> Sink<W> {
+    pub(super) fn new(out: W, name: &str) -> Result<Self, CliError> {
+        let writer = Writer::new(Vec::new()).map_err(|error| unwritable(name, &error))?;
+        Ok(Self { name: name.to_owned(), writer, writing: start_write(out, Vec::new()) })
+    }
+
+    /// Begins an object. The caller must then append its whole value, or abandon it.
+    pub(super) async fn begin(&mut self, key: &str, info: &ObjectInfo) -> Result<(), CliError> {
+        self.write(|writer| writer.begin(key, info)).await
+    }
+
+    pub(super) async fn append(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+        for piece in bytes.chunks(BUFFER_BYTES) {
+            self.write(|writer| writer.append(piece)).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn abandon(&mut self) -> Result<(), CliError> {
+        self.write(Writer::abandon).await
+    }
+
+    /// Writes the end of the backup, and returns the output.
+    pub(super) async fn finish(self) -> Result<W, CliError> {
+        let Self { name, writer, writing } = self;
+        let finish = async {
+            let (out, _) = writing.await??;
+            start_write(out, writer.finish()?).await?
+        };
+        finish.await.map(|(out, _)| out).map_err(|error: io::Error| unwritable(&name, &error))
+    }
+
+    async fn write(&mut self, add: impl FnOnce(&mut Writer<Vec<u8>>) -> io::Result<()>) -> Result<(), CliError> {
+        let failed = |error: io::Error| unwritable(&self.name, &error);
+        add(&mut self.writer).map_err(failed)?;
+        if self.writer.get_mut().len() >= BUFFER_BYTES {
+            let (out, empty) = (&mut self.writing).await.unwrap_or_else(|error| Err(error.into())).map_err(failed)?;
+            self.writing = start_write(out, std::mem::replace(self.writer.get_mut(), empty));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,80 @@
+//! Assembles an object from the values in a stopped server's files: its trailer, and its chunks one at a time.
+
+use std::borrow::Cow;
+
+use star_core::{
+    Key, Version,
+    object::{ChunkRanges, ObjectInfo, Run, Trailer},
+    store::{Header, StoredEncoding},
+};
+
+/// Files that hold chunks.
+pub(crate) trait Chunks {
+    /// Returns the number of stars of the cluster.
+    fn stars(&self) -> u16;
+
+    /// Reads the chunk with this internal key; `None` if it is missing or damaged.
+    fn chunk(&self, key: &Key) -> Option<Cow<'_, [u8]>>;
+}
+
+/// An object as its user wrote it.
+pub(crate) struct StoredObject<'s> {
+    pub(crate) key: &'s Key,
+    pub(crate) info: ObjectInfo,
+    /// The value under its own key.
+    value: Cow<'s, [u8]>,
+    runs: Vec<Run>,
+    chunks: &'s dyn Chunks,
+}
+
+impl<'s> StoredObject<'s> {
+    /// Describes the object with this stored value. Returns `None` if the value lacks the trailer that its encoding announces.
+    pub(crate) fn new(
+        chunks: &'s dyn Chunks,
+        key: &'s Key,
+        version: Version,
+        encoding: StoredEncoding,
+        value: Cow<'s, [u8]>,
+    ) -> Option<Self> {
+        let header = Header::new(version, encoding, value.len(), &value);
+        let runs = if encoding.plain().is_some() { Vec::new() } else { header.trailer.map(Trailer::runs)? };
+        let info = header.info();
+        Some(Self { key, info, value, runs, chunks })
+    }
+
+    /// Reads from `offset` to the end of the value or chunk that holds it; `None` if that is unreadable.
+    pub(crate) fn piece_at(&self, offset: u64) -> Option<Cow<'_, [u8]>> {
+        if self.runs.is_empty() {
+            return self.value.get(offset as usize..self.info.size as usize).map(Cow::Borrowed);
+        }
+        let part = ChunkRanges::new(self.runs.clone(), offset..self.info.size).next()?;
+        let stars = self.chunks.stars();
+        let chunk = self.chunks.chunk(&part.run.chunk_key(part.index, self.key.star(stars), stars));
+        let chunk = chunk.filter(|chunk| chunk.len() == part.chunk_bytes)?;
+        Some(if part.range.len() == chunk.len() { chunk } else { Cow::Owned(chunk[part.range].to_vec()) })
+    }
+
+    /// Iterates over its bytes. An unreadable piece is `None`, and is the last.
+    pub(crate) fn pieces(&self) -> impl Iterator<Item = Option<Cow<'_, [u8]>>> {
+        let mut offset = 0;
+        std::iter::from_fn(move || {
+            let piece = (offset < self.info.size).then(|| self.piece_at(offset))?;
+            offset = piece.as_ref().map_or(u64::MAX, |piece| offset + piece.len() as u64);
+            Some(piece)
+        })
+    }
+
+    /// Reads all its chunks, and returns whether they are intact.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.pieces().all(|piece| piece.is_some())
+    }
+
+    /// Returns all its bytes in one buffer; `None` if some are unreadable.
+    pub(crate) fn read_all(&self) -> Option<Vec<u8>> {
+        let mut all = Vec::with_capacity(self.info.size as usize);
+        for piece in self.pieces() {
+            all.extend_from_slice(&piece?);
+        }
+        Some(all)
+    }
+}
