@@ -188,6 +188,9 @@ fn reads_of_many_large_objects_are_bounded_by_bytes() {
     for transport in [Transport::Tcp, Transport::Shm] {
         let found = block_on(async {
             let client = star::StarClient::connect(&place.addrs, Options { transport, ..Options::default() }).await?;
+            client.set("chunked", vec![7; 3 << 20]).await?;
+            let refused = client.get_leading(&["chunked"]).await.map(|found| found.len());
+            assert!(refused.is_err_and(|error| error.has_code(star::ErrorCode::TooLarge)), "{transport:?}");
             client.get_leading(&keys).await
         });
         assert!((1..=4).contains(&found.expect("read").iter().flatten().count()), "{transport:?}");

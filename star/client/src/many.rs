@@ -29,7 +29,7 @@ impl StarClient {
     pub async fn get_leading(&self, keys: &[&str]) -> Result<Vec<Option<Object>>, ClientError> {
         let (mut found, mut bytes) = (Vec::new(), 0);
         for key in keys {
-            let MappedRead::Answer(object) = self.inner.servers.read_mapped(KeyRef::new(key)) else { break };
+            let MappedRead::Answer(object) = self.inner.servers.read_mapped_value(KeyRef::new(key)) else { break };
             bytes += object.as_ref().map_or(0, |object| object.value.len());
             found.push(object);
             if bytes >= LEADING_BYTES {

@@ -208,6 +208,18 @@ impl Mapped {
         self.with(key, |reader| copy(reader, key))
     }
 
+    /// Like [`Self::get`], but leaves an object in chunks to the server, because its size has no limit.
+    pub(super) fn get_value(&self, key: KeyRef<'_>) -> Result<MappedRead<Object>, Reason> {
+        if let Some(object) = self.try_get(key) {
+            return Ok(MappedRead::Answer(Some(object)));
+        }
+        self.with(key, |reader| {
+            let mut value = Vec::new();
+            let answer = reader.get_short(key, usize::MAX, &mut value);
+            copied(answer, value)
+        })
+    }
+
     /// Copies of the keys' objects, as far as this store can answer.
     pub(super) fn get_many(&self, keys: &[KeyRef<'_>]) -> ManyRead {
         let mut read = ManyRead { found: Vec::with_capacity(keys.len()), left: Vec::new(), lapsed: false };
@@ -418,7 +430,12 @@ fn try_copy(reader: &Reader, key: KeyRef<'_>) -> Option<Object> {
 /// The same with all that can be said of a key. `Err` with a reason that is not the key's alone.
 fn copy(reader: &Reader, key: KeyRef<'_>) -> Result<MappedRead<Object>, Reason> {
     let mut value = Vec::new();
-    match reader.get(key, &mut value) {
+    let answer = reader.get(key, &mut value);
+    copied(answer, value)
+}
+
+fn copied(answer: Answer, value: Vec<u8>) -> Result<MappedRead<Object>, Reason> {
+    match answer {
         Answer::Found { version, encoding } => {
             Ok(MappedRead::Answer(Some(Object { value: Bytes::from(value).into(), version, encoding })))
         }

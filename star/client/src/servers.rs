@@ -375,7 +375,12 @@ impl Servers {
         read
     }
 
-    /// The same without a copy.
+    /// Reads an object without chunks from the mapped store, if it can answer.
+    pub(super) fn read_mapped_value(&self, key: KeyRef<'_>) -> MappedRead<Object> {
+        self.mapped.get_value(key).unwrap_or_else(|_| self.look_for_another())
+    }
+
+    /// Reads from the mapped store without a copy, if it can answer.
     #[inline]
     pub(super) fn pin_mapped(&self, key: KeyRef<'_>) -> MappedRead<ObjectRef> {
         match self.mapped.get_ref(key) {
