@@ -106,7 +106,7 @@ async fn copy<W>(global: &GlobalArgs, args: &BackupArgs, out: W, name: &str) -> 
 where
     W: Write + Send + 'static,
 {
-    let client = connection::client(global, &args.connect).await?;
+    let client = connection::transfer_client(global, &args.connect).await?;
     // A list waits until every star has its first view.
     client.list(&args.prefix, None, 1).await?;
     let before = cluster_state::current(&client, args.connect.timeout).await?;

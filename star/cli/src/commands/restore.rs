@@ -166,7 +166,7 @@ fn restore(
 ) -> Result<Option<Totals>, CliError> {
     connection::runtime()?.block_on(async {
         let mut signals = Signals::new()?;
-        let client = connection::client(global, &args.connect).await?;
+        let client = connection::transfer_client(global, &args.connect).await?;
         let mut restorer = Restorer::new(global, &client, mode(global, args, &client, highest).await?, progress);
         let write_all = async {
             add_all(&mut restorer).await?;
