@@ -60,16 +60,19 @@ impl Replica {
         let keeps_log = self.is_journal_in_doubt() && !is_named && !view.is_lost() && view.founded == self.view.founded;
         let resumed = if keeps_log { self.view.resumed } else { view.resumed };
         let mut has_new_floor = false;
+        // A member that joins a star without writes copies nothing, so it would not get the floor from another server.
+        self.skip_lost_versions(cx);
         if is_to_resume {
             self.resume(cx, view);
             // Also without a loss: the server that first resumed after a disaster may have failed before it recorded the floor.
             self.skip_lost_versions(cx);
         } else if view.founded > self.view.founded && !may_keep {
             self.begin_anew(cx);
-            if view.holders().any(|holder| holder == me) {
+            let is_holder = view.holders().any(|holder| holder == me);
+            if is_holder {
                 self.record_creation(cx, view);
-                has_new_floor = self.skip_lost_versions(cx);
             }
+            has_new_floor = self.skip_lost_versions(cx) && is_holder;
         } else if resumed > self.view.resumed && self.view.exists() && !(view.is_lost() && self.is_in_doubt()) {
             self.discard_unresumed_order(cx);
         }

@@ -324,3 +324,23 @@ fn a_learner_rejects_a_source_that_lacks_a_write_it_has_committed() {
     assert!(learns_from_an_older_source(Some(Bug::OlderSourceTaken)), "the test detects the planted bug");
     assert!(!learns_from_an_older_source(None));
 }
+
+#[test]
+fn a_member_that_joins_an_empty_star_after_a_disaster_skips_the_lost_versions() {
+    let joining = |incarnation, epoch| {
+        let Input::Control(Control::Cluster(state)) = view(incarnation, epoch, [&[0, 2], &[2], &[]]) else {
+            unreachable!()
+        };
+        let (mut state, mut recovery) = ((*state).clone(), star_core::view::Recovery::default());
+        recovery.generation = 1024;
+        state.recovery = Some(Box::new(recovery));
+        let install = from_leader(epoch, Body::Install { from: Seq(0), stamps: Vec::new() }, b"");
+        vec![Input::Control(Control::Cluster(state.into())), install]
+    };
+    let mut c = Server::start(1, Vec::new(), None);
+    for incarnation in [1, 2] {
+        c.turn(joining(incarnation, 10 + incarnation));
+        assert_eq!(c.node.replicas()[0].version_floor, Version::of_generation(1024));
+        c = c.restart(incarnation + 1, None);
+    }
+}
