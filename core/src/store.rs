@@ -4,6 +4,7 @@
 
 mod encoding;
 mod memory;
+mod reference;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -11,6 +12,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub use self::{
     encoding::{Header, StoredEncoding},
     memory::{MemoryStore, Snapshot},
+    reference::{REFERENCED_BYTES_MIN, ValueFiles, ValueRef},
 };
 use crate::{
     ids::{Seq, StarId, Version},
@@ -266,6 +268,32 @@ pub trait Store {
     /// more than that of the batch before.
     fn write_journal(&mut self, _number: u64, records: &mut Vec<u8>, _count: usize) {
         records.clear();
+    }
+
+    /// Writes a complete placed value to the value files, so that the next batch can record the reference instead of the bytes.
+    /// That batch is written only once the value is durable. `None`: the batch must have the bytes.
+    fn log_placed(&mut self, _place: Place) -> Option<ValueRef> {
+        None
+    }
+
+    /// Writes a key's object to the value files for the next batch, as [`Store::log_placed`] does with a placed value.
+    fn log_object(&mut self, _key: &Key) -> Option<ValueRef> {
+        None
+    }
+
+    /// Places a value that the journal references, without reading it. The place may only be published or discarded.
+    fn place_reference(&mut self, _key: &Key, _encoding: StoredEncoding, value: &ValueRef) -> Result<Place, NoSpace> {
+        Err(NoSpace { wanted_bytes: value.value_bytes.into(), free_bytes: 0 })
+    }
+
+    /// Returns the reference of a place that [`Store::place_reference`] has returned.
+    fn placed_reference(&self, _place: Place) -> Option<ValueRef> {
+        None
+    }
+
+    /// Reads a value that the journal references, and checks its digest. This waits for the disk.
+    fn read_reference(&self, _key: &Key, _encoding: StoredEncoding, _value: &ValueRef) -> Result<Vec<u8>, ValueFault> {
+        Err(ValueFault::Damaged)
     }
 
     /// The number of the last batch that may be acknowledged, with all before it: it is on disk, or will be soon if that is enough.

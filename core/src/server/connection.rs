@@ -4,7 +4,7 @@ mod frames;
 
 use std::{net::SocketAddr, rc::Rc, time::Duration};
 
-use bytes::BytesMut;
+use bytes::{BufMut, BytesMut};
 use tokio::{
     io::AsyncReadExt,
     net::{TcpStream, tcp::OwnedReadHalf},
@@ -200,11 +200,12 @@ impl<P: Protocol + 'static> Connection<'_, P> {
                 yield_now().await;
             }
             // Read no more than there is room for, and no more at once than leaves others their turn.
-            self.buffer.reserve(self.read_size.room(decoder.wanted_bytes(&self.buffer)));
-            let room = self.buffer.capacity() - self.buffer.len();
+            let wanted_bytes = decoder.wanted_bytes(&self.buffer);
+            let room = self.read_size.prepare(&mut self.buffer, wanted_bytes);
+            let mut space = (&mut self.buffer).limit(room);
             let read = tokio::select! {
                 biased;
-                read = reader.read_buf(&mut self.buffer) => read,
+                read = reader.read_buf(&mut space) => read,
                 () = self.wake.notified() => continue,
             };
             match read {

@@ -1,10 +1,18 @@
 //! How much is read from a connection at once.
 
+use bytes::BytesMut;
+
 /// Enough for a batch, little enough that others get their turn.
 const MAX: usize = 64 << 10;
 
 /// For a connection that never says more: there may be thousands.
 const MIN: usize = 4 << 10;
+
+/// The most that one read takes of a large frame.
+const LARGE_MAX: usize = 512 << 10;
+
+/// A large frame gets at most this many times the space that it has filled, so that a mere length reserves little.
+const GROWTH_FACTOR: usize = 128;
 
 /// How much is read at once, in bytes: as much as comes. What is read together is answered together.
 #[derive(Debug)]
@@ -16,8 +24,22 @@ impl ReadSize {
     }
 
     /// Room for the next read, where `wanted_bytes` are known to come.
-    pub(super) fn room(&self, wanted_bytes: usize) -> usize {
+    fn room(&self, wanted_bytes: usize) -> usize {
         wanted_bytes.max(self.0).min(MAX)
+    }
+
+    /// Makes space in `buffer`, whose frame lacks `wanted_bytes`. Returns how much the next read may take.
+    #[inline]
+    pub(super) fn prepare(&self, buffer: &mut BytesMut, wanted_bytes: usize) -> usize {
+        if wanted_bytes > 0 && buffer.len() + wanted_bytes > 2 * MAX {
+            // Each growth copies the frame, so it gets its space in few steps, and none for the frames that follow.
+            if buffer.capacity() - buffer.len() < wanted_bytes.min(MIN) {
+                buffer.reserve(wanted_bytes.min(MAX.max(GROWTH_FACTOR * buffer.len())));
+            }
+            return wanted_bytes.min(LARGE_MAX).min(buffer.capacity() - buffer.len());
+        }
+        buffer.reserve(self.room(wanted_bytes));
+        buffer.capacity() - buffer.len()
     }
 
     /// `read_bytes` were read into room for `room_bytes`; returns whether there may be more to read.
@@ -35,6 +57,21 @@ impl ReadSize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_large_frame_is_copied_at_most_twice_and_its_length_alone_reserves_little() {
+        let (size, mut buffer, frame_bytes) = (ReadSize::new(), BytesMut::from(&[0; 20][..]), 4 << 20);
+        let mut capacities = Vec::new();
+        while buffer.len() < frame_bytes {
+            let wanted_bytes = frame_bytes - buffer.len();
+            let room = size.prepare(&mut buffer, wanted_bytes);
+            assert!((1..=LARGE_MAX).contains(&room));
+            capacities.push(buffer.capacity());
+            buffer.resize(buffer.len() + room, 1);
+        }
+        capacities.dedup();
+        assert!(capacities.len() == 2 && capacities[0] < 2 * MAX && buffer.len() == frame_bytes, "{capacities:?}");
+    }
 
     #[test]
     fn room_grows_with_what_comes_and_shrinks_again() {

@@ -1,12 +1,16 @@
 //! [`MemoryStore`]: an object [`Store`] on the heap for tests and simulations, with a simulated journal (write-ahead log) and injectable
 //! disk faults.
 
+mod journal;
+mod references;
+
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
 };
 
-use super::{Entry, Header, NoSpace, Object, Place, Store, StoredEncoding, Summary, Usage, ValueFault};
+use self::references::References;
+use super::{Entry, Header, NoSpace, Object, Place, Store, StoredEncoding, Summary, Usage, ValueFault, ValueRef};
 use crate::{
     collections::Map,
     ids::{Seq, StarId, Version},
@@ -43,6 +47,7 @@ pub struct MemoryStore {
     /// Set if the store simulates evicted values.
     on_disk: Option<RefCell<DiskReads>>,
     damage: Damage,
+    references: References,
 }
 
 /// Injected faults of a store and its journal, and the state of their repair.
@@ -121,6 +126,7 @@ impl MemoryStore {
             snapshots: Vec::new(),
             on_disk: None,
             damage: Damage::default(),
+            references: References::default(),
         }
     }
 
@@ -129,46 +135,6 @@ impl MemoryStore {
     pub fn with_values_on_disk(mut self) -> Self {
         self.on_disk = Some(RefCell::default());
         self
-    }
-
-    /// Removes and returns the journal batches written so far, with their numbers.
-    pub fn take_written(&mut self) -> Vec<(u64, Vec<u8>)> {
-        std::mem::take(&mut self.written)
-    }
-
-    /// Marks all batches up to `batch` as synced to disk.
-    pub fn now_synced(&mut self, batch: u64) {
-        self.synced = batch;
-    }
-
-    /// Returns whether the server has called [`Store::settle_journal`] since the last call.
-    pub fn take_settled(&mut self) -> bool {
-        std::mem::take(&mut self.is_settled)
-    }
-
-    /// Requests a snapshot of a star at the end of the next turn.
-    pub fn want_snapshot(&mut self, star: StarId) {
-        self.wanted = Some(star);
-    }
-
-    /// Removes and returns the snapshots taken so far.
-    pub fn take_snapshots(&mut self) -> Vec<Snapshot> {
-        std::mem::take(&mut self.snapshots)
-    }
-
-    /// Marks the requested snapshot of a star as written to disk.
-    pub fn finish_requested_snapshot(&mut self, star: StarId) {
-        self.damage.unfinished.remove(&star);
-    }
-
-    /// Takes the latest checkpoint, with the number of its batch.
-    pub fn take_checkpoint(&mut self) -> Option<(u64, Vec<u8>)> {
-        self.damage.checkpoint.take()
-    }
-
-    /// Sets whether the journal's disk is nearly full.
-    pub fn set_disk_full(&mut self, is_full: bool) {
-        self.damage.is_disk_full = is_full;
     }
 
     /// Makes the bytes of a key's object unreadable.
@@ -281,6 +247,7 @@ impl Store for MemoryStore {
     fn discard(&mut self, place: Place) {
         let placed = self.places.remove(&place.0).expect("a place is discarded only once");
         self.used_bytes -= placed.value.len() as u64;
+        self.references.places.remove(&place.0);
     }
 
     fn mark_dirty(&mut self, key: &Key) -> Result<(), NoSpace> {
@@ -301,6 +268,7 @@ impl Store for MemoryStore {
 
     fn publish(&mut self, key: &Key, place: Place, version: Version, dirty: bool) {
         self.replace(key, Some((place.0, version)), dirty);
+        self.mark_if_referenced(key, place, version);
     }
 
     fn remove(&mut self, key: &Key, dirty: bool) {
@@ -412,6 +380,26 @@ impl Store for MemoryStore {
         self.written.push((number, std::mem::take(records)));
     }
 
+    fn log_placed(&mut self, place: Place) -> Option<ValueRef> {
+        self.append_to_files(place.0)
+    }
+
+    fn log_object(&mut self, key: &Key) -> Option<ValueRef> {
+        self.append_to_files(self.entries.get(key)?.object?.0)
+    }
+
+    fn place_reference(&mut self, key: &Key, encoding: StoredEncoding, value: &ValueRef) -> Result<Place, NoSpace> {
+        self.place_trailer(key, encoding, value)
+    }
+
+    fn placed_reference(&self, place: Place) -> Option<ValueRef> {
+        self.references.places.get(&place.0).cloned()
+    }
+
+    fn read_reference(&self, key: &Key, encoding: StoredEncoding, value: &ValueRef) -> Result<Vec<u8>, ValueFault> {
+        self.references.read(key, encoding, value)
+    }
+
     fn synced_journal(&self) -> u64 {
         self.synced
     }
@@ -475,7 +463,7 @@ impl Store for MemoryStore {
             Summary { version, value_bytes: value.len(), digest: Object { value, encoding, version }.digest() };
         let fits = self.damage.values.get(key) == Some(&summary);
         if fits {
-            self.fill(Place(place), 0, value);
+            self.refill(place, value);
             self.damage.values.remove(key);
             self.damage.repaired.push(key.clone());
         }

@@ -123,7 +123,7 @@ fn evicted_values_are_read_from_disk_and_damaged_ones_are_never_returned() {
     let place = Place::new(3);
     let mut running = Running::serve(&place);
     let file = place.path().join("value");
-    // Three times, so that snapshots are taken. A value that is still in the log would not be read from a value file.
+    // Three times, so that snapshots are taken and value files are compacted.
     for number in (0..3 * COUNT).map(|number| number % COUNT) {
         fs::write(&file, value(number)).expect("a file");
         place.run(&["set", &format!("key-{number}"), &format!("@{}", file.display())]).expect(0);

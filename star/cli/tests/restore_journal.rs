@@ -169,7 +169,7 @@ fn an_unfinished_copy_is_reported() {
     let mut added = Running(vec![add.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the program runs")]);
     wait_until("the new server has journaled an object", || {
         let has_value = |bytes: Vec<u8>| bytes.split(|byte| *byte != b'.').any(|dots| dots.len() >= 500_000);
-        fs::read(format!("{}/log-1", journal(&old, "x"))).is_ok_and(has_value)
+        fs::read(format!("{}/values-1", journal(&old, "x"))).is_ok_and(has_value)
     });
     // An orderly stop completes the batch that is being written.
     added.end_first(Signal::TERM);

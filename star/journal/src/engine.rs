@@ -20,6 +20,7 @@ use crate::{
     scrubber::Scrubber,
     shared::{Shared, WAITING_BYTES_MAX},
     snapshot_writer::{Command, Piece, SnapshotWriter},
+    value_log::{Spot, Stored},
     wal_writer::WalWriter,
 };
 
@@ -67,16 +68,27 @@ impl Engine {
 
     /// Queues the `count` records of a turn for the log, and leaves `records` empty.
     pub fn write(&self, turn: u64, records: &mut Vec<u8>, count: usize) {
-        if self.write_at_once(turn, records) {
+        self.write_after(None, turn, records, count);
+    }
+
+    /// Queues a turn that references values up to `last_value`. Its batch is written once they are durable.
+    pub fn write_after(&self, last_value: Option<Spot>, turn: u64, records: &mut Vec<u8>, count: usize) {
+        if last_value.is_none() && self.write_at_once(turn, records) {
             return records.clear();
         }
         let mut waiting = self.shared.waiting.lock();
+        waiting.last_value = waiting.last_value.max(last_value);
         let emptied = waiting.emptied.pop().unwrap_or_default();
         waiting.turns.push(std::mem::replace(records, emptied));
         waiting.turn = turn;
         waiting.count += count;
         drop(waiting);
         self.shared.has_work.notify_one();
+    }
+
+    /// Keeps the file of a value that a star's next record references, until a later snapshot of that star is durable.
+    pub fn retain_value(&self, star: StarId, stored: Stored) {
+        self.shared.update(|retention| retention.log_value(star, stored.spot.file, stored.value_bytes.into()));
     }
 
     /// Writes a turn on the calling thread, if all earlier turns are written and the journal is on a memory file system.
@@ -197,7 +209,7 @@ impl Engine {
         IoPool::new(Arc::clone(&self.shared))
     }
 
-    /// Returns those of these value files that no durable snapshot references, and that are not retained for a damaged star.
+    /// Returns those of these value files that no replay needs, and that are not retained for a damaged star.
     pub fn unreferenced(&self, numbers: impl Iterator<Item = u32>) -> Vec<u32> {
         let retention = self.shared.retention.lock();
         numbers.filter(|number| !retention.needs_value_file(*number)).collect()
@@ -210,8 +222,8 @@ impl Engine {
 
     /// Returns the star that should get a snapshot now.
     ///
-    /// Requests and repairs come first. Then come a log that is too long for `live_bytes` of objects, and the value
-    /// files in `emptied_files`, which compaction wants to remove.
+    /// Requests and repairs come first. Then come a log that is too long for `live_bytes` of objects or references
+    /// too many values, and the value files in `emptied_files`, which compaction wants to remove.
     pub fn wants_snapshot(&self, live_bytes: u64, emptied_files: &BTreeSet<u32>) -> Option<StarId> {
         let Shared { options, gauges, retention, .. } = &*self.shared;
         let allowed = options.slack_bytes + live_bytes / 3;
@@ -224,6 +236,8 @@ impl Engine {
             retention.lock().without_snapshot()
         } else if self.shared.backlog() > allowed {
             retention.lock().oldest()
+        } else if gauges.has_many_values.load(Ordering::Relaxed) {
+            retention.lock().with_many_values()
         } else if !emptied_files.is_empty() {
             retention.lock().referencing(emptied_files)
         } else {

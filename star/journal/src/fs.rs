@@ -82,6 +82,15 @@ pub(crate) trait File: Debug + Send + Sync {
     /// Maps the file with all pages read in. `None` if a page is unreadable, or the kernel cannot tell.
     fn map(&self) -> Option<Mmap>;
 
+    /// Writes consecutive slices, with as few calls as possible.
+    fn write_all_vectored_at(&self, slices: &mut [IoSlice<'_>], mut at: u64) -> io::Result<()> {
+        for slice in slices {
+            self.write_all_at(slice, at)?;
+            at += slice.len() as u64;
+        }
+        Ok(())
+    }
+
     fn read_exact_at(&self, mut buffer: &mut [u8], mut at: u64) -> io::Result<()> {
         while !buffer.is_empty() {
             match self.read_at(buffer, at) {
@@ -198,6 +207,18 @@ impl File for OsFile {
 
     fn write_pair_at(&self, first: &[u8], second: &[u8], at: u64) -> io::Result<usize> {
         Ok(rustix::io::pwritev(&self.0, &[IoSlice::new(first), IoSlice::new(second)], at)?)
+    }
+
+    fn write_all_vectored_at(&self, mut slices: &mut [IoSlice<'_>], mut at: u64) -> io::Result<()> {
+        while !slices.is_empty() {
+            let written = rustix::io::retry_on_intr(|| rustix::io::pwritev(&self.0, slices, at))?;
+            if written == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+            IoSlice::advance_slices(&mut slices, written);
+            at += written as u64;
+        }
+        Ok(())
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {

@@ -21,11 +21,14 @@ use tracing::warn;
 use crate::{
     Event,
     shared::{RETRY_PAUSE, Shared, WAITING_BYTES_MAX},
-    value_log::{Spot, Stored, ValueLog},
+    value_log::{LentRecord, Spot, Stored, ValueLog},
 };
 
 /// The number of threads that read values.
 const READERS: usize = 4;
+
+/// The most queued jobs that the writing thread takes at once.
+const JOBS_MAX: usize = 256;
 
 /// The pause after a search that could not open a file.
 const SEARCH_RETRY: Duration = Duration::from_secs(30);
@@ -36,6 +39,8 @@ const SEARCH_RETRY: Duration = Duration::from_secs(30);
 pub enum Job {
     /// Writes a new record: the key, then the value.
     Write(Spot, Vec<u8>),
+    /// Writes a new record from the memory of its owner.
+    WriteLent(LentRecord),
     /// Removes a value file that is no longer referenced.
     Remove(u32),
 }
@@ -45,8 +50,14 @@ impl Job {
     fn bytes(&self) -> u64 {
         match self {
             Self::Write(_, record) => record.len() as u64,
+            Self::WriteLent(record) => record.bytes(),
             Self::Remove(_) => 0,
         }
+    }
+
+    /// Returns how many bytes it writes that no batch of the log waits for.
+    fn background_bytes(&self) -> u64 {
+        if matches!(self, Self::WriteLent(record) if record.is_logged) { 0 } else { self.bytes() }
     }
 }
 
@@ -89,8 +100,9 @@ struct Work {
     fetched: Mutex<Vec<ValueRead>>,
     verified: Mutex<Vec<ValueRead>>,
     located: Mutex<Option<Vec<ValueRead>>>,
-    /// Bytes that are still to be written.
+    /// Bytes that are still to be written, and those of them that no batch of the log waits for.
     waiting_bytes: AtomicU64,
+    background_bytes: AtomicU64,
     is_over: AtomicBool,
 }
 
@@ -102,8 +114,8 @@ impl std::fmt::Debug for IoPool {
 
 impl IoPool {
     pub(crate) fn new(journal: Arc<Shared>) -> Self {
-        let (fetched, verified, located, waiting_bytes, is_over) = Default::default();
-        let work = Arc::new(Work { journal, fetched, verified, located, waiting_bytes, is_over });
+        let (fetched, verified, located, waiting_bytes, background_bytes, is_over) = Default::default();
+        let work = Arc::new(Work { journal, fetched, verified, located, waiting_bytes, background_bytes, is_over });
         let (writer, remover, reader, checker, searcher, running) = Default::default();
         Self { work, writer, remover, reader, checker, searcher, running }
     }
@@ -116,14 +128,15 @@ impl IoPool {
     /// Queues a job. Jobs run in order, except that a completely written file is removed at once: a write may be waiting for its space.
     pub fn submit(&self, job: Job) {
         self.work.waiting_bytes.fetch_add(job.bytes(), Relaxed);
+        self.work.background_bytes.fetch_add(job.background_bytes(), Relaxed);
         let is_independent = matches!(job, Job::Remove(file) if self.files().is_written(Spot { file, at: u32::MAX }));
         let queue = if is_independent { &self.remover } else { &self.writer };
-        let _ = queue.get_or_init(|| self.spawn(1, Work::write)).send(job);
+        let _ = queue.get_or_init(|| self.spawn_with(1, queued, Work::write_all)).send(job);
     }
 
-    /// Returns whether too many bytes are queued for the disk.
+    /// Returns whether too much background work is queued for the disk. Clients' writes do not count, because they would starve it.
     pub fn is_behind(&self) -> bool {
-        self.work.waiting_bytes.load(Relaxed) > WAITING_BYTES_MAX
+        self.work.background_bytes.load(Relaxed) > WAITING_BYTES_MAX
     }
 
     /// Returns this journal's equal share of the disk's free space, less what queued jobs will write. This makes a system call.
@@ -165,11 +178,21 @@ impl IoPool {
 
     /// Starts threads that call `run` for each job until it returns false.
     fn spawn<T: Send + 'static>(&self, threads: usize, run: fn(&Work, T) -> bool) -> Sender<T> {
+        self.spawn_with(threads, next, run)
+    }
+
+    /// Starts threads that call `run` for what `take` returns from their queue.
+    fn spawn_with<T: Send + 'static, U: 'static>(
+        &self,
+        threads: usize,
+        take: fn(&Mutex<Receiver<T>>) -> Option<U>,
+        run: fn(&Work, U) -> bool,
+    ) -> Sender<T> {
         let (sender, receiver) = mpsc::channel();
         let receiver = Arc::new(Mutex::new(receiver));
         for _ in 0..threads {
             let (work, receiver) = (Arc::clone(&self.work), Arc::clone(&receiver));
-            let work = move || while next(&receiver).is_some_and(|job| run(&work, job)) {};
+            let work = move || while take(&receiver).is_some_and(|job| run(&work, job)) {};
             match std::thread::Builder::new().name("values".into()).spawn(work) {
                 Ok(thread) => self.running.lock().push(thread),
                 Err(error) => self.work.journal.fail("cannot start an I/O thread for its value files", &error),
@@ -183,19 +206,38 @@ fn next<T>(receiver: &Mutex<Receiver<T>>) -> Option<T> {
     receiver.lock().recv().ok()
 }
 
+/// Waits for a job, and returns it with those that are queued behind it.
+fn queued(receiver: &Mutex<Receiver<Job>>) -> Option<Vec<Job>> {
+    let receiver = receiver.lock();
+    Some(std::iter::once(receiver.recv().ok()?).chain(receiver.try_iter()).take(JOBS_MAX).collect())
+}
+
 impl Work {
     fn is_over(&self) -> bool {
         self.is_over.load(Relaxed) || self.journal.has_failed()
     }
 
-    fn write(&self, job: Job) -> bool {
-        let bytes = job.bytes();
-        let done = match job {
+    /// Runs jobs in order. Adjacent lent records share one call, because each direct write waits for the disk.
+    #[allow(clippy::needless_pass_by_value, reason = "each thread's function owns its jobs")]
+    fn write_all(&self, jobs: Vec<Job>) -> bool {
+        let is_adjacent = |first: &Job, second: &Job| matches!((first, second), (Job::WriteLent(first), Job::WriteLent(second)) if first.is_grouped_with(second));
+        jobs.chunk_by(is_adjacent).all(|group| self.write(group))
+    }
+
+    /// Runs one job, or writes a group of lent records.
+    fn write(&self, group: &[Job]) -> bool {
+        let done = match &group[0] {
             Job::Write(spot, record) => {
-                self.journal.retry(|| self.is_over(), || self.journal.values.write(spot, &record))
+                self.journal.retry(|| self.is_over(), || self.journal.values.write(*spot, record))
+            }
+            Job::WriteLent(_) => {
+                let records =
+                    group.iter().filter_map(|job| if let Job::WriteLent(lent) = job { Some(lent) } else { None });
+                let records: Vec<&LentRecord> = records.collect();
+                self.journal.retry(|| self.is_over(), || self.journal.values.write_lent(&records))
             }
             Job::Remove(number) => {
-                if let Err(error) = self.journal.values.remove(number) {
+                if let Err(error) = self.journal.values.remove(*number) {
                     let directory = self.journal.directory.path.display();
                     warn!(%directory, number, %error, "an unused value file cannot be removed; the next start tries again");
                 }
@@ -205,7 +247,8 @@ impl Work {
         if let (Err(error), false) = (&done, self.is_over()) {
             self.journal.fail("cannot store a value", error);
         }
-        self.waiting_bytes.fetch_sub(bytes, Relaxed);
+        self.waiting_bytes.fetch_sub(group.iter().map(Job::bytes).sum(), Relaxed);
+        self.background_bytes.fetch_sub(group.iter().map(Job::background_bytes).sum(), Relaxed);
         done.is_ok()
     }
 

@@ -58,7 +58,7 @@ pub use io_pool::{IoPool, Job, ValueRead};
 pub use journal::Journal;
 pub use snapshot::{Body, Entry};
 pub use snapshot_writer::Piece;
-pub use value_log::{Cursor, Spot, Stored, VALUE_BYTES_MIN, ValueLog};
+pub use value_log::{Cursor, LentRecord, Spot, Stored, VALUE_BYTES_MIN, ValueLog};
 
 /// The settings of a journal.
 #[derive(Clone, Debug)]

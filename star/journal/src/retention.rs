@@ -1,10 +1,13 @@
 //! Decides which write-ahead log files and value files are still needed, and which star (shard) gets the next snapshot. It does no I/O.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use star_core::StarId;
 
 use crate::{JournalOptions, fs::Stat, wal::Extent};
+
+/// The log may reference this many times a snapshot's size in values. So snapshots add at most this fraction to the bytes written.
+const LOGGED_PER_SNAPSHOT: u64 = 16;
 
 /// A snapshot in flight.
 #[derive(Clone, Copy, Debug)]
@@ -24,11 +27,21 @@ struct Star {
     needed_from: u64,
     /// The value files that its snapshot references.
     values: BTreeSet<u32>,
+    /// The value files that its later records reference, each with the serial of the first snapshot that supersedes those records.
+    logged: BTreeMap<u32, u64>,
+    /// The bytes of values that its records reference since its last snapshot began.
+    logged_bytes: u64,
     is_suspended: bool,
     /// The lowest serial of a snapshot that meets the latest request.
     requested: Option<u64>,
     /// Whether its snapshot file is damaged or missing.
     is_damaged: bool,
+}
+
+impl Star {
+    fn references(&self, file: u32) -> bool {
+        self.values.contains(&file) || self.logged.contains_key(&file)
+    }
 }
 
 /// The state of the log files and snapshots.
@@ -47,6 +60,7 @@ pub(crate) struct Retention {
     /// Log files to overwrite: syncing blocks that were written before is faster.
     pub(crate) spare: Vec<u64>,
     spare_max: usize,
+    slack_bytes: u64,
     /// The last value file that existed at startup.
     last_old_values: u32,
     /// The serial of the next snapshot, and of the first one that has not been discarded.
@@ -62,7 +76,8 @@ pub(crate) struct Retention {
 impl Retention {
     pub(crate) fn new(options: &JournalOptions, stars: u16, damaged: BTreeSet<u64>, last_old_values: u32) -> Self {
         let spare_max = (options.slack_bytes / options.segment_bytes).max(1) as usize;
-        Self { stars: vec![Star::default(); stars.into()], damaged, spare_max, last_old_values, ..Self::default() }
+        let (stars, slack_bytes) = (vec![Star::default(); stars.into()], options.slack_bytes);
+        Self { stars, damaged, spare_max, slack_bytes, last_old_values, ..Self::default() }
     }
 
     fn star(&mut self, star: StarId) -> &mut Star {
@@ -85,7 +100,15 @@ impl Retention {
         (star.snapshot, star.needed_from, star.values) = (Some(file), needed_from, values);
     }
 
+    /// Records that a star's next record references `bytes` of a value file.
+    pub(crate) fn log_value(&mut self, star: StarId, file: u32, bytes: u64) {
+        let (serial, star) = (self.serial, self.star(star));
+        star.logged.insert(file, serial);
+        star.logged_bytes += bytes;
+    }
+
     pub(crate) fn begin_snapshot(&mut self, star: StarId) -> Ticket {
+        self.star(star).logged_bytes = 0;
         self.latest = star.0.into();
         self.serial += 1;
         Ticket { star, needed_from: self.current.max(self.current_min), serial: self.serial - 1 }
@@ -102,6 +125,7 @@ impl Retention {
         let counts = ticket.serial >= self.serial_min;
         let star = self.star(ticket.star);
         star.snapshot.take_if(|_| !counts);
+        star.logged.retain(|_, serial| ticket.serial < *serial);
         star.requested.take_if(|serial| ticket.serial >= *serial);
         self.repairs += u64::from(std::mem::take(&mut star.is_damaged));
     }
@@ -178,7 +202,7 @@ impl Retention {
     }
 
     pub(crate) fn needs_value_file(&self, number: u32) -> bool {
-        self.holds_value_file(number) || self.stars.iter().any(|star| star.values.contains(&number))
+        self.holds_value_file(number) || self.stars.iter().any(|star| star.references(number))
     }
 
     pub(crate) fn sealed_bytes(&self) -> u64 {
@@ -227,10 +251,16 @@ impl Retention {
         (star.needed_from < self.current).then_some(StarId(index as u16))
     }
 
-    /// Returns a star whose snapshot keeps one of these value files from being removed.
+    /// Returns a star whose records reference many values. The repair of a damaged log transfers all of those.
+    pub(crate) fn with_many_values(&self) -> Option<StarId> {
+        let allowed = |star: &Star| self.slack_bytes + LOGGED_PER_SNAPSHOT * star.snapshot.map_or(0, |file| file.bytes);
+        self.find(|star| star.logged_bytes > allowed(star))
+    }
+
+    /// Returns a star whose snapshot or log keeps one of these value files from being removed.
     pub(crate) fn referencing(&self, files: &BTreeSet<u32>) -> Option<StarId> {
         let holds_old = self.holds_value_file(0);
-        let is_removable = |file: &u32| !holds_old || *file > self.last_old_values;
-        self.find(|star| star.values.intersection(files).any(is_removable))
+        let removable = files.iter().filter(|file| !holds_old || **file > self.last_old_values);
+        self.find(|star| removable.clone().any(|file| star.references(*file)))
     }
 }

@@ -21,7 +21,7 @@ use crate::{
     disk_health::DiskHealth,
     fs::{File, if_found, is_out_of_descriptors},
     retention::Retention,
-    value_log::ValueLog,
+    value_log::{Spot, ValueLog},
     wal::Log,
 };
 
@@ -45,6 +45,8 @@ pub(crate) struct Waiting {
     pub(crate) turn: u64,
     /// How many records the batch has.
     pub(crate) count: usize,
+    /// The last value that the batch references.
+    pub(crate) last_value: Option<Spot>,
     /// Checkpoint records, each with the turn that must be durable first.
     pub(crate) checkpoints: VecDeque<(u64, Vec<u8>)>,
     /// The server has called [`crate::Engine::settle`].
@@ -88,6 +90,8 @@ pub(crate) struct Gauges {
     pub(crate) needs_new_file: AtomicBool,
     /// A snapshot is requested, or would replace a damaged file.
     pub(crate) has_urgent: AtomicBool,
+    /// The log references so many values of some star that it should get a snapshot.
+    pub(crate) has_many_values: AtomicBool,
     /// No urgent snapshot begins before this time, because one has failed.
     pub(crate) retry_at: AtomicU64,
     /// The moving average of the time that a batch takes to become durable.
@@ -173,6 +177,7 @@ impl Shared {
         gauges.largest_snapshot.store(retention.snapshot_bytes().max().unwrap_or_default(), Ordering::Relaxed);
         gauges.needs_new_file.store(retention.needs_new_file(), Ordering::Release);
         gauges.has_urgent.store(retention.urgent().is_some(), Ordering::Relaxed);
+        gauges.has_many_values.store(retention.with_many_values().is_some(), Ordering::Relaxed);
         result
     }
 

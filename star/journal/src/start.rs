@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl Journal {
-    /// Starts to write the journal. `referenced` has the value files that each star's snapshot references.
+    /// Starts to write the journal. `referenced` has the value files that each star's snapshot and later records reference.
     /// The journal's threads call `notify`.
     ///
     /// After damage the log continues in a new file. Damaged files stay unchanged until snapshots make them unnecessary.
@@ -79,10 +79,12 @@ impl Journal {
         for star in (0..stars).map(StarId) {
             let snapshot = self.snapshots.binary_search_by_key(&star, |snapshot| snapshot.star).ok();
             let snapshot = snapshot.map(|index| &self.snapshots[index]);
-            if let Some((snapshot, needed_from)) = snapshot.and_then(|snapshot| Some((snapshot, snapshot.needed_from?)))
-            {
-                let referenced = referenced.get_mut(usize::from(star.0)).map(std::mem::take).unwrap_or_default();
-                retention.found_snapshot(star, needed_from, snapshot.stat(), referenced);
+            let referenced = referenced.get_mut(usize::from(star.0)).map(std::mem::take).unwrap_or_default();
+            match snapshot.and_then(|snapshot| Some((snapshot, snapshot.needed_from?))) {
+                Some((snapshot, needed_from)) => {
+                    retention.found_snapshot(star, needed_from, snapshot.stat(), referenced);
+                }
+                None => referenced.into_iter().for_each(|file| retention.log_value(star, file, 0)),
             }
             if snapshot.map_or(!is_log_complete && !self.is_incomplete, |snapshot| snapshot.damage.is_some()) {
                 retention.snapshot_is_damaged(star);

@@ -1,25 +1,30 @@
 //! The value log: append-only files that hold each large value once.
 //!
-//! Snapshots store the location of a value instead of repeating it. That also lets the store evict a value and read it back.
+//! Snapshots and the write-ahead log store the location of a value instead of repeating it. That also lets the store evict a value and
+//! read it back.
 
+mod lent;
 mod location;
 mod search;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     io::{self, Read},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
 use parking_lot::{Condvar, Mutex};
 use star_core::{
     Key, Version,
-    store::{Object, StoredEncoding, ValueFault},
+    store::{Object, StoredEncoding, ValueFault, ValueFiles, ValueRef},
 };
 use tracing::warn;
 
-pub use self::location::{Cursor, Spot, Stored, VALUE_BYTES_MIN};
+pub use self::{
+    lent::LentRecord,
+    location::{Cursor, Spot, Stored, VALUE_BYTES_MIN},
+};
 use crate::{
     contents::Uncached,
     directory::{Directory, Name},
@@ -43,19 +48,23 @@ pub struct ValueLog {
     writing: Mutex<()>,
     /// Held during a sync. It keeps the first error, because a later sync would succeed without the data.
     sync_error: Mutex<Option<String>>,
+    /// Whether lent values bypass the page cache.
+    is_direct: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct State {
     /// Every record that begins before this is written.
     written: Spot,
-    /// The highest number that a file has had, or that a snapshot references.
+    /// The highest number that a file has had, or that a snapshot or the log references.
     last: u32,
     /// The existing files. `bytes` is the length that each must have.
     files: BTreeMap<u32, Stat>,
     /// The open files with unsynced records, and the number of the latest write to each.
     unsynced: BTreeMap<u32, (Arc<dyn File>, u64)>,
     writes: u64,
+    /// A file was created since the directory was last synced.
+    has_new_file: bool,
     /// Other open files, the most recently used last.
     readers: VecDeque<(u32, Arc<dyn File>)>,
     /// Files whose damage was logged.
@@ -91,6 +100,7 @@ impl ValueLog {
         let last = numbers.iter().copied().fold(referenced, u32::max);
         let state = Mutex::new(State { written: Spot { file: last + 1, at: 0 }, last, files, ..State::default() });
         Ok(Self {
+            is_direct: AtomicBool::new(!directory.fs.volume(&directory.path)?.is_memory),
             directory,
             state,
             has_written: Condvar::new(),
@@ -102,6 +112,18 @@ impl ValueLog {
     /// Returns the highest file number in use; 0 if there is none.
     pub fn last(&self) -> u32 {
         self.state.lock().last
+    }
+
+    /// Keeps new files from getting the number of a file that the log references, even if that is missing. Only before the engine runs.
+    pub fn reserve(&self, file: u32) {
+        let mut state = self.state.lock();
+        state.last = state.last.max(file);
+        state.written = state.written.max(Spot { file: file + 1, at: 0 });
+    }
+
+    /// Returns whether a record's file exists and is long enough.
+    pub fn contains(&self, stored: Stored, key_bytes: usize) -> bool {
+        self.state.lock().files.get(&stored.spot.file).is_some_and(|stat| stored.end(key_bytes) <= stat.bytes)
     }
 
     /// Returns the bytes of all files.
@@ -161,17 +183,22 @@ impl ValueLog {
 
     /// Writes a record. Records must come in the order of their locations. After a full disk the call can be repeated.
     pub fn write(&self, spot: Spot, record: &[u8]) -> io::Result<()> {
+        let at = u64::from(spot.at);
+        self.extend(spot.file, at + record.len() as u64, |file| file.write_all_at(record, at))
+    }
+
+    /// Calls `write` to extend a file to `end` bytes.
+    fn extend(&self, number: u32, end: u64, write: impl FnOnce(&dyn File) -> io::Result<()>) -> io::Result<()> {
         let _writing = self.writing.lock();
-        let open = self.state.lock().unsynced.get(&spot.file).map(|(file, _)| Arc::clone(file));
-        let file = if let Some(file) = open { file } else { self.open_to_write(spot.file)? };
-        file.write_all_at(record, spot.at.into())?;
+        let open = self.state.lock().unsynced.get(&number).map(|(file, _)| Arc::clone(file));
+        let file = if let Some(file) = open { file } else { self.open_to_write(number)? };
+        write(&*file)?;
         let mut state = self.state.lock();
-        let end = spot.at.saturating_add(record.len() as u32);
-        state.written = Spot { file: spot.file, at: end };
+        state.written = Spot { file: number, at: end.try_into().unwrap_or(u32::MAX) };
         state.writes += 1;
         let write = state.writes;
-        state.unsynced.insert(spot.file, (file, write));
-        state.files.entry(spot.file).or_default().bytes = end.into();
+        state.unsynced.insert(number, (file, write));
+        state.files.entry(number).or_default().bytes = end;
         drop(state);
         self.has_written.notify_all();
         Ok(())
@@ -186,11 +213,9 @@ impl ValueLog {
         let stat = file.stat()?;
         let mut state = self.state.lock();
         state.last = state.last.max(number);
-        if state
-            .files
-            .insert(number, stat)
-            .is_some_and(|before| !before.is_same_file(&stat) || stat.bytes < before.bytes)
-        {
+        let before = state.files.insert(number, stat);
+        state.has_new_file |= before.is_none_or(|before| !before.is_same_file(&stat) || stat.bytes == 0);
+        if before.is_some_and(|before| !before.is_same_file(&stat) || stat.bytes < before.bytes) {
             state.lost.push(number);
         }
         Ok(file)
@@ -216,6 +241,7 @@ impl ValueLog {
         let mut sync_error = self.sync_error.lock();
         let unsynced = self.state.lock().unsynced.clone();
         if sync_error.is_none() && !unsynced.is_empty() {
+            let has_new_file = std::mem::take(&mut self.state.lock().has_new_file);
             let synced = unsynced.into_iter().take(count).try_for_each(|(number, (file, write))| {
                 file.sync_all()?;
                 let mut state = self.state.lock();
@@ -226,7 +252,8 @@ impl ValueLog {
                 }
                 Ok(())
             });
-            *sync_error = synced.and_then(|()| self.directory.sync()).err().map(|error| error.to_string());
+            let synced = synced.and_then(|()| if has_new_file { self.directory.sync() } else { Ok(()) });
+            *sync_error = synced.err().map(|error| error.to_string());
         }
         sync_error.as_ref().map_or(Ok(()), |error| Err(io::Error::other(format!("a sync of values failed: {error}"))))
     }
@@ -307,7 +334,7 @@ impl ValueLog {
 
     /// Removes a file that is no longer referenced, if it still exists.
     pub fn remove(&self, number: u32) -> io::Result<()> {
-        let _writing = self.writing.lock();
+        let writing = self.writing.lock();
         let mut state = self.state.lock();
         state.unsynced.remove(&number);
         state.readers.retain(|(open, _)| *open != number);
@@ -315,7 +342,8 @@ impl ValueLog {
         if state.files.remove(&number).is_none() {
             return Ok(());
         }
-        drop(state);
+        // Freeing a file's blocks is slow, and acknowledgments wait for writes to other files.
+        drop((state, writing));
         self.directory.remove(&self.directory.path_of(Name::Values(number)))
     }
 
@@ -362,6 +390,13 @@ impl ValueLog {
         drop(state);
         warn!(file = %path.display(), is_saved, "a value file was removed or changed while the server runs; keep other programs out of the journal");
         is_saved
+    }
+}
+
+impl ValueFiles for ValueLog {
+    fn read_value(&self, key: &Key, encoding: StoredEncoding, reference: &ValueRef) -> Result<Vec<u8>, ValueFault> {
+        // A digest does not cover the version.
+        self.read(key, Version(0), encoding, Stored::of_reference(reference))
     }
 }
 

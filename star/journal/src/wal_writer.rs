@@ -16,7 +16,8 @@ use crate::{
     directory::Name,
     disk_health::PROBE_INTERVAL,
     fs::if_found,
-    shared::Shared,
+    shared::{RETRY_PAUSE, Shared},
+    value_log::Spot,
     wal::Log,
 };
 
@@ -62,8 +63,8 @@ pub(crate) struct WalWriter {
 }
 
 enum Next {
-    /// Write a batch that ends with this turn.
-    Write(u64),
+    /// Write a batch that ends with this turn, and references values up to this one.
+    Write(u64, Option<Spot>),
     Sync,
     /// Store these records of a durable turn.
     Checkpoint(u64, Vec<u8>),
@@ -101,9 +102,9 @@ impl WalWriter {
         let mut turns = Vec::new();
         loop {
             match self.next(&mut turns) {
-                Next::Write(last) => {
-                    self.write(&mut shared.log.lock(), &turns, last)?;
-                    self.check_free_space();
+                Next::Write(last, last_value) => {
+                    self.write(&mut shared.log.lock(), &turns, last, last_value)?;
+                    self.check_free_space(last_value.is_some());
                     self.let_snapshots_catch_up(bytes_of(&turns) as u64);
                 }
                 Next::Sync => self.sync(&mut shared.log.lock())?,
@@ -156,7 +157,7 @@ impl WalWriter {
         self.expects_more = std::mem::take(&mut waiting.count) >= GROUP_COMMIT_RECORDS;
         self.is_settled |= waiting.is_settled;
         self.has_lost_file = std::mem::take(&mut waiting.has_lost_file);
-        Next::Write(waiting.turn)
+        Next::Write(waiting.turn, waiting.last_value.take())
     }
 
     /// Waits as long as a sync takes, so that more writes share the next one. After an idle time that long, none are expected.
@@ -190,9 +191,16 @@ impl WalWriter {
     }
 
     /// Writes a batch, syncs it unless that may come later, and lets the server acknowledge it.
-    fn write(&mut self, log: &mut Log, turns: &[Vec<u8>], last: u64) -> io::Result<()> {
+    fn write(&mut self, log: &mut Log, turns: &[Vec<u8>], last: u64, last_value: Option<Spot>) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
+        if last_value.is_some() && self.unsynced.is_some() {
+            // The values may take longer than acknowledged writes may stay unsynced.
+            self.sync(log)?;
+        }
         shared.health.begin(Clock.now());
+        if let Some(last_value) = last_value {
+            self.sync_values(last_value)?;
+        }
         if self.has_lost_file {
             if log.is_lost() {
                 self.restore(log)?;
@@ -219,6 +227,16 @@ impl WalWriter {
         shared.gauges.ackable.fetch_max(last, Ordering::Release);
         (shared.notify)(Event::Kept);
         Ok(())
+    }
+
+    /// Makes the values up to `last` durable. That must precede the write of their batch: the kernel may store it at any time.
+    fn sync_values(&self, last: Spot) -> io::Result<()> {
+        while !self.shared.values.wait_for(last, RETRY_PAUSE) {
+            if self.shared.is_over() {
+                return Err(io::Error::other("the values of its last batch were not written"));
+            }
+        }
+        self.shared.values.sync()
     }
 
     /// Re-creates a log file that was deleted or replaced while open, and marks it for replacement by snapshots.
@@ -307,11 +325,11 @@ impl WalWriter {
     }
 
     /// Updates whether the disk is nearly full. The remaining space is then reserved for snapshots, which shorten the log.
-    fn check_free_space(&mut self) {
+    fn check_free_space(&mut self, has_values: bool) {
         let Shared { directory, gauges, health, .. } = &*self.shared;
         let log_bytes = gauges.sealed_bytes.load(Ordering::Relaxed) + gauges.current_bytes.load(Ordering::Relaxed);
         let was_nearly_full = health.is_nearly_full();
-        if std::mem::replace(&mut self.measured_at_bytes, log_bytes) == log_bytes && !was_nearly_full {
+        if std::mem::replace(&mut self.measured_at_bytes, log_bytes) == log_bytes && !was_nearly_full && !has_values {
             return;
         }
         let needed = if was_nearly_full { self.shared.recovered_bytes() } else { self.shared.reserved_bytes() };

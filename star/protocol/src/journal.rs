@@ -17,13 +17,14 @@ use star_core::{
     ids::{Epoch, Incarnation, Seq, ServerId, StarId},
     message::{ResponseBody, to_postcard},
     protocol::{Effects, Protocol, Token},
-    store::Store,
+    store::{REFERENCED_BYTES_MIN, Store},
     time::Time,
 };
 
 pub(crate) use self::{
     attachment::Attachment,
     position::Tally,
+    references::{CopiedValues, publish_reference},
     salvaged_entries::{SalvagedEntries, SalvagedEntry},
 };
 pub use self::{bug::JournalBug, recover::Recovered};
@@ -34,9 +35,9 @@ use self::{
 use super::{
     config::NodeConfig,
     context::Context,
-    message::{Changes, Message, Stamp, WriteHead},
+    message::{Changes, Message, Stamp},
     node::StarNode,
-    replica::Replica,
+    replica::{Buffered, Replica},
 };
 
 /// The journal's write buffer: the records of the current turn.
@@ -79,9 +80,17 @@ impl Journal {
         self.records[begin + 4..begin + 8].copy_from_slice(&(value.len() as u32).to_le_bytes());
     }
 
-    /// Records that a star's next write is ready.
-    fn ready(&mut self, star: StarId, stamp: &Stamp, head: Option<&WriteHead>, value: &[u8]) {
-        self.add_with(|out| put_ready(star, stamp, head, out), value);
+    /// Records that a star's next write is ready. Returns whether the record has a reference instead of the value.
+    #[inline]
+    fn ready(&mut self, store: &mut impl Store, star: StarId, stamp: &Stamp, write: Option<&Buffered>) -> bool {
+        let large = write.filter(|write| write.head.value_bytes as usize >= REFERENCED_BYTES_MIN);
+        if large.is_some_and(|write| self.ready_by_reference(store, star, stamp, write)) {
+            return true;
+        }
+        // Record the value even if the write changes nothing: other servers may have to fetch it from here.
+        let value = write.and_then(|write| write.place).map_or(&[][..], |place| store.placed(place));
+        self.add_with(|out| put_ready(star, stamp, write.map(|write| &write.head), out), value);
+        false
     }
 
     /// Records the cluster state that the server acts on from now on.
@@ -104,6 +113,8 @@ pub(crate) struct JournalProgress {
     awaited_by: VecDeque<(u64, ServerId)>,
     /// The committed seq according to the journal.
     committed: Seq,
+    /// The last write that was recorded with a reference.
+    last_referenced: Seq,
     /// The value of [`Replica::taken_over`] as last recorded.
     pub(crate) taken_over: Epoch,
 }
@@ -222,10 +233,9 @@ impl Replica {
             return;
         }
         let write = self.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
-        // Record the value even if the write changes nothing: other servers may have to fetch it from here.
-        let value = write.and_then(|write| write.place);
-        let value = value.map_or(&[][..], |place| cx.store.placed(place));
-        cx.shared.journal.ready(self.star, stamp, write.map(|write| &write.head), value);
+        if cx.shared.journal.ready(cx.store, self.star, stamp, write) {
+            self.journaled.last_referenced = self.ready;
+        }
     }
 
     /// Records that the log follows the current epoch's order from now on. It has kept the writes up to `kept`, which are committed.
@@ -271,7 +281,13 @@ impl Replica {
                 changes.to_mut().objects.clear();
             }
             let since = self.catch_up.since.clone();
-            self.write(cx, Change::Copied(since, changes), if is_lost { &[] } else { values });
+            let may_reference = self.attachment.is_writing() && values.len() >= REFERENCED_BYTES_MIN;
+            match may_reference.then(|| references::log_copied(cx.store, &changes, values)).flatten() {
+                Some((referenced, rest)) => {
+                    self.write(cx, Change::CopiedByReference(since, changes, referenced), &rest);
+                }
+                None => self.write(cx, Change::Copied(since, changes), if is_lost { &[] } else { values }),
+            }
         }
     }
 
@@ -413,6 +429,7 @@ mod position;
 mod record;
 mod recover;
 mod redo;
+mod references;
 mod replay;
 mod salvaged_entries;
 mod snapshot;

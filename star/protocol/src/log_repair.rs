@@ -10,14 +10,14 @@ use star_core::{
     ids::{Epoch, Incarnation, Seq, ServerId},
     protocol::Effects,
     replication::{catch_up::store_object, retransmit::retransmit_timeout},
-    store::Store,
+    store::{Store, ValueFault},
     time::Time,
     view::{Claim, LogEnd, RecoveryGoal},
 };
 
 use super::{
     context::Context,
-    journal::{JournalBug, SalvagedEntries, SalvagedEntry},
+    journal::{JournalBug, SalvagedEntries, SalvagedEntry, publish_reference},
     message::{Body, Message, Operation, SalvagedBatch, SalvagedHead},
     replica::Replica,
 };
@@ -58,16 +58,20 @@ impl Replica {
         self.log_repair = Some(Box::new(LogRepair { salvaged, ..LogRepair::default() }));
     }
 
-    fn add_tail<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, salvaged: &mut SalvagedEntries) {
+    /// Adds the writes that are ready, but not known to be committed.
+    pub(crate) fn add_tail<S: Store, E: Effects<Message>>(
+        &self,
+        cx: &Context<'_, S, E>,
+        salvaged: &mut SalvagedEntries,
+    ) {
         for (seq, stamp) in self.log.iter_after(self.committed).take_while(|(seq, _)| *seq <= self.ready) {
             let write = self.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
-            let value = write.and_then(|write| write.place).map(|place| Bytes::copy_from_slice(cx.store.placed(place)));
+            let place = write.and_then(|write| write.place);
+            let reference = place.and_then(|place| cx.store.placed_reference(place));
+            let loaded = place.filter(|_| reference.is_none());
+            let value = loaded.map_or_else(Bytes::new, |place| Bytes::copy_from_slice(cx.store.placed(place)));
             let head = write.map(|write| write.head.clone());
-            salvaged.insert(
-                seq,
-                self.tally.order,
-                SalvagedEntry { stamp: *stamp, head, value: value.unwrap_or_default() },
-            );
+            salvaged.insert(seq, self.tally.order, SalvagedEntry { stamp: *stamp, head, value, reference });
         }
         salvaged.commit(self.tally.order, self.committed);
     }
@@ -128,14 +132,19 @@ impl Replica {
         let commits = salvaged.commits().take(COMMITS_MAX).collect();
         let mut batch = SalvagedBatch { after, writes: Vec::new(), commits, is_last: true };
         let mut values = Vec::new();
-        for (seq, epoch, SalvagedEntry { stamp, head, value }) in salvaged.after(after) {
+        for (seq, epoch, entry) in salvaged.after(after) {
             if values.len() >= cx.config.part_bytes || batch.writes.len() >= cx.config.part_entries {
                 batch.is_last = false;
                 break;
             }
-            let (stamp, head, value_bytes) = (*stamp, head.clone(), value.len() as u32);
+            let value = match entry.read(cx.store) {
+                Ok(value) => value,
+                Err(ValueFault::Damaged) => continue,
+                Err(_) => return, // The value may be intact, so the sender must ask again.
+            };
+            let (stamp, head, value_bytes) = (entry.stamp, entry.head.clone(), value.len() as u32);
             batch.writes.push(SalvagedHead { seq, epoch, stamp, head, value_bytes });
-            values.extend_from_slice(value);
+            values.extend_from_slice(&value);
         }
         cx.effects.send(from, &Message { tail: values.into(), ..self.message(Body::Fragments(batch)) });
     }
@@ -161,7 +170,7 @@ impl Replica {
             repair.salvaged.insert(
                 seq,
                 epoch,
-                SalvagedEntry { stamp, head, value: values.split_to(value_bytes as usize) },
+                SalvagedEntry { stamp, head, value: values.split_to(value_bytes as usize), reference: None },
             );
         }
         batch.commits.into_iter().for_each(|(epoch, seq)| repair.salvaged.commit(epoch, seq));
@@ -213,8 +222,8 @@ impl Replica {
             self.forget_objects(cx);
         }
         let (taken_over, no_space) = (self.journaled.taken_over, cx.shared.counters.no_space);
-        for (SalvagedEntry { stamp, head, value }, is_committed) in path {
-            self.redo_ready(cx, stamp, head, &value);
+        for (SalvagedEntry { stamp, head, value, reference }, is_committed) in path {
+            self.redo_ready(cx, stamp, head, &value, reference.as_ref());
             if cx.shared.counters.no_space > no_space {
                 self.forget_tail(cx, |_| true);
                 break;
@@ -253,12 +262,16 @@ impl Replica {
         if !writes.is_empty() {
             self.detach(cx);
         }
-        for SalvagedEntry { stamp, head, value } in writes {
+        for SalvagedEntry { stamp, head, value, reference } in writes {
             let (Some(version), Some(head)) = (stamp.effect(), head) else { continue };
             self.version_floor = self.version_floor.max(version);
             if let Operation::Set(encoding) = head.operation {
-                let is_stored =
-                    store_object(cx.store, &head.key, (version, encoding), head.value_bytes, &mut value.clone());
+                let is_stored = match reference {
+                    Some(reference) => publish_reference(cx.store, &head.key, (version, encoding), reference),
+                    None => {
+                        store_object(cx.store, &head.key, (version, encoding), head.value_bytes, &mut value.clone())
+                    }
+                };
                 cx.shared.counters.no_space += u64::from(!is_stored);
             } else {
                 cx.store.remove(&head.key, false);

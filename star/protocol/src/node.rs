@@ -324,6 +324,7 @@ impl<S: Store> Protocol for StarNode<S> {
                 self.retry_awaiting_clocks(effects);
                 self.repair_values(effects);
                 self.checkpoint_when_due();
+                self.record_referenced_commits();
                 self.shared.journal.may_record_committed = true;
             }
         }

@@ -5,6 +5,7 @@
 //! ones are skipped. Chunks never change, so they are taken from any journal, and their deletes are ignored.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     ops::RangeInclusive,
 };
@@ -89,8 +90,8 @@ pub struct Merged<'a> {
     pub stars: u16,
     deleted: BTreeMap<Key, Version>,
     sources: &'a [Source],
-    /// The values of all salvaged entries, including those that were not applied.
-    logged: BTreeMap<(Key, Version), Vec<&'a [u8]>>,
+    /// All salvaged entries with their journals' stores, including those that were not applied.
+    logged: BTreeMap<(Key, Version), Vec<(&'a MemoryStore, &'a SalvagedEntry)>>,
 }
 
 impl std::fmt::Debug for Source {
@@ -254,11 +255,12 @@ impl<'a> Merged<'a> {
 
         let mut commits = SalvagedEntries::default();
         let mut writes = BTreeMap::<(Seq, Epoch), &'a SalvagedEntry>::new();
-        for repair in sources.iter().filter_map(|source| source.replica(star).log_repair.as_deref()) {
+        for source in sources {
+            let Some(repair) = source.replica(star).log_repair.as_deref() else { continue };
             repair.salvaged.commits().for_each(|(epoch, seq)| commits.commit(epoch, seq));
             for (seq, epoch, entry) in repair.salvaged.after((Seq(0), Epoch(0))) {
                 if let (Some(version), Some(head)) = (entry.stamp.effect(), &entry.head) {
-                    self.logged.entry((head.key.clone(), version)).or_default().push(&entry.value);
+                    self.logged.entry((head.key.clone(), version)).or_default().push((&source.node.store, entry));
                 } else if entry.stamp.effect().is_some() {
                     continue;
                 }
@@ -304,7 +306,8 @@ impl<'a> Merged<'a> {
     fn apply(&mut self, entry: &'a SalvagedEntry) {
         let (Some(version), Some(head)) = (entry.stamp.effect(), &entry.head) else { return };
         if let Operation::Set(encoding) = head.operation {
-            self.objects.insert(head.key.clone(), Found { version, encoding, value: Ok(&entry.value) });
+            let value = entry.reference.as_ref().map_or(Ok(&entry.value[..]), |reference| Err(reference.digest));
+            self.objects.insert(head.key.clone(), Found { version, encoding, value });
         } else if !is_chunk(&head.key) {
             self.objects.remove(&head.key);
             self.deleted.insert(head.key.clone(), version);
@@ -322,13 +325,16 @@ impl<'a> Merged<'a> {
         }
     }
 
-    /// Returns the value with this digest, if the replay of any journal has it in memory.
-    pub fn copy_of(&self, key: &Key, found: Found<'_>, digest: u64) -> Option<&'a [u8]> {
+    /// Returns the value with this digest, if the replay of any journal has it in memory, or a log references an intact copy.
+    pub fn copy_of(&self, key: &Key, found: Found<'_>, digest: u64) -> Option<Cow<'a, [u8]>> {
         let Found { version, encoding, .. } = found;
         let all = self.sources.iter().map(|source| &source.node.store);
-        let stored = all.filter(|store| store.value_fault(key).is_none()).filter_map(|store| store.get(key).object);
-        let logged = self.logged.get(&(key.clone(), version)).into_iter().flatten().copied();
-        let mut copies = stored.map(|object| object.value).chain(logged);
-        copies.find(|value| Object { value, encoding, version }.digest() == digest)
+        let stored = all.filter_map(|store| match store.value_fault(key) {
+            None => store.get(key).object.map(|object| Cow::Borrowed(object.value)),
+            Some(_) => store.read_referenced(key).map(Cow::Owned),
+        });
+        let logged = self.logged.get(&(key.clone(), version)).into_iter().flatten();
+        let logged = logged.filter_map(|(store, entry)| entry.read(*store).ok()).map(|value| Cow::Owned(value.into()));
+        stored.chain(logged).find(|value| Object { value, encoding, version }.digest() == digest)
     }
 }

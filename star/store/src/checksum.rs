@@ -43,10 +43,16 @@ impl Arriving {
         }
     }
 
-    /// The hash of the value if all of its bytes came in order.
+    /// Returns the hash of a value if all of its bytes came in order.
+    pub(crate) fn hash(&self, place: u64, value_bytes: usize) -> Option<u64> {
+        let progress = self.places.get(&place)?;
+        (progress.in_order && progress.hashed_bytes == value_bytes).then(|| progress.hasher.digest())
+    }
+
+    /// Ends the arrival of a value, and returns its [hash](Self::hash).
     pub(crate) fn finish(&mut self, place: u64, value_bytes: usize) -> Option<u64> {
+        let hash = self.hash(place, value_bytes);
         let progress = self.places.remove(&place)?;
-        let hash = (progress.in_order && progress.hashed_bytes == value_bytes).then(|| progress.hasher.digest());
         if self.spare.len() < SPARE_MAX {
             self.spare.push(progress.hasher);
         }

@@ -1,12 +1,6 @@
 //! The server's side: [`MappedStore`], the only writer of its file.
 
-use std::{
-    collections::BTreeSet,
-    fmt,
-    ops::Bound,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, ops::Bound, path::PathBuf, sync::Arc};
 
 use compact_str::CompactString;
 use star_core::{
@@ -16,7 +10,7 @@ use star_core::{
     object::Catalog,
     store::{
         self, Entry, Hint, JournalUsage, NoSpace, Object, Place, ReadersUsage, Store, StoredEncoding, Summary, Usage,
-        ValueFault,
+        ValueFault, ValueRef,
     },
 };
 
@@ -31,7 +25,7 @@ use crate::{
     memory::Memory,
     notes::{Applying, Notes},
     notices::Journal,
-    pins::{self, Limbo},
+    pins::Limbo,
     read_stats::ReadStats,
     rooms::Rooms,
 };
@@ -68,7 +62,7 @@ pub struct MappedStore {
     tiering: Tiering,
     /// The journal of the server, if it keeps one.
     journaling: Option<Journaling>,
-    /// Until there is one: the value files that the snapshot of each star references.
+    /// Until there is one: the value files that the snapshot and the log of each star reference.
     referenced_files: Vec<BTreeSet<u32>>,
     /// Stars that get no snapshot until one is requested.
     suspended: BTreeSet<StarId>,
@@ -90,11 +84,6 @@ pub struct MappedStore {
 }
 
 impl MappedStore {
-    /// The file that readers open.
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// For the threads of this process that answer reads from the file.
     pub fn reads(&self) -> Arc<ReadStats> {
         Arc::clone(&self.reads)
@@ -211,6 +200,7 @@ impl Store for MappedStore {
         let block = self.block_of(place);
         if block.shape.value_bytes() >= LARGE_BYTES {
             self.arriving.finish(place.0, 0);
+            self.forget_copy(block);
         }
         self.free_block(block);
         self.set_placed(self.placed - 1);
@@ -365,6 +355,26 @@ impl Store for MappedStore {
         self.append_records(number, records, count);
     }
 
+    fn log_placed(&mut self, place: Place) -> Option<ValueRef> {
+        self.log_value(self.block_of(place))
+    }
+
+    fn log_object(&mut self, key: &Key) -> Option<ValueRef> {
+        self.log_value(self.find(key)?.2)
+    }
+
+    fn place_reference(&mut self, key: &Key, encoding: StoredEncoding, value: &ValueRef) -> Result<Place, NoSpace> {
+        self.place_stub(key, encoding, value)
+    }
+
+    fn placed_reference(&self, place: Place) -> Option<ValueRef> {
+        self.reference_in(self.block_of(place))
+    }
+
+    fn read_reference(&self, key: &Key, encoding: StoredEncoding, value: &ValueRef) -> Result<Vec<u8>, ValueFault> {
+        self.read_now(key, encoding, value)
+    }
+
     fn synced_journal(&self) -> u64 {
         self.ackable_turn()
     }
@@ -450,19 +460,6 @@ impl Store for MappedStore {
 
     fn catalog(&self, star: StarId) -> &Catalog {
         &self.catalogs[usize::from(star.0)]
-    }
-}
-
-impl Drop for MappedStore {
-    fn drop(&mut self) {
-        self.header().end_life();
-        pins::hide_writer(&self.file, &self.geometry);
-    }
-}
-
-impl fmt::Debug for MappedStore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MappedStore").field("path", &self.path).field("usage", &self.usage()).finish_non_exhaustive()
     }
 }
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, path::Path, path::PathBuf, process::Command
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use star_core::Key;
+use star_core::{Key, store::REFERENCED_BYTES_MIN};
 
 use crate::{
     cell::{Cell, When},
@@ -72,6 +72,11 @@ impl Template {
         load.set((0..200).step_by(2).map(|number| format!("small-{number}")), 200);
         (0..large).step_by(29).for_each(|number| load.delete(&format!("large-{number}")));
         load.set((1..large).step_by(2).map(|number| format!("large-{number}")), 8_000);
+        // The log only references these values. Other writes in between put them on both sides of any damage to it.
+        for number in 0..12 {
+            load.set([format!("referenced-{}", number % 9)].into_iter(), REFERENCED_BYTES_MIN - value(0, 0).len());
+            load.set((0..3).map(|index| format!("large-{}", 6 * number + 2 * index)), 8_000);
+        }
         // Single writes, until each newest log has several batches with values.
         wait_until("every server has files of all kinds", || {
             let number = load.writes.len();

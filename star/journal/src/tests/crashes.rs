@@ -12,7 +12,7 @@ use star_core::StarId;
 
 use super::{
     DIRECTORY, TIMEOUT, open, options, path,
-    server::{Machine, Server, Stopped},
+    server::{Logging, Machine, Server, Stopped},
     sim_fs::{Crash, SimFs, Site},
     summary, wait_until,
 };
@@ -58,6 +58,23 @@ fn soon(fs: &SimFs) {
     run(machine.start(None), false, |_| Ok(()));
     run(machine.start(QUICKLY), false, |server| churn(server, 2));
     run(machine.start(LATE), false, |server| server.write(2));
+}
+
+/// Logs values by reference in both modes of syncing. Snapshots free some of their files, also after a restart.
+fn reference_values(fs: &SimFs, logging: Logging) {
+    let mut machine = Machine::new(fs.clone());
+    for sync_within in [None, LATE] {
+        run(machine.start(sync_within), true, |server| {
+            server.logging = logging;
+            server.write(3)?;
+            if sync_within.is_none() { server.snapshot(StarId(0)) } else { Ok(()) }
+        });
+    }
+    run(machine.start(None), false, |server| server.snapshot(StarId(1)));
+}
+
+fn write_once(fs: &SimFs) {
+    reference_values(fs, Logging::ByReference);
 }
 
 /// Begins with a store's objects, and twice stops relying on the journal. The second time ends with an empty start.
@@ -167,7 +184,8 @@ fn put_aside_on_a_mount_point(fs: &SimFs) {
     put_aside(fs);
 }
 
-const SERVERS: [(&str, Scenario); 3] = [("imported", imported), ("soon", soon), ("always", always)];
+const SERVERS: [(&str, Scenario); 4] =
+    [("imported", imported), ("soon", soon), ("always", always), ("write once", write_once)];
 const OTHERS: [(&str, Scenario); 5] = [
     ("damaged start", damaged_start),
     ("put aside", put_aside),
@@ -213,6 +231,20 @@ fn a_crash_at_any_call_loses_nothing_and_looks_like_no_damage() {
         let count = crash_everywhere(&record(scenario, None)).unwrap_or_else(|why| panic!("{name}: {why}"));
         println!("{name}: {count} crashes");
         assert!(count > 0);
+    }
+}
+
+#[test]
+fn the_crash_test_finds_a_log_that_is_synced_before_its_values_and_a_removed_file_that_it_references() {
+    let bugs: [Scenario; 2] =
+        [|fs| reference_values(fs, Logging::LogSyncedFirst), |fs| reference_values(fs, Logging::FileNotRetained)];
+    for bug in bugs {
+        let fs = SimFs::new();
+        fs.state().records_calls = true;
+        // The server checks its journal at each start, and may notice the bug before any crash does.
+        let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| bug(&fs)));
+        let why = crash_everywhere(&fs).expect_err("the planted bug loses a value");
+        assert!(why.contains("a referenced value is lost"), "{why}");
     }
 }
 

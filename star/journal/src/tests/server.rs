@@ -9,13 +9,14 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use star_core::{
     Key, StarId, Version,
     store::{Object, StoredEncoding},
 };
 
 use super::{TIMEOUT, open, options, sim_fs::SimFs, wait_until};
-use crate::{Body, Cursor, Engine, Entry, IoPool, Job, Journal, JournalOptions, Piece, Stored, batch::word};
+use crate::{Body, Cursor, Engine, Entry, IoPool, Job, Journal, JournalOptions, Piece, Spot, Stored, batch::word};
 
 pub(super) const STARS: u16 = 2;
 const KEYS: u64 = 14;
@@ -23,6 +24,17 @@ const KEYS: u64 = 14;
 /// The engine has failed, or refused to start.
 #[derive(Debug)]
 pub(super) struct Stopped;
+
+/// How a server logs the values of its writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Logging {
+    Inline,
+    ByReference,
+    /// A planted bug: the batch does not wait for its values.
+    LogSyncedFirst,
+    /// A planted bug: a value file is removed although the log references it.
+    FileNotRetained,
+}
 
 /// The guarantees that a server has given so far, which must hold after a crash.
 #[derive(Clone, Copy, Debug, Default)]
@@ -47,6 +59,22 @@ fn value(write: u64) -> Vec<u8> {
 
 fn records(write: u64) -> Vec<u8> {
     write.to_le_bytes().repeat(if write.is_multiple_of(4) { 700 } else { 100 })
+}
+
+fn large_value(write: u64) -> Vec<u8> {
+    write.to_le_bytes().repeat(1_100)
+}
+
+fn star_of(write: u64) -> StarId {
+    StarId((write % u64::from(STARS)) as u16)
+}
+
+/// Returns the writes that reference a value, each with the location that follows its records.
+fn references(journal: &Journal) -> impl Iterator<Item = (u64, Stored)> {
+    journal.batches().filter(|batch| !batch.is_empty()).filter_map(|batch| {
+        let write = word(batch, 0);
+        Some((write, Stored::from_bytes(batch.strip_prefix(&records(write)[..])?)?))
+    })
 }
 
 /// Returns the writes whose objects a star has after write `last`.
@@ -75,8 +103,14 @@ impl Promise {
         let mut log_end = 0;
         for batch in journal.batches().filter(|batch| !batch.is_empty()) {
             log_end = word(batch, 0);
-            require(batch == records(log_end) && log_end <= last + 1, "a write is missing")?;
+            let is_intact =
+                batch.strip_prefix(&records(log_end)[..]).is_some_and(|rest| [0, Stored::BYTES].contains(&rest.len()));
+            require(is_intact && log_end <= last + 1, "a write is missing")?;
             last = last.max(log_end);
+        }
+        for (write, stored) in references(journal).filter(|(write, _)| snapshots.get(&star_of(*write)) < Some(write)) {
+            let value = journal.values().read(&key(write), Version(write), StoredEncoding::Raw, stored);
+            require(value == Ok(large_value(write)), "a referenced value is lost")?;
         }
         require(snapshots.values().all(|write| *write <= log_end), "a snapshot is ahead of the log")?;
         require(self.may_lack_end || !journal.lacks_end(), "it doubts its end")?;
@@ -106,6 +140,7 @@ pub(super) struct Server<'m> {
     pub(super) stored: BTreeMap<u64, Stored>,
     turn: u64,
     is_soon: bool,
+    pub(super) logging: Logging,
 }
 
 impl Machine {
@@ -154,6 +189,9 @@ impl Machine {
                 stored.insert(entry.version.0, location);
             }
         }
+        for (write, location) in references(&journal) {
+            named[usize::from(star_of(write).0)].insert(location.spot.file);
+        }
         let cursor = Cursor::after(journal.values().last());
         let engine = journal.start(STARS, named, |_| {}).map_err(|_| Stopped)?;
         // A server acts on everything that it has recovered.
@@ -168,7 +206,16 @@ impl Machine {
         } else {
             self.promise(|promise| promise.may_lack_end = is_soon);
         }
-        Ok(Server { machine: self, pool: engine.io_pool(), engine, cursor, stored, turn: 0, is_soon })
+        Ok(Server {
+            machine: self,
+            pool: engine.io_pool(),
+            engine,
+            cursor,
+            stored,
+            turn: 0,
+            is_soon,
+            logging: Logging::Inline,
+        })
     }
 }
 
@@ -179,7 +226,9 @@ impl Server<'_> {
             self.turn += 1;
             self.machine.promise(|promise| promise.written += 1);
             let write = self.machine.promise.written;
-            self.engine.write(self.turn, &mut records(write), 1);
+            let mut records = records(write);
+            let last_value = self.log_value(write, &mut records);
+            self.engine.write_after(last_value, self.turn, &mut records, 1);
             if write.is_multiple_of(5) {
                 self.engine.checkpoint(self.turn, &[]);
             }
@@ -194,6 +243,24 @@ impl Server<'_> {
             });
         }
         Ok(())
+    }
+
+    /// Writes a value into a file of its own, and adds its location to `records`. Returns what the batch must wait for.
+    fn log_value(&mut self, write: u64, records: &mut Vec<u8>) -> Option<Spot> {
+        if self.logging == Logging::Inline {
+            return None;
+        }
+        let value = Bytes::from(large_value(write));
+        let digest = Object { value: &value, encoding: StoredEncoding::Raw, version: Version(write) }.digest();
+        self.cursor = Cursor::after(self.cursor.file());
+        let record = self.pool.files().lend(&mut self.cursor, key(write).as_str().as_bytes(), value.clone(), true);
+        let stored = Stored { spot: record.spot(), value_bytes: value.len() as u32, digest };
+        self.pool.submit(Job::WriteLent(record));
+        if self.logging != Logging::FileNotRetained {
+            self.engine.retain_value(star_of(write), stored);
+        }
+        records.extend(stored.to_bytes());
+        (self.logging != Logging::LogSyncedFirst).then_some(stored.spot)
     }
 
     /// Makes one write with a snapshot of a star. It compacts the oldest value file, and removes unused ones.

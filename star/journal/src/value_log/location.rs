@@ -1,5 +1,9 @@
 //! Types for the location of a value in the value log (file, offset, length and checksum), and the cursor that allocates new locations.
 
+use star_core::store::ValueRef;
+
+use crate::fs::BLOCK;
+
 /// The shortest value that goes into a value file. Shorter ones stay in memory, and in snapshots.
 pub const VALUE_BYTES_MIN: usize = 1024;
 
@@ -50,6 +54,18 @@ impl Stored {
         let word = |place: usize| u32::from_le_bytes(std::array::from_fn(|byte| bytes[4 * place + byte]));
         let digest = u64::from_le_bytes(std::array::from_fn(|byte| bytes[16 + byte]));
         Some(Self { spot: Spot { file: word(0), at: word(1) }, value_bytes: word(2), digest })
+    }
+
+    /// Returns the reference with which the write-ahead log records this value.
+    pub fn to_reference(self, trailer: &[u8]) -> ValueRef {
+        let location = u64::from(self.spot.file) << 32 | u64::from(self.spot.at);
+        ValueRef::new(location, self.value_bytes, self.digest, trailer)
+    }
+
+    /// Decodes the result of [`Stored::to_reference`].
+    pub fn of_reference(reference: &ValueRef) -> Self {
+        let spot = Spot { file: (reference.location >> 32) as u32, at: reference.location as u32 };
+        Self { spot, value_bytes: reference.value_bytes, digest: reference.digest }
     }
 
     /// Returns the offset at which the record ends.
@@ -106,5 +122,12 @@ impl Cursor {
         let spot = self.next;
         self.next.at = self.next.at.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
         spot
+    }
+
+    /// Reserves whole blocks for the next record, which begins `lead` bytes into the first.
+    pub(crate) fn take_blocks(&mut self, lead: usize, bytes: usize) -> Spot {
+        self.next.at = self.next.at.checked_next_multiple_of(BLOCK as u32).unwrap_or(u32::MAX);
+        let start = self.take((lead + bytes).next_multiple_of(BLOCK));
+        Spot { at: start.at + lead as u32, ..start }
     }
 }

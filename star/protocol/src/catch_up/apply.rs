@@ -13,6 +13,7 @@ use super::PLACEHOLDER_BYTES;
 use crate::{
     config::Bug,
     context::Context,
+    journal::{CopiedValues, publish_reference},
     kept,
     message::{Changed, ChangedObject, Changes, Message, Remembered},
     recent_changes::RecentChanges,
@@ -28,13 +29,24 @@ impl Replica {
         changes: Changes,
         values: &Bytes,
     ) -> bool {
+        self.apply_part(cx, changes, values, &CopiedValues::new())
+    }
+
+    /// Applies a part whose `values` lack those that a replayed record references.
+    pub(crate) fn apply_part<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        changes: Changes,
+        values: &Bytes,
+        referenced: &CopiedValues,
+    ) -> bool {
         self.record_copy_start(cx);
         self.catch_up.goal = self.catch_up.goal.max(changes.committed);
         if let Some(Since::Objects { after, .. }) = &self.catch_up.since {
             let end = if let Since::Objects { after: end, .. } = &changes.next { end.as_deref() } else { None };
             kept::remove_others(cx.store, cx.config, self.star, (after.as_deref(), end), &changes.objects);
         }
-        if !take_objects(cx, &changes.objects, values) {
+        if !take_objects(cx, &changes.objects, values, referenced) {
             return false;
         }
         self.journal_copy(cx, &changes, values);
@@ -67,9 +79,10 @@ fn take_objects<S: Store, E: Effects<Message>>(
     cx: &mut Context<'_, S, E>,
     objects: &[Changed],
     values: &Bytes,
+    referenced: &CopiedValues,
 ) -> bool {
     let mut values = values.clone();
-    for Changed { key, object, .. } in objects {
+    for (index, Changed { key, object, .. }) in (0..).zip(objects) {
         let Some(object) = object else {
             if !cx.config.has_bug(Bug::ResurrectedByCatchUp) {
                 cx.store.remove(key, false);
@@ -87,7 +100,11 @@ fn take_objects<S: Store, E: Effects<Message>>(
             continue;
         }
         cx.shared.counters.objects_taken += 1;
-        if !store_object(cx.store, key, (object.version, object.encoding), object.value_bytes, &mut values) {
+        let is_stored = match referenced.get(&index) {
+            Some(reference) => publish_reference(cx.store, key, (object.version, object.encoding), reference),
+            None => store_object(cx.store, key, (object.version, object.encoding), object.value_bytes, &mut values),
+        };
+        if !is_stored {
             return false;
         }
     }

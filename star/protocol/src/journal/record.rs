@@ -7,12 +7,13 @@ use star_core::{
     ids::{Epoch, Incarnation, RequestId, Seq, StarId},
     message::{Condition, to_postcard},
     replication::catch_up::Since,
-    store::StoredEncoding,
+    store::{StoredEncoding, ValueRef},
     view::Resumed,
 };
 
 use super::{
     position::Position,
+    references::CopiedValues,
     snapshot::{SnapshotId, State},
 };
 use crate::message::{Changes, Operation, Outcome, PassOn, Stamp, WriteHead};
@@ -60,6 +61,10 @@ pub(super) enum Change<'a> {
     Detached,
     /// The log follows a later epoch's order from now on. The order of this epoch is committed up to this seq.
     Superseded(Epoch, Seq),
+    /// The next write is ready, and its value is in the value log.
+    ReadyByReference(Stamp, Cow<'a, WriteHead>, ValueRef),
+    /// A catch-up reply was applied, and some of its values are in the value log. Only the others follow the record.
+    CopiedByReference(Option<Since>, Cow<'a, Changes>, CopiedValues),
 }
 
 /// Variant indices, which postcard writes before a variant's fields.

@@ -95,6 +95,11 @@ impl<S: Store> StarNode<S> {
                 None => replays.iter_mut().for_each(StarReplay::take_gap),
             }
         }
+        for (star, replay) in replays.iter_mut().enumerate() {
+            let mut no_effects = NoEffects;
+            let (replica, mut cx) = node.parts(star, &mut no_effects);
+            replay.load_uncommitted(replica, &mut cx)?;
+        }
         if node.shared.counters.no_space > 0 {
             return Err("its objects do not fit into the store: increase [store] capacity_bytes".to_owned());
         }
@@ -195,7 +200,7 @@ impl<S: Store> StarNode<S> {
 /// Returns the key that a record writes.
 fn key_of<'r>(record: &'r Record<'_>) -> Option<&'r Key> {
     match record {
-        Record::Star(_, Change::Ready(_, Some(head))) => Some(&head.key),
+        Record::Star(_, Change::Ready(_, Some(head)) | Change::ReadyByReference(_, head, _)) => Some(&head.key),
         _ => None,
     }
 }

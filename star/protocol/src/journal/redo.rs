@@ -7,10 +7,10 @@ use star_core::{
     View,
     ids::{Epoch, Seq},
     protocol::Effects,
-    store::{Hint, Store},
+    store::{Hint, Store, ValueRef},
 };
 
-use super::{Change, JournalBug, JournalProgress};
+use super::{Change, CopiedValues, JournalBug, JournalProgress};
 use crate::{
     context::Context,
     message::{Message, Operation, Stamp, WriteHead},
@@ -35,13 +35,19 @@ impl Replica {
             }
             Change::Anew => self.begin_anew(cx),
             Change::CutAfter(keep) => self.discard_after(cx, keep),
-            Change::Ready(stamp, head) => self.redo_ready(cx, stamp, head.map(Cow::into_owned), value),
+            Change::Ready(stamp, head) => self.redo_ready(cx, stamp, head.map(Cow::into_owned), value, None),
+            Change::ReadyByReference(stamp, head, reference) => {
+                self.redo_ready(cx, stamp, Some(head.into_owned()), &[], Some(&reference));
+            }
             Change::Committed(seq) => self.commit_to(cx, seq),
             Change::FellBehind(seq) => self.leave_order(cx, seq),
             Change::OrderForgotten => self.forget_order(cx),
             Change::Copied(since, changes) => {
+                self.redo(cx, Change::CopiedByReference(since, changes, CopiedValues::new()), value);
+            }
+            Change::CopiedByReference(since, changes, referenced) => {
                 self.catch_up.since = since;
-                if !self.take_part(cx, changes.into_owned(), &Bytes::copy_from_slice(value)) {
+                if !self.apply_part(cx, changes.into_owned(), &Bytes::copy_from_slice(value), &referenced) {
                     cx.shared.counters.no_space += 1;
                 }
             }
@@ -61,22 +67,24 @@ impl Replica {
         dirty.iter().filter(|key| !self.dirty.contains_key(*key)).for_each(|key| cx.store.mark_clean(key));
     }
 
+    /// Makes a recorded write ready again. A `reference` stands for its value.
     pub(crate) fn redo_ready<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         stamp: Stamp,
         head: Option<WriteHead>,
         value: &[u8],
+        reference: Option<&ValueRef>,
     ) {
         if let Some(head) = head {
             let encoding = if let Operation::Set(encoding) = head.operation { Some(encoding) } else { None };
             let place = encoding.and_then(|encoding| {
-                let place = cx.store.place(&head.key, encoding, value.len()).ok();
-                match place {
-                    Some(place) => cx.store.fill(place, 0, value),
-                    None => cx.shared.counters.no_space += 1,
-                }
-                place
+                let place = match reference {
+                    Some(reference) => cx.store.place_reference(&head.key, encoding, reference),
+                    None => cx.store.place_value(&head.key, encoding, value),
+                };
+                cx.shared.counters.no_space += u64::from(place.is_err());
+                place.ok()
             });
             let (received_bytes, epoch) = (head.value_bytes, self.view.epoch);
             // The client's connection ended with the incarnation that accepted the write.

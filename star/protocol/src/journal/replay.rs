@@ -128,6 +128,21 @@ impl<'b> StarReplay<'b> {
         Ok(())
     }
 
+    /// Reads the referenced values of writes that may be uncommitted, because other servers may have to fetch them from here. If one
+    /// is damaged, the star has lost that record as if in a gap. The error describes a file that cannot be opened.
+    pub(super) fn load_uncommitted<S: Store, E: Effects<Message>>(
+        &mut self,
+        replica: &mut Replica,
+        cx: &mut Context<'_, S, E>,
+    ) -> Result<(), String> {
+        if !replica.load_referenced(cx)? {
+            replica.add_tail(cx, &mut self.collector.salvaged);
+            replica.discard_after(cx, replica.committed);
+            self.mode = Mode::Collecting;
+        }
+        self.collector.salvaged.load_uncommitted(cx.store)
+    }
+
     /// Finishes the replay at the end of the log. A star that has lost records is detached.
     pub(super) fn finish<S: Store, E: Effects<Message>>(
         self,

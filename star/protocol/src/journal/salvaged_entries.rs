@@ -9,11 +9,12 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use star_core::{
     ids::{Epoch, Seq},
+    store::{Store, ValueFault, ValueRef},
     view::LogEnd,
 };
 
 use super::Change;
-use crate::message::{Stamp, WriteHead};
+use crate::message::{Operation, Stamp, WriteHead};
 
 /// One intact log entry: a write with its value.
 #[derive(Clone, Debug)]
@@ -21,6 +22,20 @@ pub(crate) struct SalvagedEntry {
     pub(crate) stamp: Stamp,
     pub(crate) head: Option<WriteHead>,
     pub(crate) value: Bytes,
+    /// Set instead of `value` if that is in this server's value log.
+    pub(crate) reference: Option<ValueRef>,
+}
+
+impl SalvagedEntry {
+    /// Returns the value. A referenced one is read from the disk.
+    pub(crate) fn read(&self, store: &impl Store) -> Result<Bytes, ValueFault> {
+        match (&self.reference, &self.head) {
+            (Some(reference), Some(WriteHead { key, operation: Operation::Set(encoding), .. })) => {
+                store.read_reference(key, *encoding, reference).map(Bytes::from)
+            }
+            _ => Ok(self.value.clone()),
+        }
+    }
 }
 
 /// The salvaged entries of one star.
@@ -49,6 +64,22 @@ impl SalvagedEntries {
 
     pub(crate) fn is_committed(&self, seq: Seq, epoch: Epoch) -> bool {
         self.committed.get(&epoch).is_some_and(|committed| seq <= *committed)
+    }
+
+    /// Reads the referenced values of the entries that are not known to be committed, and drops the entries whose values are damaged.
+    /// The error describes a file that cannot be opened.
+    pub(super) fn load_uncommitted(&mut self, store: &impl Store) -> Result<(), String> {
+        for ((seq, epoch), mut entry) in std::mem::take(&mut self.writes) {
+            if !self.is_committed(seq, epoch) {
+                match entry.read(store) {
+                    Ok(value) => (entry.value, entry.reference) = (value, None),
+                    Err(ValueFault::Inaccessible(cause)) => return Err(cause),
+                    Err(_) => continue,
+                }
+            }
+            self.insert(seq, epoch, entry);
+        }
+        Ok(())
     }
 
     /// The salvaged entries after this one, in order.
@@ -84,7 +115,11 @@ impl Collector {
         match change {
             Change::Ready(stamp, head) => {
                 let (head, value) = (head.map(std::borrow::Cow::into_owned), Bytes::copy_from_slice(value));
-                self.unplaced.push(SalvagedEntry { stamp, head, value });
+                self.unplaced.push(SalvagedEntry { stamp, head, value, reference: None });
+            }
+            Change::ReadyByReference(stamp, head, reference) => {
+                let (head, reference) = (Some(head.into_owned()), Some(reference));
+                self.unplaced.push(SalvagedEntry { stamp, head, value: Bytes::new(), reference });
             }
             Change::Superseded(epoch, seq) => self.salvaged.commit(epoch, seq),
             Change::Epoch { .. } | Change::Committed(_) | Change::Snapshot(_) => {}
@@ -93,6 +128,7 @@ impl Collector {
             | Change::FellBehind(_)
             | Change::OrderForgotten
             | Change::Copied(..)
+            | Change::CopiedByReference(..)
             | Change::Exact(_)
             | Change::State(_)
             | Change::Detached => self.unplaced.clear(),

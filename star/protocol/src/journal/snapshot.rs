@@ -105,8 +105,7 @@ impl<S: Store> StarNode<S> {
                 break;
             }
             let write = replica.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
-            let value = write.and_then(|write| write.place).map_or(&[][..], |place| cx.store.placed(place));
-            state.ready(star, stamp, write.map(|write| &write.head), value);
+            state.ready(cx.store, star, stamp, write);
         }
         // An epoch that is recorded twice means that the replica held all writes that preceded it.
         let (View { founded, resumed, epoch: latest, .. }, taken_over) = (&replica.view, replica.taken_over());

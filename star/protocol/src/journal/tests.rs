@@ -17,7 +17,7 @@ use star_core::{
 use super::*;
 use crate::{
     Bug, Control,
-    message::{Body, Changed, ChangedObject, Evicted, Operation, Outcome, PassOn, WriteId},
+    message::{Body, Changed, ChangedObject, Evicted, Operation, Outcome, PassOn, WriteHead, WriteId},
 };
 
 const A: ServerId = ServerId(0);

@@ -115,6 +115,9 @@ impl MappedStore {
     }
 
     pub(super) fn give_back(&mut self, block: Block) {
+        if self.tiering.frees_later(block) {
+            return;
+        }
         if let Some(room) = self.rooms.at(block.at) {
             room.state = State::Left;
             return;
@@ -128,6 +131,7 @@ impl MappedStore {
     /// Gives back what was pinned and is not any more, also what dead readers had pinned; false if that is nothing.
     pub fn release_pinned(&mut self) -> bool {
         let before = self.allocator.used_bytes();
+        self.end_loans();
         self.look_after_rooms();
         let released = self.limbo.released(&self.memory, &self.file);
         released.into_iter().for_each(|block| self.give_back(block));

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, thread, time::Duration};
 
 use compact_str::CompactString;
 use star_core::{
-    Clock, Key, Time, Version,
+    Clock, Key, StarId, Time, Version,
     store::{JournalUsage, NoSpace, Store, StoredEncoding},
 };
 use tracing::warn;
@@ -14,7 +14,7 @@ use super::{
     MappedStore,
     snapshots::{ActiveSnapshot, COPIED_PER_WRITTEN},
 };
-use crate::journal::{Body, Engine, Entry, Event, Journal, JournalError};
+use crate::journal::{Body, Engine, Entry, Event, Journal, JournalError, Spot};
 use crate::{
     checksum,
     index::{KEYS_PER_BUCKET, Slot},
@@ -39,6 +39,8 @@ pub(super) struct Journaling {
     pub(super) snapshot: Option<ActiveSnapshot>,
     /// The value files that the last snapshot references. That snapshot may not be on disk yet.
     pub(super) referenced_files: BTreeSet<u32>,
+    /// The values that the records of the current turn reference.
+    pub(super) logged: Vec<(StarId, Spot)>,
 }
 
 impl Journaling {
@@ -75,10 +77,6 @@ impl MappedStore {
             Ok(())
         })?;
         (self.referenced_files, self.keys) = (files, keys);
-        let values = self.tiering.faults.damaged_count();
-        if values > 0 {
-            warn!(values, "value files are missing or too short. Their values are fetched from other servers");
-        }
         Ok(())
     }
 
@@ -138,6 +136,10 @@ impl MappedStore {
         notify: impl Fn(Event) + Send + Sync + 'static,
     ) -> Result<(), JournalError> {
         self.end_rebuild();
+        let values = self.tiering.faults.damaged_count();
+        if values > 0 {
+            warn!(values, "value files are missing or too short. Their values are fetched from other servers");
+        }
         let (options, notify) = (journal.options().clone(), Arc::new(notify));
         let engine_notify = Arc::clone(&notify);
         let engine = journal.start(self.geometry.stars, std::mem::take(&mut self.referenced_files), move |event| {
@@ -159,6 +161,7 @@ impl MappedStore {
             owed_bytes: 0,
             snapshot: None,
             referenced_files: BTreeSet::new(),
+            logged: Vec::new(),
         });
         Ok(())
     }
@@ -187,7 +190,7 @@ impl MappedStore {
         self.journaling.as_ref().is_some_and(|journaling| !journaling.is_idle && !journaling.engine.is_incomplete())
     }
 
-    /// Returns those of the value files that no snapshot references, including snapshots in flight.
+    /// Returns those of the value files that neither the log nor a snapshot references, including snapshots in flight.
     pub(super) fn unreferenced_value_files(&self, files: impl Iterator<Item = u32>) -> Vec<u32> {
         let Some(Journaling { engine, snapshot, referenced_files, .. }) = &self.journaling else { return Vec::new() };
         let is_referenced = |file: &u32| {
@@ -200,7 +203,9 @@ impl MappedStore {
         if let Some(journaling) = self.journaling.as_mut().filter(|journaling| !journaling.is_idle) {
             journaling.owed_bytes = journaling.owed_bytes.saturating_add(records.len() as u64 * COPIED_PER_WRITTEN);
             journaling.last_turn = turn;
-            journaling.engine.write(turn, records, count);
+            let last_value = journaling.logged.iter().map(|(_, spot)| *spot).max();
+            journaling.logged.clear();
+            journaling.engine.write_after(last_value, turn, records, count);
         }
         records.clear();
     }

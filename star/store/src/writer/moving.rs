@@ -64,7 +64,7 @@ impl MappedStore {
         let chunks = self.mapped_chunks(&pins);
         let mut held = pins.blocks;
         held.extend(chunks);
-        held.extend(self.rooms.blocks_at());
+        held.extend(self.rooms.blocks_at().chain(self.tiering.lent_blocks()));
         self.gather(bytes, &mut Work { left, held }, 0)
     }
 

@@ -50,6 +50,9 @@ impl MappedStore {
     pub(super) fn replace_object(&mut self, key: &Key, hint: Hint, place: Place, version: Version, dirty: bool) {
         self.copy_before_change(key);
         let block = self.block_of(place);
+        if block.is_evicted() {
+            return self.publish_reference(key, block, version, dirty);
+        }
         let value_bytes = block.shape.value_bytes();
         let hash = match value_bytes {
             LARGE_BYTES.. => self.arriving.finish(place.0, value_bytes),

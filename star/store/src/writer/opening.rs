@@ -1,6 +1,6 @@
 //! How a store comes to be: made empty, or opened as a server left it.
 
-use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc};
+use std::{collections::BTreeSet, fmt, fs, io, path::Path, sync::Arc};
 
 use star_core::{Key, StarId, object::Catalog, store::Store};
 
@@ -33,6 +33,11 @@ use crate::{
 mod resize;
 
 impl MappedStore {
+    /// The file that readers open.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Makes an empty store. An old one at the path is replaced, and its readers are told; any other file is refused.
     /// The old one's room is free again when its last reader has let go, so there must be room for both.
     pub fn create(options: &Options) -> Result<Self, OpenError> {
@@ -252,6 +257,19 @@ impl MappedStore {
             let is_applied = key.and_then(|key| self.get(&key).object.map(|object| object.version)) == version;
             notes.finish_applying(star, is_applied.then_some(seq));
         }
+    }
+}
+
+impl Drop for MappedStore {
+    fn drop(&mut self) {
+        self.header().end_life();
+        pins::hide_writer(&self.file, &self.geometry);
+    }
+}
+
+impl fmt::Debug for MappedStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MappedStore").field("path", &self.path).field("usage", &self.usage()).finish_non_exhaustive()
     }
 }
 

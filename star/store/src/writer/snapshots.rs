@@ -147,7 +147,9 @@ impl MappedStore {
             journaling.engine.begin_snapshot(star, state.to_vec(), journaling.last_turn + 1);
             journaling.owed_bytes = if journaling.engine.is_incomplete() { u64::MAX } else { 0 };
             let seen = (journaling.last_turn, Clock.now());
-            let (done, objects, values) = (Set::default(), Vec::new(), BTreeSet::new());
+            // The state references the values of uncommitted writes, which were logged in this turn.
+            let values = journaling.logged.iter().filter(|(of, _)| *of == star).map(|(_, spot)| spot.file).collect();
+            let (done, objects) = (Set::default(), Vec::new());
             journaling.snapshot = Some(ActiveSnapshot { star, after: None, done, objects, values, last: None, seen });
         }
     }

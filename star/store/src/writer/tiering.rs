@@ -5,7 +5,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -33,6 +33,8 @@ mod compaction;
 mod damaged_values;
 mod eviction;
 mod fetch;
+mod loans;
+mod references;
 mod scrub;
 mod search;
 mod walk;
@@ -41,6 +43,7 @@ pub(super) use append::LOG_RESERVE_BYTES;
 use compaction::Compaction;
 use damaged_values::Faults;
 use fetch::{FetchCache, InFlight, Purpose};
+use loans::Loan;
 use scrub::Scrubber;
 use search::Search;
 use walk::Walk;
@@ -67,6 +70,8 @@ pub(super) struct Tiering {
     cursor: Cursor,
     /// The disk copies of values that are also in memory, by block offset.
     stored: Map<usize, Stored>,
+    /// The blocks that the I/O thread writes from, oldest first.
+    loans: VecDeque<Loan>,
     /// The bytes of live records in each value file that has any.
     live_bytes: BTreeMap<u32, u64>,
     /// The garbage that the value log may hold, beside a share of its live values.
@@ -227,6 +232,7 @@ impl MappedStore {
 
     /// Does the background work of one turn. Returns whether it was time for a review.
     pub(super) fn maintain_values(&mut self, now: Time) -> bool {
+        self.end_loans();
         self.evict_if_low();
         self.warm_up();
         self.compact();

@@ -80,7 +80,8 @@ fn a_long_log_file_is_sealed_and_freed_on_a_small_disk() {
     let Some(mut server) = server_on_a_small_disk() else { return };
     let first = server.state.files("log-").remove(0);
     fs::write(server.state.directory.path().join("foreign"), vec![1; 150 << 20]).unwrap();
-    (0..50).for_each(|number| assert!(server.try_set(&format!("key-{number}"), 1, VALUE_BYTES)));
+    // The log would only reference longer values.
+    (0..100).for_each(|number| assert!(server.try_set(&format!("key-{number}"), 1, 50_000)));
     server.idle_until("the first log file is freed", |_| !first.exists());
     server.stop().start().read_all();
 }

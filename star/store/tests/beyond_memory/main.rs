@@ -6,5 +6,6 @@ mod common;
 mod damage;
 mod eviction;
 mod full_disk;
+mod references;
 mod restart;
 mod server;

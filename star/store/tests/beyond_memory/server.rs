@@ -12,7 +12,7 @@ use std::{
 
 use star_core::{
     Key, StarId, Version,
-    store::{Encoding, Place, Store, ValueFault},
+    store::{Encoding, Place, REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault, ValueRef},
 };
 use star_objstore::{
     MappedStore, Options,
@@ -100,6 +100,7 @@ impl Stopped {
 }
 
 /// Applies the records that the snapshots lack. A record is a line of number, key, version and length; version 0 deletes.
+/// The location and digest of a referenced value follow.
 fn replay(mut store: MappedStore, journal: &Journal, commit_lag: usize) -> Result<MappedStore, Box<dyn Error>> {
     let mut covered = [0; STARS as usize];
     for state in journal.states() {
@@ -122,7 +123,13 @@ fn replay(mut store: MappedStore, journal: &Journal, commit_lag: usize) -> Resul
             continue;
         }
         let value = value(words[1], version, words[3].parse()?);
-        let place = (version > 0).then(|| store.place_value(&key, Encoding::Raw, &value)).transpose()?;
+        let place = match words[4].split_once(' ') {
+            Some((location, digest)) => {
+                let reference = ValueRef::new(location.parse()?, value.len() as u32, digest.parse()?, &[]);
+                Some(store.place_reference(&key, StoredEncoding::Raw, &reference)?)
+            }
+            None => (version > 0).then(|| store.place_value(&key, Encoding::Raw, &value)).transpose()?,
+        };
         pending.push_back((key, place.map(|place| (place, version))));
         commit_down_to(&mut store, &mut pending, commit_lag);
     }
@@ -173,7 +180,10 @@ impl Server {
     fn record(&mut self, key: &str, version: u64, bytes: usize) {
         self.state.written += 1;
         self.records.extend(format!("{} {key} {version} {bytes} ", self.state.written).bytes());
-        self.records.resize(self.records.len() + bytes, b'.');
+        match (bytes >= REFERENCED_BYTES_MIN).then(|| self.store.log_object(&Key::new(key))).flatten() {
+            Some(reference) => self.records.extend(format!("{} {}", reference.location, reference.digest).bytes()),
+            None => self.records.resize(self.records.len() + bytes, b'.'),
+        }
         self.records.push(b'\n');
     }
 

@@ -74,7 +74,7 @@ impl OfflineJournal {
 
     /// Replays the journal as a server does. Values in value files stay there: the store has only their digests, as for damaged values.
     pub(crate) fn replay(&self, stars: u16) -> Result<(StarNode<MemoryStore>, Recovered), JournalError> {
-        let mut store = MemoryStore::new(stars, u64::MAX);
+        let mut store = MemoryStore::new(stars, u64::MAX).with_value_files(self.journal.values().clone());
         for entry in self.journal.objects().flat_map(|(_, objects)| objects) {
             let Entry { key, encoding, version, body, trailer } = entry?;
             let stored = match body {
@@ -141,6 +141,9 @@ impl Contents<'_> {
     fn value(&self, key: &Key) -> Option<Cow<'_, [u8]>> {
         if self.store.value_fault(key).is_none() {
             return self.store.get(key).object.map(|object| Cow::Borrowed(object.value));
+        }
+        if let Some(value) = self.store.read_referenced(key) {
+            return Some(Cow::Owned(value));
         }
         let summary = self.store.summary(key)?;
         let is_current = |entry: &&Entry<'_>| (entry.version, digest_of(entry)) == (summary.version, summary.digest);

@@ -108,7 +108,7 @@ impl<'j> Objects<'j> {
         let Found { version, encoding, .. } = found;
         match found.value {
             Ok(value) => Some(Cow::Borrowed(value)),
-            Err(digest) => self.merged.copy_of(key, found, digest).map(Cow::Borrowed).or_else(|| {
+            Err(digest) => self.merged.copy_of(key, found, digest).or_else(|| {
                 let same = self.entries.get(key)?.iter().filter(|(_, entry)| entry.version == version);
                 let mut values = same.filter_map(|(journal, entry)| journal.value_of(entry).ok());
                 values.find(|value| Object { value, encoding, version }.digest() == digest)

@@ -1,6 +1,7 @@
 //! Tests, with scripted message sequences, of replicas whose write-ahead logs have gaps: replay, repair from other servers' entries,
 //! resuming and rejoining. Also tests rejoining with a full disk, or beside a slow one.
 
+mod references;
 mod values;
 
 use star_core::{

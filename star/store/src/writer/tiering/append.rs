@@ -1,6 +1,9 @@
 //! Appends large values to the value log on disk, if it has space, and records the location of each copy.
 
-use star_core::{Key, store::Object};
+use star_core::{
+    Key, Version,
+    store::{Object, StoredEncoding},
+};
 
 use crate::{
     block::Block,
@@ -14,6 +17,11 @@ pub(in crate::writer) const LOG_RESERVE_BYTES: u64 = 8 << 20;
 impl MappedStore {
     /// Ensures that a value in memory has a copy on disk, in a file that stays. `None` if it cannot be written.
     pub(in crate::writer) fn store_value(&mut self, block: Block) -> Option<Stored> {
+        self.store_copy(block, false)
+    }
+
+    /// Implements [`Self::store_value`]. `is_logged`: the log's next batch waits for the copy.
+    pub(super) fn store_copy(&mut self, block: Block, is_logged: bool) -> Option<Stored> {
         let known = self.tiering.stored.get(&block.at).copied();
         if known.is_some_and(|stored| !self.tiering.compaction.empties(stored.spot.file)) {
             return known;
@@ -21,17 +29,27 @@ impl MappedStore {
         if !self.tiering.has_disk_space(block.shape.total()) {
             return known;
         }
-        let (key, value) = (self.key_of(block), self.value_of(block));
-        let object = Object { value, encoding: block.told_encoding(), version: block.version(&self.memory) };
-        let (record, digest, key_bytes) = ([key, value].concat(), object.digest(), key.len());
-        let Some(stored) = self.append_value(record, key_bytes, digest) else { return known };
+        let digest = self.digest_of(block);
+        let stored = self.lend_value(block, digest, is_logged).or_else(|| {
+            let (key, value) = (self.key_of(block), self.value_of(block));
+            let (record, key_bytes) = ([key, value].concat(), key.len());
+            self.append_value(record, key_bytes, digest)
+        });
+        let Some(stored) = stored else { return known };
         self.forget_copy(block);
         self.tiering.add_copy(block, stored);
         Some(stored)
     }
 
+    /// Returns the digest of a value in memory. That of a raw value is the hash that was computed while it arrived.
+    fn digest_of(&self, block: Block) -> u64 {
+        let (value, encoding) = (self.value_of(block), block.told_encoding());
+        let known = self.arriving.hash(block.at as u64, value.len()).filter(|_| encoding == StoredEncoding::Raw);
+        known.unwrap_or_else(|| Object { value, encoding, version: Version(0) }.digest())
+    }
+
     /// Stops relying on the disk copy of a value in memory.
-    pub(super) fn forget_copy(&mut self, block: Block) {
+    pub(in crate::writer) fn forget_copy(&mut self, block: Block) {
         if let Some(stored) = self.tiering.take_copy(block) {
             self.tiering.remove_live(stored, block.key_range().1);
         }

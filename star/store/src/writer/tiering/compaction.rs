@@ -2,7 +2,7 @@
 //!
 //! A round selects files and walks over all keys. It reads each evicted value of those files, which verifies its digest, and only then
 //! gives the value a new location. So an unreadable value keeps its location, and its file stays. An emptied file is removed once new
-//! snapshots have replaced all that reference it.
+//! snapshots have replaced the snapshots and log records that reference it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

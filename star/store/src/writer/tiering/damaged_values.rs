@@ -14,8 +14,7 @@ use star_core::{
 use tracing::info;
 
 use crate::{
-    block::{Block, CHANGING},
-    index::{Index, Slot},
+    block::Block,
     journal::{Stored, VALUE_BYTES_MIN},
     writer::{MappedStore, is_dirty},
 };
@@ -175,25 +174,9 @@ impl MappedStore {
         let stored = Stored::without_bytes(value_bytes, summary.digest);
         let block = self.new_stub(key, encoding, trailer.len())?;
         self.copy_before_change(key);
-        let old = self.find(key);
-        let is_changing = old.is_some_and(|(_, slot, block)| is_dirty(slot, block));
-        let block =
-            self.fill_stub(block, key, summary.version, (stored, trailer), if is_changing { CHANGING } else { 0 });
-        self.count_evicted(key, stored);
-        let slot = Slot::new(key.hash(), block.at, false, true);
-        if let Some((position, old_slot, old_block)) = old {
-            Index::replace(&*self.memory, position, slot);
-            if old_slot.has_object() || old_block.is_hidden() {
-                self.forget_value(key, old_block);
-            }
-            self.free_block(old_block);
-        } else {
-            self.insert(key, slot);
-        }
+        let is_changing = self.find(key).is_some_and(|(_, slot, block)| is_dirty(slot, block));
+        self.publish_stub(key, block, summary.version, (stored, trailer), is_changing);
         self.tiering.faults.mark_damaged(key);
-        self.objects += u64::from(self.star_keys(key).insert(key.as_str().into()));
-        self.add_to_catalog(key, block);
-        self.notify(key, summary.version, Some(block));
         Ok(())
     }
 }

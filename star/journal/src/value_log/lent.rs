@@ -1,0 +1,175 @@
+//! Writes large values to the value log straight from the memory of their owner, with direct I/O where the file system allows it.
+//!
+//! Direct I/O needs aligned addresses and offsets, and a value may lie at any address. So its record is padded to whole blocks, and the
+//! value gets the same offset within a block as it has in memory. Only the first and last partial blocks are copied.
+
+use std::{
+    io::{self, IoSlice},
+    ops::Range,
+    sync::atomic::Ordering::Relaxed,
+};
+
+use bytes::Bytes;
+
+use super::{Cursor, Spot, ValueLog};
+use crate::{
+    directory::Name,
+    fs::{BLOCK, Mode},
+};
+
+/// Records that begin in the same span of this size may share a write. A longer write would delay the ack of its first record.
+const GROUP_BYTES: u32 = 2 << 20;
+
+/// Compaction pads only values of this size. Padding counts as garbage, and much of it would cause the next compaction.
+const REWRITE_PADDED_BYTES_MIN: usize = 256 << 10;
+
+/// A record whose value is still in its owner's memory. The value must not change until the record [is written](ValueLog::is_written).
+#[derive(Debug)]
+pub struct LentRecord {
+    spot: Spot,
+    key: Vec<u8>,
+    value: Bytes,
+    is_padded: bool,
+    /// Whether a batch of the log waits for it.
+    pub(crate) is_logged: bool,
+}
+
+/// The partial blocks at both ends of a padded record.
+struct Edges {
+    buffer: Vec<u8>,
+    /// The aligned parts of `buffer` that go before and after `middle`.
+    head: Range<usize>,
+    tail: Range<usize>,
+    /// The part of the value that consists of whole blocks.
+    middle: Range<usize>,
+}
+
+impl LentRecord {
+    /// Returns its location.
+    pub fn spot(&self) -> Spot {
+        self.spot
+    }
+
+    /// Returns the offsets that it takes in its file, including the padding.
+    fn extent(&self) -> Range<u64> {
+        let (start, block) = (u64::from(self.spot.at), if self.is_padded { BLOCK as u64 } else { 1 });
+        start / block * block..(start + (self.key.len() + self.value.len()) as u64).next_multiple_of(block)
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.extent().end - self.extent().start
+    }
+
+    /// Returns whether one call can write this record and the next.
+    pub(crate) fn is_grouped_with(&self, next: &Self) -> bool {
+        let group = |record: &Self| (record.spot.file, record.spot.at / GROUP_BYTES, record.is_padded);
+        group(self) == group(next) && self.extent().end == next.extent().start
+    }
+
+    fn edges(&self) -> Edges {
+        let (lead, first) = (self.spot.at as usize % BLOCK, self.value.as_ptr().align_offset(BLOCK));
+        let middle = first..first + (self.value.len() - first) / BLOCK * BLOCK;
+        let (before, after) = (&self.value[..middle.start], &self.value[middle.end..]);
+        let head_bytes = lead + self.key.len() + before.len();
+        let mut buffer = vec![0; head_bytes + 2 * BLOCK];
+        let start = buffer.as_ptr().align_offset(BLOCK);
+        let head = start..start + head_bytes;
+        let tail = head.end..head.end + after.len().next_multiple_of(BLOCK);
+        let mut at = start + lead;
+        for part in [&self.key[..], before, after] {
+            buffer[at..at + part.len()].copy_from_slice(part);
+            at += part.len();
+        }
+        Edges { buffer, head, tail, middle }
+    }
+}
+
+impl ValueLog {
+    /// Reserves the next location for a key and its value. `is_logged`: a batch of the log will wait for the record.
+    pub fn lend(&self, cursor: &mut Cursor, key: &[u8], value: Bytes, is_logged: bool) -> LentRecord {
+        let padded_from = if is_logged { BLOCK } else { REWRITE_PADDED_BYTES_MIN };
+        let (bytes, is_padded) = (key.len() + value.len(), self.is_direct.load(Relaxed) && value.len() >= padded_from);
+        let lead = value.as_ptr().addr().wrapping_sub(key.len()) % BLOCK;
+        let spot = if is_padded { cursor.take_blocks(lead, bytes) } else { cursor.take(bytes) };
+        LentRecord { spot, key: key.to_vec(), value, is_padded, is_logged }
+    }
+
+    /// Writes one [group](LentRecord::is_grouped_with) of records. After a full disk the call can be repeated.
+    pub(crate) fn write_lent(&self, records: &[&LentRecord]) -> io::Result<()> {
+        let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
+        let edges: Vec<_> = records.iter().map(|record| record.is_padded.then(|| record.edges())).collect();
+        let slices = || {
+            let parts = records.iter().zip(&edges).flat_map(|(LentRecord { key, value, .. }, edges)| match edges {
+                Some(Edges { buffer, head, tail, middle }) => {
+                    [&buffer[head.clone()], &value[middle.clone()], &buffer[tail.clone()]]
+                }
+                None => [&key[..], &value[..], &[]],
+            });
+            parts.filter(|part| !part.is_empty()).map(IoSlice::new).collect::<Vec<_>>()
+        };
+        let (number, at) = (first.spot.file, first.extent().start);
+        self.extend(number, last.extent().end, |file| {
+            if first.is_padded && self.is_direct.load(Relaxed) {
+                let direct = self.directory.fs.open(&self.directory.path_of(Name::Values(number)), Mode::WriteDirect);
+                match direct.map(|direct| direct.write_all_vectored_at(&mut slices(), at)) {
+                    // Some file systems refuse `O_DIRECT` at the open, and others at the write.
+                    Err(error) | Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {
+                        self.is_direct.store(false, Relaxed);
+                    }
+                    Ok(written) => return written,
+                    // The open descriptor still works, for example when no other is free.
+                    Err(_) => {}
+                }
+            }
+            file.write_all_vectored_at(&mut slices(), at)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use star_core::{
+        Key, Version,
+        store::{Object, StoredEncoding},
+    };
+
+    use super::*;
+    use crate::{Stored, directory::Directory, fs::Os};
+
+    #[test]
+    fn values_at_any_address_are_read_back_between_unpadded_records() {
+        let memory: Bytes = (0..40_000_u32).map(|number| (number % 251) as u8).collect();
+        let page = memory.as_ptr().align_offset(BLOCK);
+        for directory in [tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap()] {
+            let files = ValueLog::open(Directory::open(Arc::new(Os), directory.path()).unwrap(), &[], 0).unwrap();
+            let (mut cursor, mut written) = (Cursor::default().with_file_bytes(200_000), Vec::new());
+            for (offset, key_bytes) in [0, 1, 64, 4_095].into_iter().flat_map(|at| [1, 64, 5_000].map(|key| (at, key)))
+            {
+                let key = Key::new("k".repeat(key_bytes));
+                let records = [100, 4_096, 8_192 - offset, 20_001].map(|bytes| {
+                    files.lend(
+                        &mut cursor,
+                        key.as_str().as_bytes(),
+                        memory.slice(page + offset..).split_to(bytes),
+                        true,
+                    )
+                });
+                for group in records.each_ref().chunk_by(|first, second| first.is_grouped_with(second)) {
+                    files.write_lent(group).unwrap();
+                }
+                files.write(cursor.take(5), b"small").unwrap();
+                written.extend(records.map(|record| (key.clone(), record)));
+            }
+            files.sync().unwrap();
+            for (key, LentRecord { spot, value, .. }) in written {
+                let (encoding, version) = (StoredEncoding::Raw, Version(1));
+                let digest = Object { value: &value, encoding, version }.digest();
+                let stored = Stored { spot, value_bytes: value.len() as u32, digest };
+                assert!(files.is_written(spot) && files.contains(stored, key.len()));
+                assert!(files.read(&key, version, encoding, stored).is_ok_and(|read| read == value), "{stored:?}");
+            }
+        }
+    }
+}

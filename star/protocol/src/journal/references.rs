@@ -1,0 +1,107 @@
+//! Records that reference large values instead of containing them. The store writes such a value once, to its value log.
+//!
+//! A replay publishes the values of committed writes without reading them. It reads only those of uncommitted writes.
+
+use std::{borrow::Cow, collections::BTreeMap};
+
+use star_core::{
+    ids::{StarId, Version},
+    key::Key,
+    protocol::Effects,
+    store::{REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault, ValueRef},
+};
+
+use super::{Change, Journal, Record};
+use crate::{
+    context::Context,
+    message::{Changed, Changes, Message, Operation, Stamp},
+    node::StarNode,
+    replica::{Buffered, Replica},
+};
+
+/// The referenced values of a catch-up reply, by the index of their objects.
+pub(crate) type CopiedValues = BTreeMap<u32, ValueRef>;
+
+impl Journal {
+    /// Records that a star's next write is ready, with a reference to its value. Returns false if the store cannot give one.
+    #[cold]
+    pub(super) fn ready_by_reference(
+        &mut self,
+        store: &mut impl Store,
+        star: StarId,
+        stamp: &Stamp,
+        write: &Buffered,
+    ) -> bool {
+        let Some(reference) = write.place.and_then(|place| store.log_placed(place)) else { return false };
+        self.add(&Record::Star(star, Change::ReadyByReference(*stamp, Cow::Borrowed(&write.head), reference)), &[]);
+        true
+    }
+}
+
+/// Writes the large values of an applied catch-up reply to the value log. Returns their references with the rest of `values`, or `None`
+/// if there are no references.
+pub(super) fn log_copied(
+    store: &mut impl Store,
+    changes: &Changes,
+    mut values: &[u8],
+) -> Option<(CopiedValues, Vec<u8>)> {
+    let (mut referenced, mut rest) = (CopiedValues::new(), Vec::new());
+    for (index, Changed { key, object, .. }) in (0..).zip(&changes.objects) {
+        let Some(object) = object else { continue };
+        let value = values.split_off(..object.value_bytes as usize)?;
+        let is_large = !object.is_kept && value.len() >= REFERENCED_BYTES_MIN;
+        match is_large.then(|| store.log_object(key)).flatten() {
+            Some(reference) => drop(referenced.insert(index, reference)),
+            None => rest.push(value),
+        }
+    }
+    (!referenced.is_empty()).then(|| (referenced, rest.concat()))
+}
+
+/// Publishes an object whose value is in the value log. Returns false if the store has no space for it.
+pub(crate) fn publish_reference(
+    store: &mut impl Store,
+    key: &Key,
+    (version, encoding): (Version, StoredEncoding),
+    reference: &ValueRef,
+) -> bool {
+    store.place_reference(key, encoding, reference).map(|place| store.publish(key, place, version, false)).is_ok()
+}
+
+impl Replica {
+    /// Replaces the references of uncommitted writes by their values. Returns false if a value is damaged; its write keeps the reference.
+    /// The error describes a file that cannot be opened.
+    pub(super) fn load_referenced<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+    ) -> Result<bool, String> {
+        let mut is_intact = true;
+        for write in self.buffer.values_mut() {
+            let (Some(stub), Operation::Set(encoding)) = (write.place, write.head.operation) else { continue };
+            let Some(reference) = cx.store.placed_reference(stub) else { continue };
+            match cx.store.read_reference(&write.head.key, encoding, &reference) {
+                Ok(value) => match cx.store.place_value(&write.head.key, encoding, &value) {
+                    Ok(place) => {
+                        cx.store.discard(stub);
+                        write.place = Some(place);
+                    }
+                    Err(_) => cx.shared.counters.no_space += 1,
+                },
+                Err(ValueFault::Inaccessible(cause)) => return Err(cause),
+                Err(_) => is_intact = false,
+            }
+        }
+        Ok(is_intact)
+    }
+}
+
+impl<S: Store> StarNode<S> {
+    /// Records the commits of writes with references, even on an idle server. From then on, damage to such a value affects only its key.
+    pub(crate) fn record_referenced_commits(&mut self) {
+        for replica in &mut self.replicas {
+            if replica.journaled.committed < replica.journaled.last_referenced {
+                replica.journal_committed(&mut self.shared.journal);
+            }
+        }
+    }
+}
