@@ -222,8 +222,8 @@ impl Engine {
 
     /// Returns the star that should get a snapshot now.
     ///
-    /// Requests and repairs come first. Then come a log that is too long for `live_bytes` of objects or references
-    /// too many values, and the value files in `emptied_files`, which compaction wants to remove.
+    /// Requests and repairs come first. Then come a log that is too long for `live_bytes` of objects, the value
+    /// files in `emptied_files`, which compaction wants to remove, and a log that references too many values.
     pub fn wants_snapshot(&self, live_bytes: u64, emptied_files: &BTreeSet<u32>) -> Option<StarId> {
         let Shared { options, gauges, retention, .. } = &*self.shared;
         let allowed = options.slack_bytes + live_bytes / 3;
@@ -236,10 +236,9 @@ impl Engine {
             retention.lock().without_snapshot()
         } else if self.shared.backlog() > allowed {
             retention.lock().oldest()
-        } else if gauges.has_many_values.load(Ordering::Relaxed) {
-            retention.lock().with_many_values()
-        } else if !emptied_files.is_empty() {
-            retention.lock().referencing(emptied_files)
+        } else if gauges.has_many_values.load(Ordering::Relaxed) || !emptied_files.is_empty() {
+            let retention = retention.lock();
+            retention.referencing(emptied_files).or_else(|| retention.with_many_values())
         } else {
             None
         }

@@ -67,3 +67,23 @@ fn a_missing_file_costs_only_its_values_and_keeps_its_number() {
     assert!(!newest.exists());
     server.read_all();
 }
+
+#[test]
+fn a_value_that_compaction_has_moved_is_found_after_its_snapshot_is_lost() {
+    let mut server = Server::new();
+    for number in 0..100 {
+        assert!(server.try_set(&format!("key-{number}"), 1, BYTES));
+        server.end_turn();
+    }
+    server.idle_until("the values are written", |server| server.state.files("values-").len() > 10);
+    let first = server.state.files("values-").remove(0);
+    // Every file but the first keeps two values, so the first is the emptiest.
+    let is_kept = |number: &usize| *number == 0 || (*number > 8 && number % 3 == 0);
+    (0..100).filter(|number| !is_kept(number)).for_each(|number| server.delete(&format!("key-{number}")));
+    server.idle_until("the first file is removed", |_| !first.exists());
+    let stopped = server.stop();
+    stopped.files("star-").iter().for_each(|snapshot| fs::remove_file(snapshot).unwrap());
+    let mut server = stopped.start();
+    server.idle_until("the search ends", |server| server.store.damaged_keys(None, 1).is_empty());
+    server.read_all();
+}

@@ -44,8 +44,10 @@ impl MappedStore {
             files.reserve(stored.spot.file);
             self.tiering.cursor.skip_past(stored.spot.file);
             self.referenced_files[usize::from(key.star(self.geometry.stars).0)].insert(stored.spot.file);
-        } else if !self.has_record(key, stored) {
-            // The number of a missing file may be in use again, and a read would wait for a record that is never written.
+        }
+        if !self.has_record(key, stored) {
+            // Compaction may have moved the value, and only a lost snapshot knew where. Without a location, the search looks for it.
+            // The number of a missing file may also be in use again, and a read would wait for a record that is never written.
             stored = Stored::without_bytes(stored.value_bytes, stored.digest);
         }
         let block = self.new_stub(key, encoding, reference.trailer.len())?;
