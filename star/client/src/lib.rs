@@ -441,6 +441,7 @@ impl StarClient {
                 Response { body: ResponseBody::Error(failure), value: Bytes::new() }
             }
             Ok(response) => response,
+            Err(error) if may_be_done => return Err(objects::keep_doubt(&request, error)),
             Err(error) => return Err(error),
         };
         let is_forgotten = match &response.body {

@@ -84,10 +84,11 @@ impl StarClient {
             let body = RequestBody::Set { key: key.clone(), encoding, condition, request_id: ticket.request_id() };
             let request = Request { body, value: value.clone() };
             let (answer, may_be_done) = self.call_named(&request, deadline).await;
+            // A value needs memory in one piece, but chunks can go to disk one by one. They are a second write, so no attempt of the
+            // first may have taken effect. That is unknown if `finish_write` sends it again under a new id.
+            let is_unapplied = !may_be_done && answer.as_ref().is_err_and(|error| error.has_code(ErrorCode::NoSpace));
             match self.finish_write(request, &ticket, answer, may_be_done, deadline).await {
-                // A value needs memory in one piece, but chunks can go to disk one by one. They are a second write, so no attempt of
-                // the first may have taken effect.
-                Err(error) if error.has_code(ErrorCode::NoSpace) && !may_be_done => full = Some(error),
+                Err(error) if is_unapplied => full = Some(error),
                 response => return outcome(response?.body),
             }
         }
@@ -280,6 +281,17 @@ pub(crate) fn explain_old_server(error: ClientError) -> ClientError {
         }
         _ => error,
     }
+}
+
+/// Keeps `DISABLED` from being reported for a PUT of which an earlier attempt may have been applied, at the end of an upgrade. Its caller
+/// would write the object a second time, as a plain value.
+pub(crate) fn keep_doubt(request: &Request, error: ClientError) -> ClientError {
+    let is_put = matches!(&request.body, RequestBody::Object(object) if matches!(**object, ObjectRequest::Put { .. }));
+    if is_put && explain_old_server(error.clone()).has_code(ErrorCode::Disabled) {
+        let text = "the write may or may not have been applied: one server did not respond, and another does not accept it yet";
+        return ClientError::refused(ErrorCode::Unfinished, text);
+    }
+    error
 }
 
 /// Released servers have no error code for this. Their messages name the decoder's error, which mentions serde.

@@ -91,7 +91,7 @@ impl StarClient {
 /// Allocates a buffer whose pages take memory only once they are written.
 fn zeroed(bytes: usize) -> Result<Vec<u8>, ClientError> {
     // `vec!` aborts the process if the allocation fails.
-    Vec::<u8>::new().try_reserve_exact(bytes).map_err(|_| {
+    std::hint::black_box(&mut Vec::<u8>::new()).try_reserve_exact(bytes).map_err(|_| {
         let text = format!("a buffer of {bytes} bytes does not fit into memory. Write the object as a stream");
         ClientError::refused(ErrorCode::TooLarge, text)
     })?;

@@ -6,6 +6,9 @@ use star_core::object::RunId;
 
 use crate::{block::Block, layout::Geometry, memory::Memory};
 
+/// No head is longer: 10,000 runs and the attributes. A garbage length must not lead into a hole of a sparse file.
+const HEAD_BYTES_MAX: usize = 384 << 10;
+
 /// The pinned blocks, and the runs that they name.
 #[derive(Debug)]
 pub(crate) struct PinSet {
@@ -40,6 +43,7 @@ impl PinSet {
 pub(super) fn runs_at(memory: &Memory, geometry: &Geometry, at: usize) -> Vec<RunId> {
     let mut buffer = Vec::new();
     let block = (at < memory.end()).then(|| Block::read(memory, geometry, at)).flatten();
+    let block = block.filter(|block| block.shape.value_bytes() <= HEAD_BYTES_MAX);
     let trailer = block.and_then(|block| block.copy_trailer(memory, &mut buffer));
     trailer.map(|trailer| trailer.runs().iter().map(|run| run.id).collect()).unwrap_or_default()
 }
