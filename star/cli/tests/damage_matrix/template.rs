@@ -54,7 +54,17 @@ pub(crate) fn copy_tree(from: &Path, to: &Path) {
 }
 
 impl Template {
+    /// Builds the files again if a snapshot has replaced an older log file between the end of the load and the stop.
     pub(crate) fn prepare(cell: Cell) -> Self {
+        let has_older_logs = |template: &Self| {
+            let stopped = template.place.path().join("stopped");
+            let logs = |server| numbered_files(&directory(&stopped, "journal", server), "log-");
+            (0..template.place.names.len()).all(|server| logs(server).len() > 1)
+        };
+        (0..5).map(|_| Self::build(cell)).find(has_older_logs).expect("every server has several log files")
+    }
+
+    fn build(cell: Cell) -> Self {
         let place = place_for(cell);
         let mut cluster = Cluster::new(&place);
         cluster.start_all();
