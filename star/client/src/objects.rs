@@ -122,7 +122,8 @@ impl StarClient {
         condition: Condition,
     ) -> Result<CasOutcome, ClientError> {
         let request = ObjectRequest::Put { key: key.clone(), options, runs, condition, request_id: RequestId::Unnamed };
-        outcome(self.call_object(request.with_value(value)).await?.body)
+        let request = request.with_value(value);
+        outcome(upload::retry_while_full(|| self.call_object(request.clone())).await?.body)
     }
 
     /// Returns a writer that stores a stream of any length under `key`, with bounded memory.

@@ -20,7 +20,7 @@ use crate::{CasOutcome, ClientError, StarClient, outcome};
 /// The number of chunks in flight. It bounds the memory of the client, and the queues in front of other clients' writes.
 const CHUNKS_IN_FLIGHT: usize = 3;
 
-/// How long a write of an upload is retried while the store is full. The servers delete unreferenced chunks meanwhile.
+/// How long a write is retried while the store is full. Meanwhile, writes in flight end, and the servers delete unreferenced chunks.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(2);
 const SPACE_POLL: Duration = Duration::from_millis(100);
 
@@ -36,7 +36,7 @@ pub(super) struct Upload {
     failure: Option<ClientError>,
 }
 
-async fn retry_while_full<T, F>(attempt: impl Fn() -> F) -> Result<T, ClientError>
+pub(super) async fn retry_while_full<T, F>(attempt: impl Fn() -> F) -> Result<T, ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
