@@ -7,7 +7,7 @@ use std::{
     io::{self, Write},
     os::{
         fd::AsFd,
-        unix::fs::{MetadataExt, OpenOptionsExt},
+        unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
     },
     path::{Path, PathBuf},
 };
@@ -27,11 +27,22 @@ pub(crate) struct AtomicFile {
 impl AtomicFile {
     /// Creates a file that only this user may read. Symbolic links are followed, and stay links.
     pub(crate) fn create(path: &Path) -> io::Result<Self> {
-        Self::create_with_mode(path, 0o600)
+        Self::open(path, 0o600)
     }
 
-    /// Creates a file with these permissions, less the umask.
+    /// Creates a file with the permissions of the one that it replaces. If there is none, it gets `mode`, less the umask.
     pub(crate) fn create_with_mode(path: &Path, mode: u32) -> io::Result<Self> {
+        let Some(existing) = fs::metadata(path).ok().filter(fs::Metadata::is_file) else {
+            return Self::open(path, mode);
+        };
+        let new = Self::create(path)?;
+        if new.is_regular() {
+            new.file.set_permissions(fs::Permissions::from_mode(existing.mode() & 0o777))?;
+        }
+        Ok(new)
+    }
+
+    fn open(path: &Path, mode: u32) -> io::Result<Self> {
         let Some(path) = replaceable(path)? else {
             let file = if is_stdout(path) { stdout()? } else { File::options().append(true).open(path)? };
             return Ok(Self { file, path: path.to_owned(), part: None });

@@ -96,6 +96,8 @@ fn single_files_get_the_names_that_cp_would_give() {
     }
     assert_eq!(files(&place, "out"), "k named x y");
     assert_eq!(counts(&place, "sync star://e out", 0), [0, 2, 0, 0]);
+    let replaced = "chmod 640 out/k; star cp star://k out/k >/dev/null && star get k -o out/k && stat -c %a out/k";
+    assert_eq!(shell(&place, replaced), "640\n");
     for (command, code, wanted) in [
         ("cp a star://k", 2, "-r"),
         ("cp a/x b/x star://d/", 2, "two sources"),
@@ -161,9 +163,13 @@ fn delete_mirrors_the_source_but_keeps_what_is_excluded() {
     fs::create_dir(place.path().join("empty")).expect("a directory");
     place.run(&["sync", "missing", "star://p", "--delete"]).expect(1);
     place.run(&["sync", "empty", "star://p", "--delete"]).expect(1);
+    assert_eq!(shell(&place, "mkdir empty/mount; touch empty/x.log; ln -s missing empty/link"), "");
+    place.run(&["sync", "empty", "star://p", "--delete", "--exclude", "*.log"]).expect(1);
+    assert!(place.run(&["sync", "in", "star://", "--delete"]).expect(2).stderr.contains("--all"));
     place.run(&["sync", "star://missing", "out", "--delete"]).expect(3);
     assert_eq!(keys(&place), "p p-sibling p/file p/folder/x p/keep.log");
     assert_eq!(files(&place, "out"), "file folder/x keep.log");
+    assert_eq!(counts(&place, "sync in star:// --delete --all", 0), [2, 0, 5, 0]);
 }
 
 #[test]

@@ -49,7 +49,7 @@ Examples:
   star sync site star://www --delete --dry-run    print what would be copied and deleted
   star sync . star://src --exclude .git --exclude '*.o'
 A file and an object differ if their sizes or modification times do. The source wins, even if it is older.
---delete runs after the copies, and only if none of them failed. It refuses an empty source.
+--delete runs after the copies, and only if none of them failed. It refuses a source without files.
 Exit code 1: something was skipped. 3: the source has no keys.";
 
 #[derive(Debug, Args)]
@@ -76,6 +76,9 @@ pub(crate) struct SyncArgs {
     /// Delete what is in the target but not in the source
     #[arg(long)]
     delete: bool,
+    /// Confirm --delete with the target star://, which includes every key
+    #[arg(long, requires = "delete")]
+    all: bool,
     /// Compare the bytes instead of the modification times
     #[arg(short, long)]
     checksum: bool,
@@ -119,6 +122,10 @@ pub(crate) fn cp(global: &GlobalArgs, args: &CpArgs) -> CliResult {
 pub(crate) fn sync(global: &GlobalArgs, args: &SyncArgs) -> CliResult {
     let direction = Direction::parse(std::slice::from_ref(&args.source), &args.target)?;
     let tree = Tree::new(&direction, Exclude::new(&args.common.exclude)?)?;
+    if args.delete && !args.all && !args.common.dry_run && tree.targets_every_key() {
+        let error = CliError::usage(format!("the target {SCHEME} has no prefix, so --delete applies to every key"));
+        return Err(error.hint(format!("name a prefix, such as {SCHEME}www, or add --all")));
+    }
     let compare = if args.checksum { Compare::Bytes } else { Compare::Times };
     run(global, &args.common, &direction, compare, async |queue| {
         if args.delete { tree.mirror(queue).await } else { tree.copy(queue).await }

@@ -56,7 +56,6 @@ pub(super) struct Files {
     entries: mpsc::Receiver<Option<Entry>>,
     peeked: Option<Entry>,
     has_ended: bool,
-    is_empty: bool,
     /// The paths that [`Self::may_contain`] has passed, and below which it knows nothing.
     unknown: BTreeSet<String>,
 }
@@ -69,20 +68,24 @@ impl Files {
             Walk { root: root.to_owned(), exclude: exclude.clone(), follow_symlinks, sender, above: Vec::new() };
         let opened = blocking(move || {
             walk.above.push(identity(&fs::metadata(&walk.root)?));
-            let is_empty = fs::read_dir(&walk.root)?.next().is_none();
-            Ok((walk.children("")?, walk, is_empty))
+            Ok((walk.children("")?, walk))
         });
-        let (children, mut walk, is_empty) = opened.await.map_err(|error| {
+        let (children, mut walk) = opened.await.map_err(|error| {
             let name = output::printable(&root.to_string_lossy());
             CliError::from(error).context(format!("cannot read the directory {name}"))
         })?;
         tokio::task::spawn_blocking(move || walk.visit(children).and_then(|()| walk.sender.blocking_send(None).ok()));
-        Ok(Self { entries, peeked: None, has_ended: false, is_empty, unknown: BTreeSet::new() })
+        Ok(Self { entries, peeked: None, has_ended: false, unknown: BTreeSet::new() })
     }
 
-    /// Returns whether the root has no entries, not even excluded ones.
-    pub(super) fn is_empty(&self) -> bool {
-        self.is_empty
+    /// Walks up to the first regular file that is not excluded, and returns whether there is one.
+    pub(super) async fn has_regular_file(mut self) -> Result<bool, CliError> {
+        while let Some(entry) = self.next().await? {
+            if matches!(entry.kind, Kind::File(_)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Entry>, CliError> {

@@ -21,8 +21,9 @@ impl Direction {
         match key_of(target)? {
             Some(key) if keys.is_empty() => Ok(Self::Upload { paths: sources.to_vec(), key }),
             None if keys.len() == sources.len() => Ok(Self::Download { keys, path: target.to_owned() }),
-            Some(_) => Err(CliError::usage("both the source and the target are keys; one must be a local path")
-                .hint("to copy an object within the cluster, run: star get KEY | star set OTHER -")),
+            Some(_) => Err(CliError::usage("both the source and the target are keys; one must be a local path").hint(
+                "to copy an object within the cluster, run: star cp star://KEY FILE && star cp FILE star://OTHER",
+            )),
             None if keys.is_empty() => Err(CliError::usage("neither the source nor the target is a key")
                 .hint(format!("write keys as {SCHEME}KEY, for example: star cp cat.jpg {SCHEME}photos/"))),
             None => Err(CliError::usage("some sources are keys, and some are local paths")

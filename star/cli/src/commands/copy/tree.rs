@@ -43,6 +43,10 @@ impl Tree {
         Ok(Self { root: root.clone(), prefix: folder_prefix(key), is_upload, exclude })
     }
 
+    pub(super) fn targets_every_key(&self) -> bool {
+        self.is_upload && self.prefix.is_empty()
+    }
+
     /// Copies the source to the target.
     pub(super) async fn copy(&self, queue: &mut Queue) -> Result<(), CliError> {
         if self.is_upload { self.upload(queue).await } else { self.download(queue).await }
@@ -101,16 +105,18 @@ impl Tree {
     }
 
     async fn delete_objects(&self, queue: &mut Queue) -> Result<(), CliError> {
-        let mut files = Files::open(&self.root, &self.exclude, queue.context.follow_symlinks).await?;
+        let open = || Files::open(&self.root, &self.exclude, queue.context.follow_symlinks);
+        let has_files = open().await?.has_regular_file().await?;
+        let mut files = open().await?;
         let mut objects = Objects::new(&queue.context.client, &self.prefix);
         while let Some((path, info)) = objects.next().await? {
             if self.exclude.matches(&path, false) || files.may_contain(&path).await? {
                 continue;
             }
-            if files.is_empty() {
+            if !has_files {
                 // The directory may be the mount point of a disk that is not mounted.
                 let text = format!(
-                    "{} is empty, so --delete would delete every object",
+                    "{} has no file to copy, so --delete would delete every object",
                     printable(&self.root.to_string_lossy())
                 );
                 return Err(CliError::new(text).hint("if you want that, use `star del --prefix`"));
