@@ -78,7 +78,7 @@ fn a_value_that_compaction_has_moved_is_found_after_its_snapshot_is_lost() {
     server.idle_until("the values are written", |server| server.state.files("values-").len() > 10);
     let first = server.state.files("values-").remove(0);
     // Every file but the first keeps two values, so the first is the emptiest.
-    let is_kept = |number: &usize| *number == 0 || (*number > 8 && number % 3 == 0);
+    let is_kept = |number: &usize| *number == 0 || (*number > 8 && number.is_multiple_of(3));
     (0..100).filter(|number| !is_kept(number)).for_each(|number| server.delete(&format!("key-{number}")));
     server.idle_until("the first file is removed", |_| !first.exists());
     let stopped = server.stop();
