@@ -27,8 +27,8 @@ use crate::{
 };
 
 /// The bytes that stay reserved behind the last block. A reader checks the seqlock only after it has read a key of up to 64 KiB and a value
-/// of up to 4 KiB, whose lengths may be garbage. The scan of the pins reads a head of up to 384 KiB at such an offset.
-const GUARD_BYTES: usize = 512 << 10;
+/// of up to 4 KiB, whose lengths may be garbage. The scan of the pins reads a block header, a key, and a head of up to 384 KiB.
+const GUARD_BYTES: usize = (4 + 64 + 384) << 10;
 
 /// Returns the bytes of memory or disk that a file takes.
 pub(crate) fn allocated_bytes(file: &File) -> u64 {
