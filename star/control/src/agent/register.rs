@@ -31,6 +31,9 @@ use crate::{
 /// The number of lease periods that this server waits for a running server of the same name before it gives up.
 const NAME_TAKEN_LEASES: u32 = 3;
 
+/// How many renewals show that a lease's holder is running. An election in the control plane can look like one.
+const NAME_TAKEN_RENEWALS: u32 = 2 * NAME_TAKEN_LEASES;
+
 /// The number of lease periods that a server which restarts from its journal waits for the others after a full stop. Until then it
 /// neither serves without their logs nor removes them from views.
 const GRACE_LEASES: u32 = 4;
@@ -328,7 +331,8 @@ impl Agent {
             now
         });
         // A server that stops renews its lease until it has handed over.
-        let is_alive = self.registration.seen.has_renewed(&holder.name) && holder.standing != Standing::Stopping;
+        let renewals = self.registration.seen.renewals(&holder.name);
+        let is_alive = renewals >= NAME_TAKEN_RENEWALS && holder.standing != Standing::Stopping;
         if is_alive && now.since(since) >= ttl * NAME_TAKEN_LEASES {
             let ServerRecord { name, addr, pid, .. } = holder;
             return Err(AgentError::NameTaken { name, addr, pid });

@@ -94,13 +94,18 @@ pub(super) fn remembering_last_holders(
 #[derive(Clone, Debug, Default)]
 pub struct SeenRenewed {
     last: BTreeMap<String, (Incarnation, Duration)>,
-    renewed: BTreeSet<String>,
+    renewals: BTreeMap<String, u32>,
 }
 
 impl SeenRenewed {
     /// Whether the server of this name renews its lease.
     pub fn has_renewed(&self, name: &str) -> bool {
-        self.renewed.contains(name)
+        self.renewals(name) > 0
+    }
+
+    /// Returns how often the lease of this name has become longer. An election in the control plane may extend it too.
+    pub(crate) fn renewals(&self, name: &str) -> u32 {
+        self.renewals.get(name).copied().unwrap_or(0)
     }
 
     /// Looks at the leases once more.
@@ -109,7 +114,8 @@ impl SeenRenewed {
             let before = self.last.insert(name.clone(), (*holder, *remaining));
             // What is not renewed only gets less, or stays where the plane's time stands still.
             if before.is_some_and(|before| before.0 != *holder || before.1 < *remaining) {
-                self.renewed.insert(name.clone());
+                let renewals = self.renewals.entry(name.clone()).or_default();
+                *renewals = renewals.saturating_add(1);
             }
         }
         self.last.retain(|name, _| leases.iter().any(|lease| lease.name == *name));
@@ -134,7 +140,7 @@ pub fn may_end_soon(
     }
     let may_have_ended = |id: ServerId| {
         let name = state.server(id).map(|server| &server.name);
-        leases.iter().any(|lease| Some(&lease.name) == name && !seen.renewed.contains(&lease.name))
+        leases.iter().any(|lease| Some(&lease.name) == name && !seen.has_renewed(&lease.name))
     };
     let place = state.server_named(&me.name).filter(|_| has_places).map(|one| one.id);
     me.claims
@@ -146,7 +152,7 @@ pub fn may_end_soon(
 
 /// Whether another holder of some star has a lease that was not seen renewed, so that it is not known yet whether that server runs.
 pub fn has_unconfirmed_holder(state: &ClusterState, me: &ServerRecord, leases: &[Lease], seen: &SeenRenewed) -> bool {
-    let unconfirmed = leases.iter().filter(|lease| lease.name != me.name && !seen.renewed.contains(&lease.name));
+    let unconfirmed = leases.iter().filter(|lease| lease.name != me.name && !seen.has_renewed(&lease.name));
     let mut servers = unconfirmed.filter_map(|lease| state.server_named(&lease.name));
     servers.any(|server| state.stars.iter().any(|view| view.holders().any(|id| id == server.id)))
 }
