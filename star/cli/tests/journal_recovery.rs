@@ -99,13 +99,18 @@ fn sync_soon_loses_a_write_only_if_no_disk_has_it() {
     let running = serve();
     assert_all_have(&place, "0", "a kill of all processes");
     set_all(&place, "1");
+    // A checkpoint covers only synced batches, so a disk that lacks the last batch has a checkpoint from before it.
+    let with_checkpoint =
+        |server| (server, fs::read(journal(&place, server).join("checkpoint")).expect("a checkpoint"));
+    let servers = ["a", "b", "c"].map(with_checkpoint);
     place.run(&["set", "last", "1"]).expect(0);
     simulate_power_failure(running, &place);
-    for server in ["a", "b", "c"] {
+    for (server, checkpoint) in servers {
         let journal = journal(&place, server);
         fs::write(journal.join("unsynced"), "an earlier boot id").expect("a writable journal");
         if server != "b" {
             lose_last_batch(&journal);
+            fs::write(journal.join("checkpoint"), checkpoint).expect("a writable journal");
         }
     }
     let running = serve();
