@@ -11,6 +11,10 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 /// Tails of at least this many bytes are queued by reference instead of being copied.
 pub(crate) const SHARED_TAIL_BYTES_MIN: usize = 16 << 10;
 
+/// From this size, a system call of its own costs less than a copy.
+#[cfg(feature = "server")]
+const WRITE_THROUGH_BYTES_MIN: usize = 32 << 10;
+
 /// A buffer that has grown beyond this is given back once it is empty.
 const KEPT_BYTES_MAX: usize = 1 << 20;
 
@@ -67,6 +71,22 @@ impl Outbox {
                 self.queue.push_back(bytes);
             }
         }
+    }
+
+    /// Appends bytes that are only borrowed. If they are long, `try_write` gets them at once, and only the rest is copied.
+    #[cfg(feature = "server")]
+    #[inline]
+    pub(crate) fn write_through(&mut self, tail: &[u8], try_write: impl FnOnce(&[IoSlice<'_>]) -> io::Result<usize>) {
+        let mut sent = 0;
+        if tail.len() >= WRITE_THROUGH_BYTES_MIN
+            && let Some(queued) = self.only_slice()
+        {
+            // The next flush meets the same error, and handles it.
+            let written = try_write(&[IoSlice::new(queued), IoSlice::new(tail)]).unwrap_or(0);
+            sent = written.saturating_sub(queued.len());
+            self.advance(written - sent);
+        }
+        self.open.extend_from_slice(&tail[sent..]);
     }
 
     /// The next bytes to write.
@@ -169,6 +189,25 @@ mod tests {
         let out = drain(&mut outbox, 1000);
         assert!(out.starts_with(b"defxxx") && out.ends_with(b"xxend"));
         assert_eq!(out.len(), 3 + SHARED_TAIL_BYTES_MIN + 3);
+    }
+
+    #[cfg(feature = "server")]
+    #[test]
+    fn a_borrowed_tail_arrives_once_however_much_the_socket_takes() {
+        let tail: Vec<u8> = (0..WRITE_THROUGH_BYTES_MIN).map(|number| (number % 251) as u8).collect();
+        for taken in [0, 2, 4, 5, 1_000, 4 + tail.len()] {
+            let (mut outbox, mut received) = (Outbox::default(), Vec::new());
+            outbox.open().extend_from_slice(b"sent head");
+            outbox.advance(5);
+            outbox.write_through(&tail, |slices| {
+                received.extend(slices.iter().flat_map(|slice| slice.iter()).take(taken));
+                if taken == 0 { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(taken) }
+            });
+            assert_eq!(outbox.len(), 4 + tail.len() - taken);
+            outbox.write_through(b"end", |_| panic!("a short tail waits for the flush"));
+            received.extend(drain(&mut outbox, 999));
+            assert!(received == [b"head", &tail[..], b"end"].concat(), "the socket took {taken} bytes");
+        }
     }
 
     #[tokio::test]

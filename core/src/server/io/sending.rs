@@ -212,7 +212,10 @@ impl<M: Wire> Effects<M> for Io {
             json::response(body, value, out);
         } else {
             frame::encode_with(FrameKind::Response, token.request, value.len(), out, |out| to_postcard(body, out));
-            out.extend_from_slice(value);
+            let Connection { outbox, stream, is_blocked, unread_age_s, .. } = connection;
+            outbox.write_through(value, |slices| {
+                if *is_blocked { Ok(0) } else { stream.try_write_vectored(slices).inspect(|_| *unread_age_s = 0) }
+            });
         }
         let waits = may_wait && connection.batch_response();
         self.under_way -= under_way;
