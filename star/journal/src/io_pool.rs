@@ -5,7 +5,7 @@ use std::{
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-        mpsc::{self, Receiver, Sender},
+        mpsc::{self, Receiver, RecvTimeoutError, Sender},
     },
     thread::JoinHandle,
     time::Duration,
@@ -29,6 +29,9 @@ const READERS: usize = 4;
 
 /// The most queued jobs that the writing thread takes at once.
 const JOBS_MAX: usize = 256;
+
+/// Spare value files are removed once no file has become unreferenced for this long.
+const SPARE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause after a search that could not open a file.
 const SEARCH_RETRY: Duration = Duration::from_secs(30);
@@ -130,8 +133,13 @@ impl IoPool {
         self.work.waiting_bytes.fetch_add(job.bytes(), Relaxed);
         self.work.background_bytes.fetch_add(job.background_bytes(), Relaxed);
         let is_independent = matches!(job, Job::Remove(file) if self.files().is_written(Spot { file, at: u32::MAX }));
-        let queue = if is_independent { &self.remover } else { &self.writer };
-        let _ = queue.get_or_init(|| self.spawn_with(1, queued, Work::write_all)).send(job);
+        let remover = || self.remover.get_or_init(|| self.spawn_with(1, next_or_timeout, Work::remove));
+        if matches!(job, Job::Remove(_)) {
+            // That thread also removes the spare file that this job may leave.
+            remover();
+        }
+        let writer = || self.writer.get_or_init(|| self.spawn_with(1, queued, Work::write_all));
+        let _ = if is_independent { remover() } else { writer() }.send(job);
     }
 
     /// Returns whether too much background work is queued for the disk. Clients' writes do not count, because they would starve it.
@@ -206,6 +214,11 @@ fn next<T>(receiver: &Mutex<Receiver<T>>) -> Option<T> {
     receiver.lock().recv().ok()
 }
 
+fn next_or_timeout(receiver: &Mutex<Receiver<Job>>) -> Option<Result<Job, RecvTimeoutError>> {
+    let job = receiver.lock().recv_timeout(SPARE_TIMEOUT);
+    (!matches!(job, Err(RecvTimeoutError::Disconnected))).then_some(job)
+}
+
 /// Waits for a job, and returns it with those that are queued behind it.
 fn queued(receiver: &Mutex<Receiver<Job>>) -> Option<Vec<Job>> {
     let receiver = receiver.lock();
@@ -222,6 +235,16 @@ impl Work {
     fn write_all(&self, jobs: Vec<Job>) -> bool {
         let is_adjacent = |first: &Job, second: &Job| matches!((first, second), (Job::WriteLent(first), Job::WriteLent(second)) if first.is_grouped_with(second));
         jobs.chunk_by(is_adjacent).all(|group| self.write(group))
+    }
+
+    /// Runs a job that removes a file. After a timeout it removes the spare files.
+    fn remove(&self, job: Result<Job, RecvTimeoutError>) -> bool {
+        let Ok(job) = job else {
+            // The next start removes what remains.
+            let _ = self.journal.values.remove_spares();
+            return true;
+        };
+        self.write(&[job])
     }
 
     /// Runs one job, or writes a group of lent records.
@@ -313,5 +336,6 @@ impl Drop for IoPool {
                 warn!("an I/O thread for value files panicked");
             }
         }
+        let _ = self.files().remove_spares();
     }
 }

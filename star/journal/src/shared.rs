@@ -216,7 +216,7 @@ impl Shared {
     pub(crate) fn remove_spare(&self) -> io::Result<bool> {
         let spare = std::mem::take(&mut self.retention.lock().spare);
         spare.iter().try_for_each(|number| self.directory.remove(&self.directory.path_of(Name::Spare(*number))))?;
-        Ok(!spare.is_empty())
+        Ok(self.values.remove_spares()? || !spare.is_empty())
     }
 
     /// Repeats a write while the disk is full or no descriptor is free, until `is_over`.

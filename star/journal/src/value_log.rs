@@ -6,6 +6,7 @@
 mod lent;
 mod location;
 mod search;
+mod spare;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -50,6 +51,9 @@ pub struct ValueLog {
     sync_error: Mutex<Option<String>>,
     /// Whether lent values bypass the page cache.
     is_direct: AtomicBool,
+    is_in_memory: bool,
+    /// Locked before `state`.
+    spares: Mutex<spare::Spares>,
 }
 
 #[derive(Debug, Default)]
@@ -99,8 +103,11 @@ impl ValueLog {
         let files = numbers.iter().map(stat).collect::<io::Result<_>>()?;
         let last = numbers.iter().copied().fold(referenced, u32::max);
         let state = Mutex::new(State { written: Spot { file: last + 1, at: 0 }, last, files, ..State::default() });
+        let is_in_memory = directory.fs.volume(&directory.path)?.is_memory;
         Ok(Self {
-            is_direct: AtomicBool::new(!directory.fs.volume(&directory.path)?.is_memory),
+            is_direct: AtomicBool::new(!is_in_memory),
+            is_in_memory,
+            spares: Mutex::default(),
             directory,
             state,
             has_written: Condvar::new(),
@@ -208,12 +215,15 @@ impl ValueLog {
         if self.state.lock().unsynced.len() >= UNSYNCED_MAX {
             self.sync_oldest(1)?;
         }
-        let file =
-            self.open_with(|| self.directory.fs.open(&self.directory.path_of(Name::Values(number)), Mode::Write))?;
+        let path = self.directory.path_of(Name::Values(number));
+        let open = || self.open_with(|| self.directory.fs.open(&path, Mode::Write));
+        let file = if number > self.last() { self.open_new(number, open)? } else { open()? };
         let stat = file.stat()?;
         let mut state = self.state.lock();
         state.last = state.last.max(number);
-        let before = state.files.insert(number, stat);
+        // A reused file is longer than its records.
+        let bytes = state.files.get(&number).map_or(0, |known| known.bytes.min(stat.bytes));
+        let before = state.files.insert(number, Stat { bytes, ..stat });
         state.has_new_file |= before.is_none_or(|before| !before.is_same_file(&stat) || stat.bytes == 0);
         if before.is_some_and(|before| !before.is_same_file(&stat) || stat.bytes < before.bytes) {
             state.lost.push(number);
@@ -344,6 +354,9 @@ impl ValueLog {
         }
         // Freeing a file's blocks is slow, and acknowledgments wait for writes to other files.
         drop((state, writing));
+        if self.keep_as_spare(number) {
+            return Ok(());
+        }
         self.directory.remove(&self.directory.path_of(Name::Values(number)))
     }
 
