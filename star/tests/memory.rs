@@ -4,19 +4,18 @@ use std::{
     fs::{self, File},
     io::Write,
     path::{Path, PathBuf},
-    process::Command,
     time::Duration,
 };
 
 use bytes::Bytes;
-use star::{ClientError, ErrorCode, Options, StarClient, StarServer};
+use star::{ClientError, Condition, ErrorCode, Options, StarClient, StarServer, WriteOptions};
 use star_core::{
     Clock,
     cluster::ServerInfo,
     config::{Config, SyncMode},
     status::ServerStatus,
 };
-use star_test_support::{block_on, child_args, free_port};
+use star_test_support::{block_on, free_port, run_on_tmpfs};
 
 const TIMEOUT: Duration = Duration::from_mins(2);
 const MIB: usize = 1 << 20;
@@ -178,15 +177,40 @@ fn full_file_system() {
 
 #[test]
 fn a_full_file_system_causes_eviction_or_else_no_space() {
+    run_on_tmpfs("full_file_system", 64);
+}
+
+/// Child process: writes more large objects at once than three servers on a tmpfs of 64 MiB have memory for.
+#[test]
+#[ignore = "child process"]
+fn parallel_writes() {
+    let root = PathBuf::from(std::env::var_os("STAR_TEST_SMALL").expect("the parent test sets this variable"));
     let directory = tempfile::tempdir().unwrap();
-    let script = r#"mount -t tmpfs -o size=64m none "$STAR_TEST_SMALL" && exec "$0" "$@""#;
-    let output = Command::new("unshare")
-        .args(["--user", "--map-root-user", "--mount", "sh", "-c", script])
-        .arg(std::env::current_exe().unwrap())
-        .args(child_args("full_file_system"))
-        .env("STAR_TEST_SMALL", directory.path())
-        .output()
-        .expect("this test needs unshare");
-    let has_passed = output.status.success() && String::from_utf8_lossy(&output.stdout).contains(" 1 passed");
-    assert!(has_passed, "the child failed, or user namespaces are unavailable: {output:?}");
+    let mut config = config(directory.path(), 3, SyncMode::Always);
+    config.store.directory = root;
+    let _servers = start(&config);
+    block_on(async {
+        let (client, mut writers) = (connect(&config).await, tokio::task::JoinSet::new());
+        for first in 0..8 {
+            let client = client.clone();
+            writers.spawn(async move {
+                for number in (first..32).step_by(8) {
+                    let (key, value) = (number.to_string(), value(number, 4_000_000));
+                    client
+                        .put(&key, value, WriteOptions::default(), Condition::Always)
+                        .await
+                        .expect("disks have space");
+                }
+            });
+        }
+        writers.join_all().await;
+        for number in 0..32 {
+            check(&client, number, 4_000_000).await;
+        }
+    });
+}
+
+#[test]
+fn parallel_writes_that_exceed_the_memory_wait_for_each_other_on_a_small_disk() {
+    run_on_tmpfs("parallel_writes", 64);
 }

@@ -53,3 +53,18 @@ pub fn child_process(name: &str) -> Command {
     command.args(child_args(name));
     command
 }
+
+/// Runs the child-process entry point `name` with a tmpfs of its own, whose path is in `STAR_TEST_SMALL`. Panics unless it passes.
+pub fn run_on_tmpfs(name: &str, mebibytes: u32) {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let script = format!(r#"mount -t tmpfs -o size={mebibytes}m none "$STAR_TEST_SMALL" && exec "$0" "$@""#);
+    let output = Command::new("unshare")
+        .args(["--user", "--map-root-user", "--mount", "sh", "-c", &script])
+        .arg(std::env::current_exe().expect("the path of the test program"))
+        .args(child_args(name))
+        .env("STAR_TEST_SMALL", directory.path())
+        .output()
+        .expect("this test needs unshare");
+    let has_passed = output.status.success() && String::from_utf8_lossy(&output.stdout).contains(" 1 passed");
+    assert!(has_passed, "the child failed, or user namespaces are unavailable: {output:?}");
+}

@@ -169,6 +169,7 @@ struct Inner {
     /// Requests that are under way.
     under_way: AtomicUsize,
     refresh: refresh::Schedule,
+    no_space: objects::RetryQueue,
 }
 
 /// Counts a request as long as it is under way.
@@ -226,8 +227,8 @@ impl StarClient {
     pub async fn connect(addrs: &[String], options: Options) -> Result<Self, ClientError> {
         let servers = Servers::discover(addrs, &options).await?;
         let (names, under_way) = (Names::new(), AtomicUsize::new(0));
-        let refresh = refresh::Schedule::new();
-        Ok(Self { inner: Arc::new(Inner { servers, options, names, under_way, refresh }) })
+        let (refresh, no_space) = (refresh::Schedule::new(), objects::RetryQueue::default());
+        Ok(Self { inner: Arc::new(Inner { servers, options, names, under_way, refresh, no_space }) })
     }
 
     /// Returns the addresses of the servers that this client currently uses. Another client can connect with them.

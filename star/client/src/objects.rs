@@ -1,6 +1,7 @@
 //! Objects of any size, with attributes and expiry: the calls of [`StarClient`]. `DESIGN/objects.md` describes the protocol.
 
 mod hold;
+mod no_space;
 mod reader;
 mod upload;
 mod writer;
@@ -16,6 +17,7 @@ use star_core::{
 };
 use tokio::task::JoinSet;
 
+pub(crate) use self::no_space::RetryQueue;
 use self::upload::Upload;
 pub use self::{reader::ObjectReader, writer::ObjectWriter};
 use crate::{CasOutcome, ClientError, Object, StarClient, outcome};
@@ -123,7 +125,7 @@ impl StarClient {
     ) -> Result<CasOutcome, ClientError> {
         let request = ObjectRequest::Put { key: key.clone(), options, runs, condition, request_id: RequestId::Unnamed };
         let request = request.with_value(value);
-        outcome(upload::retry_while_full(|| self.call_object(request.clone())).await?.body)
+        outcome(self.inner.no_space.run(|| self.call_object(request.clone())).await?.body)
     }
 
     /// Returns a writer that stores a stream of any length under `key`, with bounded memory.

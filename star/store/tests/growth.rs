@@ -7,13 +7,12 @@ use std::{
     io::Write,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    process::Command,
 };
 
 use common::{allow, options, set};
 use star_core::{Key, Time, store::Store};
 use star_objstore::{Answer, MappedStore, Options, Reader, StoreFile};
-use star_test_support::child_args;
+use star_test_support::run_on_tmpfs;
 
 const MIB: u64 = 1 << 20;
 const SECOND: u64 = 1_000_000_000;
@@ -132,15 +131,5 @@ fn small_file_system() {
 
 #[test]
 fn stores_share_a_small_file_system_and_refuse_writes_when_it_is_full() {
-    let directory = tempfile::tempdir().unwrap();
-    let script = r#"mount -t tmpfs -o size=64m none "$STAR_TEST_SMALL" && exec "$0" "$@""#;
-    let output = Command::new("unshare")
-        .args(["--user", "--map-root-user", "--mount", "sh", "-c", script])
-        .arg(std::env::current_exe().unwrap())
-        .args(child_args("small_file_system"))
-        .env("STAR_TEST_SMALL", directory.path())
-        .output()
-        .expect("this test needs unshare");
-    let has_passed = output.status.success() && String::from_utf8_lossy(&output.stdout).contains(" 1 passed");
-    assert!(has_passed, "the child failed, or user namespaces are unavailable: {output:?}");
+    run_on_tmpfs("small_file_system", 64);
 }

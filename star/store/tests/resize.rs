@@ -2,7 +2,7 @@
 
 mod common;
 
-use std::{collections::BTreeMap, fs, path::Path, process::Command, time::Duration};
+use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
 use common::{STARS, kill_after, mix, options, set, value};
 use star_core::{
@@ -13,7 +13,7 @@ use star_core::{
     store::{Encoding, Store},
 };
 use star_objstore::{Answer, MappedStore, OpenError, Options, Reader, StoreFile};
-use star_test_support::{child_args, child_process};
+use star_test_support::{child_process, run_on_tmpfs};
 
 const OBJECTS: u64 = 2000;
 const MIB: u64 = 1 << 20;
@@ -148,17 +148,7 @@ fn small_file_system() {
 
 #[test]
 fn a_resize_without_space_for_both_files_keeps_the_old_one_on_a_small_disk() {
-    let directory = tempfile::tempdir().unwrap();
-    let script = r#"mount -t tmpfs -o size=48m none "$STAR_TEST_SMALL" && exec "$0" "$@""#;
-    let output = Command::new("unshare")
-        .args(["--user", "--map-root-user", "--mount", "sh", "-c", script])
-        .arg(std::env::current_exe().unwrap())
-        .args(child_args("small_file_system"))
-        .env("STAR_TEST_SMALL", directory.path())
-        .output()
-        .expect("this test needs unshare");
-    let has_passed = output.status.success() && String::from_utf8_lossy(&output.stdout).contains(" 1 passed");
-    assert!(has_passed, "the child failed, or user namespaces are unavailable: {output:?}");
+    run_on_tmpfs("small_file_system", 48);
 }
 
 /// Child process: the server that is killed while its store gets another size.

@@ -3,12 +3,11 @@
 use std::{
     future::poll_fn,
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
 use bytes::Bytes;
 use star_core::{
-    Clock, ErrorCode, Key, RequestId,
+    ErrorCode, Key, RequestId,
     message::{Condition, ObjectRequest, WriteOptions},
     object::{CHUNKS_MAX, Run},
 };
@@ -19,10 +18,6 @@ use crate::{CasOutcome, ClientError, StarClient, outcome};
 
 /// The number of chunks in flight. It bounds the memory of the client, and the queues in front of other clients' writes.
 const CHUNKS_IN_FLIGHT: usize = 3;
-
-/// How long a write is retried while the store is full. Meanwhile, writes in flight end, and the servers delete unreferenced chunks.
-const SPACE_TIMEOUT: Duration = Duration::from_secs(2);
-const SPACE_POLL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct Upload {
@@ -36,28 +31,10 @@ pub(super) struct Upload {
     failure: Option<ClientError>,
 }
 
-pub(super) async fn retry_while_full<T, F>(attempt: impl Fn() -> F) -> Result<T, ClientError>
-where
-    F: Future<Output = Result<T, ClientError>>,
-{
-    let mut deadline = None;
-    loop {
-        match attempt().await {
-            Err(error)
-                if error.has_code(ErrorCode::NoSpace)
-                    && Clock.now() < *deadline.get_or_insert_with(|| Clock.now() + SPACE_TIMEOUT) =>
-            {
-                tokio::time::sleep(SPACE_POLL).await;
-            }
-            result => return result,
-        }
-    }
-}
-
 impl Upload {
     pub(super) async fn begin(client: StarClient, key: Key, chunk_bytes: usize) -> Result<Self, ClientError> {
         let run = Run::new(random_id(), 0, chunk_bytes as u32);
-        let hold = retry_while_full(|| Hold::take(client.clone(), key.clone(), vec![run.id])).await?;
+        let hold = client.inner.no_space.run(|| Hold::take(client.clone(), key.clone(), vec![run.id])).await?;
         Ok(Self { client, key, run, in_flight: JoinSet::new(), hold, failure: None })
     }
 
@@ -96,7 +73,7 @@ impl Upload {
         let client = self.client.clone();
         self.in_flight.spawn(async move {
             // A conflict means that an earlier attempt has stored the chunk.
-            outcome(retry_while_full(|| client.call_object(request.clone())).await?.body).map(drop)
+            outcome(client.inner.no_space.run(|| client.call_object(request.clone())).await?.body).map(drop)
         });
     }
 
