@@ -202,3 +202,11 @@ fn what_cannot_be_read_is_skipped_and_not_deleted() {
     write(&place, &format!("in/{}x", "a-long-name/".repeat(100)), "");
     assert_eq!(counts(&place, "cp -r in star://q", 1), [2, 0, 0, 5], "a key above the limit does not stop the others");
 }
+
+#[test]
+fn special_files_are_counted_and_written_exactly() {
+    let (place, _servers) = cluster();
+    let version = fs::read_to_string("/proc/version").expect("a file whose size shows as 0");
+    assert_eq!(place.run(&["cp", "/proc/version", "star://v", "--json"]).expect(0).json()["bytes"], version.len());
+    assert_eq!(place.run(&["cp", "star://v", "/dev/stdout", "--verbose"]).expect(0).stdout, version);
+}

@@ -31,7 +31,7 @@ impl Upload<'_> {
             }
         }
         if !self.options.is_plain() {
-            return self.stream(input).await;
+            return Ok(self.stream(input).await?.0);
         }
         let limit = reported.unwrap_or(configured_bytes_max);
         let buffer_max = match input.size() {
@@ -53,21 +53,22 @@ impl Upload<'_> {
                  `--set limits.value_bytes_max=SIZE`",
             ));
         }
-        self.stream(input).await
+        Ok(self.stream(input).await?.0)
     }
 
-    /// Stores the input with its options, in chunks if it is long.
-    pub(crate) async fn stream(self, mut input: Input) -> Result<CasOutcome, CliError> {
-        let mut writer = self.client.writer(self.key, self.options);
+    /// Stores the input with its options, in chunks if it is long. Also returns its length.
+    pub(crate) async fn stream(self, mut input: Input) -> Result<(CasOutcome, u64), CliError> {
+        let (mut writer, mut length) = (self.client.writer(self.key, self.options), 0);
         let copied = self.interrupt.guard(async {
             while let Some(piece) = input.next().await? {
                 writer.append(&piece).await?;
+                length += piece.len() as u64;
                 self.progress.inc(piece.len() as u64);
             }
             Ok(())
         });
         match copied.await {
-            Ok(()) => Ok(writer.commit(self.condition).await?),
+            Ok(()) => Ok((writer.commit(self.condition).await?, length)),
             // An abort would wait as long again for servers that are gone.
             Err(error) if error.client_error().is_some_and(star::ClientError::retry) => Err(error),
             Err(error) => {

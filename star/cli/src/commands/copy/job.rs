@@ -216,8 +216,8 @@ impl Context {
         }
         let Self { client, progress, interrupt, .. } = self;
         let upload = Upload { client, key, options, condition: Condition::Always, progress, interrupt };
-        upload.stream(Input::of_file("the file".to_owned(), file, opened)).await?;
-        Ok(Outcome::Copied(state.size))
+        let (_, length) = upload.stream(Input::of_file("the file".to_owned(), file, opened)).await?;
+        Ok(Outcome::Copied(length))
     }
 
     async fn download(&self, key: &str, info: &ObjectInfo, target: &Confined) -> Result<Outcome, CliError> {

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::{CommonArgs, job::Job};
 use crate::{
+    atomic_file::is_stdout,
     error::{CliError, CliResult, Exit},
     output::{self, count, printable},
 };
@@ -19,6 +20,8 @@ pub(super) struct Report {
     progress: ProgressBar,
     totals: Totals,
     has_failures: bool,
+    /// An object was copied to standard output, so the report must not go there.
+    is_stdout_taken: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -33,7 +36,15 @@ struct Totals {
 impl Report {
     pub(super) fn new(json: bool, args: &CommonArgs, progress: ProgressBar) -> Self {
         let (verbose, dry_run) = (args.verbose || args.dry_run, args.dry_run);
-        Self { json, verbose, dry_run, progress, totals: Totals::default(), has_failures: false }
+        Self {
+            json,
+            verbose,
+            dry_run,
+            progress,
+            totals: Totals::default(),
+            has_failures: false,
+            is_stdout_taken: false,
+        }
     }
 
     /// Returns whether a read or a write has failed.
@@ -44,6 +55,7 @@ impl Report {
     pub(super) fn copied(&mut self, job: &Job, bytes: u64) {
         self.totals.copied += 1;
         self.totals.bytes += bytes;
+        self.is_stdout_taken |= !self.dry_run && matches!(job, Job::DownloadAs { path, .. } if is_stdout(path));
         self.show_totals();
         if self.verbose {
             let (source, target) = (job.subject(), job.target());
@@ -115,6 +127,9 @@ impl Report {
     }
 
     fn print(&self, json: &Value, text: &str) {
+        if self.is_stdout_taken {
+            return self.progress.suspend(|| output::note(if self.json { json.to_string() } else { printable(text) }));
+        }
         let _ =
             self.progress.suspend(|| if self.json { output::json_line(json) } else { output::line(printable(text)) });
     }
