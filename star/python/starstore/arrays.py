@@ -2,48 +2,55 @@
 
 from __future__ import annotations
 
-import io
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
+from . import npy
+from .buffers import aligned_view, array_bytes
 from .errors import FormatError
+from .npy import MAGIC as MAGIC
 
 if TYPE_CHECKING:
-    import numpy as np
+    from typing import Unpack
+
     from numpy.typing import DTypeLike, NDArray
+    from typing_extensions import Buffer
 
-    from ._native import Client, Object
+    from ._native import Object
+    from .client import Client
+    from .options import WriteOptions
 
-MAGIC = b"\x93NUMPY"
-HEAD = 128
 
+def parts(array: NDArray[Any]) -> list[Buffer]:
+    """Returns the header and the data of an array's `.npy` file. Contiguous data is not copied.
 
-def write(client: Client, key: str, array: NDArray[Any], *, if_version: int | None, if_absent: bool) -> int:
-    """Writes an array, directly into shared memory where possible, and returns the new version."""
+    Raises `TypeError` for an array that would not be read back as it is.
+    """
     import numpy as np
 
     array = np.asanyarray(array)
     if array.dtype.hasobject:
-        raise TypeError("set_array cannot store an array of Python objects: use set_object(key, array)")
-    header = io.BytesIO()
+        raise TypeError(
+            "set_array cannot store an array of Python objects or of variable-length strings: "
+            "use set_object(key, array)"
+        )
+    kind = np.ndarray if type(array) is np.memmap else type(array)
+    if kind not in (np.ndarray, np.recarray, np.matrix):
+        raise TypeError(
+            f"set_array cannot store a {kind.__name__}, because the .npy format has no place for a mask or other "
+            "attributes: use set_object(key, array), or numpy.asarray(array) to store only the data"
+        )
     # Fortran-ordered arrays keep their order, which avoids a transposing copy.
     fortran_order = array.flags.f_contiguous and not array.flags.c_contiguous
-    description = {
-        "descr": np.lib.format.dtype_to_descr(array.dtype),
-        "fortran_order": fortran_order,
-        "shape": array.shape,
-    }
-    np.lib.format.write_array_header_1_0(header, description)
-    head = header.getvalue()
-    room = client.create(key, len(head) + array.nbytes)
-    with memoryview(room) as view:
-        view[: len(head)] = head
-        target = np.frombuffer(view, dtype=np.uint8, offset=len(head))
-        source = array.T if fortran_order else array
-        if array.nbytes:
-            np.copyto(target.view(array.dtype).reshape(source.shape), source)
-        del target
-    return room.seal(if_version=if_version, if_absent=if_absent)
+    try:
+        head = npy.encode(array.dtype, fortran_order, array.shape, kind.__name__)
+    except ValueError as error:
+        raise TypeError(f"set_array cannot store this array, because {error}: use set_object(key, array)") from error
+    return [head, array_bytes(array.T if fortran_order else array)]
+
+
+def write(client: Client, key: str, array: NDArray[Any], **options: Unpack[WriteOptions]) -> int:
+    """Writes an array, and returns the new version."""
+    return client.set_parts(key, parts(array), **options)
 
 
 def read(
@@ -57,39 +64,36 @@ def read(
     """Returns an array that is backed by the object's memory."""
     import numpy as np
 
-    view = memoryview(found)
-    # numpy's type stubs accept a memoryview, but not an arbitrary buffer.
-    buffer = memoryview(found.draft()) if writable else view
+    view = aligned_view(found, writable=writable)
     if dtype is not None:
-        array: NDArray[Any] = np.frombuffer(buffer, dtype=dtype)
-        return array if shape is None else array.reshape(shape)
-    # Most headers fit into the first HEAD bytes.
-    described = describe(bytes(view[:HEAD]))
-    if isinstance(described, int):
-        described = describe(bytes(view[:described]))
-    if described is None or isinstance(described, int):
+        return read_raw(view, key, dtype, shape)
+    if view[: len(MAGIC)] != MAGIC:
         raise FormatError(f"{key!r} was not written by set_array: give dtype, and shape if it has several dimensions")
-    stored_dtype, order, dimensions, data_offset = described
-    return np.ndarray(dimensions, stored_dtype, buffer, data_offset, order=order)
+    try:
+        header = npy.decode(view)
+        # More bytes are valid: repeated calls of `numpy.save` append arrays to one file.
+        if header.data_bytes > (available := len(view) - header.data_offset):
+            raise ValueError(f"its header describes {header.data_bytes} bytes of data, and only {available} follow")
+        array: NDArray[Any] = np.ndarray(header.shape, header.dtype, view, header.data_offset, order=header.order)
+    except ValueError as error:
+        raise FormatError(
+            f"{key!r} cannot be read as an array, because {error}: write it again, or read its bytes with get()"
+        ) from error
+    return array if header.class_name == "ndarray" else array.view(getattr(np, header.class_name))
 
 
-@lru_cache(maxsize=1024)
-def describe(head: bytes) -> tuple[np.dtype[Any], Literal["C", "F"], tuple[int, ...], int] | int | None:
-    """Parses an `.npy` header, and returns the dtype, order, shape and data offset.
-
-    Returns the header's length if `head` is too short, and `None` if the data is not an `.npy` file.
-    """
+def read_raw(view: memoryview, key: str, dtype: DTypeLike, shape: tuple[int, ...] | None) -> NDArray[Any]:
+    """Returns all bytes of an object as an array of the caller's dtype and shape."""
     import numpy as np
 
-    if not head.startswith(MAGIC) or len(head) < 12:
-        return None
-    # Version 1 has two bytes for the length, later ones have four.
-    prefix_bytes = 10 if head[6] == 1 else 12
-    data_offset = prefix_bytes + int.from_bytes(head[8:prefix_bytes], "little")
-    if data_offset > len(head):
-        return data_offset if len(head) == HEAD else None
-    file = io.BytesIO(head)
-    version = np.lib.format.read_magic(file)
-    read_header = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
-    shape, fortran_order, stored_dtype = read_header(file)
-    return stored_dtype, "F" if fortran_order else "C", shape, data_offset
+    dtype = np.dtype(dtype)
+    if dtype.hasobject:
+        raise FormatError(f"{key!r} cannot be read with dtype {dtype}, whose items are pointers: use get_object()")
+    try:
+        array: NDArray[Any] = np.frombuffer(view, dtype=dtype)
+        return array if shape is None else array.reshape(shape)
+    except ValueError as error:
+        raise FormatError(
+            f"the {len(view)} bytes of {key!r} do not fit the dtype and shape ({error}): "
+            "correct them, or omit both if set_array wrote the object"
+        ) from error

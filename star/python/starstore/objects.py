@@ -2,22 +2,35 @@
 
     magic STARPKL1 | number of buffers | length of the pickle, and of each buffer | pickle | buffers
 
-Numbers are 64-bit little-endian. Each buffer is aligned to 64 bytes.
+Numbers are 64-bit little-endian. Each buffer is aligned to 64 bytes. The pickle may end with a checksum of the numbers,
+which follows its last opcode, so that `pickle.loads` ignores it.
 """
 
 from __future__ import annotations
 
-import pickle
 import struct
+import zlib
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
+from . import pickling
+from .buffers import aligned_view
 from .errors import FormatError
 
 if TYPE_CHECKING:
-    from ._native import Client, Object
+    from typing import Unpack
+
+    from typing_extensions import Buffer
+
+    from ._native import Object
+    from .client import Client
+    from .options import WriteOptions
 
 MAGIC = b"STARPKL1"
 ALIGN = 64
+#: Follows the checksum. It ends with a full stop, as does a pickle without a checksum.
+CHECKSUM_MARK = b"header crc32."
+CHECKSUM_BYTES = 4 + len(CHECKSUM_MARK)
 
 
 def aligned(at: int) -> int:
@@ -25,35 +38,61 @@ def aligned(at: int) -> int:
     return -(-at // ALIGN) * ALIGN
 
 
-def write(client: Client, key: str, value: object, *, if_version: int | None, if_absent: bool) -> int:
-    """Pickles a value, directly into shared memory where possible, and returns the new version."""
-    buffers: list[pickle.PickleBuffer] = []
-    data = pickle.dumps(value, protocol=5, buffer_callback=buffers.append)
-    parts = [memoryview(data), *(buffer.raw() for buffer in buffers)]
-    head = MAGIC + struct.pack(f"<{len(parts) + 1}Q", len(buffers), *(part.nbytes for part in parts))
-    offsets, end = [], len(head)
-    for part in parts:
-        offsets.append(end if part is parts[0] else aligned(end))
-        end = offsets[-1] + part.nbytes
-    room = client.create(key, end)
-    with memoryview(room) as view:
-        view[: len(head)] = head
-        for at, part in zip(offsets, parts, strict=True):
-            view[at : at + part.nbytes] = part
-    return room.seal(if_version=if_version, if_absent=if_absent)
+def checksum(head: Buffer) -> bytes:
+    """Returns the end of the pickle for a header. Without it, the padding could hide a wrong length."""
+    return zlib.crc32(head).to_bytes(4, "little") + CHECKSUM_MARK
+
+
+def ends_correctly(head: memoryview, data: memoryview) -> bool:
+    """Returns whether a pickle ends with the checksum of `head`, or has none and ends with the opcode STOP."""
+    last = bytes(data[-CHECKSUM_BYTES:])
+    return last == checksum(head) if last.endswith(CHECKSUM_MARK) else last.endswith(b".")
+
+
+def parts(value: object) -> list[Buffer]:
+    """Pickles a value, and returns the pieces of its object. The data of contiguous arrays is not copied."""
+    data, buffers = pickling.dumps(value)
+    head = MAGIC + struct.pack(f"<{len(buffers) + 2}Q", len(buffers), len(data) + CHECKSUM_BYTES, *map(len, buffers))
+    pieces: list[Buffer] = [head, data, checksum(head)]
+    end = len(head) + len(data) + CHECKSUM_BYTES
+    for buffer in buffers:
+        pieces += [piece for piece in (memoryview(bytes(aligned(end) - end)), buffer) if len(piece)]
+        end = aligned(end) + len(buffer)
+    return pieces
+
+
+def write(client: Client, key: str, value: object, **options: Unpack[WriteOptions]) -> int:
+    """Pickles and writes a value, and returns the new version."""
+    return client.set_parts(key, parts(value), **options)
+
+
+def layout(view: memoryview, key: str) -> list[slice]:
+    """Returns where the pickle and each buffer lie in an object. Raises `FormatError` unless they fill it exactly."""
+    if view[: len(MAGIC)] != MAGIC:
+        raise FormatError(f"{key!r} was not written by set_object: read it with get() or get_array()")
+    count = int.from_bytes(view[8:16], "little")
+    end = 16 + 8 * (count + 1)
+    places: list[slice] = []
+    if end <= len(view):
+        for (length,) in struct.iter_unpack("<Q", view[16:end]):
+            start = aligned(end) if places else end
+            end = start + length
+            if end > len(view):
+                break
+            places.append(slice(start, end))
+    if end != len(view) or not ends_correctly(view[: places[0].start], view[places[0]]):
+        raise FormatError(
+            f"{key!r} is cut off or was changed, because its header does not describe its {len(view)} bytes: "
+            "write it again with set_object"
+        )
+    return places
 
 
 def read(found: Object, key: str, *, writable: bool) -> Any:  # noqa: ANN401
     """Unpickles a value whose buffers are backed by the object's memory."""
-    view = memoryview(found.draft() if writable else found)
-    if bytes(view[:8]) != MAGIC:
-        raise FormatError(f"{key!r} was not written by set_object: read it with get() or get_array()")
-    (count,) = struct.unpack_from("<Q", view, 8)
-    lengths = struct.unpack_from(f"<{count + 1}Q", view, 16)
-    end = 16 + 8 * (count + 1) + lengths[0]
-    data, buffers = view[end - lengths[0] : end], []
-    for length in lengths[1:]:
-        at = aligned(end)
-        end = at + length
-        buffers.append(view[at:end])
-    return pickle.loads(data, buffers=buffers)
+    view = aligned_view(found, writable=writable)
+    data, *places = layout(view, key)
+    buffers = [view[place] for place in places]
+    place_of = {id(buffer): place for buffer, place in zip(buffers, places, strict=True)}
+    draft = cache(lambda: view if writable else memoryview(found.draft()))
+    return pickling.loads(view[data], buffers, lambda buffer: draft()[place_of[id(buffer)]])

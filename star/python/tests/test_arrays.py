@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import io
+import pickle
+import struct
+from pathlib import Path
 
 import numpy as np
 import pytest
+from conftest import Cluster
 
 import starstore
+from starstore import arrays, objects
 
 
 @pytest.mark.parametrize(
@@ -22,16 +27,121 @@ import starstore
         np.array([(1, 2.5)], dtype=[("a", "i4"), ("b", "f8")]),
         np.zeros(3, dtype=[(f"field {number}", "i4") for number in range(20)]),
         np.array(["2026-12-22"], dtype="datetime64[D]"),
+        np.arange(5).astype(">m8[25us]"),
+        np.ones(3, dtype=[(f"feature_{number}", "f4") for number in range(500)]),
+        np.ones(3, dtype=[(f"feature_{number}", "f4") for number in range(4000)]),
+        np.ones(3, dtype=[("温度", "f4"), ("größe", "u1")]),
+        np.ones(3, dtype=np.dtype([(("title", "a"), "u1"), ("b", [("c", ">f8", (2, 3))])], align=True)),
+        np.zeros(3, dtype=[]),
+        np.broadcast_to(np.arange(3), (4, 3)),
+        np.arange(10)[::-1],
+        np.rec.array([(1, 2.5)], dtype=[("a", "i4"), ("b", "f8")]),
+        np.arange(6).reshape(2, 3).view(np.matrix),
     ],
-    ids=lambda array: f"{array.dtype}{array.shape}",
+    ids=lambda array: f"{str(array.dtype)[:30]}{array.shape}",
 )
+@pytest.mark.filterwarnings("ignore::PendingDeprecationWarning")
 def test_arrays_round_trip(store: starstore.Client, array: np.ndarray) -> None:
     store.set_array("a/k", array)
     for writable in (False, True):
         found = store.get_array("a/k", writable=writable)
         assert found.dtype == array.dtype and found.shape == array.shape and (found == array).all()
         assert found.flags.writeable == writable or not array.size
-    assert (np.load(io.BytesIO(bytes(store["a/k"]))) == array).all(), "it is a file that numpy reads"
+        assert type(found) is type(array)
+    loaded = np.load(io.BytesIO(bytes(store["a/k"])), max_header_size=1 << 20)
+    assert (loaded == array).all(), "it is a file that numpy reads"
+    store.set_object("a/k", array)
+    found = store.get_object("a/k")
+    assert type(found) is type(array) and found.dtype == array.dtype and (found == array).all()
+
+
+@pytest.mark.parametrize("name", ["bfloat16", "float8_e5m2", "float8_e4m3fn", "float4_e2m1fn", "int4"])
+def test_the_types_of_ml_dtypes_round_trip(store: starstore.Client, name: str) -> None:
+    array = np.arange(4).astype(getattr(pytest.importorskip("ml_dtypes"), name)).reshape(2, 2).T
+    store.set_array("ml/array", array)
+    store.set_object("ml/object", array)
+    for found in (store.get_array("ml/array"), store.get_object("ml/object")):
+        assert found.dtype == array.dtype and found.tolist() == array.tolist() and not found.flags.writeable
+    assert np.load(io.BytesIO(bytes(store["ml/array"]))).tobytes() == array.tobytes()
+    with pytest.raises(TypeError, match="set_object"):
+        store.set_array("ml/array", np.zeros(2, [("field", array.dtype)]))
+
+
+class Metres(np.ndarray):  # type: ignore[misc]
+    """A subclass whose meaning a file would lose."""
+
+
+@pytest.mark.parametrize(
+    "array",
+    [
+        np.ma.masked_equal([1.0, -9999.0], -9999.0),
+        np.zeros(3).view(Metres),
+        np.zeros(3, [("a", "i4"), ("b", "O")]),
+        np.zeros(3, [("a", "i4"), ("b", "f4")])[["b", "a"]],
+        np.zeros(1, [("long name " * 110_000, "i4")]),
+    ],
+    ids=["masked", "subclass", "object field", "reordered fields", "huge header"],
+)
+def test_an_array_that_would_change_is_refused(store: starstore.Client, array: np.ndarray) -> None:
+    store["refused/k"] = b"old"
+    with pytest.raises(TypeError, match="set_object"):
+        store.set_array("refused/k", array)
+    assert bytes(store["refused/k"]) == b"old"
+    store.set_object("refused/k", array)
+    found = store.get_object("refused/k")
+    assert type(found) is type(array) and found.dtype == array.dtype and found.tolist() == array.tolist()
+
+
+@pytest.mark.parametrize("version", [(1, 0), (2, 0), (3, 0)])
+def test_files_of_numpy_are_read(store: starstore.Client, version: tuple[int, int]) -> None:
+    array = np.ones((2, 3), [("温度" if version == (3, 0) else "größe", "f4")], order="F")
+    file = io.BytesIO()
+    np.lib.format.write_array(file, array, version=version)
+    store["npy/k"] = file.getvalue()
+    store.get_array("npy/k").dtype.names = ("renamed",)
+    found = store.get_array("npy/k")
+    assert found.dtype == array.dtype and (found == array).all() and found.flags.f_contiguous
+
+
+@pytest.mark.parametrize(
+    ("descr", "shape", "reason"),
+    [
+        ("'|O'", "(2,)", "Python objects"),
+        ("[('a', [('b', '|O')])]", "(2,)", "Python objects"),
+        ("'T'", "(2,)", "not one of numpy's own"),
+        ("'<M8[s/0]'", "(2,)", "not one of numpy's own"),
+        ("'<M8[0s]'", "(2,)", "not one of numpy's own"),
+        ("'<f8'", "(9,)", "only 64 follow"),
+        ("'<f8'", "(-1,)", "shape"),
+        ("'<f8'", "(True,)", "shape"),
+        ("'<f8'", f"(0, {2**62}, {2**62})", "too large"),
+        ("'<f8'", f"(0, {2**62})", "too big"),
+        ("[('a', 'V2147483647'), ('b', 'V2147483647'), ('c', 'V3')]", "(1,)", "dtype"),
+        ("'<f8'", "(" * 5000, "not a Python literal"),
+    ],
+    ids=lambda text: text[:20],
+)
+def test_a_malformed_file_is_refused(store: starstore.Client, descr: str, shape: str, reason: str) -> None:
+    text = f"{{'descr': {descr}, 'fortran_order': False, 'shape': {shape}}}".encode()
+    store["bad/k"] = b"\x93NUMPY\x01\x00" + len(text).to_bytes(2, "little") + text + b"\x01" * 64
+    with pytest.raises(starstore.FormatError, match=reason):
+        store.get_array("bad/k")
+
+
+def test_contiguous_data_is_not_copied_for_a_write(tmp_path: Path) -> None:
+    mapped = np.memmap(tmp_path / "file", np.int64, "w+", shape=(100,))
+    for array in (np.zeros((30, 40)), np.zeros((30, 40), order="F"), np.zeros(100, "M8[s]"), mapped):
+        assert np.shares_memory(np.frombuffer(arrays.parts(array)[-1], np.uint8), array)
+        assert np.shares_memory(np.frombuffer(objects.parts(np.asarray(array))[-1], np.uint8), array)
+
+
+def test_arrays_are_aligned_over_tcp(cluster: Cluster) -> None:
+    store = starstore.connect(*cluster.addresses, timeout=60, transport="tcp")
+    for key in ("tcp/a", "tcp/ab", "tcp/abc"):
+        store.set_array(key, np.arange(1000))
+        assert store.get_array(key).flags.aligned and not store.get_array(key).flags.writeable
+        store.set_object(key, np.arange(1000))
+        assert store.get_object(key).flags.aligned
 
 
 def test_a_writable_array_is_copy_on_write(store: starstore.Client) -> None:
@@ -50,6 +160,9 @@ def test_raw_data_without_a_header(store: starstore.Client) -> None:
     assert store.get_array("n/k", dtype=np.int16, shape=(2, 3)).tolist() == [[0, 1, 2], [3, 4, 5]]
     with pytest.raises(starstore.FormatError, match="give dtype"):
         store.get_array("n/k")
+    for dtype, shape in ((object, None), ([("a", "O")], None), (np.int64, None), (np.int16, (4,))):
+        with pytest.raises(starstore.FormatError, match="dtype"):
+            store.get_array("n/k", dtype=dtype, shape=shape)
     with pytest.raises(TypeError, match="set_object"):
         store.set_array("n/k", np.array([{}, []], dtype=object))
 
@@ -81,3 +194,32 @@ def test_a_data_frame_is_shared(store: starstore.Client) -> None:
         and found["b"].sum() == frame["b"].sum()
         and found.groupby("a").b.max().equals(frame.groupby("a").b.max())
     )
+
+
+def test_time_columns_are_shared(store: starstore.Client) -> None:
+    pandas = pytest.importorskip("pandas")
+    times = pandas.date_range("2026-01-01", periods=10_000, freq="min")
+    frame = pandas.DataFrame({"at": times, "zoned": times.tz_localize("UTC"), "age": times - times[0]}, index=times)
+    store.set_object("times/k", frame)
+    found, memory = store.get_object("times/k"), np.frombuffer(store["times/k"], np.uint8)
+    assert all(np.shares_memory(column.array.asi8, memory) for column in (found.index, found["at"], found["zoned"]))
+    assert np.shares_memory(found["age"].to_numpy(), memory)
+    assert found.equals(frame) and found.resample("D").max().equals(frame.resample("D").max())
+    own = store.get_object("times/k", writable=True)
+    own.iloc[0, 0] = times[5]
+    assert store.get_object("times/k").equals(frame)
+
+
+def test_a_read_only_array_can_be_read_as_writable(store: starstore.Client) -> None:
+    store.set_array("again/k", np.arange(10_000))
+    store.set_object("again/k", store.get_array("again/k"))
+    store.get_object("again/k", writable=True)[0] = 7
+    assert (store.get_object("again/k") == np.arange(10_000)).all()
+
+
+def test_an_object_without_a_checksum_is_read(store: starstore.Client) -> None:
+    buffers: list[pickle.PickleBuffer] = []
+    data = pickle.dumps(np.arange(5), protocol=5, buffer_callback=buffers.append)
+    start = b"STARPKL1" + struct.pack("<3Q", 1, len(data), 40) + data
+    store["plain/k"] = start.ljust(objects.aligned(len(start)), b"?") + bytes(buffers[0])
+    assert store.get_object("plain/k").tolist() == [0, 1, 2, 3, 4]
