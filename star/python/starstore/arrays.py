@@ -27,6 +27,8 @@ def parts(array: NDArray[Any]) -> list[Buffer]:
     """
     import numpy as np
 
+    if isinstance(array, list | tuple) and any(issubclass(kind, np.ma.MaskedArray) for kind in set(map(type, array))):
+        raise TypeError("set_array cannot store the masks of the arrays in this list: use set_object(key, array)")
     array = np.asanyarray(array)
     if array.dtype.hasobject:
         raise TypeError(
@@ -64,9 +66,9 @@ def read(
     """Returns an array that is backed by the object's memory."""
     import numpy as np
 
-    view = aligned_view(found, writable=writable)
     if dtype is not None:
-        return read_raw(view, key, dtype, shape)
+        return read_raw(aligned_view(found, writable=writable), key, dtype, shape)
+    view = memoryview(found.draft() if writable else found)
     if view[: len(MAGIC)] != MAGIC:
         raise FormatError(f"{key!r} was not written by set_array: give dtype, and shape if it has several dimensions")
     try:
@@ -75,6 +77,9 @@ def read(
         if header.data_bytes > (available := len(view) - header.data_offset):
             raise ValueError(f"its header describes {header.data_bytes} bytes of data, and only {available} follow")
         array: NDArray[Any] = np.ndarray(header.shape, header.dtype, view, header.data_offset, order=header.order)
+        if not array.flags.aligned:
+            view = aligned_view(found, writable=writable)
+            array = np.ndarray(header.shape, header.dtype, view, header.data_offset, order=header.order)
     except ValueError as error:
         raise FormatError(
             f"{key!r} cannot be read as an array, because {error}: write it again, or read its bytes with get()"

@@ -44,7 +44,7 @@ def encode(dtype: np.dtype[Any], fortran_order: bool, shape: tuple[int, ...], cl
     import numpy as np
 
     extended = dtype.type.__module__ == "ml_dtypes"
-    descr = f"|V{dtype.itemsize}" if extended else np.lib.format.dtype_to_descr(dtype)
+    descr = f"|V{dtype.itemsize}" if extended else with_plain_strings(np.lib.format.dtype_to_descr(dtype))
     text = f"{{'descr': {descr!r}, 'fortran_order': {fortran_order}, 'shape': {shape!r}, }}"
     if extended or class_name != "ndarray":
         text += f" # starstore: {'ml_dtypes.' + dtype.type.__name__ if extended else '-'} {class_name}"
@@ -61,6 +61,13 @@ def encode(dtype: np.dtype[Any], fortran_order: bool, shape: tuple[int, ...], cl
     return head
 
 
+def with_plain_strings(descr: object) -> object:
+    """Converts field names to `str`, because the `repr` of a subclass such as `numpy.str_` is not a literal."""
+    if isinstance(descr, list | tuple):
+        return type(descr)(map(with_plain_strings, descr))
+    return str(descr) if isinstance(descr, str) else descr
+
+
 def decode(file: memoryview) -> Header:
     """Parses the header at the start of `file`, which begins with `MAGIC`. Raises `ValueError` with the reason."""
     start = bytes(file[:12])
@@ -75,18 +82,18 @@ def decode(file: memoryview) -> Header:
     if data_offset > HEADER_BYTES_MAX:
         raise ValueError(f"its header has {data_offset} bytes, and the limit is {HEADER_BYTES_MAX}")
     text = str(file[text_offset:data_offset], "utf-8" if start[6] == 3 else "latin-1")
-    header = (parse_cached if data_offset <= CACHED_HEADER_BYTES_MAX else parse)(text, data_offset)
+    header = (parse_cached if data_offset <= CACHED_HEADER_BYTES_MAX else parse)(text, data_offset, start[6])
     if header.dtype.names is None:
         return header
     # A program can rename the fields of a dtype in place, so it gets a copy of the cached one.
     return header._replace(dtype=header.dtype.newbyteorder("|"))
 
 
-def parse(text: str, data_offset: int) -> Header:
+def parse(text: str, data_offset: int, version: int) -> Header:
     """Parses and validates the text of a header."""
     import numpy as np
 
-    fields = evaluate(text)
+    fields = evaluate(text, version)
     if not isinstance(fields, dict) or fields.keys() != {"descr", "fortran_order", "shape"}:
         raise ValueError("its header does not have exactly the keys descr, fortran_order and shape")
     shape, fortran_order = fields["shape"], fields["fortran_order"]
@@ -111,14 +118,16 @@ def parse(text: str, data_offset: int) -> Header:
 parse_cached = lru_cache(maxsize=1024)(parse)
 
 
-def evaluate(text: str) -> object:
+def evaluate(text: str, version: int) -> object:
     """Evaluates a Python literal."""
     try:
         try:
             return ast.literal_eval(text)
         except SyntaxError:
-            # Python 2 wrote shapes such as `(3L, 4L)`.
-            return ast.literal_eval(re.sub(r"(?<=\d)L(?=[,)])", "", text))
+            if version == 3:
+                raise
+            # Python 2 wrote shapes such as `(3L, 4L)`. The group keeps quoted field names as they are.
+            return ast.literal_eval(re.sub(r"('[^']*')|(?<=\d)L(?=[,)])", r"\1", text))
     except (SyntaxError, ValueError, TypeError, OverflowError, MemoryError, RecursionError) as error:
         raise ValueError("its header is not a Python literal") from error
 

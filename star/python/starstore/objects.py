@@ -8,9 +8,9 @@ which follows its last opcode, so that `pickle.loads` ignores it.
 
 from __future__ import annotations
 
+import pickle
 import struct
 import zlib
-from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from . import pickling
@@ -90,9 +90,19 @@ def layout(view: memoryview, key: str) -> list[slice]:
 
 def read(found: Object, key: str, *, writable: bool) -> Any:  # noqa: ANN401
     """Unpickles a value whose buffers are backed by the object's memory."""
-    view = aligned_view(found, writable=writable)
+    view = memoryview(found)
     data, *places = layout(view, key)
+    if not places:
+        return pickle.loads(view[data])
+    view = aligned_view(found, writable=writable)
     buffers = [view[place] for place in places]
     place_of = {id(buffer): place for buffer, place in zip(buffers, places, strict=True)}
-    draft = cache(lambda: view if writable else memoryview(found.draft()))
-    return pickling.loads(view[data], buffers, lambda buffer: draft()[place_of[id(buffer)]])
+    draft = view if writable else None
+
+    def copy_on_write(buffer: memoryview) -> memoryview:
+        nonlocal draft
+        if draft is None:
+            draft = memoryview(found.draft())
+        return draft[place_of[id(buffer)]]
+
+    return pickling.loads(view[data], buffers, copy_on_write)

@@ -91,9 +91,7 @@ def rebuild_storage(buffer: memoryview) -> torch.UntypedStorage:
     """Returns copy-on-write memory: PyTorch has no read-only tensors, and a write to shared memory would crash."""
     import torch
 
-    copy_on_write = COPY_ON_WRITE.get(None)
-    memory = copy_on_write(buffer) if copy_on_write else bytearray(buffer)
-    return torch.frombuffer(memory, dtype=torch.uint8).untyped_storage()
+    return torch.frombuffer(COPY_ON_WRITE.get()(buffer), dtype=torch.uint8).untyped_storage()
 
 
 def rebuild_tensor(

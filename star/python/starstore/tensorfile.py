@@ -121,8 +121,12 @@ def json_object(text: str, subject: str) -> dict[str, Any]:
             raise ValueError(f"{subject} has a name twice")
         return members
 
+    def number(digits: str) -> int | None:
+        # The format has no negative numbers, and `int` would accept `-0`.
+        return None if digits.startswith("-") else int(digits)
+
     try:
-        value = json.loads(text, object_pairs_hook=unique)
+        value = json.loads(text, object_pairs_hook=unique, parse_int=number)
     except (json.JSONDecodeError, RecursionError) as error:
         raise ValueError(f"{subject} is not JSON") from error
     if not isinstance(value, dict):

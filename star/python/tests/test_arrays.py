@@ -5,14 +5,22 @@ from __future__ import annotations
 import io
 import pickle
 import struct
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import Cluster
+from conftest import Cluster, running
 
 import starstore
 from starstore import arrays, objects
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    """One server. With several, a read right after a write can be a copy, and these tests check what is shared."""
+    with running(1) as cluster:
+        yield cluster
 
 
 @pytest.mark.parametrize(
@@ -33,6 +41,7 @@ from starstore import arrays, objects
         np.ones(3, dtype=[("温度", "f4"), ("größe", "u1")]),
         np.ones(3, dtype=np.dtype([(("title", "a"), "u1"), ("b", [("c", ">f8", (2, 3))])], align=True)),
         np.zeros(3, dtype=[]),
+        np.ones(3, dtype=[(name, "f4") for name in np.array(["x", "y"])]),
         np.broadcast_to(np.arange(3), (4, 3)),
         np.arange(10)[::-1],
         np.rec.array([(1, 2.5)], dtype=[("a", "i4"), ("b", "f8")]),
@@ -126,6 +135,11 @@ def test_a_malformed_file_is_refused(store: starstore.Client, descr: str, shape:
     store["bad/k"] = b"\x93NUMPY\x01\x00" + len(text).to_bytes(2, "little") + text + b"\x01" * 64
     with pytest.raises(starstore.FormatError, match=reason):
         store.get_array("bad/k")
+
+
+def test_a_list_of_masked_arrays_is_refused(store: starstore.Client) -> None:
+    with pytest.raises(TypeError, match="masks"):
+        store.set_array("masks/k", [np.ma.masked_equal([1, 2], 1)])
 
 
 def test_contiguous_data_is_not_copied_for_a_write(tmp_path: Path) -> None:

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import numpy as np
 import pytest
+from conftest import Cluster, running
 
 import starstore
 from starstore import arrow
 
 pa = pytest.importorskip("pyarrow")
 ROWS = 10_000
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    """One server. With several, a read right after a write can be a copy, and these tests check what is shared."""
+    with running(1) as cluster:
+        yield cluster
 
 
 def test_a_table_is_written_and_read_without_a_copy(store: starstore.Client) -> None:

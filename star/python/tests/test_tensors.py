@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import warnings
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
 import pytest
+from conftest import Cluster, running
 
 import starstore
 from starstore import tensors
@@ -21,6 +23,13 @@ MODEL = {
 }
 ABUTTING = (("a", 0), ("b", 4000))
 TYPE_KEYS = ("types/ours", "types/theirs")
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    """One server. With several, a read right after a write can be a copy, and these tests check what is shared."""
+    with running(1) as cluster:
+        yield cluster
 
 
 @pytest.fixture
