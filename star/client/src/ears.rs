@@ -83,7 +83,7 @@ impl Ears {
     /// Whether to ask who serves what before the next [`Self::cover`].
     pub(super) fn wants_views(&mut self) -> bool {
         let says_nothing = self.all.iter().any(|ear| ear.position.is_some() && ear.serves.is_none());
-        let is_open = !self.all.is_empty() && (!self.hears_all() || self.all.iter().any(|ear| !ear.is_well()));
+        let is_open = !self.stars.is_empty() && (!self.hears_all() || self.all.iter().any(|ear| !ear.is_well()));
         let wants = self.stars.is_empty() && self.last == 0 && self.views_age > Duration::ZERO
             || is_open && self.views_age >= VIEWS_AGE_MAX
             || says_nothing && self.views_age >= VIEWS_AGE_MAX_OLD;
@@ -289,6 +289,15 @@ mod tests {
         assert!(events.is_empty(), "c tells of that star");
         ears.take(1, answer(true, list(&[0, 1]).notices), &mut events);
         assert_eq!(events.drain(..).collect::<Vec<_>>(), [Event::Missed]);
+    }
+
+    #[test]
+    fn views_without_members_are_requested_again() {
+        let mut ears = Ears::default();
+        ears.cover(&directory(1, &[&[], &[]]), 0, &mut VecDeque::new());
+        assert!(asked(&mut ears).is_empty() && !ears.wants_views());
+        ears.note_time(VIEWS_AGE_MAX);
+        assert!(ears.wants_views());
     }
 
     #[test]
