@@ -92,7 +92,7 @@ mod tests {
         };
         let read = |stored| files.read(&Key::new("k"), version, encoding, stored);
 
-        let (old, first) = (write(&mut cursor, &[1; 50_000]), stat(1));
+        let (old, first) = (write(&mut cursor, &[1; 10_000]), stat(1));
         cursor.skip_past(1);
         files.remove(1).unwrap();
         let new = [write(&mut cursor, &[2; 2_000]), write(&mut cursor, &[3; 2_000])];
