@@ -99,6 +99,13 @@ fn zeroed(bytes: usize) -> Result<Vec<u8>, ClientError> {
 }
 
 impl Room {
+    /// Promises that no forked child writes into this room. Its space then returns without waiting for those children to exit.
+    pub fn exclude_forks(&mut self) {
+        if let Value::InPlace { room, .. } = &mut self.value {
+            room.exclude_forks();
+        }
+    }
+
     /// Returns whether the room lies in the mapped store of a server on this machine, and not on the heap.
     pub fn is_in_place(&self) -> bool {
         matches!(self.value, Value::InPlace { .. })

@@ -1,57 +1,48 @@
-//! The native base class of `starstore.Client`: blocking operations that release the GIL while they wait.
+//! The native base class of `starstore.Client`. Each operation is written once, and serves both blocking programs and asyncio.
 
-use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use pyo3::{
+    IntoPyObjectExt,
     exceptions::{PyKeyError, PyValueError},
     prelude::*,
-    types::{PyDict, PyList, PyMapping},
+    types::{PyDict, PyMapping},
 };
-use star_client::{BlockingClient, CasOutcome, ClientError, ObjectRef, Options, StarClient, Transport};
-use star_core::{Version, message::Condition, network::address};
+use star_client::{BlockingClient, ClientError, ObjectRef, Options, StarClient, Transport};
+use star_core::{Version, network::address, object::ByteRange};
 
 use crate::{
-    errors::{conflict, raise},
-    object::Object,
+    completions::Completions,
+    errors::{Raised, conflict, raise, written_version},
+    info::ObjectInfo,
+    object::{Object, lock},
+    options::{condition, duration, write_options},
+    parts,
     room::Room,
     set_many::set_many,
-    value::bytes_of,
-    watch::Watch,
+    value::Part,
+    wait::{connect, wait},
+    watch::{Event, Watch},
+    writer::Writer,
 };
 
-/// How often a blocking call checks for signals such as Ctrl-C.
-pub(crate) const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Smaller objects are copied: that is as fast as pinning them, and a process can pin only 896 objects.
 const IN_PLACE_FROM_BYTES: usize = 4096;
-/// Values of at least this size are written directly into shared memory if a server runs on this machine.
-const ROOM_FROM_BYTES: usize = 1 << 20;
 /// The number of keys per list request.
 const PAGE_KEYS: u32 = 1000;
 
 /// The native base class of `starstore.Client`. Use `starstore.connect` to create a client.
 #[pyclass(frozen, subclass, module = "starstore._native")]
 pub(crate) struct Client {
-    client: Arc<BlockingClient>,
-}
-
-/// Runs an operation to completion with the GIL released. An exception from a signal handler cancels it.
-pub(crate) fn wait<T: Send, F: Future<Output = Result<T, ClientError>> + Send>(
-    py: Python<'_>,
-    client: &BlockingClient,
-    work: impl FnOnce(StarClient) -> F + Send,
-) -> PyResult<T> {
-    py.detach(|| {
-        let async_client = client.client().map_err(|error| raise(&error))?.clone();
-        let mut work = pin!(work(async_client));
-        loop {
-            let step = async { tokio::time::timeout(SIGNAL_CHECK_INTERVAL, work.as_mut()).await };
-            match client.wait(step).map_err(|error| raise(&error))? {
-                Ok(done) => return done.map_err(|error| raise(&error)),
-                Err(_) => Python::attach(|py| py.check_signals())?,
-            }
-        }
-    })
+    /// `None` once closed. It is locked only while the GIL is held, so a fork never finds it locked.
+    client: Mutex<Option<Arc<BlockingClient>>>,
+    /// With this, operations return a number at once, and deliver their results there.
+    completions: Option<Py<Completions>>,
 }
 
 /// Validates a server address.
@@ -59,62 +50,52 @@ fn parse_address(text: &str) -> PyResult<String> {
     address(text).map_err(|hint| PyValueError::new_err(format!("{text:?} is not a valid server address: {hint}")))
 }
 
-/// Converts a timeout in seconds.
-pub(crate) fn duration(seconds: f64) -> PyResult<Duration> {
-    Duration::try_from_secs_f64(seconds)
-        .map_err(|_| PyValueError::new_err(format!("timeout must be a finite number of seconds >= 0, not {seconds}")))
-}
-
-/// Converts the keyword arguments of a conditional write.
-pub(crate) fn condition(if_version: Option<u64>, if_absent: bool) -> PyResult<Condition> {
-    match (if_version, if_absent) {
-        (None, false) => Ok(Condition::Always),
-        (None, true) => Ok(Condition::IfAbsent),
-        (Some(version), false) => Ok(Condition::IfVersion(Version(version))),
-        (Some(_), true) => Err(PyValueError::new_err("give if_version or if_absent, not both")),
-    }
-}
-
-/// Returns the new version, or raises `ConflictError`.
-pub(crate) fn written_version(key: &str, outcome: CasOutcome) -> PyResult<u64> {
-    match outcome {
-        CasOutcome::Written(version) => Ok(version.0),
-        CasOutcome::Conflict(version) => Err(conflict(key, version)),
-    }
-}
-
-/// Writes a large value through shared memory where possible, and any other value over TCP.
-pub(crate) async fn write(
-    client: &StarClient,
-    key: &str,
-    value: Bytes,
-    condition: Condition,
-) -> Result<CasOutcome, ClientError> {
-    if value.len() >= ROOM_FROM_BYTES {
-        let mut room = client.create(key, value.len()).await?;
-        if room.is_in_place() {
-            room.copy_from_slice(&value);
-            return room.seal_if(condition).await;
+/// Waits until the key has an object.
+async fn await_object(client: &StarClient, key: &str) -> Result<ObjectRef, ClientError> {
+    let mut changes = client.subscribe(key).await?;
+    loop {
+        if let Some(object) = client.get_ref(key).await? {
+            return Ok(object);
         }
+        while matches!(changes.next().await?, star_client::Event::Changed(notice) if notice.key != key) {}
     }
-    client.compare_and_set(key, condition, value).await
 }
 
 impl Client {
-    #[inline]
-    fn read(&self, py: Python<'_>, key: &str) -> PyResult<Option<Object>> {
-        // A read from shared memory is faster than releasing the GIL.
-        let found = match self.client.try_get_ref(key) {
-            Some(found) => found,
-            None => wait(py, &self.client, |client| async move { client.get_ref(key).await })?,
-        };
-        Ok(found.map(Object::from))
+    fn open(&self) -> PyResult<Arc<BlockingClient>> {
+        lock(&self.client).clone().ok_or_else(|| PyValueError::new_err("this client is closed: connect again"))
     }
 
-    fn write(&self, py: Python<'_>, key: &str, value: &Bound<'_, PyAny>, condition: Condition) -> PyResult<u64> {
-        let value = bytes_of(value)?;
-        let written = wait(py, &self.client, |client| async move { write(&client, key, value, condition).await })?;
-        written_version(key, written)
+    /// Returns the result of an operation, or for an event loop its number.
+    fn run<T, F>(&self, py: Python<'_>, work: impl FnOnce(StarClient) -> F + Send) -> PyResult<Py<PyAny>>
+    where
+        T: for<'py> IntoPyObject<'py> + Send + 'static,
+        F: Future<Output = Result<T, Raised>> + Send + 'static,
+    {
+        let client = self.open()?;
+        let Some(completions) = &self.completions else { return wait(py, &client, work)?.into_py_any(py) };
+        completions.get().spawn(work(client.client().map_err(|error| raise(&error))?.clone())).into_py_any(py)
+    }
+
+    /// Reads from shared memory, which is faster than releasing the GIL. Returns `None` if only a server can serve the read.
+    #[inline]
+    #[allow(clippy::option_option, reason = "the client's own result")]
+    fn try_read(&self, key: &str) -> Option<Option<Object>> {
+        let found = lock(&self.client).as_ref()?.try_get_ref(key)?;
+        Some(found.map(Object::from))
+    }
+
+    fn write(
+        &self,
+        py: Python<'_>,
+        key: String,
+        parts: Vec<Part>,
+        options: Option<&Bound<'_, PyDict>>,
+    ) -> PyResult<Py<PyAny>> {
+        let options = write_options(options)?;
+        self.run(py, async move |client| {
+            Ok(written_version(&key, parts::write(&client, &key, &parts, options).await?)?)
+        })
     }
 }
 
@@ -129,123 +110,214 @@ impl Client {
             "shm" => Transport::Shm,
             _ => return Err(PyValueError::new_err(format!("transport must be auto, tcp or shm, not {transport:?}"))),
         };
-        let in_place_from_bytes = IN_PLACE_FROM_BYTES;
-        let options =
-            Options { give_up_after: duration(timeout)?, transport, in_place_from_bytes, ..Options::default() };
-        let client = py.detach(|| BlockingClient::connect(&addresses, options)).map_err(|error| raise(&error))?;
-        Ok(Self { client: Arc::new(client) })
+        let (give_up_after, in_place_from_bytes) = (duration("timeout", timeout)?, IN_PLACE_FROM_BYTES);
+        let options = Options { give_up_after, transport, in_place_from_bytes, ..Options::default() };
+        Ok(Self { client: Mutex::new(Some(Arc::new(connect(py, addresses, options)?))), completions: None })
     }
 
-    /// Returns the latest object of `key`, or `default` if there is none.
-    #[pyo3(signature = (key, default=None))]
-    fn get<'py>(
-        &self,
-        py: Python<'py>,
-        key: &str,
-        default: Option<Bound<'py, PyAny>>,
-    ) -> PyResult<Option<Bound<'py, PyAny>>> {
-        match self.read(py, key)? {
-            Some(object) => Ok(Some(Bound::new(py, object)?.into_any())),
-            None => Ok(default),
+    /// Returns a client with the same connections whose operations do not block, and the source of their results.
+    fn _for_event_loop(&self, py: Python<'_>) -> PyResult<(Self, Py<Completions>)> {
+        let client = self.open()?;
+        let completions = Py::new(py, py.detach(|| Completions::new(Arc::clone(&client)))?)?;
+        Ok((Self { client: Mutex::new(Some(client)), completions: Some(completions.clone_ref(py)) }, completions))
+    }
+
+    /// Returns the addresses of the servers that the client knows by now.
+    fn _addresses(&self, py: Python<'_>) -> Vec<String> {
+        let Ok(client) = self.open() else { return Vec::new() };
+        py.detach(|| client.client().map(StarClient::addresses).unwrap_or_default())
+    }
+
+    /// Closes the connections, once no operation, watch, room or writer uses them. Objects stay valid.
+    fn close(&self) {
+        let client = lock(&self.client).take();
+        drop(client);
+    }
+
+    /// Returns the latest object of `key`, or `default` if there is none. With `wait`, it waits that many seconds for one.
+    #[pyo3(signature = (key, default=None, *, wait=None))]
+    fn get(&self, py: Python<'_>, key: &str, default: Option<Py<PyAny>>, wait: Option<f64>) -> PyResult<Py<PyAny>> {
+        if self.completions.is_none() {
+            match self.try_read(key) {
+                Some(Some(object)) => return object.into_py_any(py),
+                Some(None) if wait.is_none() => return default.into_py_any(py),
+                _ => {}
+            }
         }
+        let timeout =
+            |seconds: f64| if seconds == f64::INFINITY { Ok(Duration::MAX) } else { duration("wait", seconds) };
+        let (key, timeout) = (key.to_owned(), wait.map(timeout).transpose()?);
+        let found = self.run(py, async move |client| {
+            let found = match (client.get_ref(&key).await?, timeout) {
+                (None, Some(timeout)) => {
+                    tokio::time::timeout(timeout, await_object(&client, &key)).await.ok().transpose()?
+                }
+                (found, _) => found,
+            };
+            Ok(found.map(Object::from))
+        })?;
+        Ok(default.filter(|_| found.is_none(py)).unwrap_or(found))
     }
 
     /// Reads without waiting. Returns `(True, object or None)`, or `(False, None)` if only a server can serve the read.
     fn try_get(&self, key: &str) -> (bool, Option<Object>) {
-        self.client.try_get_ref(key).map_or((false, None), |found| (true, found.map(Object::from)))
+        self.try_read(key).map_or((false, None), |found| (true, found))
+    }
+
+    /// Returns `length` bytes from `start` on, or fewer at the object's end.
+    #[pyo3(signature = (key, start=0, length=None, *, version=None))]
+    fn read(
+        &self,
+        py: Python<'_>,
+        key: String,
+        start: u64,
+        length: Option<u64>,
+        version: Option<u64>,
+    ) -> PyResult<Py<PyAny>> {
+        let range = ByteRange::new(start, length.unwrap_or(u64::MAX));
+        self.run(py, async move |client| {
+            let reader = match version {
+                Some(version) => client.reader_of_version(&key, Version(version), range).await?,
+                None => client.reader(&key, range).await?.ok_or_else(|| PyKeyError::new_err(key))?,
+            };
+            Ok(Vec::from(reader.read_all().await?))
+        })
+    }
+
+    /// Describes the object of `key` without transferring its value, or returns `None`.
+    fn stat(&self, py: Python<'_>, key: String) -> PyResult<Py<PyAny>> {
+        self.run(py, async move |client| Ok(client.stat(&key).await?.map(|info| ObjectInfo::new(key, Some(info)))))
     }
 
     /// Stores `value` under `key`, and returns the new version. Raises `ConflictError` if a condition does not hold.
-    #[pyo3(signature = (key, value, *, if_version=None, if_absent=false))]
-    fn set(
+    #[pyo3(signature = (key, value, **options))]
+    fn set(&self, key: String, value: &Bound<'_, PyAny>, options: Option<&Bound<'_, PyDict>>) -> PyResult<Py<PyAny>> {
+        self.write(value.py(), key, vec![Part::of(value)?], options)
+    }
+
+    /// Stores the concatenation of `parts` like `set`, without joining them in memory first.
+    #[pyo3(signature = (key, parts, **options))]
+    fn set_parts(
         &self,
-        py: Python<'_>,
-        key: &str,
-        value: &Bound<'_, PyAny>,
-        if_version: Option<u64>,
-        if_absent: bool,
-    ) -> PyResult<u64> {
-        self.write(py, key, value, condition(if_version, if_absent)?)
+        key: String,
+        parts: &Bound<'_, PyAny>,
+        options: Option<&Bound<'_, PyDict>>,
+    ) -> PyResult<Py<PyAny>> {
+        self.write(parts.py(), key, parts.try_iter()?.map(|part| Part::of(&part?)).collect::<PyResult<_>>()?, options)
+    }
+
+    /// Starts a stream into `key`. The key does not change until the writer is committed.
+    #[pyo3(signature = (key, **options))]
+    fn writer(&self, py: Python<'_>, key: String, options: Option<&Bound<'_, PyDict>>) -> PyResult<Writer> {
+        let (client, (options, condition)) = (self.open()?, write_options(options)?);
+        let writer = py.detach(|| client.writer(&key, options)).map_err(|error| raise(&error))?;
+        Ok(Writer::new(key, writer, condition))
     }
 
     /// Deletes the object of `key`, and returns whether there was one. Raises `ConflictError` if `if_version` does not match.
     #[pyo3(signature = (key, *, if_version=None))]
-    fn delete(&self, py: Python<'_>, key: &str, if_version: Option<u64>) -> PyResult<bool> {
+    fn delete(&self, py: Python<'_>, key: String, if_version: Option<u64>) -> PyResult<Py<PyAny>> {
         let condition = condition(if_version, false)?;
-        match wait(py, &self.client, |client| async move { client.delete(key, condition).await })? {
-            Some(done) => written_version(key, done).map(|_| true),
-            None if if_version.is_some_and(|version| version > 0) => Err(conflict(key, Version(0))),
+        self.run(py, async move |client| match client.delete(&key, condition).await? {
+            Some(done) => Ok(written_version(&key, done).map(|_| true)?),
+            None if if_version.is_some_and(|version| version > 0) => Err(conflict(&key, Version(0)).into()),
             None => Ok(false),
-        }
+        })
+    }
+
+    /// Deletes the objects whose keys start with `prefix`, one by one, and returns their number.
+    fn delete_prefix(&self, py: Python<'_>, prefix: String) -> PyResult<Py<PyAny>> {
+        self.run(py, async move |client| Ok(client.delete_prefix(&prefix).await?))
     }
 
     /// Returns copies of the objects of `keys` in the same order, with `None` for each missing key.
-    fn get_many(&self, py: Python<'_>, keys: Vec<String>) -> PyResult<Vec<Option<Object>>> {
-        let found = wait(py, &self.client, |client| async move {
-            let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-            client.get_many(&keys).await
-        })?;
-        Ok(found.into_iter().map(|object| object.map(|object| ObjectRef::from(object).into())).collect())
+    fn get_many(&self, py: Python<'_>, keys: Vec<String>) -> PyResult<Py<PyAny>> {
+        self.run(py, async move |client| {
+            let found = client.get_many(&keys.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+            Ok(found.into_iter().map(|object| Some(ObjectRef::from(object?).into())).collect::<Vec<Option<Object>>>())
+        })
     }
 
     /// Writes each object on its own, and returns the version of each key. After an exception some may have been written.
-    fn set_many<'py>(&self, py: Python<'py>, objects: &Bound<'py, PyMapping>) -> PyResult<Bound<'py, PyDict>> {
+    fn set_many(&self, py: Python<'_>, objects: &Bound<'_, PyMapping>) -> PyResult<Py<PyAny>> {
         let items = objects.items()?.into_iter().map(|item| item.extract::<(String, Bound<'_, PyAny>)>());
-        let objects: Arc<[(String, Bytes)]> =
-            items.map(|item| item.and_then(|(key, value)| Ok((key, bytes_of(&value)?)))).collect::<PyResult<_>>()?;
-        let written = wait(py, &self.client, |client| set_many(client, Arc::clone(&objects)))?;
-        let versions = PyDict::new(py);
-        for ((key, _), version) in objects.iter().zip(written) {
-            versions.set_item(key, version.0)?;
-        }
-        Ok(versions)
+        let convert = |(key, value): (String, Bound<'_, PyAny>)| Ok((key, Part::of(&value)?.into_bytes()));
+        let objects: Arc<[(String, Bytes)]> = items.map(|item| convert(item?)).collect::<PyResult<_>>()?;
+        self.run(py, async move |client| set_many(client, objects).await.map_err(Raised::from))
     }
 
     /// Returns up to 1000 keys that start with `prefix` and sort after `after`, and whether more may follow.
-    fn page(&self, py: Python<'_>, prefix: &str, after: Option<&str>) -> PyResult<(Py<PyList>, bool)> {
-        let page = wait(py, &self.client, |client| async move { client.list(prefix, after, PAGE_KEYS).await })?;
-        Ok((PyList::new(py, page.keys)?.unbind(), page.more))
+    fn page(&self, py: Python<'_>, prefix: String, after: Option<String>) -> PyResult<Py<PyAny>> {
+        self.run(py, async move |client| {
+            let page = client.list(&prefix, after.as_deref(), PAGE_KEYS).await?;
+            Ok((page.keys, page.more))
+        })
+    }
+
+    /// Returns up to 1000 entries of a listing that sort after `after`, and whether more may follow.
+    fn _scan_page(
+        &self,
+        py: Python<'_>,
+        prefix: String,
+        delimiter: String,
+        after: Option<String>,
+    ) -> PyResult<Py<PyAny>> {
+        self.run(py, async move |client| {
+            let page = client.scan(&prefix, &delimiter, after.as_deref(), PAGE_KEYS).await?;
+            let entries = page.entries.into_iter().map(|entry| ObjectInfo::new(entry.key, entry.object));
+            Ok((entries.collect::<Vec<_>>(), page.more))
+        })
     }
 
     /// Allocates a write buffer of `size` bytes for `key`. Fill it, then seal it.
     fn create(&self, py: Python<'_>, key: &str, size: usize) -> PyResult<Room> {
-        let room = wait(py, &self.client, |client| async move { client.create(key, size).await })?;
-        Ok(Room::new(Arc::clone(&self.client), key, room))
+        let client = self.open()?;
+        let room = wait(py, &client, async |client| client.create(key, size).await)?;
+        Room::new(client, key, room)
     }
 
     /// Starts watching the keys that start with `prefix`.
-    #[pyo3(signature = (prefix=""))]
-    fn watch(&self, py: Python<'_>, prefix: &str) -> PyResult<Watch> {
-        let subscription = wait(py, &self.client, |client| async move { client.subscribe(prefix).await })?;
-        Ok(Watch::new(Arc::clone(&self.client), subscription))
+    #[pyo3(signature = (prefix=String::new()))]
+    fn watch(&self, py: Python<'_>, prefix: String) -> PyResult<Py<PyAny>> {
+        let blocking = self.open()?;
+        self.run(py, async move |client| Ok(Watch::new(blocking, client.subscribe(&prefix).await?)))
+    }
+
+    /// Returns the next event of a watch.
+    fn _next_event(&self, py: Python<'_>, watch: &Watch) -> PyResult<Py<PyAny>> {
+        let subscription = watch.subscription()?;
+        self.run(py, async move |_| Ok(Event::from(subscription.lock().await.next().await?)))
     }
 
     /// Returns the size and usage of one server's store, preferably the one on this machine.
-    fn capacity(&self, py: Python<'_>) -> PyResult<BTreeMap<&'static str, u64>> {
-        let found = wait(py, &self.client, |client| async move { client.capacity().await })?;
-        Ok(BTreeMap::from([
-            ("objects", found.objects),
-            ("used_bytes", found.used_bytes),
-            ("capacity_bytes", found.capacity_bytes),
-            ("largest_free_bytes", found.largest_free_bytes),
-            ("room_bytes", found.room_bytes),
-            ("pinned_bytes", found.pinned_bytes),
-        ]))
+    fn capacity(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        self.run(py, async move |client| {
+            let found = client.capacity().await?;
+            Ok(BTreeMap::from([
+                ("objects", found.objects),
+                ("used_bytes", found.used_bytes),
+                ("capacity_bytes", found.capacity_bytes),
+                ("largest_free_bytes", found.largest_free_bytes),
+                ("room_bytes", found.room_bytes),
+                ("pinned_bytes", found.pinned_bytes),
+            ]))
+        })
     }
 
     fn __contains__(&self, py: Python<'_>, key: &str) -> PyResult<bool> {
-        wait(py, &self.client, |client| async move { client.contains(key).await })
+        wait(py, &*self.open()?, async |client| client.contains(key).await)
     }
 
-    fn __getitem__(&self, py: Python<'_>, key: &str) -> PyResult<Object> {
-        self.read(py, key)?.ok_or_else(|| PyKeyError::new_err(key.to_owned()))
+    fn __getitem__(&self, py: Python<'_>, key: &str) -> PyResult<Py<PyAny>> {
+        let found = self.get(py, key, None, None)?;
+        if found.is_none(py) { Err(PyKeyError::new_err(key.to_owned())) } else { Ok(found) }
     }
 
-    fn __setitem__(&self, py: Python<'_>, key: &str, value: &Bound<'_, PyAny>) -> PyResult<()> {
-        self.write(py, key, value, Condition::Always).map(drop)
+    fn __setitem__(&self, key: String, value: &Bound<'_, PyAny>) -> PyResult<()> {
+        self.set(key, value, None).map(drop)
     }
 
-    fn __delitem__(&self, py: Python<'_>, key: &str) -> PyResult<()> {
-        if self.delete(py, key, None)? { Ok(()) } else { Err(PyKeyError::new_err(key.to_owned())) }
+    fn __delitem__(&self, py: Python<'_>, key: String) -> PyResult<()> {
+        if self.delete(py, key.clone(), None)?.is_truthy(py)? { Ok(()) } else { Err(PyKeyError::new_err(key)) }
     }
 }

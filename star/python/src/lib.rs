@@ -5,16 +5,26 @@
 use pyo3::prelude::*;
 
 mod client;
+mod completions;
 mod draft;
 mod errors;
+mod info;
 mod object;
+mod options;
+mod parts;
 mod room;
 mod set_many;
 mod value;
+mod wait;
 mod watch;
+mod window;
+mod writer;
 
 #[pymodule]
 mod _native {
     #[pymodule_export]
-    use super::{client::Client, draft::Draft, object::Object, room::Room, watch::Event, watch::Watch};
+    use super::{
+        client::Client, completions::Completions, draft::Draft, info::ObjectInfo, object::Object, room::Room,
+        watch::Event, watch::Watch, writer::Writer,
+    };
 }

@@ -17,7 +17,7 @@ use star_client::{Object as CopiedObject, ObjectRef};
 use star_core::{Version, store::Encoding};
 use star_objstore::{OwnerProcess, let_go};
 
-use crate::{draft::Draft, value::bytes_of};
+use crate::{draft::Draft, value::Part};
 
 /// The read-only bytes and the version of an object. Later writes of the key do not change it.
 #[pyclass(frozen, module = "starstore")]
@@ -54,7 +54,7 @@ impl Object {
     /// Restores a pickled object.
     #[new]
     fn new(value: &Bound<'_, PyAny>, version: u64) -> PyResult<Self> {
-        let value = Bytes::copy_from_slice(&bytes_of(value)?);
+        let value = Bytes::copy_from_slice(&Part::of(value)?);
         Ok(ObjectRef::from(CopiedObject { value: value.into(), version: Version(version), encoding: Encoding::Raw })
             .into())
     }

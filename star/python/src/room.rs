@@ -4,7 +4,7 @@
 
 use std::{
     ffi::c_int,
-    mem,
+    mem, ptr,
     sync::{
         Arc, Mutex,
         atomic::{AtomicUsize, Ordering::SeqCst},
@@ -20,9 +20,11 @@ use star_client::BlockingClient;
 use star_objstore::OwnerProcess;
 
 use crate::{
-    client::{condition, wait, written_version},
-    errors::used_after_fork,
+    errors::{used_after_fork, written_version},
     object::{fill_buffer_view, lock},
+    options::condition,
+    wait::wait,
+    window::Window,
 };
 
 /// A write buffer for one value. Fill it through `memoryview(room)` or `numpy.frombuffer(room)`, then call `seal()`.
@@ -30,7 +32,7 @@ use crate::{
 pub(crate) struct Room {
     client: Arc<BlockingClient>,
     key: String,
-    start: *mut u8,
+    window: Window,
     bytes: usize,
     open: Mutex<Option<star_client::Room>>,
     /// The number of exported buffer views.
@@ -38,16 +40,11 @@ pub(crate) struct Room {
     process: OwnerProcess,
 }
 
-// SAFETY: the pointer is valid on every thread, and only Python accesses the memory, through buffer views.
-unsafe impl Send for Room {}
-// SAFETY: Rust never dereferences the pointer. The Python program must synchronize its writes, as with a `bytearray`.
-unsafe impl Sync for Room {}
-
 impl Room {
-    pub(crate) fn new(client: Arc<BlockingClient>, key: &str, mut room: star_client::Room) -> Self {
-        let (start, bytes) = (room.as_mut_ptr(), room.len());
+    pub(crate) fn new(client: Arc<BlockingClient>, key: &str, mut room: star_client::Room) -> PyResult<Self> {
+        let (window, bytes) = (Window::new(&mut room)?, room.len());
         let (open, views) = (Mutex::new(Some(room)), AtomicUsize::new(0));
-        Self { client, key: key.to_owned(), start, bytes, open, views, process: OwnerProcess::current() }
+        Ok(Self { client, key: key.to_owned(), window, bytes, open, views, process: OwnerProcess::current() })
     }
 
     /// Takes the room for sealing or aborting. Fails while a buffer view of it exists.
@@ -96,13 +93,19 @@ impl Room {
     #[pyo3(signature = (*, if_version=None, if_absent=false))]
     fn seal(&self, py: Python<'_>, if_version: Option<u64>, if_absent: bool) -> PyResult<u64> {
         let condition = condition(if_version, if_absent)?;
-        let room = self.take()?;
+        let mut room = self.take()?;
+        if !room.is_in_place() {
+            // SAFETY: the window and the room are separate memory, and each has this many bytes.
+            py.detach(|| unsafe { ptr::copy_nonoverlapping(self.window.start(), room.as_mut_ptr(), self.bytes) });
+        }
+        self.window.detach()?;
         written_version(&self.key, wait(py, &self.client, |_| room.seal_if(condition))?)
     }
 
     /// Discards the room and frees its space.
     fn abort(&self, py: Python<'_>) -> PyResult<()> {
         let room = self.take()?;
+        self.window.detach()?;
         wait(py, &self.client, |_| room.abort())
     }
 
@@ -141,8 +144,8 @@ impl Room {
         if room.is_none() {
             return Err(PyBufferError::new_err("this room was already sealed or aborted: read the object instead"));
         }
-        // SAFETY: the bytes live as long as the room, and `take` fails while views exist.
-        unsafe { fill_buffer_view(slf.as_any(), view, flags, this.start, this.bytes, false)? };
+        // SAFETY: the window's addresses are valid as long as the room.
+        unsafe { fill_buffer_view(slf.as_any(), view, flags, this.window.start(), this.bytes, false)? };
         this.views.fetch_add(1, SeqCst);
         Ok(())
     }

@@ -3,19 +3,36 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use star_client::{CasOutcome, ClientError, StarClient};
+use pyo3::{
+    prelude::*,
+    types::{IntoPyDict, PyDict},
+};
+use star_client::{CasOutcome, ClientError, StarClient, WriteOptions};
 use star_core::{Version, admission::PARTS_MAX, message::Condition};
 use tokio::task::JoinSet;
 
-use crate::client::write;
+use crate::{parts::write, value::Part};
 
 /// The maximum total size of the values in a batch. A larger value is sent alone.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 /// The maximum number of batches in flight.
 const IN_FLIGHT_MAX: usize = 16;
 
-/// Writes each object on its own, and returns the versions in order. After an error some may have been written.
-pub(crate) async fn set_many(client: StarClient, objects: Arc<[(String, Bytes)]>) -> Result<Vec<Version>, ClientError> {
+/// The new version of each key. It becomes a dictionary in the order of the writes.
+pub(crate) struct Versions(Arc<[(String, Bytes)]>, Vec<Version>);
+
+impl<'py> IntoPyObject<'py> for Versions {
+    type Target = PyDict;
+    type Output = Bound<'py, PyDict>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        self.0.iter().zip(self.1).map(|((key, _), version)| (key, version.0)).into_py_dict(py)
+    }
+}
+
+/// Writes each object on its own. After an error some may have been written.
+pub(crate) async fn set_many(client: StarClient, objects: Arc<[(String, Bytes)]>) -> Result<Versions, ClientError> {
     let mut versions = vec![Version(0); objects.len()];
     let (mut next, mut in_flight) = (0, JoinSet::new());
     loop {
@@ -28,7 +45,7 @@ pub(crate) async fn set_many(client: StarClient, objects: Arc<[(String, Bytes)]>
                 (range, written)
             });
         }
-        let Some(done) = in_flight.join_next().await else { return Ok(versions) };
+        let Some(done) = in_flight.join_next().await else { return Ok(Versions(objects, versions)) };
         let (range, written) = done.expect("request tasks neither panic nor are aborted");
         versions[range].copy_from_slice(&written?);
     }
@@ -47,7 +64,9 @@ fn next_batch(objects: &[(String, Bytes)], first: usize) -> Range<usize> {
 
 async fn write_batch(client: &StarClient, objects: &[(String, Bytes)]) -> Result<Vec<Version>, ClientError> {
     if let [(key, value)] = objects {
-        return match write(client, key, value.clone(), Condition::Always).await? {
+        return match write(client, key, &[Part::Owned(value.clone())], (WriteOptions::default(), Condition::Always))
+            .await?
+        {
             CasOutcome::Written(version) | CasOutcome::Conflict(version) => Ok(vec![version]),
         };
     }

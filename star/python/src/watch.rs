@@ -1,21 +1,13 @@
 //! `starstore.Watch` and `starstore.Event`: a blocking iterator over change events.
 
-use std::{
-    mem,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{mem, sync::Arc, time::Duration};
 
 use pyo3::prelude::*;
 use star_client::{BlockingClient, Subscription};
-use star_core::Clock;
 use star_objstore::OwnerProcess;
+use tokio::sync::Mutex;
 
-use crate::{
-    client::{SIGNAL_CHECK_INTERVAL, duration},
-    errors::{raise, used_after_fork},
-    object::lock,
-};
+use crate::{errors::used_after_fork, options::duration, wait::wait};
 
 /// A write or delete of a key. If `missed` is true, some events may have been lost: read the keys again.
 #[pyclass(frozen, get_all, eq, module = "starstore")]
@@ -28,6 +20,11 @@ pub(crate) struct Event {
 
 #[pymethods]
 impl Event {
+    #[staticmethod]
+    fn _missed() -> Self {
+        star_client::Event::Missed.into()
+    }
+
     #[getter]
     fn missed(&self) -> bool {
         self.key.is_none()
@@ -64,14 +61,17 @@ impl From<star_client::Event> for Event {
 #[pyclass(frozen, module = "starstore")]
 pub(crate) struct Watch {
     client: Arc<BlockingClient>,
-    /// `Some` until the watch is dropped.
-    subscription: Mutex<Option<Subscription>>,
+    subscription: Arc<Mutex<Subscription>>,
     process: OwnerProcess,
 }
 
 impl Watch {
     pub(crate) fn new(client: Arc<BlockingClient>, subscription: Subscription) -> Self {
-        Self { client, subscription: Mutex::new(Some(subscription)), process: OwnerProcess::current() }
+        Self { client, subscription: Arc::new(Mutex::new(subscription)), process: OwnerProcess::current() }
+    }
+
+    pub(crate) fn subscription(&self) -> PyResult<Arc<Mutex<Subscription>>> {
+        if self.process.is_current() { Ok(Arc::clone(&self.subscription)) } else { Err(used_after_fork("this watch")) }
     }
 }
 
@@ -79,7 +79,7 @@ impl Drop for Watch {
     fn drop(&mut self) {
         if !self.process.is_current() {
             // The in-flight requests belong to the parent, so a forked child must not cancel them.
-            mem::forget(lock(&self.subscription).take());
+            mem::forget(Arc::clone(&self.subscription));
         }
     }
 }
@@ -89,24 +89,12 @@ impl Watch {
     /// Returns the next event, or `None` if none arrives within `timeout` seconds.
     #[pyo3(signature = (timeout=None))]
     fn next(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<Option<Event>> {
-        if !self.process.is_current() {
-            return Err(used_after_fork("this watch"));
-        }
-        let deadline = timeout.map(duration).transpose()?.map(|timeout| Clock.now() + timeout);
-        loop {
-            let remaining = deadline.map_or(Duration::MAX, |deadline| deadline.since(Clock.now()));
-            let next = py.detach(|| {
-                let mut subscription = lock(&self.subscription);
-                subscription
-                    .as_mut()
-                    .map_or(Ok(None), |one| self.client.next(one, remaining.min(SIGNAL_CHECK_INTERVAL)))
-            });
-            match next.map_err(|error| raise(&error))? {
-                Some(event) => return Ok(Some(event.into())),
-                None if remaining <= SIGNAL_CHECK_INTERVAL => return Ok(None),
-                None => py.check_signals()?,
-            }
-        }
+        let (subscription, timeout) =
+            (self.subscription()?, timeout.map(|seconds| duration("timeout", seconds)).transpose()?);
+        wait(py, &self.client, async |_| {
+            let next = async { subscription.lock().await.next().await.map(Event::from) };
+            tokio::time::timeout(timeout.unwrap_or(Duration::MAX), next).await.ok().transpose()
+        })
     }
 
     fn __iter__(slf: Py<Self>) -> Py<Self> {

@@ -9,18 +9,20 @@ b'hello'
 
 from __future__ import annotations
 
-from ._native import Draft, Event, Object, Room, Watch
+from ._native import Draft, Event, Object, ObjectInfo, Room, Watch, Writer
 from .client import Client, connect
 from .errors import (
     ConflictError,
     DamagedError,
     FormatError,
     NotInPlaceError,
+    ReplacedError,
     StarError,
     StoreFullError,
     TooLargeError,
     UnavailableError,
 )
+from .server import PrivateStore, serve
 
 __all__ = [
     "Client",
@@ -31,11 +33,16 @@ __all__ = [
     "FormatError",
     "NotInPlaceError",
     "Object",
+    "ObjectInfo",
+    "PrivateStore",
+    "ReplacedError",
     "Room",
     "StarError",
     "StoreFullError",
     "TooLargeError",
     "UnavailableError",
     "Watch",
+    "Writer",
     "connect",
+    "serve",
 ]

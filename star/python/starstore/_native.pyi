@@ -1,11 +1,14 @@
 # Type stubs for the native extension module, which is written in Rust (star/python/src).
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
 from types import TracebackType
-from typing import Any, Self, TypeAlias, TypeVar, final, overload
+from typing import Any, Self, TypeAlias, TypeVar, Unpack, final, overload
 
 from numpy.typing import NDArray
 from typing_extensions import Buffer
+
+from .options import WriteOptions
 
 _T = TypeVar("_T")
 # Before Python 3.12 numpy's types do not declare arrays as buffers.
@@ -16,17 +19,32 @@ class Client:
 
     def __new__(cls, addresses: list[str], timeout: float, transport: str) -> Self: ...
     @overload
-    def get(self, key: str) -> Object | None:
-        """Returns the latest object of `key`, or `default` if there is none."""
+    def get(self, key: str, *, wait: float | None = None) -> Object | None:
+        """Returns the latest object of `key`, or `default`. With `wait`, it waits that many seconds for one."""
     @overload
-    def get(self, key: str, default: _T) -> Object | _T: ...
+    def get(self, key: str, default: _T, *, wait: float | None = None) -> Object | _T: ...
+    def read(self, key: str, start: int = 0, length: int | None = None, *, version: int | None = None) -> bytes:
+        """Returns `length` bytes from `start` on, or fewer at the object's end. Raises `KeyError` without an object.
+
+        With `version`, it raises `ReplacedError` unless the key still has that version.
+        """
+    def stat(self, key: str) -> ObjectInfo | None:
+        """Describes the object of `key` without transferring its value, or returns `None`."""
     def try_get(self, key: str) -> tuple[bool, Object | None]:
         """Reads without waiting. Returns `(True, object or None)`, or `(False, None)` if only a server can serve it."""
-    def set(self, key: str, value: _Value, *, if_version: int | None = None, if_absent: bool = False) -> int:
+    def set(self, key: str, value: _Value, **options: Unpack[WriteOptions]) -> int:
         """Stores `value` under `key`, and returns the new version.
 
         Raises `ConflictError` if `if_version` is not the key's version, or if `if_absent` is set and the key exists.
         """
+    def set_parts(self, key: str, parts: Iterable[_Value], **options: Unpack[WriteOptions]) -> int:
+        """Stores the concatenation of `parts` like `set`, without joining them in memory first."""
+    def writer(self, key: str, **options: Unpack[WriteOptions]) -> Writer:
+        """Starts a stream into `key`. The key does not change until the writer is committed."""
+    def delete_prefix(self, prefix: str) -> int:
+        """Deletes the objects whose keys start with `prefix`, one by one, and returns their number."""
+    def close(self) -> None:
+        """Closes the connections, once no operation, watch, room or writer uses them. Objects stay valid."""
     def delete(self, key: str, *, if_version: int | None = None) -> bool:
         """Deletes the object of `key`, and returns whether there was one.
 
@@ -51,6 +69,10 @@ class Client:
         `pinned_bytes` counts replaced and deleted objects that a process still holds, and `room_bytes` counts unsealed
         rooms. The other keys are `objects`, `used_bytes`, `capacity_bytes` and `largest_free_bytes`.
         """
+    def _addresses(self) -> list[str]: ...
+    def _for_event_loop(self) -> tuple[Client, Completions]: ...
+    def _next_event(self, watch: Watch) -> Event: ...
+    def _scan_page(self, prefix: str, delimiter: str, after: str | None) -> tuple[list[ObjectInfo], bool]: ...
     def __contains__(self, key: str, /) -> bool: ...
     def __getitem__(self, key: str, /) -> Object: ...
     def __setitem__(self, key: str, value: _Value, /) -> None: ...
@@ -79,6 +101,52 @@ class Object:
     def __eq__(self, other: object, /) -> bool:
         """Compares the bytes with those of another `Object` or of a `bytes` value. Versions are ignored."""
     def __buffer__(self, flags: int, /) -> memoryview: ...
+
+@final
+class ObjectInfo:
+    """The description of an object, or a common prefix of a listing."""
+
+    @property
+    def key(self) -> str: ...
+    @property
+    def version(self) -> int: ...
+    @property
+    def size(self) -> int: ...
+    @property
+    def modified(self) -> datetime | None:
+        """The time of the write, in UTC. A write of one value without attributes or `ttl` records none."""
+    @property
+    def expires(self) -> datetime | None: ...
+    @property
+    def content_type(self) -> str | None: ...
+    @property
+    def metadata(self) -> dict[str, str]: ...
+    @property
+    def is_prefix(self) -> bool:
+        """Whether this entry of `scan` stands for all keys that start with `key`."""
+
+@final
+class Writer:
+    """A stream into one object. A `with` block commits it at its end, or aborts it after an exception."""
+
+    def write(self, value: _Value) -> int:
+        """Appends bytes, and returns their number. An error of the cluster or Ctrl-C aborts the writer."""
+    def commit(self) -> int:
+        """Stores the bytes under the key in one atomic step, and returns the new version."""
+    def abort(self) -> None:
+        """Discards the bytes. It does nothing after `commit()` or `abort()`, or in a forked child."""
+    def __enter__(self) -> Writer: ...
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool: ...
+
+@final
+class Completions:
+    """The operations of one event loop, each known by a number."""
+
+    def fileno(self) -> int: ...
+    def take(self) -> list[tuple[int, bool, Any]]: ...
+    def cancel(self, number: int) -> None: ...
 
 @final
 class Draft:
@@ -114,6 +182,8 @@ class Room:
 class Event:
     """A write or delete of a key. If `missed` is true, some events may have been lost: read the keys again."""
 
+    @staticmethod
+    def _missed() -> Event: ...
     @property
     def key(self) -> str | None: ...
     @property

@@ -1,4 +1,4 @@
-"""The asyncio client. It runs the operations of a blocking client in a thread pool.
+"""The asyncio client.
 
 >>> import starstore.aio
 >>> store = await starstore.aio.connect("127.0.0.1:7000")
@@ -9,39 +9,52 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack
+from weakref import WeakKeyDictionary
 
+from . import _native, arrays, objects
+from .aio_watch import AsyncWatch, Subscription, subscribe
 from .client import Client, Transport
+from .event_loop import Operations
+from .options import WriteOptions
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
     from typing_extensions import Buffer
 
-    from ._native import Event, Object
+    from ._native import Object, ObjectInfo
 
 T = TypeVar("T")
+LoopState = tuple[Operations, list[Subscription]]
 
-#: The maximum number of operations that one client has in flight. Further operations are queued.
+#: Has no effect: the number of operations in flight is not limited. Programs of earlier releases may read it.
 UNDER_WAY = 32
 
 
 class AsyncClient:
-    """An asyncio wrapper of `starstore.Client`. `get` reads from shared memory without using the thread pool."""
+    """The operations of `starstore.Client` for asyncio. A read from shared memory completes at once.
+
+    Cancellation stops an operation. A cancelled write may still take effect, if its last request was already sent.
+    """
 
     def __init__(self, client: Client) -> None:
-        #: The wrapped blocking client.
+        #: The blocking client, which has the same connections.
         self.client = client
-        self._threads = ThreadPoolExecutor(UNDER_WAY, thread_name_prefix="starstore")
-        self._process = os.getpid()
+        self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, LoopState] = WeakKeyDictionary()
+        self._is_closed = False
 
-    async def _run(self, work: Callable[..., T], *arguments: Any, **options: Any) -> T:  # noqa: ANN401
-        if self._process != os.getpid():
-            # A forked child does not inherit the pool's threads.
-            self.__init__(self.client)  # type: ignore[misc]
+    def _loop_state(self) -> LoopState:
+        if self._is_closed:
+            raise RuntimeError("this client is closed: connect again")
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._threads, lambda: work(*arguments, **options))
+        state = self._loops.get(loop)
+        if state is None or state[0].process != os.getpid():
+            state = self._loops[loop] = Operations(self.client), []
+        return state
+
+    def _start(self, call: Callable[[_native.Client], T]) -> asyncio.Future[T]:
+        return self._loop_state()[0].start(call)
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -50,58 +63,95 @@ class AsyncClient:
         self.close()
 
     def close(self) -> None:
-        """Shuts the thread pool down, without waiting for pending operations to finish."""
-        self._threads.shutdown(wait=False)
+        """Refuses further operations. Those in flight still finish, and `client` stays open."""
+        self._is_closed = True
+        self._loops.clear()
 
-    async def get(self, key: str) -> Object | None:
-        """Returns the latest object of `key`, or `None` if there is none."""
+    async def get(self, key: str, *, wait: float | None = None) -> Object | None:
+        """Returns the latest object of `key`, or `None`. With `wait`, it waits that many seconds for one."""
         is_known, found = self.client.try_get(key)
-        return found if is_known else await self._run(self.client.get, key)
+        if is_known and (found is not None or wait is None):
+            return found
+        return await self._start(lambda client: client.get(key, wait=wait))
+
+    async def _get_existing(self, key: str) -> Object:
+        found = await self.get(key)
+        if found is None:
+            raise KeyError(key)
+        return found
 
     async def get_many(self, keys: list[str]) -> list[Object | None]:
         """Returns copies of the objects of `keys` in order, with `None` for a missing key."""
-        return await self._run(self.client.get_many, keys)
+        return await self._start(lambda client: client.get_many(keys))
 
-    async def set(self, key: str, value: Buffer, *, if_version: int | None = None, if_absent: bool = False) -> int:
+    async def read(self, key: str, start: int = 0, length: int | None = None, *, version: int | None = None) -> bytes:
+        """Returns a range of an object. See `starstore.Client.read`."""
+        return await self._start(lambda client: client.read(key, start, length, version=version))
+
+    async def stat(self, key: str) -> ObjectInfo | None:
+        """Describes the object of `key` without transferring its value, or returns `None`."""
+        return await self._start(lambda client: client.stat(key))
+
+    async def set(self, key: str, value: Buffer, **options: Unpack[WriteOptions]) -> int:
         """Stores `value` under `key`, and returns the version. Raises `ConflictError` if a condition does not hold."""
-        return await self._run(self.client.set, key, value, if_version=if_version, if_absent=if_absent)
+        return await self.set_parts(key, [value], **options)
+
+    async def set_parts(self, key: str, parts: Sequence[Buffer], **options: Unpack[WriteOptions]) -> int:
+        """Stores the concatenation of `parts` like `set`, without joining them in memory first."""
+        return await self._start(lambda client: client.set_parts(key, parts, **options))
 
     async def set_many(self, objects: Mapping[str, Buffer]) -> dict[str, int]:
         """Writes many objects, not as a transaction, and returns the version of each key."""
-        return await self._run(self.client.set_many, objects)
+        return await self._start(lambda client: client.set_many(objects))
 
     async def delete(self, key: str, *, if_version: int | None = None) -> bool:
         """Deletes the object of `key`, and returns whether there was one. See `starstore.Client.delete`."""
-        return await self._run(self.client.delete, key, if_version=if_version)
+        return await self._start(lambda client: client.delete(key, if_version=if_version))
+
+    async def delete_prefix(self, prefix: str) -> int:
+        """Deletes the objects whose keys start with `prefix`, one by one, and returns their number."""
+        return await self._start(lambda client: client.delete_prefix(prefix))
 
     async def keys(self, prefix: str = "") -> list[str]:
         """Returns the keys that start with `prefix`, in order."""
-        return await self._run(lambda: list(self.client.keys(prefix)))
+        keys: list[str] = []
+        while True:
+            page, more = await self._start(lambda client: client.page(prefix, keys[-1] if keys else None))
+            keys.extend(page)
+            if not (more and page):
+                return keys
+
+    async def scan(self, prefix: str = "", delimiter: str = "") -> AsyncIterator[ObjectInfo]:
+        """Yields the descriptions of the objects whose keys start with `prefix`. See `starstore.Client.scan`."""
+
+        def page_after(after: str | None) -> asyncio.Future[tuple[list[ObjectInfo], bool]]:
+            return self._start(lambda client: client._scan_page(prefix, delimiter, after))
+
+        page, more = await page_after(None)
+        while page:
+            for entry in page:
+                yield entry
+            page, more = await page_after(page[-1].key) if more else ([], False)
 
     async def get_array(self, key: str, *, writable: bool = False) -> NDArray[Any]:
         """Returns the object of `key` as a numpy array. See `starstore.Client.get_array`."""
-        return await self._run(self.client.get_array, key, writable=writable)
+        return arrays.read(await self._get_existing(key), key, writable=writable, dtype=None, shape=None)
 
-    async def set_array(self, key: str, array: NDArray[Any]) -> int:
+    async def set_array(self, key: str, array: NDArray[Any], **options: Unpack[WriteOptions]) -> int:
         """Stores a numpy array with its dtype and shape, and returns the new version."""
-        return await self._run(self.client.set_array, key, array)
+        return await self.set_parts(key, arrays.parts(array), **options)
 
     async def get_object(self, key: str, *, writable: bool = False) -> Any:  # noqa: ANN401
         """Unpickles a value that `set_object` stored. Unpickling can run arbitrary code: read only trusted objects."""
-        return await self._run(self.client.get_object, key, writable=writable)
+        return objects.read(await self._get_existing(key), key, writable=writable)
 
-    async def set_object(self, key: str, value: object) -> int:
+    async def set_object(self, key: str, value: object, **options: Unpack[WriteOptions]) -> int:
         """Stores any picklable value, and returns the new version."""
-        return await self._run(self.client.set_object, key, value)
+        return await self.set_parts(key, objects.parts(value), **options)
 
-    async def watch(self, prefix: str = "") -> AsyncIterator[Event]:
-        """Yields the changes of the keys that start with `prefix`. Watching starts with the first iteration."""
-        watch = await self._run(self.client.watch, prefix)
-        while True:
-            # A short timeout frees the thread soon after the caller is cancelled.
-            event = await self._run(watch.next, 0.5)
-            if event is not None:
-                yield event
+    def watch(self, prefix: str = "") -> AsyncWatch:
+        """Returns the changes of the keys that start with `prefix`, for `async for`."""
+        return AsyncWatch(lambda prefix: subscribe(*self._loop_state(), prefix), prefix)
 
 
 async def connect(*addresses: str, timeout: float = 10.0, transport: Transport = "auto") -> AsyncClient:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, Unpack
 
 from . import _native, arrays, objects
 from .errors import NotInPlaceError
+from .options import WriteOptions
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -33,7 +34,9 @@ class Client(_native.Client):
         return self
 
     def __reduce__(self) -> tuple[type[Client], tuple[tuple[str, ...], float, Transport]]:
-        return type(self), self._arguments
+        given, timeout, transport = self._arguments
+        # The given servers may be down by the time that the copy connects.
+        return type(self), (tuple(dict.fromkeys([*given, *self._addresses()])), timeout, transport)
 
     def __enter__(self) -> Self:
         return self
@@ -41,7 +44,7 @@ class Client(_native.Client):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Does nothing: the connections close when the client is garbage-collected."""
+        """Does nothing: the client stays open until `close()`, or until it is garbage-collected."""
 
     def __repr__(self) -> str:
         return f"<starstore.Client of {', '.join(self._arguments[0])}>"
@@ -55,6 +58,16 @@ class Client(_native.Client):
             after = page[-1] if page else None
             more = more and bool(page)
 
+    def scan(self, prefix: str = "", delimiter: str = "") -> Iterator[_native.ObjectInfo]:
+        """Yields the descriptions of the objects whose keys start with `prefix`, in order, without their values.
+
+        Keys that contain `delimiter` after the prefix are combined, as in a folder, into one entry with `is_prefix`.
+        """
+        page, more = self._scan_page(prefix, delimiter, None)
+        while page:
+            yield from page
+            page, more = self._scan_page(prefix, delimiter, page[-1].key) if more else ([], False)
+
     def get_in_place(self, key: str) -> _native.Object:
         """Returns the object in shared memory. Raises `NotInPlaceError` if only a copy is available, or `KeyError`."""
         found = self[key]
@@ -63,11 +76,9 @@ class Client(_native.Client):
         reason = "it is shorter than 4 KiB" if len(found) < 4096 else "it cannot be pinned in a local store now"
         raise NotInPlaceError(f"{key!r} is only available as a copy: {reason}. Use get() if a copy is acceptable")
 
-    def set_array(
-        self, key: str, array: NDArray[Any], *, if_version: int | None = None, if_absent: bool = False
-    ) -> int:
+    def set_array(self, key: str, array: NDArray[Any], **options: Unpack[WriteOptions]) -> int:
         """Stores a numpy array with its dtype and shape, and returns the new version."""
-        return arrays.write(self, key, array, if_version=if_version, if_absent=if_absent)
+        return arrays.write(self, key, array, **options)
 
     def get_array(
         self,
@@ -85,9 +96,9 @@ class Client(_native.Client):
         """
         return arrays.read(self[key], key, writable=writable, dtype=dtype, shape=shape)
 
-    def set_object(self, key: str, value: object, *, if_version: int | None = None, if_absent: bool = False) -> int:
+    def set_object(self, key: str, value: object, **options: Unpack[WriteOptions]) -> int:
         """Stores any picklable value, such as a DataFrame or a dictionary of arrays, and returns the new version."""
-        return objects.write(self, key, value, if_version=if_version, if_absent=if_absent)
+        return objects.write(self, key, value, **options)
 
     def get_object(self, key: str, *, writable: bool = False) -> Any:  # noqa: ANN401
         """Unpickles a value that `set_object` stored. Its arrays are not copied; see `get_array` for `writable`.

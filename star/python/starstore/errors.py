@@ -33,6 +33,10 @@ class ConflictError(StarError):
         return f"{self.key!r} {found}: read it again, then decide whether to write"
 
 
+class ReplacedError(StarError):
+    """The object was overwritten or deleted, so the requested version cannot be read. Read the key again."""
+
+
 class DamagedError(StarError):
     """The object exists, but no server has a readable copy of its value. Write it again, or delete it."""
 

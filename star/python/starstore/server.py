@@ -104,10 +104,11 @@ def serve(
     try:
         _supervisors[supervisor] = os.getpid()
         answer = _read_answer(supervisor)
+        # A listing needs every star, so it returns once all are served. A client that connects before that may not
+        # learn where the shared memory is.
+        next(Client((answer["address"],), timeout).keys("starstore-is-ready"), None)
         store = PrivateStore((answer["address"],), timeout)
         store.address, store.log_file, store._supervisor = answer["address"], Path(answer["log"]), supervisor
-        # A listing needs every star, so it returns once all are served.
-        next(store.keys("starstore-is-ready"), None)
     except BaseException:
         _stop(supervisor)
         raise

@@ -52,8 +52,10 @@ class Cluster:
         )
         assert self.process.stdout is not None
         # `star up` prints its first line when all servers are ready.
-        if not json.loads(self.process.stdout.readline() or "{}"):
+        ready = json.loads(self.process.stdout.readline() or "{}")
+        if not ready:
             raise RuntimeError("the servers failed to start: " + (directory / "log").read_text())
+        self.pids: list[int] = [server["pid"] for server in ready["servers"]]
 
     def connect(self, timeout: float = 60.0) -> starstore.Client:
         """Connects a client whose timeout is long enough for a loaded machine."""

@@ -12,11 +12,15 @@ import pytest
 from conftest import Cluster
 
 PAGE = Path(os.environ.get("STAR_EXAMPLES", Path(__file__).parents[3] / "docs" / "use" / "python.md"))
-EXAMPLES = re.findall(r"^### (.+?)\n.*?^```python\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+EXAMPLES = [
+    (f"{page.stem} {number}", program)
+    for page in sorted(PAGE.parent.glob("python*.md"))
+    for number, program in enumerate(re.findall(r"^```python\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL))
+]
 
 
 def test_there_are_examples() -> None:
-    assert len(EXAMPLES) >= 5
+    assert len(EXAMPLES) >= 15
 
 
 @pytest.mark.parametrize(("title", "program"), EXAMPLES, ids=[title for title, _ in EXAMPLES])
@@ -25,7 +29,9 @@ def test_example(cluster: Cluster, tmp_path: Path, title: str, program: str) -> 
         pytest.importorskip(library)
     file = tmp_path / "example.py"
     file.write_text(program.replace("127.0.0.1:7000", cluster.addresses[0]))
-    done = subprocess.run([sys.executable, file], capture_output=True, text=True, cwd=tmp_path, timeout=300)
-    assert done.returncode == 0, done.stderr
+    is_test = "def test_" in program
+    command = [sys.executable, *(["-m", "pytest"] if is_test else []), file.name]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, timeout=300)
+    assert done.returncode == 0, done.stdout + done.stderr
     wanted = re.findall(r"  # prints (.+)$", program, re.MULTILINE)
-    assert done.stdout.splitlines() == wanted, done.stderr
+    assert is_test or done.stdout.splitlines() == wanted, done.stderr

@@ -7,7 +7,6 @@ import hashlib
 import importlib.metadata
 import os
 import pickle
-import re
 import signal
 import subprocess
 import sys
@@ -23,9 +22,6 @@ import starstore
 from starstore import server
 from starstore.server import serve
 
-MANUAL = Path(os.environ.get("STAR_EXAMPLES", Path(__file__).parents[3] / "docs" / "use" / "python.md"))
-PAGE = MANUAL.with_name("python-server.md").read_text()
-EXAMPLES = re.findall(r"^### (.+?)\n.*?^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 IS_INSTALLED = any(Path(starstore.__file__).parents[1].glob("starstore-*.dist-info"))
 
 
@@ -96,6 +92,13 @@ def test_a_temporary_store_is_private_and_leaves_nothing(tmp_path: Path, monkeyp
     store.close()
     assert not temporary.exists() and all(map(has_ended, processes))
     assert os.listdir(tmp_path) == ["config.toml"]
+
+
+def test_a_new_store_can_be_watched_and_read_in_place() -> None:
+    with serve() as store:
+        changes = store.watch()
+        store["k"] = bytes(1 << 20)
+        assert next(changes).key == "k" and store["k"].in_place
 
 
 def test_a_durable_store_has_one_user_and_survives_a_kill(tmp_path: Path) -> None:
@@ -203,21 +206,3 @@ def test_the_wheel_brings_the_program(monkeypatch: pytest.MonkeyPatch) -> None:
     (recorded,) = (file.hash for file in importlib.metadata.files("starstore") or [] if file.name == "star")
     digest = base64.urlsafe_b64encode(hashlib.sha256(command.read_bytes()).digest()).rstrip(b"=")
     assert recorded is not None and recorded.value == digest.decode()
-
-
-def test_there_are_examples() -> None:
-    assert len(EXAMPLES) >= 4
-
-
-@pytest.mark.parametrize(("title", "program"), EXAMPLES, ids=[title for title, _ in EXAMPLES])
-def test_example(tmp_path: Path, title: str, program: str) -> None:
-    for library in re.findall(r"^(?:import|from) (\w+)", program, re.MULTILINE):
-        pytest.importorskip(library)
-    (tmp_path / "example.py").write_text(program)
-    is_test = "def test_" in program
-    plugin = [] if IS_INSTALLED else ["-p", "starstore.pytest_plugin"]
-    command = [sys.executable, *(["-m", "pytest", *plugin] if is_test else []), "example.py"]
-    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, timeout=300)
-    assert done.returncode == 0, done.stdout + done.stderr
-    if not is_test:
-        assert done.stdout.splitlines() == re.findall(r"  # prints (.+)$", program, re.MULTILINE), done.stderr

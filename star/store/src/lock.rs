@@ -24,6 +24,12 @@ pub(crate) fn unlock(file: &File, at: usize) -> io::Result<()> {
     set(file, at..at + 1, libc::F_UNLCK)
 }
 
+/// Releases all locks of this open file, also for the processes that have inherited it.
+pub(crate) fn unlock_all(file: &File) -> io::Result<()> {
+    // A length of 0 extends to the end.
+    set(file, 0..0, libc::F_UNLCK)
+}
+
 /// Whether another open file has a lock on this byte. Takes none itself, so it is in nobody's way.
 pub(crate) fn is_locked(file: &File, at: usize) -> io::Result<bool> {
     is_any_locked(file, at..at + 1)

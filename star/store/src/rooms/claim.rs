@@ -14,6 +14,7 @@ use super::lock_bytes;
 use crate::{
     error::OpenError,
     file::{self, failed},
+    forks::OwnerProcess,
     header::Header,
     layout::{Geometry, HEADER_BYTES, SYSTEM_PAGE_BYTES},
     lock,
@@ -95,7 +96,7 @@ impl Claim {
         }
         let memory =
             Memory::writable_part(&self.file, pages_at, pages_bytes).map_err(failed("map a room of", &self.path))?;
-        Ok(Room { memory, value_at: value_at - pages_at, value_bytes, _file: self.file })
+        Ok(Room { memory, value_at: value_at - pages_at, value_bytes, file: self.file, only_writer: None })
     }
 }
 
@@ -109,7 +110,25 @@ pub struct Room {
     value_at: usize,
     value_bytes: usize,
     /// Holds the locks, as the mapping does.
-    _file: File,
+    file: File,
+    /// The process that releases the locks when it drops the room, even if a forked child still has the file open.
+    only_writer: Option<OwnerProcess>,
+}
+
+impl Room {
+    /// Promises that no forked child writes into this room.
+    pub fn exclude_forks(&mut self) {
+        self.only_writer = Some(OwnerProcess::current());
+    }
+}
+
+impl Drop for Room {
+    fn drop(&mut self) {
+        if self.only_writer.is_some_and(|process| process.is_current()) {
+            // After an error the locks end with the last descriptor.
+            let _ = lock::unlock_all(&self.file);
+        }
+    }
 }
 
 impl Deref for Room {

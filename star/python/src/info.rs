@@ -1,0 +1,50 @@
+//! The Python class `starstore.ObjectInfo`: what `stat` and `scan` return.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use pyo3::prelude::*;
+
+/// The description of an object, or a common prefix of a listing.
+#[pyclass(frozen, get_all, eq, module = "starstore")]
+#[derive(PartialEq, Eq)]
+pub(crate) struct ObjectInfo {
+    key: String,
+    version: u64,
+    size: u64,
+    modified: Option<SystemTime>,
+    expires: Option<SystemTime>,
+    content_type: Option<String>,
+    metadata: BTreeMap<String, String>,
+    is_prefix: bool,
+}
+
+impl ObjectInfo {
+    /// Describes an object, or without one a common prefix.
+    pub(crate) fn new(key: String, object: Option<star_core::object::ObjectInfo>) -> Self {
+        let (is_prefix, object) = (object.is_none(), object.unwrap_or_default());
+        let time = |ms: Option<u64>| UNIX_EPOCH.checked_add(Duration::from_millis(ms?));
+        Self {
+            key,
+            version: object.version.0,
+            size: object.size,
+            modified: time(object.modified_ms),
+            expires: time(object.expires_ms),
+            content_type: object.attributes.content_type,
+            metadata: object.attributes.metadata,
+            is_prefix,
+        }
+    }
+}
+
+#[pymethods]
+impl ObjectInfo {
+    fn __repr__(&self) -> String {
+        if self.is_prefix {
+            return format!("<starstore.ObjectInfo: the prefix {:?}>", self.key);
+        }
+        format!("<starstore.ObjectInfo: {:?} has version {} of {} bytes>", self.key, self.version, self.size)
+    }
+}

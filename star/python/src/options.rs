@@ -1,0 +1,53 @@
+//! Converts the keyword arguments of writes, which `starstore.options.WriteOptions` lists.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use pyo3::{
+    exceptions::{PyTypeError, PyValueError},
+    prelude::*,
+    types::{PyDict, PyMapping},
+};
+use star_client::WriteOptions;
+use star_core::{Version, message::Condition};
+
+/// Converts an argument that is given in seconds.
+pub(crate) fn duration(name: &str, seconds: f64) -> PyResult<Duration> {
+    Duration::try_from_secs_f64(seconds)
+        .map_err(|_| PyValueError::new_err(format!("{name} must be a finite number of seconds >= 0, not {seconds}")))
+}
+
+/// Converts the keyword arguments of a conditional write.
+pub(crate) fn condition(if_version: Option<u64>, if_absent: bool) -> PyResult<Condition> {
+    match (if_version, if_absent) {
+        (None, false) => Ok(Condition::Always),
+        (None, true) => Ok(Condition::IfAbsent),
+        (Some(version), false) => Ok(Condition::IfVersion(Version(version))),
+        (Some(_), true) => Err(PyValueError::new_err("give if_version or if_absent, not both")),
+    }
+}
+
+/// Converts all keyword arguments of a write.
+pub(crate) fn write_options(arguments: Option<&Bound<'_, PyDict>>) -> PyResult<(WriteOptions, Condition)> {
+    let (mut options, mut if_version, mut if_absent) = (WriteOptions::default(), None, false);
+    for (name, value) in arguments.into_iter().flatten() {
+        match name.extract::<&str>()? {
+            "if_version" => if_version = value.extract()?,
+            "if_absent" => if_absent = value.extract()?,
+            "content_type" => options.attributes.content_type = value.extract()?,
+            "ttl" | "metadata" if value.is_none() => {}
+            "ttl" => options = options.ttl(duration("ttl", value.extract()?)?),
+            "metadata" => options.attributes.metadata = metadata(&value)?,
+            other => {
+                return Err(PyTypeError::new_err(format!(
+                    "unexpected keyword argument {other:?}: a write takes if_version, if_absent, ttl, content_type and metadata"
+                )));
+            }
+        }
+    }
+    Ok((options, condition(if_version, if_absent)?))
+}
+
+fn metadata(value: &Bound<'_, PyAny>) -> PyResult<BTreeMap<String, String>> {
+    let items = || value.cast::<PyMapping>()?.items()?.iter().map(|item| item.extract()).collect::<PyResult<_>>();
+    items().map_err(|_| PyTypeError::new_err("metadata must map str to str: convert other values with str()"))
+}

@@ -1,0 +1,59 @@
+//! Blocks a Python thread until an operation ends. It releases the GIL, and lets signals such as Ctrl-C interrupt the wait.
+
+use std::{
+    pin::pin,
+    sync::mpsc::{self, RecvTimeoutError},
+    thread,
+    time::Duration,
+};
+
+use pyo3::prelude::*;
+use star_client::{BlockingClient, ClientError, Options, StarClient};
+
+use crate::errors::{Raised, raise};
+
+/// How often a blocking call checks for signals.
+const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Runs the handlers of pending signals. A daemon thread may get here while the interpreter shuts down.
+fn check_signals() -> PyResult<()> {
+    Python::try_attach(|py| py.check_signals()).unwrap_or(Ok(()))
+}
+
+/// Runs an operation to completion. An exception from a signal handler cancels it.
+pub(crate) fn wait<T: Send, E: Into<Raised>, F: Future<Output = Result<T, E>>>(
+    py: Python<'_>,
+    client: &BlockingClient,
+    work: impl FnOnce(StarClient) -> F + Send,
+) -> PyResult<T> {
+    let result = py.detach(|| {
+        let async_client = client.client().map_err(|error| raise(&error))?.clone();
+        let mut work = pin!(work(async_client));
+        loop {
+            let step = async { tokio::time::timeout(SIGNAL_CHECK_INTERVAL, work.as_mut()).await };
+            match client.wait(step).map_err(|error| raise(&error))? {
+                Ok(done) => return done.map_err(|error| error.into().0),
+                Err(_) => check_signals()?,
+            }
+        }
+    });
+    // A pending signal would otherwise interrupt the import of the exception's class.
+    result.or_else(|error| py.check_signals().and(Err(error)))
+}
+
+/// Connects on a thread of its own, which finishes alone if a signal ends the wait.
+pub(crate) fn connect(py: Python<'_>, addresses: Vec<String>, options: Options) -> PyResult<BlockingClient> {
+    let (sender, receiver) = mpsc::channel::<Result<_, ClientError>>();
+    let work = move || drop(sender.send(BlockingClient::connect(&addresses, options)));
+    thread::Builder::new().name("star-connect".into()).spawn(work)?;
+    let result = py.detach(move || {
+        loop {
+            match receiver.recv_timeout(SIGNAL_CHECK_INTERVAL) {
+                Ok(connected) => return connected.map_err(|error| raise(&error)),
+                Err(RecvTimeoutError::Timeout) => check_signals()?,
+                Err(error) => return Err(std::io::Error::other(error).into()),
+            }
+        }
+    });
+    py.check_signals().and(result)
+}

@@ -1,0 +1,105 @@
+"""Tests that signals, forks, dead servers and stale arrays cause no crash and no leak."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+
+import numpy as np
+import pytest
+from conftest import Cluster, running
+
+import starstore
+from starstore.client import Transport
+
+SIZE = 4 << 20
+
+
+@pytest.mark.parametrize("transport", ["auto", "tcp"])
+def test_an_array_over_a_sealed_room_cannot_change_the_object(cluster: Cluster, transport: Transport) -> None:
+    store = starstore.connect(*cluster.addresses, timeout=60, transport=transport)
+    room = store.create("stale/k", SIZE)
+    array = np.ndarray(SIZE, np.uint8, buffer=room)
+    array[:] = 1
+    room.seal()
+    del room
+    array[:] = 2
+    assert array.sum() == 2 * SIZE and store["stale/k"] == b"\1" * SIZE
+
+
+def test_a_pickled_client_knows_all_servers() -> None:
+    with running(3) as cluster:
+        store = starstore.connect(cluster.addresses[0], timeout=60)
+        store["k"] = b"v"
+        os.kill(cluster.pids[0], signal.SIGKILL)
+        assert pickle.loads(pickle.dumps(store))["k"] == b"v"
+
+
+def test_children_that_are_forked_during_writes_hold_no_space() -> None:
+    with running(1, "store.capacity_bytes=128 MiB") as cluster:
+        store, done, children = cluster.connect(), threading.Event(), []
+
+        def write() -> None:
+            while not done.is_set():
+                store.set_array("k", np.zeros(SIZE, np.uint8))
+
+        thread = threading.Thread(target=write)
+        thread.start()
+        try:
+            for _ in range(10):
+                time.sleep(0.03)
+                if (child := os.fork()) == 0:
+                    time.sleep(120)
+                    os._exit(0)
+                children.append(child)
+            done.set()
+            thread.join()
+            del store["k"]
+            deadline = time.monotonic() + 30
+            while store.capacity()["used_bytes"] >= SIZE:
+                assert time.monotonic() < deadline, store.capacity()
+                time.sleep(0.1)
+        finally:
+            done.set()
+            for child in children:
+                os.kill(child, signal.SIGKILL)
+                os.waitpid(child, 0)
+
+
+def test_a_signal_interrupts_connect() -> None:
+    def interrupt(*_: object) -> None:
+        raise InterruptedError
+
+    with socket.create_server(("127.0.0.1", 0)) as unresponsive:
+        before = signal.signal(signal.SIGUSR1, interrupt)
+        threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGUSR1)).start()
+        try:
+            with pytest.raises(InterruptedError):
+                starstore.connect(f"127.0.0.1:{unresponsive.getsockname()[1]}", timeout=60)
+        finally:
+            signal.signal(signal.SIGUSR1, before)
+
+
+@pytest.mark.parametrize("call", ["store.get('exit/never', wait=60)", "store.watch('exit/').next()", "write()"])
+def test_a_program_exits_while_a_daemon_thread_is_in_a_call(cluster: Cluster, call: str) -> None:
+    program = f"""
+import sys, threading, time, starstore
+store = starstore.connect(sys.argv[1], timeout=60)
+class SlowExit:
+    def __del__(self, sleep=time.sleep):
+        sleep(0.4)
+sys.modules["slow"] = SlowExit()
+def write():
+    while True:
+        store.set("exiting", bytearray(2 << 20))
+threading.Thread(target=lambda: {call}, daemon=True).start()
+time.sleep(0.05)
+"""
+    done = subprocess.run([sys.executable, "-c", program, cluster.addresses[0]], capture_output=True, timeout=120)
+    assert (done.returncode, done.stderr) == (0, b"")
