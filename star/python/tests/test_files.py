@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import errno
+import multiprocessing
+import os
+import pickle
+from datetime import UTC, datetime
+from pathlib import Path, PurePosixPath
+
 import fsspec
 import numpy as np
 import pytest
-from conftest import Cluster
+from conftest import Cluster, running
 
 import starstore
 
@@ -50,7 +57,7 @@ def test_a_file_is_written_whole_or_not_at_all(files: fsspec.AbstractFileSystem)
         file.write(b"again")
     assert files.cat("whole/k") == b"whole"
     with pytest.raises(ValueError, match="written whole"):
-        files.open("whole/k", "ab")
+        files.open("whole/k", "r+b")
 
 
 def test_parquet_and_csv(cluster: Cluster) -> None:
@@ -63,3 +70,124 @@ def test_parquet_and_csv(cluster: Cluster) -> None:
     assert pandas.read_parquet(f"{url}.parquet", columns=["b"]).shape == (1000, 1)
     frame.to_csv(f"{url}.csv", index=False)
     assert pandas.read_csv(f"{url}.csv").equals(frame)
+
+
+def test_duckdb(files: fsspec.AbstractFileSystem) -> None:
+    db = pytest.importorskip("duckdb").connect()
+    db.register_filesystem(files)
+    url = files.unstrip_protocol("duck")
+    for rows, mode in ((4, ""), (6, ", overwrite")):
+        query = f"select range n, range % 2 p from range({rows})"
+        db.execute(f"copy ({query}) to '{url}/parts' (format parquet, partition_by p{mode})")
+        db.execute(f"copy ({query}) to '{url}/one.parquet'")
+        for path in ("parts/*/*.parquet", "one.parquet"):
+            assert db.execute(f"select sum(n) from '{url}/{path}'").fetchone() == (sum(range(rows)),)
+
+
+def test_standard_exceptions(files: fsspec.AbstractFileSystem, tmp_path: Path) -> None:
+    files.pipe("errors/file", b"1")
+    (tmp_path / "local").write_bytes(b"2")
+    for call in (files.rm, files.modified, files.ukey, lambda path: files.rm(path, recursive=True)):
+        with pytest.raises(FileNotFoundError) as missing:
+            call("errors/nothing")
+        assert (missing.value.errno, missing.value.filename) == (errno.ENOENT, "errors/nothing")
+    for call in (files.open, files.cat_file, files.rm_file, lambda path: files.mv(path, "elsewhere")):
+        with pytest.raises(IsADirectoryError):
+            call("errors")
+    with pytest.raises(FileExistsError):
+        files.put_file(tmp_path / "local", "errors/file", mode="create")
+    with pytest.raises(FileExistsError) as exists:
+        files.pipe_file("errors/file", b"2", mode="create")
+    copy = pickle.loads(pickle.dumps(exists.value))
+    assert (copy.errno, copy.key, copy.version) == (errno.EEXIST, "errors/file", files.info("errors/file")["version"])
+    with pytest.raises(OSError, match="has files"):
+        files.rmdir("errors")
+    assert files.cat(PurePosixPath("errors/file")) == b"1"
+
+
+def test_a_folder_made_by_url_can_be_listed(files: fsspec.AbstractFileSystem) -> None:
+    for remove in (files.rmdir, lambda path: files.rm(path, recursive=True)):
+        files.makedirs(files.unstrip_protocol("empty"))
+        assert files.ls("empty") == []
+        remove("empty")
+        with pytest.raises(FileNotFoundError):
+            files.ls("empty")
+
+
+def test_find_agrees_with_fsspec(files: fsspec.AbstractFileSystem) -> None:
+    files.pipe(dict.fromkeys(["tree/a", "tree/b/c", "tree/b/d/e", "tree/b.txt", "tree/f/g/h/i", "tree2/j"], b"x"))
+    for path in ("tree", "tree/b", "tree/a", "tree/nothing"):
+        for depth in (None, 1, 2, 3):
+            for withdirs in (False, True):
+                assert files.find(path, depth, withdirs) == fsspec.AbstractFileSystem.find(files, path, depth, withdirs)
+    files.rm("tree", recursive=True)
+    assert files.glob("tree*/**") == ["tree2", "tree2/j"]
+
+
+def test_times_and_checksums_follow_the_content(files: fsspec.AbstractFileSystem, tmp_path: Path) -> None:
+    cached = fsspec.filesystem("filecache", fs=files, cache_storage=str(tmp_path), check_files=True)
+    seen = []
+    for write, value in ((files.pipe, b"one"), (files.pipe, b"two"), (files.client.set, b"six")):
+        write("changing/k", value)
+        seen.append((files.ukey("changing/k"), files.checksum("changing/k"), files.checksum("changing")))
+        assert files.ukey("changing/k") == seen[-1][0]
+        assert files.modified("changing/k") == files.modified("changing/k") == files.modified("changing")
+        assert abs(datetime.now(UTC) - files.modified("changing/k")).total_seconds() < 600
+        with cached.open("changing/k") as file:
+            assert file.read() == value
+    assert all(len(set(column)) == 3 for column in zip(*seen, strict=True))
+
+
+def test_copies_keep_bytes_and_attributes(files: fsspec.AbstractFileSystem, tmp_path: Path) -> None:
+    value = os.urandom(9 << 20)
+    (tmp_path / "up").write_bytes(value)
+    files.put_file(tmp_path / "up", "copies/a", content_type="image/png", metadata={"by": "me"})
+    files.cp_file("copies/a", "copies/b")
+    files.mv("copies/b", "copies/c")
+    files.get_file("copies/c", str(tmp_path / "down"))
+    assert (tmp_path / "down").read_bytes() == value
+    info = files.info("copies/c")
+    assert (info["content_type"], info["metadata"]) == ("image/png", {"by": "me"})
+    assert files.find("copies") == ["copies/a", "copies/c"]
+    files.rm("copies", recursive=True)
+
+
+def test_a_move_never_loses_a_file(files: fsspec.AbstractFileSystem) -> None:
+    both = {"moves/a": b"1", "moves/b": b"", "moves/sub/a": b"2"}
+    files.pipe(both)
+    files.mv("moves/a", "/moves/a")
+    files.mv("moves/a", "moves/")
+    with pytest.raises(OSError, match="Nothing was moved"):
+        files.mv("moves/", "moves/sub", recursive=True)
+    assert files.cat(files.find("moves")) == both
+    with pytest.raises(ZeroDivisionError), files.transaction:
+        files.mv("moves/", "moved/", recursive=True, maxdepth=1)
+        _ = 1 // 0
+    assert files.cat(["moved/a", "moves/sub/a"]) == {"moved/a": b"1", "moves/sub/a": b"2"}
+
+
+def test_forks_and_pickles(files: fsspec.AbstractFileSystem) -> None:
+    with files.open("forks/parent", "wb", block_size=4) as file:
+        file.write(b"before ")
+        for context in (multiprocessing.get_context("fork"), multiprocessing.get_context("spawn")):
+            method = context.get_start_method()
+            child = context.Process(target=files.pipe, args=(f"forks/{method}", b"child"))
+            child.start()
+            child.join()
+            assert files.cat(f"forks/{method}") == b"child"
+        file.write(b"after")
+    assert pickle.loads(pickle.dumps(files)).cat("forks/parent") == b"before after"
+
+
+def test_a_full_and_a_stopped_store() -> None:
+    with running(1, "store.capacity_bytes=64 MiB") as cluster:
+        files = fsspec.get_filesystem_class("star")(cluster.addresses[0], timeout=60, transport="tcp")
+        files.pipe("k", b"old")
+        assert files.unstrip_protocol("k") == f"star://{cluster.addresses[0]}/k"
+        with pytest.raises(starstore.StoreFullError) as full:
+            files.pipe("k", bytes(80 << 20))
+        assert isinstance(full.value, OSError) and full.value.errno == errno.ENOSPC
+        assert files.cat("k") == b"old"
+        files.client = starstore.connect(files.address, timeout=2, transport="tcp")
+    with pytest.raises(ConnectionError):
+        files.exists("k")
