@@ -252,7 +252,7 @@ pub(super) mod tests {
         let view = |members: &&[u16]| View {
             epoch: Epoch(1),
             members: members.iter().copied().map(ServerId).collect(),
-            leader: ServerId(members[members.len() - 1]),
+            leader: ServerId(members.last().copied().unwrap_or(0)),
             ..View::default()
         };
         ClusterState {
