@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import math
 import sys
+import warnings
 from typing import Any, NamedTuple
 
 from .npy import check_shape
@@ -20,6 +21,10 @@ ALIGN = 64
 HEADER_BYTES_MAX = 100_000_000
 METADATA = "__metadata__"
 TIED = "starstore.tied"
+NOT_DENSE = (
+    "this safetensors file has gaps, overlaps or trailing bytes, which the format forbids. It may be damaged: "
+    "check it, and store it again with tensors.set()"
+)
 
 
 class Type(NamedTuple):
@@ -100,12 +105,15 @@ def decode(file: memoryview) -> tuple[list[Entry], dict[str, str]]:
     if not isinstance(metadata, dict) or not all(isinstance(value, str) for value in metadata.values()):
         raise ValueError("its metadata does not map names to strings")
     entries = [entry_of(name, fields, end) for name, fields in header.items()]
+    is_dense = True
     for entry in sorted(entries, key=lambda entry: (entry.offset, entry.length)):
-        if entry.offset != end:
-            raise ValueError(f"{entry.name!r} does not start where the previous tensor ends")
-        end += entry.length
-    if end != len(file):
-        raise ValueError(f"its header describes {end} bytes, and it has {len(file)}")
+        is_dense &= entry.offset == end
+        end = entry.offset + entry.length
+        if end > len(file):
+            raise ValueError(f"its header describes {end} bytes, and it has {len(file)}")
+    if not is_dense or end != len(file):
+        # Not an error, because release 0.1.1 reads such files, and they may be stored already.
+        warnings.warn(NOT_DENSE, RuntimeWarning, stacklevel=2)
     tied = json_object(metadata.get(TIED, "{}"), "its list of tied weights")
     if not all(isinstance(stored, str) for stored in tied.values()):
         raise ValueError("its list of tied weights does not map names to names")

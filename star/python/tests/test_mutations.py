@@ -9,6 +9,7 @@ import io
 import os
 import random
 import re
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -107,7 +108,13 @@ def test_mutated_safetensors() -> None:
         file = mutate_framed(valid, slice(0, 8), source)
         client: Any = {"k": starstore.Object(file, 1)}
         try:
-            found = tensors.get_numpy(client, "k")
+            with warnings.catch_warnings():
+                warnings.filterwarnings("error", "this safetensors file has gaps")
+                found = tensors.get_numpy(client, "k")
+        except RuntimeWarning:
+            with pytest.raises(library.SafetensorError):
+                library.deserialize(file)
+            return
         except TypeError as error:
             assert "which numpy does not support" in str(error)
             return

@@ -123,11 +123,9 @@ def test_unaligned_tensors_are_copied_with_one_warning(store: starstore.Client, 
         {"shape": [999]},
         {"shape": [-1]},
         {"shape": [1000.0]},
-        {"data_offsets": [0, 4000]},
         {"data_offsets": [-4000, 0]},
         {"data_offsets": [8000, 12_000]},
         {"shape": [1001], "data_offsets": [4000, 8004]},
-        {"shape": [999], "data_offsets": [4000, 7996]},
     ],
     ids=str,
 )
@@ -136,6 +134,15 @@ def test_a_malformed_header_is_refused(store: starstore.Client, change: dict[str
     store["malformed"] = file_of({"a": header["a"], "b": {**header["b"], **change}}, bytes(8000))
     with pytest.raises(starstore.FormatError, match="not a valid safetensors file"):
         tensors.get_numpy(store, "malformed")
+
+
+@pytest.mark.parametrize(("begin", "count"), [(0, 1000), (4000, 999), (4004, 999)], ids=["overlap", "trailing", "gap"])
+def test_a_file_that_the_last_release_read_gives_a_warning(store: starstore.Client, begin: int, count: int) -> None:
+    first = {"dtype": "F32", "shape": [1000], "data_offsets": [0, 4000]}
+    second = {"dtype": "F32", "shape": [count], "data_offsets": [begin, begin + 4 * count]}
+    store["loose"] = file_of({"a": first, "b": second}, np.arange(2000, dtype="<f4").tobytes())
+    with pytest.warns(RuntimeWarning, match="gaps, overlaps or trailing"):
+        assert tensors.get_numpy(store, "loose")["b"].tolist() == list(range(begin // 4, begin // 4 + count))
 
 
 def test_every_type_of_pytorch_matches_the_library(store: starstore.Client) -> None:
