@@ -7,6 +7,7 @@ A folder is a prefix of keys that ends with `/`. It exists as long as a key has 
 
 from __future__ import annotations
 
+import atexit
 import errno
 import functools
 import hashlib
@@ -29,6 +30,7 @@ from .file_errors import FileConflictError, FolderError, not_found
 from .file_reads import ObjectFile, ReadFile, open_object, read_range
 from .file_writes import BUFFER_BYTES, CompressedFile, FileTransaction, NewFile
 from .options import WriteOptions
+from .pyarrow_exit import wait_for_pyarrow
 
 if TYPE_CHECKING:
     from . import ObjectInfo
@@ -37,6 +39,8 @@ __all__ = ["NewFile", "ObjectFile", "StarFileSystem"]
 
 # The client of a file system that is being unpickled. As an argument it would change fsspec's cache key.
 _pickled_client: ContextVar[bytes | None] = ContextVar("pickled_client", default=None)
+
+atexit.register(wait_for_pyarrow)
 
 
 class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
