@@ -11,7 +11,7 @@ oldest=11 # Python 3.11 is the first with the buffer protocol in its stable ABI.
 target="${CARGO_TARGET_DIR:-$PWD/target}"
 tools="$target/python-wheel"
 # Libraries that the tests use. The package itself requires none of them.
-libraries=(pytest numpy pandas pyarrow fsspec safetensors ml_dtypes polars duckdb)
+libraries=(pytest numpy pandas pyarrow fsspec safetensors ml_dtypes polars duckdb onnx)
 
 find_python() {
     local candidate

@@ -155,7 +155,7 @@ fn tensor(model: &str, name: &str, input: &Input, wanted: &[Wanted]) -> Result<T
         Input::Key(text) => return key(model, name, text, wanted),
     };
     let cure = || format!("model {model:?} takes {}", all(wanted));
-    let tensor =
+    let mut tensor =
         tensor.map_err(|why| ModelError::wrong(format!("{what} does not fit input {name:?}: {why}"), cure()))?;
     if let Some(datatype) = datatype.filter(|datatype| *datatype != tensor.datatype) {
         let what = format!(
@@ -167,6 +167,10 @@ fn tensor(model: &str, name: &str, input: &Input, wanted: &[Wanted]) -> Result<T
         return Err(ModelError::wrong(what, format!("convert it in numpy: array.astype(\"{numpy}\")")));
     }
     if let Some(Wanted { shape, .. }) = known {
+        if tensor.shape.is_empty() && shape[..] == [1] {
+            // Triton has no scalars.
+            tensor.shape = vec![1];
+        }
         let fits = |(wanted, size): (&i64, &usize)| *wanted < 0 || *wanted == *size as i64;
         if shape.len() != tensor.shape.len() || !shape.iter().zip(&tensor.shape).all(fits) {
             let (wanted, is) = (json!(shape), json!(tensor.shape));

@@ -9,6 +9,7 @@ mod follow;
 mod infer;
 mod load;
 mod npy;
+mod onnx;
 mod pbtxt;
 mod record;
 mod source;

@@ -33,7 +33,8 @@ def triton_type(model_type: str) -> str:
 
 
 def describe(tensor: onnxruntime.NodeArg) -> dict[str, str | list[int]]:
-    dims = [size if isinstance(size, int) else -1 for size in tensor.shape]
+    # Triton has no scalars, so they have one element.
+    dims = [size if isinstance(size, int) else -1 for size in tensor.shape] or [1]
     return {"name": tensor.name, "data_type": triton_type(tensor.type), "dims": dims}
 
 
@@ -53,6 +54,7 @@ class TritonPythonModel:
     def initialize(self, args: dict[str, str]) -> None:
         self.model = open_model(MODEL, onnxruntime.GraphOptimizationLevel.ORT_ENABLE_ALL)
         self.inputs = {tensor.name: tensor.type for tensor in self.model.get_inputs()}
+        self.scalars = {tensor.name for tensor in self.model.get_inputs() if not tensor.shape}
         self.outputs = [tensor.name for tensor in self.model.get_outputs()]
         self.sent = triton.Inputs(args) if triton else None
 
@@ -66,10 +68,10 @@ class TritonPythonModel:
             outputs = self.model.run(wanted, inputs)
         except Exception as error:
             return pb.InferenceResponse([], pb.TritonError(str(error)))
-        return pb.InferenceResponse([pb.Tensor(name, np.asarray(value)) for name, value in zip(wanted, outputs)])
+        return pb.InferenceResponse([pb.Tensor(name, np.atleast_1d(one)) for name, one in zip(wanted, outputs)])
 
     def input(self, request: pb.InferenceRequest, name: str) -> np.ndarray:
         sent = self.sent.get(request, name) if self.sent else pb.get_input_tensor_by_name(request, name).as_numpy()
         if self.inputs[name] == "tensor(string)":
-            return np.char.decode(sent.astype(bytes), "utf-8").astype(object)
-        return sent
+            sent = np.char.decode(sent.astype(bytes), "utf-8").astype(object)
+        return sent.reshape(()) if name in self.scalars else sent

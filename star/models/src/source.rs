@@ -1,14 +1,15 @@
 //! What is pushed: a model directory as Triton knows it, or one ONNX file.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     io::Read,
-    path::{Path, PathBuf},
+    path::{Component, Path, PathBuf},
 };
 
 use serde_json::{Map, Value};
 
-use crate::{ModelError, pbtxt};
+use crate::{ModelError, onnx::summarize, pbtxt};
 
 const CONFIG: &str = "config.pbtxt";
 /// Runs an ONNX model with onnxruntime. It tells Triton the inputs and outputs itself.
@@ -150,21 +151,50 @@ fn onnx(path: &Path) -> Result<Parts, ModelError> {
         ("1/model.onnx".to_owned(), Content::File(path.to_owned())),
         ("1/model.py".to_owned(), Content::Text(ONNX_PY)),
     ];
-    // Large weights are beside the model, in a file whose name the model knows.
-    for end in [".data", "_data"] {
-        let mut name = path.file_name().unwrap_or_default().to_owned();
-        name.push(end);
-        let beside = path.with_file_name(&name);
-        if let (true, Some(name)) = (beside.is_file(), name.to_str()) {
-            files.push((format!("1/{name}"), Content::File(beside)));
+    for location in external_data(path)? {
+        let (name, file) = (format!("1/{location}"), path.with_file_name(&location));
+        let is_inside = Path::new(&location).components().all(|part| matches!(part, Component::Normal(_)));
+        if !is_inside || files.iter().any(|(known, _)| *known == name) {
+            let cure = "save it again with its weights beside it: onnx.save(model, path, save_as_external_data=True)";
+            return Err(ModelError::wrong(
+                format!("{} keeps weights at the unusable path {location:?}", path.display()),
+                cure,
+            ));
         }
+        if !file.is_file() {
+            let what = format!("{} keeps weights in {}, which is missing", path.display(), file.display());
+            return Err(ModelError::wrong(what, "copy that file together with the model"));
+        }
+        files.push((name, Content::File(file)));
     }
     Ok((python(), files))
+}
+
+/// Returns the relative paths of an ONNX model's external data. Refuses a model that Triton cannot run.
+fn external_data(path: &Path) -> Result<BTreeSet<String>, ModelError> {
+    let summary = fs::File::open(path).and_then(|file| summarize(&file, file.metadata()?.len()));
+    let summary = summary.map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => ModelError::wrong(
+            format!("{} is cut off, or is not an ONNX model", path.display()),
+            "download or export it again",
+        ),
+        _ => ModelError::unreadable(path, &error),
+    })?;
+    if let Some(name) = summary.non_tensors.first() {
+        let what = format!(
+            "the input or output {name:?} of {} is not a tensor, and Triton supports only tensors",
+            path.display()
+        );
+        let cure = "export it with tensors only; for scikit-learn: to_onnx(model, x, options={\"zipmap\": False})";
+        return Err(ModelError::wrong(what, cure));
+    }
+    Ok(summary.locations.iter().map(|location| location.trim_start_matches("./").to_owned()).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::onnx::tests::model;
 
     fn wrong(path: &Path) -> String {
         let error = Source::open(path).expect_err("it does not fit");
@@ -203,7 +233,18 @@ mod tests {
         let path = place.path().join("m.onnx");
         fs::write(&path, "version https://git-lfs").expect("a file");
         assert!(wrong(&path).contains("m.onnx is not an ONNX model; "));
-        fs::write(&path, [8, 9]).expect("a file");
+        for (bytes, error) in [
+            (model("m.onnx.data", 1), "m.onnx.data, which is missing"),
+            (model("../m.onnx", 1), "unusable path"),
+            (model("/etc/passwd", 1), "unusable path"),
+            (model("model.py", 1), "unusable path"),
+            (model("m.onnx", 4), "output \"y\""),
+            (model("m.onnx", 1)[..20].to_vec(), "is cut off"),
+        ] {
+            fs::write(&path, bytes).expect("a file");
+            assert!(wrong(&path).contains(error), "{}", wrong(&path));
+        }
+        fs::write(&path, model("./m.onnx.data", 1)).expect("a file");
         fs::write(place.path().join("m.onnx.data"), "w").expect("a file");
         let names: Vec<_> = Source::open(&path).expect("a model").files.into_iter().map(|(name, _)| name).collect();
         assert_eq!(names, ["1/model.onnx", "1/model.py", "1/m.onnx.data"]);

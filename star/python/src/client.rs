@@ -46,7 +46,7 @@ pub(crate) struct Client {
 }
 
 /// Validates a server address.
-fn parse_address(text: &str) -> PyResult<String> {
+pub(crate) fn parse_address(text: &str) -> PyResult<String> {
     address(text).map_err(|hint| PyValueError::new_err(format!("{text:?} is not a valid server address: {hint}")))
 }
 
@@ -62,7 +62,7 @@ async fn await_object(client: &StarClient, key: &str) -> Result<ObjectRef, Clien
 }
 
 impl Client {
-    fn open(&self) -> PyResult<Arc<BlockingClient>> {
+    pub(crate) fn open(&self) -> PyResult<Arc<BlockingClient>> {
         lock(&self.client).clone().ok_or_else(|| PyValueError::new_err("this client is closed: connect again"))
     }
 

@@ -9,6 +9,7 @@ mod completions;
 mod draft;
 mod errors;
 mod info;
+mod models;
 mod object;
 mod options;
 mod parts;
@@ -24,7 +25,8 @@ mod writer;
 mod _native {
     #[pymodule_export]
     use super::{
-        client::Client, completions::Completions, draft::Draft, info::ObjectInfo, object::Object, room::Room,
-        watch::Event, watch::Watch, writer::Writer,
+        client::Client, completions::Completions, draft::Draft, info::ObjectInfo, models::infer, models::load_model,
+        models::push_model, models::unload_model, object::Object, room::Room, watch::Event, watch::Watch,
+        writer::Writer,
     };
 }

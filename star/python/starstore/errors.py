@@ -41,6 +41,10 @@ class DamagedError(StarError):
     """The object exists, but no server has a readable copy of its value. Write it again, or delete it."""
 
 
+class ModelError(StarError):
+    """A model or its input was refused, or Triton is not reachable."""
+
+
 class NotInPlaceError(StarError):
     """The object is only available as a copy, not in shared memory."""
 

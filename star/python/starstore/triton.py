@@ -92,6 +92,8 @@ class Inputs:
         if array.dtype != wanted:
             raise FormatError(f"input {name!r} is {wanted}, and the array {key!r} is {array.dtype}: use astype()")
         shape = [-1, *dims] if self._is_batched else dims
+        if shape == [1] and array.ndim == 0:  # Triton has no scalars.
+            array = array.reshape(1)
         if len(shape) != array.ndim or any(dim not in (-1, size) for dim, size in zip(shape, array.shape, strict=True)):
             raise FormatError(f"input {name!r} has the shape {shape}, and the array {key!r} has {list(array.shape)}")
         return array

@@ -53,8 +53,8 @@ class Cluster:
         assert self.process.stdout is not None
         # `star up` prints its first line when all servers are ready.
         ready = json.loads(self.process.stdout.readline() or "{}")
-        if not ready:
-            raise RuntimeError("the servers failed to start: " + (directory / "log").read_text())
+        if not ready.get("ready"):
+            raise RuntimeError(f"the servers failed to start: {ready} " + (directory / "log").read_text())
         self.pids: list[int] = [server["pid"] for server in ready["servers"]]
 
     def connect(self, timeout: float = 60.0) -> starstore.Client:

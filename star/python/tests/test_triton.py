@@ -11,10 +11,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
+import onnx
 import pytest
 from conftest import STAR, Cluster, free_ports
 
 import starstore
+from starstore import models
 
 HOME = Path(os.environ.get("STAR_TEST_TRITON", "none"))
 EXAMPLES = Path(__file__).parents[3] / "examples" / "models"
@@ -101,6 +103,32 @@ def test_an_onnx_model_takes_keys(triton: Triton, store: starstore.Client) -> No
     ]:
         refused = triton.model("infer", "xor", *inputs)
         assert refused.returncode == 1 and wanted in refused.stderr, refused.stderr
+
+
+def test_scalars_and_external_data_from_python(triton: Triton, store: starstore.Client, tmp_path: Path) -> None:
+    def tensor(name: str, shape: list[int]) -> onnx.ValueInfoProto:
+        return helper.make_tensor_value_info(name, onnx.TensorProto.FLOAT, shape)
+
+    helper, path = onnx.helper, tmp_path / "m.onnx"
+    nodes = [helper.make_node("MatMul", ["x", "w"], ["sum"]), helper.make_node("Mul", ["sum", "k"], ["y"])]
+    weights = onnx.numpy_helper.from_array(np.ones(1000, np.float32), "w")
+    graph = helper.make_graph(nodes, "m", [tensor("x", [1000]), tensor("k", [])], [tensor("y", [])], [weights])
+    model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8)
+    onnx.save(model, path, save_as_external_data=True, location="weights.bin")
+    assert models.push(store, "scalars", path) > 0
+    models.load(store, "scalars", triton=triton.address)
+
+    x, k = np.full(1000, 2, np.float32), np.float32(3)
+    assert models.infer(store, "scalars", {"x": x, "k": k}, triton=triton.address)["y"].tolist() == [6000]
+    store.set_array("scalars/k", np.array(0.5, np.float32))
+    outputs = models.infer(store, "scalars", {"x": x}, keys={"k": "scalars/k"}, triton=triton.address)
+    assert outputs["y"].tolist() == [1000]
+    with pytest.raises(starstore.ModelError, match="astype"):
+        models.infer(store, "scalars", {"x": x, "k": 3.0}, triton=triton.address)
+    models.unload(store, "scalars", triton=triton.address)
+    (tmp_path / "weights.bin").unlink()
+    with pytest.raises(starstore.ModelError, match="weights.bin, which is missing"):
+        models.push(store, "scalars", path)
 
 
 def test_a_batched_model_takes_keys_of_strings(triton: Triton, store: starstore.Client, tmp_path: Path) -> None:
