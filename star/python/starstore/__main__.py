@@ -76,9 +76,9 @@ class Supervisor:
             os.open(directory / name, os.O_RDWR | os.O_CREAT, 0o666) for name in ("caller.lock", "server.lock")
         )
         # The supervisor of a caller that was just killed needs a moment to notice that.
-        patience = time.monotonic() + 1.0
+        lock_deadline = time.monotonic() + 1.0
         while not try_lock(caller):
-            if not self.may_wait() or time.monotonic() > patience:
+            if not self.may_wait() or time.monotonic() > lock_deadline:
                 raise StartError(
                     f"{directory} is in use by another call of serve(). "
                     "Close that store, connect to its address, or choose another directory"

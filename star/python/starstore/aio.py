@@ -56,6 +56,9 @@ class AsyncClient:
     def _start(self, call: Callable[[_native.Client], T]) -> asyncio.Future[T]:
         return self._loop_state()[0].start(call)
 
+    def __reduce__(self) -> tuple[type[AsyncClient], tuple[Client]]:
+        return type(self), (self.client,)
+
     async def __aenter__(self) -> AsyncClient:
         return self
 
@@ -63,7 +66,7 @@ class AsyncClient:
         self.close()
 
     def close(self) -> None:
-        """Refuses further operations. Those in flight still finish, and `client` stays open."""
+        """Refuses further requests. Operations and watches in flight continue, and `client` stays open."""
         self._is_closed = True
         self._loops.clear()
 

@@ -29,6 +29,9 @@ class Mailbox:
         self.changed = asyncio.Event()
 
     def put(self, item: Event | StarError) -> None:
+        # An error that the watch has not seen yet is out of date now. A `missed` event tells of any gap.
+        if self.items and isinstance(self.items[-1], StarError):
+            self.items.pop()
         if len(self.items) == QUEUED_MAX:
             self.items.clear()
             self.items.append(Event._missed())

@@ -49,6 +49,9 @@ class Client(_native.Client):
     def __repr__(self) -> str:
         return f"<starstore.Client of {', '.join(self._arguments[0])}>"
 
+    def __iter__(self) -> Iterator[str]:
+        return self.keys()
+
     def keys(self, prefix: str = "") -> Iterator[str]:
         """Yields the keys that start with `prefix`, in order. They are fetched 1000 at a time."""
         after, more = None, True

@@ -55,7 +55,7 @@ class NewFile(io.BufferedIOBase):
         self._writer: Writer | None = None
         self._sent = 0
         self._seeks = False
-        self._process = os.getpid()
+        self._process = self._last_writer = os.getpid()
         # A file may be opened inside an exception handler. That exception says nothing about the file.
         self._earlier_error = sys.exception()
 
@@ -113,7 +113,7 @@ class NewFile(io.BufferedIOBase):
     def write(self, data: Any) -> int:  # noqa: ANN401
         """Writes the bytes of any buffer, and returns their number. A failure discards the file."""
         self._check_open()
-        view = _bytes_of(data)
+        view, self._last_writer = _bytes_of(data), os.getpid()
         # Not `_guarded`, which would take most of the time of a small write.
         try:
             if isinstance(self._buffer, io.BytesIO) and self._buffer.tell() + len(view) > self.blocksize:
@@ -133,7 +133,10 @@ class NewFile(io.BufferedIOBase):
             return
         # `fsspec.open`, text files and `finally` blocks only call `close`, so this is the only sign of their failure.
         error = sys.exception()
-        if error is not None and error is not self._earlier_error:
+        if self._last_writer != os.getpid():
+            # A forked child only closes what it has inherited. The parent decides whether the file is complete.
+            self.discard()
+        elif error is not None and error is not self._earlier_error:
             self.discard()
             _log.warning(
                 "%r was not stored, because it was closed during %s. To store it anyway, call commit() instead",

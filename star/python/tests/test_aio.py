@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import pickle
 import signal
 
 import numpy as np
@@ -12,6 +13,7 @@ import pytest
 from conftest import Cluster, running
 
 import starstore.aio
+from starstore.aio_watch import Mailbox
 
 
 def test_operations_run_concurrently(cluster: Cluster) -> None:
@@ -160,3 +162,13 @@ def test_a_client_works_in_later_event_loops_and_after_a_fork(store: starstore.C
             os._exit(0)
     os.waitpid(child, 0)
     assert asyncio.run(client.read("aiof/k")) == b"3"
+    assert asyncio.run(pickle.loads(pickle.dumps(client)).read("aiof/k")) == b"3"
+
+
+def test_a_watch_does_not_raise_the_errors_of_a_past_outage() -> None:
+    mailbox, errors = Mailbox(""), [starstore.UnavailableError(number) for number in range(2)]
+    for error in errors:
+        mailbox.put(error)
+    assert list(mailbox.items) == errors[1:]
+    mailbox.put(starstore.Event._missed())
+    assert list(mailbox.items) == [starstore.Event._missed()]

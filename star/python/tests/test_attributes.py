@@ -66,7 +66,7 @@ def test_scan_and_delete_prefix(store: starstore.Client) -> None:
     assert [(one.key, one.size) for one in store.scan("scan/")] == [(key, 2) for key in keys]
     assert [(one.key, one.is_prefix) for one in store.scan("scan/", "/")] == [("scan/a/", True), ("scan/b", False)]
     assert store.delete_prefix("scan/a/") == 1001
-    assert list(store.keys("scan/")) == ["scan/b"]
+    assert list(store.keys("scan/")) == ["scan/b"] == [key for key in store if key.startswith("scan/")]
 
 
 def test_a_writer_changes_the_key_only_when_it_commits(store: starstore.Client) -> None:

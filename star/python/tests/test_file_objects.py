@@ -203,3 +203,18 @@ def test_transactions(files: Files) -> None:
     with files.transaction:
         write()
     assert files.cat(files.find("together")) == {"together/a": b"new", "together/b": b"new"}
+
+
+def test_a_forked_child_does_not_store_the_file_of_its_parent(files: Files) -> None:
+    files.pipe("inherited", b"old")
+    with files.open("inherited", "wb") as file:
+        file.write(b"half")
+        if (child := os.fork()) == 0:
+            try:
+                file.close()
+            finally:
+                os._exit(0)
+        os.waitpid(child, 0)
+        assert files.cat("inherited") == b"old"
+        file.write(b" and the rest")
+    assert files.cat("inherited") == b"half and the rest"
