@@ -87,8 +87,10 @@ fn two_clusters_of_one_configuration_do_each_other_no_harm() {
 
     // At the same ports: the servers that answer there are not its own.
     let refused = place.run(&["up", "--json"]).expect(1);
-    let holder = format!("is in use by process {}", pids(&place.up_output().0)[0]);
-    assert!(refused.stderr.contains("server a exited") && refused.stderr.contains(&holder), "{refused:#?}");
+    // Both ports are taken, and either server may exit first.
+    let first = ["a", "b"].iter().position(|name| refused.stderr.contains(&format!("server {name} exited")));
+    let holder = first.map(|first| format!("is in use by process {}", pids(&place.up_output().0)[first]));
+    assert!(holder.is_some_and(|holder| refused.stderr.contains(&holder)), "{refused:#?}");
     assert!(!refused.stdout.contains("ready"), "{refused:#?}");
 
     // At others.
