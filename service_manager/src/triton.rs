@@ -6,6 +6,7 @@ use std::{
     fs, iter,
     net::{SocketAddr, ToSocketAddrs},
     path::{Path, PathBuf},
+    process::{Command, Stdio},
 };
 
 use star_core::config::TritonConfig;
@@ -24,6 +25,8 @@ use crate::{
 
 /// How long Triton waits for answers under way when it is told to end, in seconds. Less than its [grace](mod@crate::manager).
 const EXIT_TIMEOUT_S: u32 = 20;
+/// Raises the limit of a request, which is 64 MiB by default.
+const SIZE_OPTION: &str = "--http-max-input-size";
 /// More than the first line of an answer has.
 const LINE_BYTES: u64 = 1 << 10;
 
@@ -75,6 +78,10 @@ pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
         ]
         .map(OsString::from),
     );
+    // Models come in load requests. Versions without the option have no such limit, and would refuse it.
+    if knows_option(&program, &variables, SIZE_OPTION) {
+        args.push(format!("{SIZE_OPTION}={}", i32::MAX).into());
+    }
     Ok(Launch {
         name: "triton".to_owned(),
         addr: http,
@@ -85,6 +92,12 @@ pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
         configuration: None,
         leaves: Vec::new(),
     })
+}
+
+/// Returns whether the program's help names the option.
+fn knows_option(program: &Path, variables: &[(&str, OsString)], option: &str) -> bool {
+    let help = Command::new(program).arg("--help").envs(variables.iter().cloned()).stdin(Stdio::null()).output();
+    help.is_ok_and(|help| [help.stdout, help.stderr].iter().any(|text| String::from_utf8_lossy(text).contains(option)))
 }
 
 /// Where `make triton` is to install Triton; `None` if the configuration asks for another one.

@@ -6,7 +6,7 @@ use std::{
     fs,
     io::{Read, Write},
     net::{TcpListener, TcpStream},
-    os::unix::fs::symlink,
+    os::unix::fs::{PermissionsExt, symlink},
     path::{Path, PathBuf},
     process::Command,
     sync::OnceLock,
@@ -175,4 +175,21 @@ fn a_triton_that_somebody_else_starts_is_only_shown() {
         assert_eq!((&shown["pid"], &shown["port"]), (&Value::Null, &json!(place.ports[0])));
     }
     other.join().expect("all were asked");
+}
+
+#[test]
+fn the_request_limit_is_raised_if_the_program_has_one() {
+    for (help, is_raised) in [("--http-max-input-size <integer>", true), ("--http-port <integer>", false)] {
+        let (mut place, _) = place();
+        let directory = tempfile::tempdir().unwrap();
+        let program = directory.path().join("tritonserver");
+        let script =
+            format!("#!/bin/sh\n[ \"$1\" = --help ] && echo '{help}' >&2 || echo \"$@\" > \"$0.args\"\nexit 1\n");
+        fs::write(&program, script).unwrap();
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        place.set("STAR_TRITON__PROGRAM", program.to_str().unwrap());
+        place.manage(&["start", "triton"]);
+        let args = fs::read_to_string(program.with_extension("args")).unwrap();
+        assert_eq!(args.contains("--http-max-input-size=2147483647"), is_raised, "{args}");
+    }
 }

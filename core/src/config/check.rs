@@ -135,6 +135,7 @@ impl Config {
 
     fn check_control(&self) -> Result<(), Fault> {
         let control = &self.control;
+        range("control.bootstrap_wait_ms", control.bootstrap_wait_ms, 0..=600_000)?;
         range("control.lease_ttl_ms", control.lease_ttl_ms, 50..=600_000)?;
         range("control.lease_drift_margin_ms", control.lease_drift_margin_ms, 2..=control.lease_ttl_ms / 2)
             .map_err(|(key, why)| (key, format!("{why}, which is half of control.lease_ttl_ms")))?;

@@ -296,6 +296,9 @@ pub struct ControlConfig {
     /// How much earlier a server counts its lease as over, for clocks that run at different rates, in milliseconds.
     #[serde(deserialize_with = "units::milliseconds")]
     pub lease_drift_margin_ms: u64,
+    /// How long a server that is configured alone, and has no data, waits for calls before it starts a new cluster, in milliseconds.
+    #[serde(deserialize_with = "units::milliseconds")]
+    pub bootstrap_wait_ms: u64,
 }
 
 impl Default for ControlConfig {
@@ -306,6 +309,7 @@ impl Default for ControlConfig {
             redis_url: "redis://127.0.0.1:7379/0".to_owned(),
             lease_ttl_ms: 600,
             lease_drift_margin_ms: 60,
+            bootstrap_wait_ms: 700,
         }
     }
 }

@@ -7,10 +7,11 @@ use bytes::Bytes;
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
 
-use super::{Condition, Wire, from_postcard, to_postcard};
+use super::{Condition, ObjectRequest, Request, Wire, from_postcard, to_postcard};
 use crate::{
     ids::{RequestId, Version},
     key::Key,
+    object::RunId,
     store::Encoding,
 };
 
@@ -62,6 +63,47 @@ pub enum Local {
         /// After how many milliseconds without notices it is answered all the same.
         wait_ms: u32,
     },
+    /// Like `Create`, for a chunk of whole memory pages. Since release 0.1.2.
+    CreateChunk {
+        /// The chunk.
+        chunk: ChunkId,
+        /// Its length.
+        value_bytes: u64,
+        /// The room lock that the client holds.
+        lock: u16,
+    },
+    /// Stores the content of a room as a chunk, unless that chunk exists. Since release 0.1.2.
+    SealChunk {
+        /// The room.
+        room: u64,
+        /// The chunk.
+        chunk: ChunkId,
+    },
+}
+
+/// Names one chunk of an upload.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ChunkId {
+    /// The key of the future object.
+    pub key: Key,
+    /// The upload.
+    pub run: RunId,
+    /// The chunk's number in the run, from 0.
+    pub index: u32,
+}
+
+impl ChunkId {
+    /// Names the chunk `index` of the upload `run` to `key`.
+    pub fn new(key: Key, run: RunId, index: u32) -> Self {
+        Self { key, run, index }
+    }
+
+    /// Returns the request that stores `value` as this chunk.
+    pub fn put(self, value: Bytes) -> Request {
+        let Self { key, run, index } = self;
+        ObjectRequest::PutChunk { key, run, index, request_id: RequestId::Unnamed }.with_value(value)
+    }
 }
 
 /// Where a room lies in the file of its store.

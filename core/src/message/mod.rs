@@ -17,7 +17,7 @@ mod response;
 use bytes::Bytes;
 pub use fault::{Asked, Fault};
 pub use json::JsonMessage;
-pub use local::{Capacity, Local, Notice, Position, RoomPlace, SERVICE_LIST, TELL_SERVICE};
+pub use local::{Capacity, ChunkId, Local, Notice, Position, RoomPlace, SERVICE_LIST, TELL_SERVICE};
 pub use object::{ObjectRequest, ObjectResponse, ReadPart, WriteOptions};
 pub use peer::{NoMessage, PeerMessage};
 pub use request::{Condition, Request, RequestBody, SetEntry};

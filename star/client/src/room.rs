@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use star_core::{
     Clock, ErrorCode, Failure, Key, Time, Version,
-    message::{Capacity, Condition, Local, Request, RequestBody, Response, ResponseBody},
+    message::{Capacity, ChunkId, Condition, Local, Request, RequestBody, Response, ResponseBody},
     store::Encoding,
 };
 use star_objstore::{Claim, ROOM_BYTES_MIN};
@@ -85,6 +85,21 @@ impl StarClient {
             Ok(other) => Err(ClientError::unexpected(other)),
             Err(_) => Ok(None),
         }
+    }
+}
+
+impl StarClient {
+    /// Writes a chunk through the mapped store of a server on this machine. After `None`, send it over TCP: a chunk is stored only once.
+    pub(crate) async fn put_chunk_in_place(&self, chunk: &ChunkId, value: &[u8]) -> Option<()> {
+        let (servers, value_bytes) = (&self.inner.servers, value.len() as u64);
+        let (server, path) =
+            servers.of_this_machine(Some((&chunk.key).into())).filter(|_| value_bytes >= ROOM_BYTES_MIN)?;
+        let (claim, timeout) = (Claim::take(&path).ok()?, self.inner.options.give_up_after);
+        let create = Local::CreateChunk { chunk: chunk.clone(), value_bytes, lock: claim.lock() };
+        let Ok(ResponseBody::Room(place)) = servers.ask_local(&server, &create, timeout).await else { return None };
+        let _room = claim.fill(&place, value).ok()?;
+        let seal = Local::SealChunk { room: place.room, chunk: chunk.clone() };
+        matches!(servers.ask_local(&server, &seal, timeout).await, Ok(ResponseBody::Written { .. })).then_some(())
     }
 }
 

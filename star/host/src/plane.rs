@@ -72,14 +72,13 @@ impl ControlPlane {
     }
 
     /// Like [`Self::start`], but the server replicates an embedded control plane also if it is not among those that bootstrap it.
-    /// `seeds` are further servers of the cluster, and `shared_settings` go into [`RaftOptions`].
+    /// `adjust` completes the options of that replica, whose only seed is `me`.
     pub fn join(
         options: &ControlOptions,
         cluster: &str,
         me: Member,
         ttl_max: Duration,
-        seeds: &[Member],
-        shared_settings: Vec<(String, u64)>,
+        adjust: impl FnOnce(&mut RaftOptions),
     ) -> Result<Self, HostError> {
         let ControlOptions::Embedded { members, directory } = options else {
             return Self::start(options, cluster, &me.name, ttl_max);
@@ -91,9 +90,10 @@ impl ControlPlane {
             return Self::start(options, cluster, &me.name, ttl_max);
         }
         let directory = if is_of_other && !is_founder { directory.with_file_name(&me.name) } else { directory.clone() };
-        let part = RaftOptions::new(cluster, &me.name, members.clone(), directory, ttl_max);
-        let seeds = std::iter::once(me).chain(seeds.iter().cloned()).collect();
-        let member = RaftHost::start(RaftOptions { seeds, shared_settings, ..part })?;
+        let mut part = RaftOptions::new(cluster, &me.name, members.clone(), directory, ttl_max);
+        part.seeds.push(me);
+        adjust(&mut part);
+        let member = RaftHost::start(part)?;
         let client = Plane::Embedded(member.client(ClusterTimes::for_leases(ttl_max)));
         Ok(Self { client, member: Some(member), is_shared: false })
     }

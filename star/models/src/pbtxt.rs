@@ -150,32 +150,50 @@ impl<'a> Parser<'a> {
     }
 
     fn string(&mut self, quote: char, bytes: &mut Vec<u8>) -> Result<(), String> {
-        let rest = &self.text.as_bytes()[self.at..];
-        let mut place = 1;
-        let mut next = || {
-            let byte = rest.get(place).copied().filter(|byte| *byte != b'\n').ok_or("unterminated string");
-            place += 1;
-            byte
-        };
+        let mut rest = &self.text.as_bytes()[self.at + 1..];
         loop {
-            let byte = next()?;
-            if byte == quote as u8 {
-                break;
+            match rest.split_off_first().copied() {
+                None | Some(b'\n') => return Err(UNTERMINATED.into()),
+                Some(b'\\') => unescape(&mut rest, bytes)?,
+                Some(byte) if byte == quote as u8 => break,
+                Some(byte) => bytes.push(byte),
             }
-            bytes.push(match byte {
-                b'\\' => match next()? {
-                    b'n' => b'\n',
-                    b't' => b'\t',
-                    b'r' => b'\r',
-                    same @ (b'\\' | b'"' | b'\'' | b'?') => same,
-                    odd => return Err(format!("invalid escape \\{} in a string", odd.escape_ascii())),
-                },
-                byte => byte,
-            });
         }
-        self.at += place;
+        self.at = self.text.len() - rest.len();
         Ok(())
     }
+}
+
+const UNTERMINATED: &str = "unterminated string";
+
+/// Decodes the escape sequence that follows a backslash.
+fn unescape(rest: &mut &[u8], bytes: &mut Vec<u8>) -> Result<(), String> {
+    let first = rest.first().copied().filter(|byte| *byte != b'\n').ok_or(UNTERMINATED)?;
+    let invalid = || format!("invalid escape \\{} in a string", first.escape_ascii());
+    let (prefix, radix, digits) = match first {
+        b'0'..=b'7' => (0, 8, 1..=3),
+        b'x' | b'X' => (1, 16, 1..=2),
+        b'u' => (1, 16, 4..=4),
+        b'U' => (1, 16, 8..=8),
+        _ => {
+            let place = b"abfnrtv\\\"'?".iter().position(|name| *name == first).ok_or_else(invalid)?;
+            bytes.push(b"\x07\x08\x0c\n\r\t\x0b\\\"'?"[place]);
+            *rest = &rest[1..];
+            return Ok(());
+        }
+    };
+    let values = rest[prefix..].iter().take(*digits.end()).map_while(|byte| char::from(*byte).to_digit(radix));
+    let (count, number) = values.fold((0, 0), |(count, number), digit| (count + 1, number * radix + digit));
+    if !digits.contains(&count) {
+        return Err(invalid());
+    }
+    *rest = &rest[prefix + count..];
+    if matches!(first, b'u' | b'U') {
+        bytes.extend(char::from_u32(number).ok_or_else(invalid)?.encode_utf8(&mut [0; 4]).bytes());
+    } else {
+        bytes.push(number as u8);
+    }
+    Ok(())
 }
 
 /// A number, `true`, `false`, or the name of an enumeration's value.
@@ -256,6 +274,15 @@ mod tests {
         });
         assert_eq!(to_json(text).map(Value::Object), Ok(expected));
         assert_eq!(to_json(""), Ok(Map::new()));
+    }
+
+    #[test]
+    fn strings_have_the_escapes_of_protobuf() {
+        let text = r#"name: "\303\251\x41\0\1011\u00e9\U0001F600\a\v\'""#;
+        assert_eq!(to_json(text).unwrap()["name"], "éA\0A1é😀\x07\x0b'");
+        for text in [r#"a: "\x""#, r#"a: "\u12""#, r#"a: "\Uffffffff""#, r#"a: "\q""#] {
+            assert!(to_json(text).unwrap_err().contains("invalid escape"), "{text}");
+        }
     }
 
     #[test]

@@ -93,9 +93,7 @@ impl Client {
         options: Option<&Bound<'_, PyDict>>,
     ) -> PyResult<Py<PyAny>> {
         let options = write_options(options)?;
-        self.run(py, async move |client| {
-            Ok(written_version(&key, parts::write(&client, &key, &parts, options).await?)?)
-        })
+        self.run(py, async move |client| Ok(written_version(&key, parts::write(&client, &key, parts, options).await?)?))
     }
 }
 

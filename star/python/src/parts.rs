@@ -13,7 +13,7 @@ const ROOM_FROM_BYTES: usize = 1 << 20;
 pub(crate) async fn write(
     client: &StarClient,
     key: &str,
-    parts: &[Part],
+    parts: Vec<Part>,
     (options, condition): (WriteOptions, Condition),
 ) -> Result<CasOutcome, ClientError> {
     let bytes: usize = parts.iter().map(|part| part.len()).sum();
@@ -23,7 +23,7 @@ pub(crate) async fn write(
                 Ok(mut room) if room.is_in_place() => {
                     room.exclude_forks();
                     let mut at = 0;
-                    for part in parts {
+                    for part in &parts {
                         room[at..at + part.len()].copy_from_slice(part);
                         at += part.len();
                     }
@@ -34,14 +34,15 @@ pub(crate) async fn write(
                 other => drop(other?),
             }
         }
-        return client.compare_and_set(key, condition, concat(parts)).await;
+        return client.compare_and_set(key, condition, concat(&parts)).await;
     }
-    if bytes <= CHUNK_BYTES || matches!(parts, [Part::Owned(_)]) {
-        return client.put(key, concat(parts), options, condition).await;
+    if bytes <= CHUNK_BYTES || matches!(parts[..], [Part::Owned(_)]) {
+        return client.put(key, concat(&parts), options, condition).await;
     }
     let mut writer = client.writer(key, options);
     for part in parts {
-        writer.append(part).await?;
+        // A chunk that is still being sent after this call belongs to an upload that never commits, or is stored already.
+        writer.append_shared(Bytes::from_owner(part)).await?;
     }
     writer.commit(condition).await
 }

@@ -64,7 +64,7 @@ fn next_batch(objects: &[(String, Bytes)], first: usize) -> Range<usize> {
 
 async fn write_batch(client: &StarClient, objects: &[(String, Bytes)]) -> Result<Vec<Version>, ClientError> {
     if let [(key, value)] = objects {
-        return match write(client, key, &[Part::Owned(value.clone())], (WriteOptions::default(), Condition::Always))
+        return match write(client, key, vec![Part::Owned(value.clone())], (WriteOptions::default(), Condition::Always))
             .await?
         {
             CasOutcome::Written(version) | CasOutcome::Conflict(version) => Ok(vec![version]),

@@ -19,7 +19,7 @@ const BORROW_FROM_BYTES: usize = 1 << 20;
 pub(crate) enum Part {
     /// Bytes that never change.
     Owned(Bytes),
-    /// A contiguous buffer that is not empty. It may change after the call, so requests get copies of it.
+    /// A contiguous buffer that is not empty. It may change after the call, so only chunks are sent from it without a copy.
     Borrowed(PyUntypedBuffer),
 }
 
@@ -57,6 +57,12 @@ impl Part {
             Self::Owned(bytes) => bytes,
             Self::Borrowed(_) => Bytes::copy_from_slice(&self),
         }
+    }
+}
+
+impl AsRef<[u8]> for Part {
+    fn as_ref(&self) -> &[u8] {
+        self
     }
 }
 

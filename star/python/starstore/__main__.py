@@ -113,6 +113,7 @@ class Supervisor:
         paths = {"store.directory": temporary / "store", "service.directory": data or temporary}
         settings = settings | {key: json.dumps(str(path), ensure_ascii=False) for key, path in paths.items()}
         settings |= {"journal.sync": "always" if data else "off", "store.keep": "false"}
+        settings["control.bootstrap_wait_ms"] = "0"
         command = [program, "serve", "--name", "a", "--until-stdin-closes", "--config", str(config)]
         command += [f"--set={key}={value}" for key, value in settings.items()]
         for _ in range(PORT_ATTEMPTS):

@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use star_control::embedded::{Carrier, TcpCarrier};
 use star_control::voters::MEMBER_COUNTS;
-use star_core::message::to_postcard;
+use star_core::{config::ControlConfig, message::to_postcard};
 
 use crate::{
     store::SlowDisk,
@@ -95,6 +95,8 @@ pub struct RaftOptions {
     pub seeds: Vec<Member>,
     /// Settings that all servers need to have in common, for [`crate::describe`].
     pub shared_settings: Vec<(String, u64)>,
+    /// How long a sole member accepts calls before it bootstraps a plane. If it has only lost its disk, the running plane calls it meanwhile.
+    pub bootstrap_wait: Duration,
     /// Where log, vote and snapshots are kept; made if need be. Nobody else may use it.
     pub directory: PathBuf,
     /// The longest lease that this server needs. The plane grants the longest one that any server has needed.
@@ -123,6 +125,7 @@ impl RaftOptions {
             members,
             seeds: Vec::new(),
             shared_settings: Vec::new(),
+            bootstrap_wait: Duration::from_millis(ControlConfig::default().bootstrap_wait_ms),
             directory: directory.into(),
             ttl_max,
             times,

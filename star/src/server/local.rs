@@ -11,6 +11,7 @@ use star_core::{
     message::{Local, Notice, Position, Request, RequestBody, ResponseBody, SERVICE_LIST, TELL_SERVICE},
     protocol::Token,
     server::{LocalOutcome, LocalService},
+    store::Encoding,
 };
 use star_objstore::{Changes, MappedStore, RoomError, Sealed};
 
@@ -108,7 +109,7 @@ struct Watcher {
 impl LocalService<Node> for StoreService {
     fn ask(&mut self, now: Time, node: &mut Node, token: Token, question: Local) -> LocalOutcome {
         let (key_bytes_max, value_bytes_max) = (node.config().key_bytes_max, node.config().value_bytes_max);
-        let has_lease = node.has_lease(now);
+        let (has_lease, stars) = (node.has_lease(now), node.config().stars);
         self.service.follow(node);
         let store = node.store_mut();
         LocalOutcome::Answer(match question {
@@ -131,6 +132,19 @@ impl LocalService<Node> for StoreService {
                     Err(refusal) => refusal,
                 }
             }
+            Local::CreateChunk { chunk, value_bytes, lock } => {
+                let bytes = usize::try_from(value_bytes).unwrap_or(usize::MAX);
+                let refusal = refuse_key(&chunk.key, key_bytes_max).or_else(|| refuse_value(bytes, value_bytes_max));
+                refusal.unwrap_or_else(|| {
+                    let key = chunk.run.chunk_key(chunk.index, chunk.key.star(stars), stars);
+                    let room = store.create_room(&key, Encoding::Raw, value_bytes, lock);
+                    room.map_or_else(|error| refuse(&error), ResponseBody::Room)
+                })
+            }
+            Local::SealChunk { room, chunk } => match store.seal_room(room) {
+                Ok(sealed) => return LocalOutcome::Request(chunk.put(sealed.value)),
+                Err(error) => refuse(&error),
+            },
             Local::Abort { room } => {
                 store.abort_room(room).map_or_else(|error| refuse(&error), |()| ResponseBody::Done)
             }

@@ -76,6 +76,8 @@ pub struct ServerOptions {
     pub plan: PlanConfig,
     /// The duration and drift margin of leases.
     pub lease: LeaseConfig,
+    /// How long a server without data, and without other servers, waits before it starts a new cluster.
+    pub bootstrap_wait: Duration,
     /// Whether any client may inject faults. For tests only.
     pub allows_faults: bool,
 }
@@ -144,6 +146,7 @@ impl ServerOptions {
                 replicas: (cluster.replicas > 0).then_some(cluster.replicas.into()),
                 follow_alive: true,
             },
+            bootstrap_wait: Duration::from_millis(config.control.bootstrap_wait_ms),
             lease: LeaseConfig {
                 ttl: Duration::from_millis(config.control.lease_ttl_ms),
                 drift_margin: Duration::from_millis(config.control.lease_drift_margin_ms),

@@ -57,7 +57,10 @@ pub(super) fn join(
 ) -> Result<ControlPlane, HostError> {
     let me = Member::new(&options.name, options.told_addr(bound).unwrap_or_else(|| bound.to_string()));
     let ServerOptions { control, cluster, lease, .. } = options;
-    ControlPlane::join(control, cluster, me, lease.ttl, &seeds(&options.seeds), shared_settings)
+    ControlPlane::join(control, cluster, me, lease.ttl, |part| {
+        part.seeds.extend(seeds(&options.seeds));
+        (part.shared_settings, part.bootstrap_wait) = (shared_settings, options.bootstrap_wait);
+    })
 }
 
 /// Returns the settings that a new server takes from this one, by their keys in the configuration.

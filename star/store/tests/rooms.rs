@@ -11,8 +11,9 @@ use std::{
 
 use common::{allow, mix, options, set};
 use star_core::{
-    Clock, Incarnation, Key, Version,
+    Clock, Incarnation, Key, StarId, Version,
     message::{Capacity, RoomPlace},
+    object::RunId,
     store::{Encoding, Place, Store},
 };
 use star_objstore::{Answer, Claim, MappedStore, Options, ROOM_BYTES_MIN, Reader, Room, RoomError};
@@ -309,6 +310,36 @@ fn the_next_life_of_a_server_finds_the_rooms_of_the_last() {
     check_and_remove(&mut store, others);
     drop((open, sealed, replaced));
     store.remove(&kept, false);
+    settle(&mut store, empty);
+}
+
+#[test]
+fn a_chunk_is_written_at_a_page_boundary_and_its_room_outlasts_a_restart() {
+    const BYTES: usize = 1 << 20;
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("store");
+    let mut first = store(&path);
+    let (empty, wanted) = (first.capacity(), value(5, BYTES));
+    let [sealed, open] = [0, 1].map(|index| RunId::from(7).chunk_key(index, StarId(0), 1));
+
+    let claim = Claim::take(&path).unwrap();
+    assert!(first.create_room(&sealed, Encoding::Raw, BYTES as u64 + 1, claim.lock()).is_err(), "not whole pages");
+    let place = first.create_room(&sealed, Encoding::Raw, BYTES as u64, claim.lock()).unwrap();
+    assert_eq!((place.pages_at, place.pages_bytes), (place.value_at, BYTES as u64));
+    let filled = claim.fill(&place, &wanted).unwrap();
+    seal(&mut first, &sealed, place.room, 1);
+    let (_, mut room) = enter(&mut first, &path, &open, BYTES);
+    drop(first);
+
+    let again = Options { incarnation: Incarnation(2), ..options(&path, CAPACITY_BYTES) };
+    let mut store = MappedStore::open(&again).unwrap().0;
+    allow(&mut store);
+    let others = fill_up(&mut store, "other");
+    room.fill(0xee);
+    assert!(store.get(&sealed).object.unwrap().value == wanted);
+    check_and_remove(&mut store, others);
+    drop((filled, room, enter(&mut store, &path, &open, BYTES)));
+    store.remove(&sealed, false);
     settle(&mut store, empty);
 }
 

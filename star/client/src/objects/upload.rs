@@ -7,8 +7,8 @@ use std::{
 
 use bytes::Bytes;
 use star_core::{
-    ErrorCode, Key, RequestId,
-    message::{Condition, ObjectRequest, WriteOptions},
+    ErrorCode, Key,
+    message::{ChunkId, Condition, WriteOptions},
     object::{CHUNKS_MAX, Run},
 };
 use tokio::task::JoinSet;
@@ -67,11 +67,14 @@ impl Upload {
 
     /// Starts to send the next chunk. Only the last one may be shorter than [`Self::chunk_bytes`].
     pub(super) fn send(&mut self, chunk: Bytes) {
-        let (key, run, index) = (self.key.clone(), self.run.id, self.run.chunks() as u32);
+        let id = ChunkId::new(self.key.clone(), self.run.id, self.run.chunks() as u32);
         self.run.bytes += chunk.len() as u64;
-        let request = ObjectRequest::PutChunk { key, run, index, request_id: RequestId::Unnamed }.with_value(chunk);
-        let client = self.client.clone();
+        let (client, is_full) = (self.client.clone(), chunk.len() == self.chunk_bytes());
         self.in_flight.spawn(async move {
+            if is_full && client.put_chunk_in_place(&id, &chunk).await.is_some() {
+                return Ok(());
+            }
+            let request = id.put(chunk);
             // A conflict means that an earlier attempt has stored the chunk.
             outcome(client.inner.no_space.run(|| client.call_object(request.clone())).await?.body).map(drop)
         });

@@ -8,6 +8,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use bytes::Bytes;
 use star_core::{
     ErrorCode, Key,
     message::{Condition, WriteOptions},
@@ -61,6 +62,22 @@ impl ObjectWriter {
     pub async fn append(&mut self, mut bytes: &[u8]) -> Result<(), ClientError> {
         while !bytes.is_empty() {
             bytes = &bytes[poll_fn(|context| self.poll_append(context, bytes)).await?..];
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::append`], but sends whole chunks of `bytes` without a copy.
+    pub async fn append_shared(&mut self, mut bytes: Bytes) -> Result<(), ClientError> {
+        while !bytes.is_empty() {
+            let space = poll_fn(|context| self.poll_space(context)).await?;
+            let part = bytes.split_to(space.min(bytes.len()));
+            match &mut self.state {
+                State::Uploading(upload) if part.len() == self.chunk_bytes => {
+                    upload.ready().await?;
+                    upload.send(part);
+                }
+                _ => self.buffer.extend_from_slice(&part),
+            }
         }
         Ok(())
     }

@@ -25,9 +25,7 @@ const TICK: Duration = Duration::from_millis(100);
 const ANNOUNCE_EVERY: Duration = Duration::from_millis(400);
 /// How many servers other than voters a member without a leader tries per tick.
 const OTHERS_PER_TICK: usize = 3;
-/// How long a server accepts calls before it bootstraps a plane alone. If it has only lost its disk, the running plane calls it meanwhile.
-const LISTEN_ALONE: Duration = Duration::from_millis(700);
-/// The same for several servers, which have rarely all lost their disks.
+/// How long several servers accept calls before they bootstrap a plane. They have rarely all lost their disks.
 const LISTEN_TOGETHER: Duration = Duration::from_millis(300);
 /// How long a Raft call for another store delays a bootstrap. Its sender announces itself within that time if it is of this cluster.
 const LISTEN_AFTER_RAFT_CALL: Duration = Duration::from_secs(4);
@@ -252,9 +250,9 @@ pub(crate) async fn bootstrap(service: &Service, report: &watch::Sender<MemberSt
                 let silent: Vec<String> = silent.map(|server| server.name.clone()).collect();
                 let may_bootstrap = || {
                     let listens_since = first_call.unwrap_or(started + LISTENS_AFTER);
-                    let listen = if options.members.len() == 1 { LISTEN_ALONE } else { LISTEN_TOGETHER };
+                    let listen = if options.members.len() == 1 { options.bootstrap_wait } else { LISTEN_TOGETHER };
                     let (now, found) = (Clock.now(), service.findings.lock());
-                    now.since(listens_since) >= listen
+                    (listen.is_zero() || now.since(listens_since) >= listen)
                         && found.first_refused_call.is_none_or(|at| now.since(at) >= LISTEN_AFTER_RAFT_CALL)
                         && !found.plane_exists
                 };

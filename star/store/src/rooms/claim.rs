@@ -4,7 +4,8 @@ use std::{
     fmt,
     fs::{File, OpenOptions},
     io,
-    ops::{Deref, DerefMut},
+    ops::{Deref, DerefMut, Range},
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
 
@@ -68,6 +69,24 @@ impl Claim {
 
     /// Maps the room that the server has given under this claim's lock, for a value of `value_bytes` bytes.
     pub fn enter(self, place: &RoomPlace, value_bytes: u64) -> Result<Room, OpenError> {
+        let (pages, value) = self.lock_pages(place, value_bytes)?;
+        let memory =
+            Memory::writable_part(&self.file, pages.start, pages.len()).map_err(failed("map a room of", &self.path))?;
+        let (value_at, value_bytes) = (value.start - pages.start, value.len());
+        Ok(Room { memory, value_at, value_bytes, file: self.file, only_writer: None })
+    }
+
+    /// Copies `value` into the room without mapping it, which saves the page faults. The server keeps the room until the result is dropped.
+    pub fn fill(self, place: &RoomPlace, value: &[u8]) -> Result<impl Drop + Send + use<>, OpenError> {
+        let (_, range) = self.lock_pages(place, value.len() as u64)?;
+        let only_writer = Some(OwnerProcess::current());
+        let room = Room { memory: Memory::none(), value_at: 0, value_bytes: 0, file: self.file, only_writer };
+        room.file.write_all_at(value, range.start as u64).map_err(failed("write to a room of", &self.path))?;
+        Ok(room)
+    }
+
+    /// Validates and locks the room's pages. Returns their range in the file, and that of the value.
+    fn lock_pages(&self, place: &RoomPlace, value_bytes: u64) -> Result<(Range<usize>, Range<usize>), OpenError> {
         let strange = || OpenError::Io {
             action: "use the room that the server assigned in",
             path: self.path.clone(),
@@ -94,9 +113,7 @@ impl Claim {
         if Header(&self.header).incarnation() != self.incarnation {
             return Err(strange());
         }
-        let memory =
-            Memory::writable_part(&self.file, pages_at, pages_bytes).map_err(failed("map a room of", &self.path))?;
-        Ok(Room { memory, value_at: value_at - pages_at, value_bytes, file: self.file, only_writer: None })
+        Ok((pages_at..pages_at + pages_bytes, value_at..value_at + value_bytes))
     }
 }
 

@@ -15,7 +15,8 @@ use super::{ROOM_LOCKS, RoomError, lock_byte};
 use crate::{
     alloc::{Allocator, pages_of},
     block::Block,
-    layout::Geometry,
+    chunk::CHUNK_HEADER_BYTES,
+    layout::{Geometry, SYSTEM_PAGE_BYTES},
     lock,
     memory::Memory,
 };
@@ -37,7 +38,7 @@ pub(crate) struct Kept {
     /// Its name; 0 for one of an earlier life.
     pub(crate) id: u64,
     pub(crate) state: State,
-    /// Where its block begins in the file, at a page, and what was asked for it.
+    /// Where its block begins in the file, and what was asked for it.
     pub(crate) at: usize,
     pub(crate) total: usize,
     /// What was created; `None` for one of an earlier life.
@@ -80,7 +81,15 @@ impl Kept {
         Self { id, state: State::Open, at, total, created: Some(created), lock_at: lock_byte(lock), loan: Weak::new() }
     }
 
+    /// Returns whether this is the room of a chunk. Its value begins at a page, and its header lies outside the room's pages.
+    pub(crate) fn is_chunk(&self) -> bool {
+        !self.at.is_multiple_of(SYSTEM_PAGE_BYTES)
+    }
+
     pub(crate) fn pages(&self) -> Range<usize> {
+        if self.is_chunk() {
+            return self.at + CHUNK_HEADER_BYTES..self.at + self.total;
+        }
         self.at..self.at + pages_of(self.total)
     }
 

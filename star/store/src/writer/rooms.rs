@@ -10,7 +10,9 @@ use star_core::{
 use super::MappedStore;
 use crate::{
     block::{Block, Shape},
+    chunk::is_mapped_chunk,
     layout::SYSTEM_PAGE_BYTES,
+    mapping::page_bytes,
     rooms::{Created, Kept, ROOM_BYTES_MIN, ROOM_LOCKS, ROOMS_PART, RoomError, State, is_held},
 };
 
@@ -54,8 +56,15 @@ impl MappedStore {
         if !has_entry || open_bytes > self.allocator.limit_bytes() / ROOMS_PART {
             return Err(full().into());
         }
-        let offset = self.room_alone(shape.total()).ok_or_else(|| self.no_space(shape.total()))?;
-        let block = Block::create(&self.memory, self.geometry.area_at + offset, key, encoding.into(), shape);
+        let at = if is_mapped_chunk(key, shape.value_bytes()) {
+            // Only whole pages keep the producer away from the next block.
+            let is_whole_pages = shape.value_bytes().is_multiple_of(page_bytes());
+            is_whole_pages.then(|| self.allocate_block(key, shape)).flatten()
+        } else {
+            self.room_alone(shape.total()).map(|offset| self.geometry.area_at + offset)
+        };
+        let block =
+            Block::create(&self.memory, at.ok_or_else(|| self.no_space(shape.total()))?, key, encoding.into(), shape);
         self.set_placed(self.placed + 1);
         let room = Kept::new(self.rooms.next_id(), lock, Created { key: key.clone(), encoding, block });
         let (pages, room_id) = (room.pages(), room.id);
@@ -111,7 +120,9 @@ impl MappedStore {
     fn take_back(&mut self, passed_on: Option<u16>) {
         for room in self.rooms.take_over(&self.file, passed_on) {
             let offset = room.at - self.geometry.area_at;
-            self.allocator.share_end(offset, room.total);
+            if !room.is_chunk() {
+                self.allocator.share_end(offset, room.total);
+            }
             match room.state {
                 State::Sealed => {}
                 State::Left => self.allocator.free(offset, room.total),
