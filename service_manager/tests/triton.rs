@@ -188,7 +188,7 @@ fn the_request_limit_is_raised_if_the_program_has_one() {
         fs::write(&program, script).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         place.set("STAR_TRITON__PROGRAM", program.to_str().unwrap());
-        place.manage(&["start", "triton"]);
+        place.call(&["start", "triton"]);
         let args = fs::read_to_string(program.with_extension("args")).unwrap();
         assert_eq!(args.contains("--http-max-input-size=2147483647"), is_raised, "{args}");
     }
