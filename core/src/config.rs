@@ -11,6 +11,7 @@ mod layers;
 mod level;
 mod paths;
 mod sections;
+mod security;
 mod text;
 pub mod units;
 mod warnings;
@@ -31,6 +32,8 @@ pub use sections::{
     SyncMode, TritonConfig,
 };
 use serde::{Deserialize, Serialize};
+
+use crate::security::KEY_FILE_VARIABLE;
 
 /// The name of the configuration's file.
 pub const FILE_NAME: &str = "config.toml";
@@ -120,7 +123,9 @@ impl Config {
         env: impl Iterator<Item = (String, String)>,
         overrides: &[(String, String)],
     ) -> Result<(Self, Vec<String>), ConfigError> {
-        Self::read(path, &env.collect::<Vec<_>>(), overrides).map(|(config, _, warnings)| (config, warnings))
+        let (mut config, layers, warnings) = Self::read(path, &env.collect::<Vec<_>>(), overrides)?;
+        security::resolve_paths(&mut config, path, &layers, false);
+        Ok((config, warnings))
     }
 
     /// Like [`Self::load`], with absolute paths, as the programs `star` and `service_manager` need them: a start from another
@@ -144,6 +149,7 @@ impl Config {
             is_given_outside: &|key| layers.is_given_outside(key),
         };
         let mut located = surroundings.locate(config);
+        security::resolve_paths(&mut located.config, path, &layers, true);
         located.notes.extend(warnings);
         Ok(located)
     }
@@ -164,6 +170,9 @@ impl Config {
                 }
                 other => other,
             })?;
+        }
+        if let Some(file) = variables.get(KEY_FILE_VARIABLE).filter(|file| !file.is_empty()) {
+            layers.add_variable("STAR_CLIENT__KEY_FILE", &toml::Value::from(file.as_str()).to_string())?;
         }
         for (name, value) in env {
             layers.add_variable(name, value)?;

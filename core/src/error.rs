@@ -39,7 +39,14 @@ pub enum ErrorCode {
     Replaced,
     /// Chunks of an upload are missing, so the object was not written: upload it again.
     Incomplete,
+    /// The client has no valid key: get one with `star keys add`.
+    Unauthenticated,
+    /// The client's key lacks the right for this request.
+    Forbidden,
 }
+
+/// How the message begins with which a cluster refuses a client without a key.
+pub(crate) const KEY_REQUIRED: &str = "this cluster requires keys";
 
 impl ErrorCode {
     /// Whether the same request, with the same request id, may succeed later or at another server.
@@ -56,7 +63,9 @@ impl ErrorCode {
             | Self::Forgotten
             | Self::Damaged
             | Self::Replaced
-            | Self::Incomplete => false,
+            | Self::Incomplete
+            | Self::Unauthenticated
+            | Self::Forbidden => false,
         }
     }
 
@@ -78,6 +87,8 @@ impl ErrorCode {
             Self::Damaged => "DAMAGED",
             Self::Replaced => "REPLACED",
             Self::Incomplete => "INCOMPLETE",
+            Self::Unauthenticated => "UNAUTHENTICATED",
+            Self::Forbidden => "FORBIDDEN",
         }
     }
 }
@@ -102,5 +113,13 @@ impl Failure {
     /// A refusal of this kind.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
+    }
+
+    /// Returns whether the client has no valid key, or lacks a right. Without TLS, that has the code `DISABLED`, which all releases know.
+    pub fn is_access_denied(&self) -> bool {
+        match self.code {
+            ErrorCode::Disabled => self.message.starts_with(KEY_REQUIRED),
+            code => matches!(code, ErrorCode::Unauthenticated | ErrorCode::Forbidden),
+        }
     }
 }

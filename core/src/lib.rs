@@ -26,6 +26,7 @@ mod outbox;
 pub mod protocol;
 #[cfg(feature = "server")]
 pub mod replication;
+pub mod security;
 #[cfg(feature = "server")]
 pub mod server;
 pub mod session;

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     ids::{Epoch, Incarnation, Seq, ServerId, StarId},
+    security::SecurityStatus,
     store::{JournalUsage, ReadersUsage, Usage},
     view::{ClusterState, ServerRecord, View},
 };
@@ -46,6 +47,9 @@ pub struct ServerStatus {
     pub plane: Option<PlaneStatus>,
     /// The cluster as it knows it.
     pub cluster: Option<ClusterState>,
+    /// Its keys and certificates; `None` if it has no key folder, and is open to everybody.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub security: Option<SecurityStatus>,
 }
 
 /// What a server did since it started.

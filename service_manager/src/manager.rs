@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use star_core::network::ClientOptions;
 use star_core::{Clock, Time, machine, signals::Signals};
 use tokio::task::JoinSet;
 
@@ -393,9 +394,23 @@ impl Manager {
         for (place, process) in record.processes.iter().enumerate() {
             let (name, addr, alive) = (process.name.clone(), process.addr.clone(), record.is_alive(process));
             let writers = if is_one_of(started, process) { self.settings.config.server.writers } else { 1 };
+            let config = &self.settings.config;
+            let options = ClientOptions {
+                pool_size: 1,
+                connect_timeout: ANSWER,
+                request_timeout: ANSWER,
+                ..config.client_options()
+            };
+            // The key folder comes first: a server that starts cannot check client keys yet.
+            let credentials = if config.key_folder().is_readable() {
+                config.admin_credentials()
+            } else {
+                options.credentials.clone()
+            };
+            let options = ClientOptions { credentials, ..options };
             asked.spawn(async move {
                 let dead = Err("has exited".to_owned());
-                (place, if alive { objstore::health(&name, &addr, writers, ANSWER).await } else { dead })
+                (place, if alive { objstore::health(&name, &addr, writers, options).await } else { dead })
             });
         }
         let mut answers = asked.join_all().await;

@@ -5,7 +5,6 @@ use std::{
     ffi::OsString,
     fs,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use star_core::{
@@ -93,14 +92,15 @@ pub(crate) fn has_journals(settings: &Settings) -> bool {
 }
 
 /// Whether a server is ready with all its threads that write, which are at least so many; the error says what it lacks.
-pub(crate) async fn health(name: &str, addr: &str, writers: usize, limit: Duration) -> Result<String, String> {
-    let first = status(name, addr, limit).await?;
+pub(crate) async fn health(name: &str, addr: &str, writers: usize, options: ClientOptions) -> Result<String, String> {
+    let first = status(name, addr, &options).await?;
     let (mut serving, mut leading) = ready(&first)?;
     let servers = first.cluster.as_ref().map(|cluster| cluster.servers.as_slice()).unwrap_or_default();
     let others: Vec<_> = servers.iter().filter(|one| one.machine == name && one.standing.is_active()).collect();
     for other in &others {
         let lacks = |why| format!("{}: {why}", other.name);
-        let parts = status(&other.name, &other.addr, limit).await.and_then(|status| ready(&status)).map_err(lacks)?;
+        let parts =
+            status(&other.name, &other.addr, &options).await.and_then(|status| ready(&status)).map_err(lacks)?;
         (serving, leading) = (serving + parts.0, leading + parts.1);
     }
     if others.len() + 1 < writers {
@@ -109,12 +109,13 @@ pub(crate) async fn health(name: &str, addr: &str, writers: usize, limit: Durati
     Ok(Readiness::Ready { serving, leading }.to_string())
 }
 
-async fn status(name: &str, addr: &str, limit: Duration) -> Result<ServerStatus, String> {
-    let options = ClientOptions { pool_size: 1, connect_timeout: limit, request_timeout: limit, ..Default::default() };
-    let client = TcpClient::new(addr.to_owned(), options);
+async fn status(name: &str, addr: &str, options: &ClientOptions) -> Result<ServerStatus, String> {
+    let client = TcpClient::new(addr.to_owned(), options.clone());
     let answer = client.call(&RequestBody::Status.into()).await.map_err(|error| error.to_string())?;
-    let ResponseBody::Status(text) = answer.body else {
-        return Err(format!("unexpected response to STATUS: {:?}", answer.body));
+    let text = match answer.body {
+        ResponseBody::Status(text) => text,
+        ResponseBody::Error(failure) => return Err(failure.message),
+        other => return Err(format!("unexpected response to STATUS: {other:?}")),
     };
     let status: ServerStatus =
         serde_json::from_str(&text).map_err(|error| format!("cannot parse its status: {error}"))?;

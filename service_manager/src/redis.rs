@@ -9,8 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use redis::{Client, ConnectionAddr, ConnectionInfo, IntoConnectionInfo};
-use star_control::{ControlPlane, RedisOptions, RedisPlane, document::CLUSTER_KEY};
+use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo};
+use star_control::{ControlPlane, RedisFiles, RedisOptions, RedisPlane, document::CLUSTER_KEY};
 
 use crate::{error::ServiceError, launch::Launch, settings::Settings};
 
@@ -27,6 +27,8 @@ pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
         return Err(ServiceError::RedisUrl { reason });
     }
     let info = connection(url)?;
+    let login = RedisFiles::of(&settings.config.control).login(info.redis_settings());
+    let info = info.set_redis_settings(login.map_err(|reason| ServiceError::RedisUrl { reason })?);
     let addr = loopback(&info)?;
     let directory = settings.directory.redis();
     let path = directory.join("redis.conf");
@@ -58,8 +60,9 @@ pub(crate) fn has_data(settings: &Settings) -> bool {
 /// Whether the Redis of the configuration answers; the error is a sentence for people.
 pub(crate) async fn health(settings: &Settings) -> Result<String, String> {
     let url = settings.config.control.redis_url.as_str();
+    let files = RedisFiles::of(&settings.config.control);
     if url.starts_with(SENTINELS) {
-        let options = RedisOptions::new(url, &settings.config.cluster.name);
+        let options = RedisOptions { files, ..RedisOptions::new(url, &settings.config.cluster.name) };
         let plane = RedisPlane::new(options).map_err(|error| error.to_string())?;
         return plane
             .get(CLUSTER_KEY)
@@ -67,7 +70,7 @@ pub(crate) async fn health(settings: &Settings) -> Result<String, String> {
             .map(|_| "its primary answers".to_owned())
             .map_err(|error| error.to_string());
     }
-    let client = Client::open(url).map_err(|error| error.to_string())?;
+    let client = files.client(&url.into_connection_info().map_err(|error| error.to_string())?)?;
     let ask = async {
         let mut connection = client.get_multiplexed_async_connection().await?;
         redis::cmd("PING").query_async::<String>(&mut connection).await

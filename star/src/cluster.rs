@@ -125,7 +125,9 @@ impl StarCluster {
     /// Connects a client with default options to the running servers.
     pub async fn connect(&self) -> Result<StarClient, ClientError> {
         let addrs: Vec<String> = self.servers().map(|server| server.addr().to_owned()).collect();
-        StarClient::connect(&addrs, Options::default()).await
+        let mut options = Options::default();
+        options.network.credentials = star_core::security::Credentials::none();
+        StarClient::connect(&addrs, options).await
     }
 
     /// Returns the running servers.
@@ -202,6 +204,9 @@ fn options(server: &ServerInfo, servers: &[ServerInfo], replicas: Option<usize>,
         lose_objects: false,
         control: ControlOptions::embedded(servers, directory.join("control").join(&server.name)),
         seeds: servers.to_vec(),
+        key_folder: star_core::security::KeyFolder::default(),
+        key_mode_file: None,
+        redis_files: star_control::RedisFiles::default(),
         bootstrap_wait: std::time::Duration::from_millis(star_core::config::ControlConfig::default().bootstrap_wait_ms),
         plan: PlanConfig { stars: STARS, initial_servers: servers.len(), replicas, follow_alive: true },
         lease: LeaseConfig::default(),

@@ -25,9 +25,9 @@ pub use server::{ServerOptions, StarServer, StartError, control_plane};
 pub use star_client as client;
 pub use star_client::{
     Attributes, BlockingClient, BlockingReader, BlockingWriter, ByteRange, Capacity, CasOutcome, ClientError,
-    ClientOptions, Condition, Encoding, ErrorCode, Event, Expiry, Failure, ListEntry, Listing, NetworkError, Notice,
-    Object, ObjectInfo, ObjectReader, ObjectRef, ObjectWriter, Options, Page, Room, StarClient, Subscription,
-    Transport, Value, Version, WriteOptions,
+    ClientOptions, Condition, Credentials, Encoding, ErrorCode, Event, Expiry, Failure, ListEntry, Listing,
+    NetworkError, Notice, Object, ObjectInfo, ObjectReader, ObjectRef, ObjectWriter, Options, Page, Room, StarClient,
+    Subscription, Transport, Value, Version, WriteOptions,
 };
 pub use star_host::ControlOptions;
 pub use star_protocol as protocol;

@@ -1,6 +1,8 @@
 //! `[cluster]` as it is written. An entry of `servers` may have a `zone`, which [`ClusterConfig`] keeps beside the list: programs
 //! construct [`ServerInfo`], so it cannot gain a field.
 
+use std::path::PathBuf;
+
 use serde::{Deserialize, Serialize};
 
 use super::ClusterConfig;
@@ -14,6 +16,7 @@ pub(super) struct ClusterSection {
     listen: String,
     stars: u16,
     replicas: u16,
+    keys_directory: PathBuf,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -33,21 +36,21 @@ impl Default for ClusterSection {
 
 impl From<ClusterConfig> for ClusterSection {
     fn from(config: ClusterConfig) -> Self {
-        let ClusterConfig { name, servers, zones, listen, stars, replicas } = config;
+        let ClusterConfig { name, servers, zones, listen, stars, replicas, keys_directory } = config;
         let entry = |ServerInfo { name, addr }| {
             let zone = zones.get(&name).cloned().unwrap_or_default();
             ServerEntry { name, addr, zone }
         };
-        Self { name, servers: servers.into_iter().map(entry).collect(), listen, stars, replicas }
+        Self { name, servers: servers.into_iter().map(entry).collect(), listen, stars, replicas, keys_directory }
     }
 }
 
 impl From<ClusterSection> for ClusterConfig {
     fn from(section: ClusterSection) -> Self {
-        let ClusterSection { name, servers, listen, stars, replicas } = section;
+        let ClusterSection { name, servers, listen, stars, replicas, keys_directory } = section;
         let with_zone = servers.iter().filter(|entry| !entry.zone.is_empty());
         let zones = with_zone.map(|entry| (entry.name.clone(), entry.zone.clone())).collect();
         let servers = servers.into_iter().map(|entry| ServerInfo::new(entry.name, entry.addr)).collect();
-        Self { name, servers, zones, listen, stars, replicas }
+        Self { name, servers, zones, listen, stars, replicas, keys_directory }
     }
 }

@@ -30,13 +30,17 @@ pub(super) struct Surroundings<'a> {
     pub(super) is_given_outside: &'a dyn Fn(&str) -> bool,
 }
 
+/// The directory of the configuration file. A pipe (`--config <(…)`) has none that is of use.
+pub(super) fn directory_of(file: &Path, working_directory: &Path) -> Option<PathBuf> {
+    let file = working_directory.join(file);
+    let is_stream = ["/dev", "/proc"].iter().any(|system| file.starts_with(system));
+    let directory = if is_stream { working_directory } else { file.parent()? };
+    Some(directory.to_owned())
+}
+
 impl Surroundings<'_> {
-    /// The directory of the configuration file. A pipe (`--config <(…)`) has none that is of use.
     fn of_file(&self) -> Option<PathBuf> {
-        let file = self.working_directory.join(self.file?);
-        let is_stream = ["/dev", "/proc"].iter().any(|system| file.starts_with(system));
-        let directory = if is_stream { self.working_directory } else { file.parent()? };
-        Some(directory.to_owned())
+        directory_of(self.file?, self.working_directory)
     }
 
     /// `$XDG_STATE_HOME/star`, else `~/.local/state/star`.

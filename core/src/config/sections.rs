@@ -25,13 +25,23 @@ pub struct ClusterConfig {
     pub stars: u16,
     /// Members of each star; 0 for all servers. With fewer servers, all are members.
     pub replicas: u16,
+    /// The key folder, which need not exist: see [`super::Config::key_folder`].
+    pub keys_directory: PathBuf,
 }
 
 impl Default for ClusterConfig {
     fn default() -> Self {
         let server = |(name, port)| ServerInfo::new(name, format!("127.0.0.1:{port}"));
         let servers = ["a", "b", "c", "d", "e"].into_iter().zip(7000..).map(server).collect();
-        Self { name: "star".to_owned(), servers, zones: BTreeMap::new(), listen: String::new(), stars: 8, replicas: 0 }
+        Self {
+            name: "star".to_owned(),
+            servers,
+            zones: BTreeMap::new(),
+            listen: String::new(),
+            stars: 8,
+            replicas: 0,
+            keys_directory: PathBuf::new(),
+        }
     }
 }
 
@@ -290,6 +300,10 @@ pub struct ControlConfig {
     pub directory: PathBuf,
     /// Where Redis is, for the backend `redis`.
     pub redis_url: String,
+    /// A file with the password of Redis; empty for none, or for that in the URL.
+    pub redis_password_file: PathBuf,
+    /// A file with the CA of a Redis at `rediss://`; empty for the system's CAs.
+    pub redis_ca_file: PathBuf,
     /// How long a server may answer reads after it was last heard, in milliseconds.
     #[serde(deserialize_with = "units::milliseconds")]
     pub lease_ttl_ms: u64,
@@ -307,6 +321,8 @@ impl Default for ControlConfig {
             backend: Backend::Embedded,
             directory: PathBuf::new(),
             redis_url: "redis://127.0.0.1:7379/0".to_owned(),
+            redis_password_file: PathBuf::new(),
+            redis_ca_file: PathBuf::new(),
             lease_ttl_ms: 600,
             lease_drift_margin_ms: 60,
             bootstrap_wait_ms: 700,
@@ -336,11 +352,13 @@ pub struct ClientConfig {
     /// How long a request may take, in milliseconds.
     #[serde(deserialize_with = "units::milliseconds")]
     pub request_timeout_ms: u64,
+    /// The client's key file; empty for none. `STAR_KEY_FILE` sets it too.
+    pub key_file: PathBuf,
 }
 
 impl Default for ClientConfig {
     fn default() -> Self {
-        Self { pool_size: 2, connect_timeout_ms: 1_000, request_timeout_ms: 5_000 }
+        Self { pool_size: 2, connect_timeout_ms: 1_000, request_timeout_ms: 5_000, key_file: PathBuf::new() }
     }
 }
 
@@ -370,6 +388,7 @@ impl super::Config {
             connect_timeout: Duration::from_millis(self.client.connect_timeout_ms),
             request_timeout: Duration::from_millis(self.client.request_timeout_ms),
             frame_bytes_max: self.limits.frame_bytes_max(),
+            credentials: self.client_credentials(),
         }
     }
 }

@@ -192,6 +192,12 @@ impl Decoder {
         Self { frame_bytes_max, skip_bytes: 0 }
     }
 
+    /// Changes the limit of [`Self::new`].
+    #[cfg(feature = "server")]
+    pub(crate) fn set_limit(&mut self, frame_bytes_max: u64) {
+        self.frame_bytes_max = frame_bytes_max;
+    }
+
     /// The next frame, once all of it is in `buffer`. `None`: more bytes are needed.
     pub fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
         if self.skip_bytes > 0 {

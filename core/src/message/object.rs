@@ -92,6 +92,21 @@ pub enum ObjectRequest {
         /// Only keys of these stars; of all if it is empty.
         stars: Vec<StarId>,
     },
+    /// A `List` or a `Scan` of only some parts of its prefix. A server makes it from the request of a client that may read only those.
+    ListWithin {
+        /// The parts: longer prefixes in ascending order, of which none contains another.
+        within: Vec<CompactString>,
+        /// What the keys begin with.
+        prefix: CompactString,
+        /// The last entry of the previous page.
+        after: Option<CompactString>,
+        /// The delimiter of a `Scan`; `None` for a `List`.
+        delimiter: Option<CompactString>,
+        /// The most entries to return.
+        limit: u32,
+        /// Only keys of these stars; of all if it is empty.
+        stars: Vec<StarId>,
+    },
 }
 
 /// What a write stores beside an object's bytes.
@@ -157,7 +172,7 @@ impl ObjectRequest {
             | Self::Hold { key, .. }
             | Self::Read { key, .. }
             | Self::ReadChunk { key, .. } => Some(key),
-            Self::Scan { .. } | Self::DeletePrefix { .. } => None,
+            Self::Scan { .. } | Self::DeletePrefix { .. } | Self::ListWithin { .. } => None,
         }
     }
 
@@ -167,7 +182,11 @@ impl ObjectRequest {
             Self::Put { request_id, .. } | Self::PutChunk { request_id, .. } | Self::Hold { request_id, .. } => {
                 Some(request_id)
             }
-            Self::Read { .. } | Self::ReadChunk { .. } | Self::Scan { .. } | Self::DeletePrefix { .. } => None,
+            Self::Read { .. }
+            | Self::ReadChunk { .. }
+            | Self::Scan { .. }
+            | Self::DeletePrefix { .. }
+            | Self::ListWithin { .. } => None,
         }
     }
 

@@ -10,14 +10,16 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::{net::TcpStream, time::timeout};
+use tokio::time::timeout;
 
 use super::{
-    NetworkError,
+    DialError, NetworkError,
     connection::{Answer, Connection},
+    dial,
 };
 use crate::{
     message::{Request, RequestBody, Response, Wire, frame::FrameKind},
+    security::Credentials,
     time::{Clock, Time},
 };
 
@@ -33,6 +35,8 @@ pub struct ClientOptions {
     pub request_timeout: Duration,
     /// The most bytes that header and tail of a frame may have, in both directions.
     pub frame_bytes_max: u64,
+    /// The key and the trusted CAs. If a server refuses them, each request gets that error as its response.
+    pub credentials: Credentials,
 }
 
 impl Default for ClientOptions {
@@ -43,6 +47,7 @@ impl Default for ClientOptions {
             request_timeout: Duration::from_secs(5),
             // As much as a server takes by default: room for the greatest object, also as JSON.
             frame_bytes_max: 96 << 20,
+            credentials: Credentials::default(),
         }
     }
 }
@@ -69,9 +74,24 @@ struct Pool {
 
 #[derive(Debug, Default)]
 struct Slot {
-    connection: Mutex<Option<Arc<Connection>>>,
+    /// With the trust epoch of the credentials when it was made.
+    connection: Mutex<Option<(Arc<Connection>, u64)>>,
     /// Held by the call that dials for everyone who waits for this slot.
-    dialling: tokio::sync::Mutex<()>,
+    dialling: Arc<tokio::sync::Mutex<()>>,
+}
+
+enum NoConnection {
+    Unreachable(NetworkError),
+    Refused(DialError),
+}
+
+impl NoConnection {
+    fn into_network(self, pool: &Pool) -> NetworkError {
+        match self {
+            Self::Unreachable(error) => error,
+            Self::Refused(error) => pool.unreachable(error.to_string(), Duration::ZERO),
+        }
+    }
 }
 
 impl TcpClient {
@@ -89,8 +109,8 @@ impl TcpClient {
 
     /// Makes all connections of the pool now.
     pub async fn connect(&self) -> Result<(), NetworkError> {
-        for slot in &self.pool.slots {
-            self.pool.connected(slot).await?;
+        for index in 0..self.pool.slots.len() {
+            self.pool.connected(index).await.map_err(|error| error.into_network(&self.pool))?;
         }
         Ok(())
     }
@@ -98,7 +118,7 @@ impl TcpClient {
     /// Ends all connections; requests under way fail with `error`. The next call connects again.
     pub fn disconnect(&self, error: &NetworkError) {
         for slot in &self.pool.slots {
-            if let Some(connection) = slot.connection.lock().take() {
+            if let Some((connection, _)) = slot.connection.lock().take() {
                 connection.break_with(error);
             }
         }
@@ -147,8 +167,11 @@ impl TcpClient {
         // Kept outside the timed part: what is known of the connection when the time is over.
         let mut used = None;
         let exchange = async {
-            let connection = used.insert(self.pool.connection(is_read).await?);
-            connection.exchange(kind, tail, write).await
+            match self.pool.connection(is_read).await {
+                Ok(connection) => used.insert(connection).exchange(kind, tail, write).await,
+                Err(NoConnection::Unreachable(error)) => Err(error),
+                Err(NoConnection::Refused(error)) => error.into_response().map_err(|reason| self.unexpected(reason)),
+            }
         };
         if let Ok(answer) = timeout(limit, exchange).await {
             return answer;
@@ -166,36 +189,43 @@ impl TcpClient {
 }
 
 impl Pool {
-    async fn connection(&self, is_read: bool) -> Result<Arc<Connection>, NetworkError> {
+    async fn connection(self: &Arc<Self>, is_read: bool) -> Result<Arc<Connection>, NoConnection> {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        self.connected(&self.slots[slot_of(turn, is_read, self.slots.len())]).await
+        self.connected(slot_of(turn, is_read, self.slots.len())).await
     }
 
-    async fn connected(&self, slot: &Slot) -> Result<Arc<Connection>, NetworkError> {
-        if let Some(connection) = slot.live() {
+    async fn connected(self: &Arc<Self>, index: usize) -> Result<Arc<Connection>, NoConnection> {
+        let (slot, credentials) = (&self.slots[index], &self.options.credentials);
+        if let Some(connection) = slot.live(credentials.trust_epoch()) {
             return Ok(connection);
         }
-        let _dialling = slot.dialling.lock().await;
-        if let Some(connection) = slot.live() {
+        let dialling = Arc::clone(&slot.dialling).lock_owned().await;
+        if let Some(connection) = slot.live(credentials.trust_epoch()) {
             return Ok(connection);
         }
-        self.may_dial()?;
-        match timeout(self.options.connect_timeout, self.dial()).await {
-            Ok(Ok(connection)) => {
+        self.may_dial().map_err(NoConnection::Unreachable)?;
+        // A task of its own, because a handshake takes several round trips, and may outlast the timeout of each caller.
+        let pool = Arc::clone(self);
+        let task = tokio::spawn(async move {
+            let _dialling = dialling;
+            pool.dial(index).await
+        });
+        task.await.unwrap_or_else(|error| Err(NoConnection::Unreachable(self.dial_failed(error.to_string()))))
+    }
+
+    async fn dial(&self, index: usize) -> Result<Arc<Connection>, NoConnection> {
+        let ClientOptions { credentials, connect_timeout, frame_bytes_max, .. } = &self.options;
+        let trust_epoch = credentials.trust_epoch();
+        match dial(&self.addr, credentials, *connect_timeout).await {
+            Ok(stream) => {
                 *self.backoff.lock() = Backoff::default();
-                let connection = Arc::new(connection);
-                *slot.connection.lock() = Some(Arc::clone(&connection));
+                let connection = Arc::new(Connection::start(&self.addr, *frame_bytes_max, stream));
+                *self.slots[index].connection.lock() = Some((Arc::clone(&connection), trust_epoch));
                 Ok(connection)
             }
-            Ok(Err(error)) => Err(self.dial_failed(error.to_string())),
-            Err(_) => Err(self.dial_failed(format!("timed out after {} ms", self.options.connect_timeout.as_millis()))),
+            Err(DialError::Unreachable(reason)) => Err(NoConnection::Unreachable(self.dial_failed(reason))),
+            Err(refused) => Err(NoConnection::Refused(refused)),
         }
-    }
-
-    async fn dial(&self) -> std::io::Result<Connection> {
-        let stream = TcpStream::connect(&self.addr).await?;
-        stream.set_nodelay(true)?;
-        Ok(Connection::start(&self.addr, self.options.frame_bytes_max, stream))
     }
 
     fn may_dial(&self) -> Result<(), NetworkError> {
@@ -215,8 +245,10 @@ impl Pool {
 }
 
 impl Slot {
-    fn live(&self) -> Option<Arc<Connection>> {
-        self.connection.lock().as_ref().filter(|connection| !connection.is_broken()).cloned()
+    fn live(&self, trust_epoch: u64) -> Option<Arc<Connection>> {
+        let slot = self.connection.lock();
+        let (connection, epoch) = slot.as_ref()?;
+        (*epoch == trust_epoch && !connection.is_broken()).then(|| Arc::clone(connection))
     }
 }
 

@@ -5,16 +5,12 @@ use std::{sync::Arc, time::Duration};
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{
-        TcpStream,
-        tcp::{ReadHalf, WriteHalf},
-    },
+    io::AsyncWriteExt,
     sync::{Notify, oneshot},
     task::AbortHandle,
 };
 
-use super::NetworkError;
+use super::{NetworkError, Stream, StreamReader, StreamWriter};
 use crate::{
     collections::Map,
     message::frame::{self, Decoder, Frame, FrameKind, HEADER_BYTES_MAX},
@@ -69,7 +65,7 @@ struct State {
 
 impl Connection {
     /// Starts the task of a connection that was just made.
-    pub(super) fn start(addr: &str, frame_bytes_max: u64, stream: TcpStream) -> Self {
+    pub(super) fn start(addr: &str, frame_bytes_max: u64, stream: Stream) -> Self {
         let shared = Arc::new(Shared {
             addr: addr.to_owned(),
             frame_bytes_max,
@@ -216,7 +212,7 @@ impl Shared {
         }
     }
 
-    async fn run(&self, mut stream: TcpStream) {
+    async fn run(&self, mut stream: Stream) {
         let (reader, writer) = stream.split();
         let reason = tokio::select! {
             reason = self.read(reader) => reason,
@@ -226,7 +222,7 @@ impl Shared {
     }
 
     /// Writes what is queued, one batch after another: what comes in during a write leaves with the next one.
-    async fn write(&self, mut writer: WriteHalf<'_>) -> String {
+    async fn write(&self, mut writer: StreamWriter<'_>) -> String {
         let mut batch = Outbox::default();
         loop {
             std::mem::swap(&mut batch, &mut self.state.lock().outbox);
@@ -243,7 +239,7 @@ impl Shared {
         }
     }
 
-    async fn read(&self, mut reader: ReadHalf<'_>) -> String {
+    async fn read(&self, mut reader: StreamReader<'_>) -> String {
         let mut decoder = Decoder::new(self.frame_bytes_max);
         let mut buffer = BytesMut::new();
         let mut answers = Vec::new();
@@ -336,7 +332,7 @@ mod tests {
             let (mut stream, _) = listener.accept().await.unwrap();
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.unwrap_or(0)
         });
-        let stream = TcpStream::connect(&addr).await.unwrap();
+        let stream = Stream::new(tokio::net::TcpStream::connect(&addr).await.unwrap(), None);
         (Connection::start(&addr, 1 << 20, stream), server)
     }
 

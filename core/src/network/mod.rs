@@ -6,10 +6,14 @@
 mod address;
 mod client;
 mod connection;
+mod dial;
 mod error;
+mod stream;
 mod stub;
 
 pub use address::address;
 pub use client::{ClientOptions, TcpClient};
+pub use dial::{DialError, dial};
 pub use error::NetworkError;
+pub use stream::{DetachedStream, Stream, StreamReader, StreamWriter};
 pub use stub::ConnectionStub;

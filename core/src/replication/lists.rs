@@ -15,6 +15,7 @@ use crate::{
     message::{ObjectResponse, ResponseBody},
     object::ListEntry,
     protocol::Token,
+    security::PREFIXES_MAX,
     store::Store,
 };
 
@@ -64,7 +65,9 @@ pub struct List {
     pub stars: BTreeSet<StarId>,
     /// What to do with the keys.
     pub kind: ListKind,
-    /// Those of them that cannot be read yet.
+    /// The parts of `prefix` that are listed: prefixes in ascending order, of which none contains another.
+    within: Vec<CompactString>,
+    /// The stars that cannot be read yet.
     waits_for: BTreeSet<StarId>,
 }
 
@@ -84,12 +87,27 @@ impl List {
         too_long.map_or(Ok(()), Err)?;
         let stars = stars_of_list(stars, count)?;
         let (limit, kind) = (limit.min(LIST_KEYS_MAX), ListKind::Keys);
-        Ok(Self { token, prefix, after, limit, stars, kind, waits_for: BTreeSet::new() })
+        Ok(Self { token, within: vec![prefix.clone()], prefix, after, limit, stars, kind, waits_for: BTreeSet::new() })
+    }
+
+    /// Lists only the keys under these longer prefixes, which must be in ascending order.
+    pub fn restrict_to(&mut self, within: Vec<CompactString>) -> Result<(), ResponseBody> {
+        let is_apart = within.is_sorted_by(|one, next| one < next && !next.starts_with(one.as_str()));
+        if within.len() > PREFIXES_MAX || !is_apart || !within.iter().all(|part| part.starts_with(self.prefix.as_str()))
+        {
+            return Err(ResponseBody::error(
+                ErrorCode::BadRequest,
+                "the parts of a list must be few, sorted, and under its prefix",
+            ));
+        }
+        self.within = within;
+        Ok(())
     }
 
     /// Returns the first keys, and whether more follow. Every star of the list must be readable in `store`.
     pub fn keys(&self, store: &impl Store) -> (Vec<CompactString>, bool) {
-        let mut names = Merge::new(store, self.stars.iter().copied(), (&self.prefix, ""), self.after.as_deref());
+        let mut names =
+            Merge::new(store, self.stars.iter().copied(), (&self.prefix, &self.within, ""), self.after.as_deref());
         let keys = names.by_ref().take(self.limit as usize).map(|name| name.text).collect();
         (keys, names.next().is_some())
     }
@@ -100,7 +118,12 @@ impl List {
             let (keys, more) = self.keys(store);
             return ResponseBody::Keys { keys, more };
         };
-        let mut names = Merge::new(store, self.stars.iter().copied(), (&self.prefix, delimiter), self.after.as_deref());
+        let mut names = Merge::new(
+            store,
+            self.stars.iter().copied(),
+            (&self.prefix, &self.within, delimiter),
+            self.after.as_deref(),
+        );
         let (mut entries, mut bytes) = (Vec::new(), 0);
         while entries.len() < self.limit as usize
             && bytes < PAGE_BYTES_MAX

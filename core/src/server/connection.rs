@@ -1,8 +1,10 @@
 //! One connection: how it comes, is read, moves to other threads, and ends.
 
+mod accept;
+mod authorization;
 mod frames;
 
-use std::{net::SocketAddr, rc::Rc, time::Duration};
+use std::{future::poll_fn, io, net::SocketAddr, rc::Rc, time::Duration};
 
 use bytes::{BufMut, BytesMut};
 use tokio::{
@@ -11,10 +13,10 @@ use tokio::{
     sync::Notify,
     task::{spawn_local, yield_now},
 };
-use tracing::debug;
 
+pub(super) use self::accept::{AUTHENTICATE_WITHIN, HANDSHAKES_PER_TURN};
 use super::{
-    ConnectionId, Shared,
+    ConnectionId, ControlConnection, Shared,
     files::{FOR_SERVERS, keep_alive},
     log_end,
     offload::{OffloadState, OffloadedConnection, ReadStreak},
@@ -23,8 +25,10 @@ use super::{
 };
 use crate::{
     error::ErrorCode,
-    message::frame::{self, Decoder, FrameKind, NextRead},
+    message::frame::{self, Decoder, NextRead},
+    network::{DetachedStream, Stream},
     protocol::{Input, Protocol},
+    security::{Access, Purpose, Session, session},
 };
 
 /// How many inputs are read from their frames before the first of them is a step: so many can be got ready for together.
@@ -32,6 +36,9 @@ const INPUTS_AT_A_TIME: usize = 32;
 
 /// A buffer that has grown beyond this for a message is given back once the message is taken: there may be thousands.
 const KEPT_BYTES_MAX: usize = 128 << 10;
+
+/// The end of a frame is followed by the end of its TLS record.
+const TLS_READ_BYTES_MIN: usize = 4 << 10;
 
 /// How long a connection that is told why it ends may take to read it.
 const FAREWELL: Duration = Duration::from_millis(500);
@@ -63,7 +70,7 @@ pub(super) fn accepted<P: Protocol + 'static>(
         return Ok(());
     }
     let (reader, writer) = stream.into_split();
-    let id = shared.with_io(|io| io.add(writer));
+    let id = shared.with_io(|io| io.add(writer, None, Access::new(&shared.security, Some(from.ip()))));
     serve(shared, id, async move |mut connection: Connection<'_, P>| {
         (connection.from, connection.is_for_servers) = (Some(from), is_for_servers);
         if let Some(reader) = connection.enter(reader).await {
@@ -74,10 +81,13 @@ pub(super) fn accepted<P: Protocol + 'static>(
 }
 
 /// This server has connected to another one, which may send its messages here too.
-pub(super) fn dialed<P: Protocol + 'static>(shared: &Rc<Shared<P>>, stream: TcpStream) -> ConnectionId {
+pub(super) fn dialed<P: Protocol + 'static>(shared: &Rc<Shared<P>>, stream: Stream) -> ConnectionId {
+    let (stream, tls) = stream.into_parts();
     let from = stream.peer_addr().ok();
+    let mut access = Access::new(&shared.security, from.map(|from| from.ip()));
+    tls.iter().for_each(|session| access.set_tls(session));
     let (reader, writer) = stream.into_split();
-    let id = shared.with_io(|io| io.add(writer));
+    let id = shared.with_io(|io| io.add(writer, tls, access));
     serve(shared, id, async move |mut connection: Connection<'_, P>| {
         connection.from = from;
         connection.run(reader).await;
@@ -94,13 +104,19 @@ pub(super) fn came_back<P: Protocol + 'static>(shared: &Rc<Shared<P>>, moving: O
         Err(error) => return log_end(shown(from), &error),
     };
     let (reader, writer) = stream.into_split();
+    let streak = pass.streak_on_return();
     let id = shared.with_io(|io| {
-        let id = io.add(writer);
+        let id = io.add(writer, pass.tls, pass.access);
         io.resume(id, &output);
         id
     });
     serve(shared, id, async move |mut connection: Connection<'_, P>| {
-        (connection.from, connection.buffer, connection.streak) = (from, input, pass.streak_on_return());
+        (connection.from, connection.buffer, connection.streak) = (from, input, streak);
+        // A reader thread may have met an invalid TLS record.
+        let check = |tls: &mut Box<Session>| tls.decrypt(&[], &mut connection.buffer);
+        if let Some(Err(error)) = connection.shared.with_io(|io| io.get(id)?.tls.as_mut().map(check)) {
+            return log_end(shown(from), &error);
+        }
         connection.run(reader).await;
     });
 }
@@ -113,12 +129,25 @@ fn serve<P: Protocol + 'static>(
 ) {
     let shared = Rc::clone(shared);
     spawn_local(async move {
-        let wake = shared.with_io(|io| io.get(id).map(|connection| Rc::clone(&connection.wake_reader)));
-        if let Some(wake) = wake {
+        let found = shared.with_io(|io| io.get(id).map(|one| (Rc::clone(&one.wake_reader), one.tls.is_some())));
+        if let Some((wake, is_tls)) = found {
             let (buffer, inputs, read_size) = (BytesMut::new(), Vec::new(), ReadSize::new());
             let (from, is_for_servers, streak) = (None, false, ReadStreak::default());
-            work(Connection { shared: &shared, id, from, is_for_servers, wake, buffer, inputs, read_size, streak })
-                .await;
+            let (shared, is_restricted) = (&shared, true);
+            work(Connection {
+                shared,
+                id,
+                from,
+                is_for_servers,
+                is_tls,
+                is_restricted,
+                wake,
+                buffer,
+                inputs,
+                read_size,
+                streak,
+            })
+            .await;
         }
         shared.with_io(|io| io.remove(id));
     });
@@ -164,6 +193,9 @@ struct Connection<'a, P: Protocol> {
     from: Option<SocketAddr>,
     /// Whether a client gets no answer here, because as many connections are open as may be.
     is_for_servers: bool,
+    is_tls: bool,
+    /// Whether the frames of this batch need a check of their rights.
+    is_restricted: bool,
     wake: Rc<Notify>,
     buffer: BytesMut,
     /// What was read from frames and is no step yet; empty but while frames are taken.
@@ -177,7 +209,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         let mut decoder = Decoder::new(self.shared.limits.frame_bytes_max);
         let mut may_have_more = true;
         loop {
-            if self.is_closing() {
+            if is_closing(self.shared, self.id) {
                 return self.close(reader).await;
             }
             if self.must_pause() {
@@ -201,12 +233,21 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             }
             // Read no more than there is room for, and no more at once than leaves others their turn.
             let wanted_bytes = decoder.wanted_bytes(&self.buffer);
-            let room = self.read_size.prepare(&mut self.buffer, wanted_bytes);
-            let mut space = (&mut self.buffer).limit(room);
-            let read = tokio::select! {
-                biased;
-                read = reader.read_buf(&mut space) => read,
-                () = self.wake.notified() => continue,
+            let mut room = self.read_size.prepare(&mut self.buffer, wanted_bytes);
+            let read = if self.is_tls {
+                room = room.clamp(TLS_READ_BYTES_MIN, session::READ_BYTES_MAX);
+                tokio::select! {
+                    biased;
+                    read = read_tls(self.shared, self.id, &mut reader, &mut self.buffer, room) => read,
+                    () = self.wake.notified() => continue,
+                }
+            } else {
+                let mut space = (&mut self.buffer).limit(room);
+                tokio::select! {
+                    biased;
+                    read = reader.read_buf(&mut space) => read,
+                    () = self.wake.notified() => continue,
+                }
             };
             match read {
                 Ok(0) => return,
@@ -219,50 +260,36 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         }
     }
 
-    /// Looks at how the first frame begins, before anything is read. A connection to the control plane is handed on, so that
-    /// neither waits for the other's work; a server that connects waits until this one knows who it is. `None`: there is
-    /// nothing to read here.
-    async fn enter(&self, mut reader: OwnedReadHalf) -> Option<OwnedReadHalf> {
-        let mut start = [0; 2];
-        let looked = tokio::select! {
-            looked = reader.peek(&mut start) => looked,
-            () = self.closed() => return None,
+    /// Finds out what a new connection is for. One to the control plane is handed on, so that neither waits for the other's work; a
+    /// server that connects waits until this one knows who it is. `None`: there is nothing to read here.
+    async fn enter(&mut self, reader: OwnedReadHalf) -> Option<OwnedReadHalf> {
+        let (shared, id, wake) = (self.shared, self.id, Rc::clone(&self.wake));
+        let purpose = tokio::select! {
+            // On the heap, because the state of a handshake would stay part of every connection's task.
+            purpose = Box::pin(self.accept(reader.as_ref())) => purpose?,
+            () = closed(shared, id, &wake) => return None,
         };
-        if let Err(error) = looked {
-            log_end(shown(self.from), &error);
-            return None;
-        }
-        self.with(|connection| connection.begun = true);
-        let is_server =
-            start[0] == frame::MAGIC && [FrameKind::Hello as u8, FrameKind::Control as u8].contains(&start[1]);
-        if self.is_for_servers && !is_server {
-            let max = self.shared.limits.connections_max;
-            debug!(from = ?self.from, max, "closing a client connection: the connection limit is reached");
-            return None;
-        }
-        if start[0] != frame::MAGIC {
-            return Some(reader);
-        }
-        if start[1] == FrameKind::Hello as u8 {
+        if purpose == Purpose::Peer {
             self.with(|connection| connection.greets = true);
             tokio::select! {
-                _ = self.shared.joined() => {}
-                () = self.closed() => return None,
+                _ = shared.joined() => {}
+                () = closed(shared, id, &wake) => return None,
             }
             self.with(|connection| connection.greets = false);
         }
-        if let Some(door) = self.shared.control_door.as_ref().filter(|_| start[1] == FrameKind::Control as u8) {
-            self.let_go(reader).into_iter().for_each(door);
+        if let Some(handoff) = shared.control_door.as_ref().filter(|_| purpose == Purpose::Control) {
+            let (stream, access) = self.let_go(reader)?;
+            handoff(ControlConnection { stream, input: self.buffer.split(), access });
             return None;
         }
         Some(reader)
     }
 
     /// The socket, for somebody else; `None` if there is none any more. Nothing may wait for it.
-    fn let_go(&self, reader: OwnedReadHalf) -> Option<std::net::TcpStream> {
-        let writer = self.shared.with_io(|io| io.take_writer(self.id))?;
+    fn let_go(&self, reader: OwnedReadHalf) -> Option<(DetachedStream, Access)> {
+        let (writer, tls, access) = self.shared.with_io(|io| io.take_writer(self.id))?;
         match reader.reunite(writer).map(TcpStream::into_std) {
-            Ok(Ok(stream)) => Some(stream),
+            Ok(Ok(socket)) => Some((DetachedStream { socket, tls }, access)),
             Ok(Err(error)) => {
                 log_end(shown(self.from), &error);
                 None
@@ -280,12 +307,16 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             && !decoder.is_in_a_frame()
             && matches!(frame::next_read(&self.buffer), NextRead::Whole(_))
             && self.shared.state.borrow_mut().io.is_quiet(self.id)
+            && self.with_access(|access| access.read_rights().is_some()) == Some(true)
     }
 
     /// Hands the connection to the threads that answer reads.
     fn move_on(&mut self, reader: OwnedReadHalf) {
-        let pass = OffloadState { streak: self.streak, offloaded: self.shared.with_io(|io| io.leave_open()) };
-        if let (Some(stream), Some(door)) = (self.let_go(reader), &self.shared.reader_handoff) {
+        let offloaded = self.shared.with_io(|io| io.leave_open());
+        if let (Some((DetachedStream { socket: stream, tls }, access)), Some(door)) =
+            (self.let_go(reader), &self.shared.reader_handoff)
+        {
+            let pass = OffloadState { streak: self.streak, offloaded, tls, access };
             let input = std::mem::take(&mut self.buffer);
             door(OffloadedConnection { stream, input, output: Vec::new(), pass });
         }
@@ -298,17 +329,6 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         }
     }
 
-    /// Waits until the connection is to end.
-    async fn closed(&self) {
-        while !self.is_closing() {
-            self.wake.notified().await;
-        }
-    }
-
-    fn is_closing(&self) -> bool {
-        self.shared.state.borrow_mut().io.get(self.id).is_none_or(|connection| connection.is_closing)
-    }
-
     fn must_pause(&self) -> bool {
         self.shared.state.borrow_mut().io.must_pause(self.id)
     }
@@ -316,11 +336,13 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     /// Handles the frames that are whole.
     fn take_frames(&mut self, decoder: &mut Decoder) -> Next {
         let mut whole = 0;
+        self.review_access(decoder);
         let next = loop {
             match decoder.decode(&mut self.buffer) {
                 Ok(Some(frame)) => {
                     whole += 1;
-                    if let Next::End = self.on_frame(frame) {
+                    let screened = if self.is_restricted { self.screen(&frame, decoder) } else { None };
+                    if let Next::End = screened.unwrap_or_else(|| self.on_frame(frame)) {
                         break Next::End;
                     }
                 }
@@ -374,6 +396,32 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             drain(reader).await;
         }
     }
+}
+
+/// Waits until a connection is to end.
+async fn closed<P: Protocol>(shared: &Shared<P>, id: ConnectionId, wake: &Notify) {
+    while !is_closing(shared, id) {
+        wake.notified().await;
+    }
+}
+
+fn is_closing<P: Protocol>(shared: &Shared<P>, id: ConnectionId) -> bool {
+    shared.state.borrow_mut().io.get(id).is_none_or(|connection| connection.is_closing)
+}
+
+/// Reads up to `limit` bytes of a connection with TLS, and decrypts them into `buffer`.
+async fn read_tls<P: Protocol>(
+    shared: &Shared<P>,
+    id: ConnectionId,
+    reader: &mut OwnedReadHalf,
+    buffer: &mut BytesMut,
+    limit: usize,
+) -> io::Result<usize> {
+    poll_fn(|context| match shared.state.borrow_mut().io.get(id).and_then(|connection| connection.tls.as_mut()) {
+        Some(session) => session.poll_read(context, reader, buffer, limit),
+        None => Ok(0).into(),
+    })
+    .await
 }
 
 /// Drops what comes until the other end closes, which it does once it has read everything. One that does not is cut off.

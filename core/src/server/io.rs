@@ -1,5 +1,6 @@
 //! The open connections of a server, and what is known of each.
 
+mod expiry;
 mod sending;
 
 use std::{rc::Rc, sync::Arc};
@@ -17,6 +18,7 @@ use crate::{
     collections::{Map, Set},
     ids::ServerId,
     protocol::Token,
+    security::{Access, Session},
 };
 
 /// The request number of JSON messages, which have no id: one is answered after the other.
@@ -43,6 +45,11 @@ impl ConnectionId {
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(super) stream: Rc<OwnedWriteHalf>,
+    pub(super) tls: Option<Box<Session>>,
+    pub(super) access: Access,
+    /// For how many seconds its access has been refused.
+    refused_s: u32,
+    /// Bytes that are not encrypted yet, or whose records the socket has not taken completely.
     pub(super) outbox: Outbox,
     /// Whether it is in [`Io::dirty`].
     is_dirty: bool,
@@ -86,6 +93,17 @@ pub(crate) struct Connection {
 impl Connection {
     pub(super) fn socket(&self) -> &TcpStream {
         self.stream.as_ref().as_ref()
+    }
+
+    /// Returns the number of encrypted bytes that wait for the socket.
+    #[inline]
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.tls.as_ref().map_or(0, |tls| tls.unsent_bytes())
+    }
+
+    #[inline]
+    pub(super) fn has_output(&self) -> bool {
+        self.outbox.len() + self.unsent_bytes() > 0
     }
 }
 
@@ -158,7 +176,7 @@ impl Io {
         self.connections.iter().flatten().filter(|connection| !connection.is_closing).count() + self.offloaded()
     }
 
-    pub(crate) fn add(&mut self, stream: OwnedWriteHalf) -> ConnectionId {
+    pub(crate) fn add(&mut self, stream: OwnedWriteHalf, tls: Option<Box<Session>>, access: Access) -> ConnectionId {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.connections.push(None);
             self.use_counts.push(0);
@@ -168,6 +186,9 @@ impl Io {
         self.opened += 1;
         self.connections[slot as usize] = Some(Connection {
             stream: Rc::new(stream),
+            tls,
+            access,
+            refused_s: 0,
             outbox: Outbox::default(),
             is_dirty: false,
             is_later: false,
@@ -203,31 +224,33 @@ impl Io {
     }
 
     pub(crate) fn remove(&mut self, id: ConnectionId) {
-        if let Some(connection) = self.get(id) {
-            let (partial_bytes, unread_bytes, under_way) =
-                (connection.partial_bytes, connection.unread_bytes, connection.under_way);
-            if connection.is_blocked {
-                // A task waits until the client takes more, and keeps the socket open for so long. A link is still read to its end.
-                let how = if connection.link.is_some() { Shutdown::Write } else { Shutdown::Both };
-                let _ = shutdown(connection.socket(), how);
-            }
-            if let Some(link) = &connection.link {
-                link.news.notify_one();
-            }
-            self.partial_bytes -= partial_bytes;
-            self.unread_bytes -= unread_bytes;
-            self.under_way -= under_way;
-            self.connections[id.slot as usize] = None;
-            self.use_counts[id.slot as usize] += 1;
-            self.free.push(id.slot);
-            self.open -= 1;
+        self.take(id);
+    }
+
+    fn take(&mut self, id: ConnectionId) -> Option<Connection> {
+        self.get(id)?;
+        let connection = self.connections[id.slot as usize].take()?;
+        if connection.is_blocked {
+            // A task waits until the client takes more, and keeps the socket open for so long. A link is still read to its end.
+            let how = if connection.link.is_some() { Shutdown::Write } else { Shutdown::Both };
+            let _ = shutdown(connection.socket(), how);
         }
+        if let Some(link) = &connection.link {
+            link.news.notify_one();
+        }
+        self.partial_bytes -= connection.partial_bytes;
+        self.unread_bytes -= connection.unread_bytes;
+        self.under_way -= connection.under_way;
+        self.use_counts[id.slot as usize] += 1;
+        self.free.push(id.slot);
+        self.open -= 1;
+        Some(connection)
     }
 
     /// Whether a client waits for nothing, and nothing waits for it.
     pub(crate) fn is_quiet(&mut self, id: ConnectionId) -> bool {
         self.get(id).is_some_and(|one| {
-            one.under_way == 0 && one.outbox.len() == 0 && !one.is_blocked && !one.is_closing && one.peer.is_none()
+            one.under_way == 0 && !one.has_output() && !one.is_blocked && !one.is_closing && one.peer.is_none()
         })
     }
 
@@ -237,10 +260,9 @@ impl Io {
     }
 
     /// Lets go of a connection on which nothing waits, without closing it.
-    pub(crate) fn take_writer(&mut self, id: ConnectionId) -> Option<OwnedWriteHalf> {
-        let stream = Rc::clone(&self.get(id)?.stream);
-        self.remove(id);
-        Rc::into_inner(stream)
+    pub(crate) fn take_writer(&mut self, id: ConnectionId) -> Option<(OwnedWriteHalf, Option<Box<Session>>, Access)> {
+        let Connection { stream, tls, access, .. } = self.take(id)?;
+        Some((Rc::into_inner(stream)?, tls, access))
     }
 
     pub(crate) fn get(&mut self, id: ConnectionId) -> Option<&mut Connection> {

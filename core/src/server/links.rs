@@ -20,7 +20,9 @@ use super::{ConnectionId, Hello, Io, Peer, Shared, connection};
 use crate::{
     ids::ServerId,
     message::{frame::FrameKind, to_postcard},
+    network::{DialError, Stream, dial},
     protocol::{Input, Protocol},
+    security::{Credentials, Purpose},
 };
 
 /// The first wait before dialing again.
@@ -93,13 +95,14 @@ impl Links {
 /// Dials a server again and again; tells the protocol when messages get through.
 async fn keep_linked<P: Protocol + 'static>(shared: Rc<Shared<P>>, server: ServerId, addr: String) {
     let mut backoff = BACKOFF_MIN;
+    let credentials = Credentials::server(&shared.security).with_purpose(Purpose::Peer);
     let redial = shared.state.borrow().reach.redial(server);
     loop {
         let began = shared.clock.now();
         let dialed = if shared.state.borrow().io.is_failed(server) {
-            Err(std::io::Error::other("the link is cut by fault injection"))
+            Err(DialError::Unreachable("the link is cut by fault injection".into()))
         } else {
-            dial(&addr).await
+            dial_peer(&addr, &credentials).await
         };
         match dialed {
             Ok(stream) => {
@@ -119,12 +122,9 @@ async fn keep_linked<P: Protocol + 'static>(shared: Rc<Shared<P>>, server: Serve
     }
 }
 
-async fn dial(addr: &str) -> std::io::Result<TcpStream> {
-    let stream = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(addr))
-        .await
-        .map_err(|_| std::io::Error::new(std::io::ErrorKind::TimedOut, "the connection attempt timed out"))??;
-    stream.set_nodelay(true)?;
-    limit_unacknowledged(&stream)?;
+async fn dial_peer(addr: &str, credentials: &Credentials) -> Result<Stream, DialError> {
+    let stream = dial(addr, credentials, DIAL_TIMEOUT).await?;
+    limit_unacknowledged(stream.socket())?;
     Ok(stream)
 }
 
@@ -133,7 +133,7 @@ fn limit_unacknowledged(stream: &TcpStream) -> std::io::Result<()> {
 }
 
 /// Uses a link until it breaks.
-async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: ServerId, addr: &str, stream: TcpStream) {
+async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: ServerId, addr: &str, stream: Stream) {
     let ours = shared.joined().await;
     let mut hello = Vec::new();
     to_postcard(&Hello { to: server, ..ours.clone() }, &mut hello);
@@ -143,7 +143,11 @@ async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: Serve
     // The time differs from that of any earlier link.
     let mut ticket = if is_mover { shared.clock.now().0 } else { NO_TICKET };
     let mut id = connection::dialed(shared, stream);
-    shared.with_io(|io| io.set_link(&link, id));
+    shared.with_io(|io| {
+        io.set_link(&link, id);
+        // Keys may have become required, or the CA changed, since this was dialed.
+        io.close_if_refused(id);
+    });
     greet(id, ticket);
     info!(%server, addr, "linked");
     shared.step(Input::LinkUp(server));
@@ -175,7 +179,7 @@ async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: Serve
             });
             (id, ticket) = (new, NO_TICKET);
             debug!(%server, "both directions share a connection");
-        } else if shared.with_io(|io| begin_move(io, &link, on)).is_some() {
+        } else if shared.with_io(|io| begin_move(io, &link, id, on)).is_some() {
             ticket += 1;
             greet(id, ticket);
             greet(on, NO_TICKET);
@@ -186,8 +190,11 @@ async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: Serve
     shared.step(Input::LinkDown(server));
 }
 
-/// Has the link's messages wait at another connection; `None` if that has ended.
-fn begin_move(io: &mut Io, link: &Rc<Link>, new: ConnectionId) -> Option<()> {
+/// Has the link's messages wait at another connection; `None` if that has ended, or lacks the old one's TLS.
+fn begin_move(io: &mut Io, link: &Rc<Link>, old: ConnectionId, new: ConnectionId) -> Option<()> {
+    if io.get(old)?.access.is_tls() && !io.get(new)?.access.is_tls() {
+        return None;
+    }
     limit_unacknowledged(io.get(new)?.socket()).ok()?;
     io.block(new);
     io.set_link(link, new);

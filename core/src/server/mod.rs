@@ -6,6 +6,7 @@
 //! comes from outside (the control plane, a shell, a signal) arrives in the *command queue*.
 
 mod connection;
+mod control;
 mod cpu_pressure;
 mod faults;
 mod files;
@@ -25,9 +26,11 @@ use std::{
     cell::{OnceCell, RefCell},
     collections::BTreeMap,
     rc::Rc,
+    sync::Arc,
     time::Duration,
 };
 
+pub use control::{ControlConnection, ControlDoor, ControlHandoff};
 use cpu_pressure::CpuPressure;
 use faults::Faults;
 pub use files::make_room;
@@ -40,7 +43,7 @@ pub use offload::{OffloadState as Pass, OffloadedConnection as Moving, ReaderHan
 use reach::Reach;
 use tokio::{
     net::TcpListener,
-    sync::{Notify, mpsc, watch},
+    sync::{Notify, Semaphore, mpsc, watch},
     task::{JoinHandle, spawn_local},
 };
 use tracing::debug;
@@ -48,6 +51,7 @@ use tracing::debug;
 use crate::{
     ids::{Incarnation, ServerId},
     protocol::{Input, Protocol},
+    security::Security,
     time::{Clock, Time},
 };
 
@@ -108,10 +112,6 @@ impl Default for Limits {
     }
 }
 
-/// Takes connections to the control plane that this server keeps: those whose first frame is one of kind `Control`. Not a
-/// byte of them was read.
-pub type ControlDoor = Box<dyn Fn(std::net::TcpStream)>;
-
 /// Looks at a protocol from time to time.
 pub type Observer<P> = Box<dyn FnMut(&P)>;
 
@@ -122,7 +122,7 @@ enum Command<P: Protocol> {
     Peers(Vec<Peer>),
     Turn,
     FailLink(ServerId, bool),
-    TakeBack(OffloadedConnection),
+    TakeBack(Box<OffloadedConnection>),
     Stop,
 }
 
@@ -178,7 +178,7 @@ impl<P: Protocol> Handle<P> {
 
     /// Gives a client's connection back, which [`Server::hand_reads_to`] had handed on.
     pub fn take_back(&self, connection: OffloadedConnection) {
-        self.send(Command::TakeBack(connection));
+        self.send(Command::TakeBack(Box::new(connection)));
     }
 
     /// Ends the server once what waits has been written.
@@ -196,7 +196,8 @@ impl<P: Protocol> Handle<P> {
 pub struct Server<P: Protocol> {
     listener: TcpListener,
     limits: Limits,
-    control_door: Option<ControlDoor>,
+    security: Arc<Security>,
+    control_door: Option<ControlHandoff>,
     reader_handoff: Option<ReaderHandoff>,
     observer: Option<Observer<P>>,
     local: Option<Box<dyn LocalService<P>>>,
@@ -216,7 +217,10 @@ pub(crate) struct Shared<P: Protocol> {
     hello: OnceCell<Hello>,
     has_joined: Notify,
     limits: Limits,
-    control_door: Option<ControlDoor>,
+    security: Arc<Security>,
+    /// Limits the TLS handshakes of a turn: those of clients, and those of servers.
+    handshakes: [Semaphore; 2],
+    control_door: Option<ControlHandoff>,
     reader_handoff: Option<ReaderHandoff>,
 }
 
@@ -247,6 +251,7 @@ impl<P: Protocol + 'static> Server<P> {
         Ok(Self {
             listener,
             limits,
+            security: Arc::default(),
             control_door: None,
             reader_handoff: None,
             observer: None,
@@ -266,7 +271,22 @@ impl<P: Protocol + 'static> Server<P> {
 
     /// Has the server hand on connections to the control plane, from its start on.
     pub fn hand_control_to(&mut self, door: ControlDoor) {
-        self.control_door = Some(door);
+        let plain_only = move |connection: ControlConnection| {
+            if connection.stream.tls.is_none() {
+                door(connection.stream.socket);
+            }
+        };
+        self.hand_control_connections_to(Box::new(plain_only));
+    }
+
+    /// Like [`Self::hand_control_to`], also for connections with TLS.
+    pub fn hand_control_connections_to(&mut self, handoff: ControlHandoff) {
+        self.control_door = Some(handoff);
+    }
+
+    /// Has the server enforce these certificates and keys. Without them it is open to everybody.
+    pub fn enforce(&mut self, security: Arc<Security>) {
+        self.security = security;
     }
 
     /// Has the server hand on the connections of clients that only read. They come back by [`Handle::take_back`].
@@ -320,6 +340,8 @@ impl<P: Protocol + 'static> Server<P> {
             hello: OnceCell::new(),
             has_joined: Notify::new(),
             limits: self.limits,
+            security: self.security,
+            handshakes: [(); 2].map(|()| Semaphore::new(connection::HANDSHAKES_PER_TURN)),
             control_door: self.control_door,
             reader_handoff: self.reader_handoff,
         });
@@ -432,7 +454,7 @@ async fn drain_queue<P: Protocol + 'static>(shared: &Rc<Shared<P>>, mut queue: m
                 }
                 Command::Turn => shared.turn_due(&mut shared.state.borrow_mut()),
                 Command::FailLink(to, failed) => shared.with_io(|io| io.fail_link(to, failed)),
-                Command::TakeBack(connection) => connection::came_back(shared, connection),
+                Command::TakeBack(connection) => connection::came_back(shared, *connection),
                 Command::Stop => {
                     links::settle(shared).await;
                     // What was said to the other servers goes out before the links go, also what could have waited.

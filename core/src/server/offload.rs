@@ -10,6 +10,8 @@ use std::{
 
 use bytes::BytesMut;
 
+use crate::security::{Access, Session};
+
 /// Bounds on the consecutive reads after which a returned connection is offloaded again.
 const READS_MIN: u32 = 4;
 const READS_MAX: u32 = 1 << 16;
@@ -38,6 +40,10 @@ pub struct OffloadedConnection {
 pub struct OffloadState {
     pub(super) streak: ReadStreak,
     pub(super) offloaded: Arc<OffloadShared>,
+    /// The TLS state. With it, `input` and `output` of the connection are plain, and the socket's bytes are not.
+    pub tls: Option<Box<Session>>,
+    /// The connection's rights.
+    pub access: Access,
 }
 
 impl OffloadState {
@@ -132,14 +138,19 @@ mod tests {
         assert_eq!((streaks[0], streaks[1], streaks[11]), (Some(4), Some(16), Some(65_536)));
 
         // An occasional read of a dirty key does not keep the client off the reader threads.
-        let mut pass = OffloadState { streak, offloaded: Arc::default() };
+        let mut pass = OffloadState { streak, offloaded: Arc::default(), tls: None, access: Access::default() };
         pass.count_reads(READS_WORTH_OFFLOADING);
         assert_eq!(pass.streak_on_return().reads_wanted, READS_MIN);
     }
 
     #[test]
     fn a_recalled_client_may_be_offloaded_again_at_once() {
-        let pass = OffloadState { streak: ReadStreak::default(), offloaded: Arc::default() };
+        let pass = OffloadState {
+            streak: ReadStreak::default(),
+            offloaded: Arc::default(),
+            tls: None,
+            access: Access::default(),
+        };
         assert!(!pass.streak_on_return().is_long_enough());
         pass.offloaded.recall(true);
         assert!(pass.streak_on_return().is_long_enough());

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, rc::Rc, time::Duration};
 use tokio::sync::watch;
 use tracing::info;
 
-use super::{Observer, Shared, State, cpu_pressure::SchedTimes};
+use super::{Io, Observer, Shared, State, cpu_pressure::SchedTimes};
 use crate::{
     ids::ServerId,
     protocol::{Input, Protocol, TICK_MS},
@@ -21,8 +21,12 @@ pub(super) async fn tick<P: Protocol + 'static>(
 ) {
     let mut timer = tokio::time::interval(Duration::from_millis(TICK_MS));
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut generation = shared.security.generation();
     loop {
         timer.tick().await;
+        if std::mem::replace(&mut generation, shared.security.generation()) != generation {
+            shared.with_io(Io::close_refused);
+        }
         shared.step(Input::Tick);
         {
             let State { io, pressure, .. } = &mut *shared.state.borrow_mut();
@@ -41,7 +45,7 @@ pub(super) async fn tick<P: Protocol + 'static>(
     }
 }
 
-/// Closes connections with a stalled frame or unread responses. Runs once a second.
+/// Closes connections with a stalled frame, unread responses or no key. Runs once a second.
 pub(super) async fn expire_connections<P: Protocol + 'static>(shared: Rc<Shared<P>>) {
     let mut timer = tokio::time::interval(Duration::from_secs(1));
     loop {
@@ -49,6 +53,7 @@ pub(super) async fn expire_connections<P: Protocol + 'static>(shared: Rc<Shared<
         let age_max_s = shared.limits.partial_age_max.as_secs() as u32;
         shared.with_io(|io| {
             io.look_after_unread();
+            io.close_unauthenticated();
             for id in io.ids() {
                 let Some(connection) = io.get(id).filter(|connection| connection.partial_bytes > 0) else { continue };
                 connection.partial_age_s += 1;

@@ -57,7 +57,8 @@ impl Io {
     /// Keeps count of what waits for a client.
     pub(super) fn count_unread(&mut self, id: ConnectionId) {
         if let Some(connection) = self.get(id) {
-            let now = if connection.link.is_some() { 0 } else { connection.outbox.held_bytes() };
+            let now =
+                if connection.link.is_some() { 0 } else { connection.outbox.held_bytes() + connection.unsent_bytes() };
             let before = std::mem::replace(&mut connection.unread_bytes, now);
             self.unread_bytes = self.unread_bytes + now - before;
         }
@@ -86,7 +87,8 @@ impl Io {
     pub(crate) fn look_after_unread(&mut self) {
         for connection in self.connections.iter_mut().flatten() {
             connection.outbox.trim();
-            connection.unread_age_s = if connection.outbox.len() > 0 { connection.unread_age_s + 1 } else { 0 };
+            connection.tls.iter_mut().for_each(|tls| tls.trim());
+            connection.unread_age_s = if connection.has_output() { connection.unread_age_s + 1 } else { 0 };
         }
         if !self.is_crowded() {
             return;

@@ -29,6 +29,9 @@ pub struct GlobalArgs {
     /// Addresses of a running cluster; one reachable server is enough [default: the configured servers]
     #[arg(long, global = true, value_name = "HOST:PORT,…", value_delimiter = ',', help_heading = "Global options")]
     pub connect: Vec<String>,
+    /// The client's key file, from `star keys add` [default: `$STAR_KEY_FILE`, or the key folder if it is readable]
+    #[arg(long, global = true, value_name = "FILE", help_heading = "Global options")]
+    pub key_file: Option<PathBuf>,
     /// Print JSON, one value per line
     #[arg(long, global = true, help_heading = "Global options")]
     pub json: bool,

@@ -15,7 +15,7 @@ pub(crate) async fn current(client: &StarClient, timeout: Duration) -> Result<Cl
     let deadline = Clock.now() + timeout;
     let known: Vec<_> = client.addresses().into_iter().map(|addr| (addr.clone(), addr)).collect();
     loop {
-        let servers = status::gather(&known, STATUS_TIMEOUT).await.servers;
+        let servers = status::gather_with(&known, STATUS_TIMEOUT, client.credentials()).await.servers;
         let leased = servers.into_iter().filter_map(|server| server.own).filter(|own| own.lease_ms > 0);
         let epochs = |state: &ClusterState| state.stars.iter().map(|view| view.epoch.0).sum::<u64>();
         if let Some(state) = leased.filter_map(|own| own.cluster).max_by_key(epochs) {

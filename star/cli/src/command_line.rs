@@ -16,6 +16,7 @@ use crate::{
         demo::DemoArgs,
         fault::FaultArgs,
         get::GetArgs,
+        keys::KeysArgs,
         ls::LsArgs,
         model::ModelArgs,
         restore::RestoreArgs,
@@ -80,6 +81,8 @@ pub(crate) enum Command {
     Serve(ServeArgs),
     /// List, add, drain and remove servers of a running cluster
     Server(ServerArgs),
+    /// Turn on TLS and client keys, and manage them
+    Keys(KeysArgs),
     /// Store an object
     #[command(visible_alias = "put")]
     Set(SetArgs),

@@ -17,12 +17,19 @@ pub fn runtime() -> Result<Runtime, CliError> {
     Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
 }
 
-/// The servers to ask, by name and address; a server of `--connect` goes by its address.
+/// The servers to ask, by name and address; a server of `--connect` or of the key file goes by its address.
 pub fn servers(connect: &[String], config: &Config) -> Vec<(String, String)> {
-    if connect.is_empty() {
+    // A damaged key file is reported when it is used.
+    let has_default_servers = connect.is_empty() && config.cluster.servers == Config::default().cluster.servers;
+    let listed = if has_default_servers {
+        config.client_credentials().addresses().unwrap_or_default()
+    } else {
+        connect.to_vec()
+    };
+    if listed.is_empty() {
         return config.cluster.servers.iter().map(|server| (server.name.clone(), server.addr.clone())).collect();
     }
-    connect.iter().map(|addr| (addr.clone(), addr.clone())).collect()
+    listed.iter().map(|addr| (addr.clone(), addr.clone())).collect()
 }
 
 /// A client of the cluster that the flags or the configuration name.

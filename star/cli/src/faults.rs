@@ -7,7 +7,8 @@ use serde::Deserialize;
 use star::ClientError;
 use star_core::{
     message::{Fault, Response, ResponseBody, Wire, frame::FrameKind},
-    network::{ClientOptions, NetworkError, TcpClient},
+    network::NetworkError,
+    security::Credentials,
 };
 
 use crate::error::CliError;
@@ -21,9 +22,17 @@ struct Links {
 /// Asks the server at `addr` for a fault. Returns the names of the servers whose links it has cut from then on; none
 /// where its process has ended.
 pub async fn ask(addr: &str, fault: &Fault, timeout: Duration) -> Result<Vec<String>, CliError> {
-    let options =
-        ClientOptions { pool_size: 1, connect_timeout: timeout, request_timeout: timeout, ..ClientOptions::default() };
-    let client = TcpClient::new(addr.to_owned(), options);
+    ask_with(addr, fault, timeout, &Credentials::none()).await
+}
+
+/// Like [`ask`], for a cluster that may require keys.
+pub async fn ask_with(
+    addr: &str,
+    fault: &Fault,
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<Vec<String>, CliError> {
+    let client = crate::status::single_client(addr, timeout, credentials);
     let mut header = Vec::new();
     fault.encode_header(&mut header);
     let (kind, header, tail) = match client.exchange(FrameKind::Fault, &header, Bytes::new()).await {

@@ -30,13 +30,22 @@ pub fn load_with(args: &GlobalArgs, own: &[(String, String)]) -> Result<Config, 
 
 /// The configuration, with what people should know of where its files are.
 pub fn locate(args: &GlobalArgs, own: &[(String, String)]) -> Result<Located, ConfigError> {
-    let overrides: Vec<_> = args.overrides.iter().chain(own).cloned().collect();
+    let overrides: Vec<_> = overrides(args).chain(own.iter().cloned()).collect();
     Config::locate(file(args).as_deref(), variables(), &overrides)
 }
 
 /// The configuration with its relative paths as they are written, and warnings about it.
 pub fn as_written(args: &GlobalArgs) -> Result<(Config, Vec<String>), ConfigError> {
-    Config::load_with_warnings(file(args).as_deref(), variables(), &args.overrides)
+    Config::load_with_warnings(file(args).as_deref(), variables(), &overrides(args).collect::<Vec<_>>())
+}
+
+/// Returns the settings that flags give.
+fn overrides(args: &GlobalArgs) -> impl Iterator<Item = (String, String)> {
+    let quoted = |path: &PathBuf| serde_json::Value::from(path.to_string_lossy()).to_string();
+    args.overrides
+        .iter()
+        .cloned()
+        .chain(args.key_file.iter().map(move |path| ("client.key_file".to_owned(), quoted(path))))
 }
 
 fn variables() -> impl Iterator<Item = (String, String)> {

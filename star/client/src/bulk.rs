@@ -8,13 +8,9 @@ use parking_lot::Mutex;
 use star_core::{
     Clock, Time,
     message::frame::{self, Decoder, Frame, FrameKind},
-    network::{ClientOptions, NetworkError},
+    network::{ClientOptions, DetachedStream, NetworkError, Stream, dial},
 };
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    time::{sleep_until, timeout},
-};
+use tokio::{io::AsyncWriteExt, time::sleep_until};
 
 /// Requests from this size on are sent here.
 pub(super) const BULK_BYTES: usize = 1 << 20;
@@ -35,26 +31,26 @@ type Answer = (FrameKind, Bytes, Bytes);
 
 /// Connections to one server on which nothing is under way. They belong to no runtime.
 #[derive(Debug, Default)]
-pub(super) struct Idle(Mutex<Vec<(Time, std::net::TcpStream)>>);
+pub(super) struct Idle(Mutex<Vec<(Time, DetachedStream)>>);
 
 impl Idle {
-    fn take(&self) -> Option<TcpStream> {
+    fn take(&self) -> Option<Stream> {
         let mut idle = self.0.lock();
         let oldest = Clock.now() - IDLE_FOR;
         idle.retain(|(since, _)| *since > oldest);
         while let Some((_, stream)) = idle.pop() {
-            let Ok(stream) = TcpStream::from_std(stream) else { continue };
+            let Ok(stream) = stream.attach() else { continue };
             // Whatever there is to read, the end above all, is no answer to what comes now.
-            if matches!(stream.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock) {
+            if matches!(stream.socket().try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock) {
                 return Some(stream);
             }
         }
         None
     }
 
-    fn put(&self, stream: TcpStream) {
+    fn put(&self, stream: Stream) {
         let mut idle = self.0.lock();
-        if let Ok(stream) = stream.into_std()
+        if let Ok(stream) = stream.detach()
             && idle.len() < IDLE_MAX
         {
             idle.push((Clock.now(), stream));
@@ -81,7 +77,16 @@ pub(super) async fn exchange(
     frame::encode_with(kind, 1, tail.len(), &mut head, |out| out.extend_from_slice(header));
     let mut stream = match idle.take() {
         Some(stream) => stream,
-        None => connect(addr, options.connect_timeout).await?,
+        None => match Box::pin(dial(addr, &options.credentials, options.connect_timeout)).await {
+            Ok(stream) => stream,
+            Err(error) => {
+                return error.into_response().map_err(|reason| NetworkError::Unreachable {
+                    addr: addr.to_owned(),
+                    reason,
+                    retry_in_ms: 0,
+                });
+            }
+        },
     };
     let mut request = Bytes::from(head).chain(tail.clone());
     let answer = send(addr, &mut stream, options, &mut request).await?;
@@ -92,21 +97,9 @@ pub(super) async fn exchange(
     Ok(answer)
 }
 
-async fn connect(addr: &str, within: Duration) -> Result<TcpStream, NetworkError> {
-    let unreachable = |reason| NetworkError::Unreachable { addr: addr.to_owned(), reason, retry_in_ms: 0 };
-    match timeout(within, TcpStream::connect(addr)).await {
-        Ok(Ok(stream)) => {
-            stream.set_nodelay(true).map_err(|error| unreachable(error.to_string()))?;
-            Ok(stream)
-        }
-        Ok(Err(error)) => Err(unreachable(error.to_string())),
-        Err(_) => Err(unreachable(format!("connecting timed out after {} ms", within.as_millis()))),
-    }
-}
-
 async fn send(
     addr: &str,
-    stream: &mut TcpStream,
+    stream: &mut Stream,
     options: &ClientOptions,
     request: &mut impl Buf,
 ) -> Result<Answer, NetworkError> {

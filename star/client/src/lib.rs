@@ -31,6 +31,7 @@ mod many;
 mod mapped;
 mod names;
 mod objects;
+mod options;
 mod refresh;
 mod room;
 mod servers;
@@ -54,6 +55,7 @@ use mapped::MappedRead;
 pub use mapped::ObjectRef;
 use names::{Names, Ticket};
 pub use objects::{ObjectReader, ObjectWriter};
+pub use options::{Options, Transport};
 pub use room::Room;
 use servers::Servers;
 use star_core::{
@@ -65,6 +67,7 @@ pub use star_core::{
     message::{Capacity, Condition, Notice, WriteOptions},
     network::{ClientOptions, NetworkError},
     object::{Attributes, ByteRange, Expiry, ListEntry, ObjectInfo},
+    security::Credentials,
     store::Encoding,
 };
 pub use subscribe::{Event, Subscription};
@@ -73,61 +76,6 @@ pub use value::Value;
 /// The pause after a failed attempt, which doubles each time, and its bound.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-
-/// No server takes more: one and a half times the most that `[limits] value_bytes_max` can be.
-const FRAME_BYTES_MAX: u64 = 3 << 30;
-
-/// The settings of a [`StarClient`] or [`BlockingClient`].
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The pool size, timeouts and frame size limit of the connections to each server.
-    pub network: ClientOptions,
-    /// How long an operation is retried, on one server after another, before it returns its last error. The default is 10 s.
-    ///
-    /// Time spent transferring a value of 1 MiB or more does not count.
-    pub give_up_after: Duration,
-    /// Whether reads use shared memory or TCP.
-    pub transport: Transport,
-    /// Whether to use only the addresses given to `connect`. By default the client discovers and uses all servers of the cluster.
-    pub only_given: bool,
-    /// The size in bytes below which [`StarClient::get_ref`] copies an object instead of pinning it in shared memory. The default is 0.
-    ///
-    /// A client can pin 896 different objects at a time, and gets copies beyond that. Use 4096 if it holds many small objects for a long time.
-    pub in_place_from_bytes: usize,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        Self {
-            // The servers say what is too large for them.
-            network: ClientOptions { frame_bytes_max: FRAME_BYTES_MAX, ..ClientOptions::default() },
-            give_up_after: Duration::from_secs(10),
-            transport: Transport::Auto,
-            only_given: false,
-            in_place_from_bytes: 0,
-        }
-    }
-}
-
-impl Options {
-    /// Returns options for a client that uses only the given addresses, and only TCP. Use them to query one particular server.
-    #[must_use]
-    pub fn one_server() -> Self {
-        Self { transport: Transport::Tcp, only_given: true, ..Self::default() }
-    }
-}
-
-/// How a client reads objects.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Transport {
-    /// Reads from the mapped store of a server on this machine where possible, and otherwise over TCP.
-    #[default]
-    Auto,
-    /// Always uses TCP.
-    Tcp,
-    /// Like `Auto`, but `connect` fails if it cannot open a mapped store. Reads that the store cannot serve still use TCP.
-    Shm,
-}
 
 /// A copy of an object, as [`StarClient::get`] returns it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -203,7 +151,8 @@ impl StarClient {
 
     /// Connects to the cluster that the servers at `addrs` (`host:port`) belong to.
     ///
-    /// One reachable server is enough: the client discovers the others.
+    /// One reachable server is enough: the client discovers the others. Without addresses, it uses those in its key file.
+    /// That is the one in [`ClientOptions::credentials`], or else the one that `STAR_KEY_FILE` names.
     ///
     /// # Errors
     ///
@@ -224,8 +173,9 @@ impl StarClient {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn connect(addrs: &[String], options: Options) -> Result<Self, ClientError> {
-        let servers = Servers::discover(addrs, &options).await?;
+    pub async fn connect(addrs: &[String], mut options: Options) -> Result<Self, ClientError> {
+        let addrs = options.resolve_key(addrs)?;
+        let servers = Servers::discover(&addrs, &options).await?;
         let (names, under_way) = (Names::new(), AtomicUsize::new(0));
         let (refresh, no_space) = (refresh::Schedule::new(), objects::RetryQueue::default());
         Ok(Self { inner: Arc::new(Inner { servers, options, names, under_way, refresh, no_space }) })

@@ -80,7 +80,9 @@ impl StarClient {
                 let room = claim.enter(&place, value_bytes).ok();
                 Ok(room.map(|room| Value::InPlace { room, id: place.room, server }))
             }
-            Ok(ResponseBody::Error(failure)) if failure.code.retry() => Ok(None),
+            Ok(ResponseBody::Error(failure)) if failure.code.retry() || failure.code == ErrorCode::Forbidden => {
+                Ok(None)
+            }
             Ok(ResponseBody::Error(failure)) => Err(ClientError::Refused(failure)),
             Ok(other) => Err(ClientError::unexpected(other)),
             Err(_) => Ok(None),

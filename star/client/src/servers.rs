@@ -58,6 +58,7 @@ pub(super) async fn ask_status(client: TcpClient) -> Result<ServerStatus, Client
         Response { body: ResponseBody::Status(status), .. } => {
             serde_json::from_str(&status).map_err(ClientError::unexpected)
         }
+        Response { body: ResponseBody::Error(failure), .. } => Err(ClientError::Refused(failure)),
         other => Err(ClientError::unexpected(other.body)),
     }
 }
@@ -133,6 +134,7 @@ impl Servers {
                     break (status, took);
                 }
                 Ok(Some(Ok((_, Err(error @ ClientError::Unexpected(_)), _)))) => return Err(error),
+                Ok(Some(Ok((_, Err(error @ ClientError::Refused(_)), _)))) if !error.retry() => return Err(error),
                 Ok(Some(Ok((_, Err(ClientError::Network(NetworkError::Unreachable { reason, .. })), _)))) => {
                     last = reason;
                 }
@@ -147,7 +149,13 @@ impl Servers {
         if !servers.is_empty() && given.iter().any(|one| one.name.is_some() && is_strange(one)) {
             Self::identify(&mut given, options).await;
         }
-        let servers = Self::new(given, status.cluster.as_ref(), options)?;
+        // The mapped store knows no prefixes. A program must not work on a server's machine, and be refused on the next.
+        let is_restricted = status.security.as_ref().is_some_and(|security| security.is_caller_restricted);
+        if is_restricted && options.transport == Transport::Shm {
+            return Err(ClientError::NoMappedStore("that needs a key that may read everything".to_owned()));
+        }
+        let transport = if is_restricted { Transport::Tcp } else { options.transport };
+        let servers = Self::new(given, status.cluster.as_ref(), &Options { transport, ..options.clone() })?;
         servers.pace.note(took);
         servers.record_limit(&status);
         Ok(servers)

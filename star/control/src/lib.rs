@@ -26,7 +26,7 @@ pub use machine::Machine;
 pub use plan::{PlanConfig, plan};
 pub use plane::{Acquired, CasOutcome, ControlPlane, Lease, Plane, PlaneError, Renewed, Revision, Versioned};
 pub use reach::ReachKeeper;
-pub use redis::{RedisOptions, RedisPlane};
+pub use redis::{RedisFiles, RedisOptions, RedisPlane};
 pub use star_core::{document, view};
 #[doc(hidden)]
 pub use task::ReportChannels as WordFrom;

@@ -4,22 +4,24 @@
 //! lease and follows the views, so that a busy server does not lose its lease; and a member of the embedded control plane
 //! has one for that, and one for its disk (see [`star_raft`]).
 
+mod cleanup;
 mod follow;
 mod plane;
 
 use std::{
     collections::BTreeMap,
     net::TcpListener,
-    os::unix::fs::MetadataExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
     pin::Pin,
     rc::Rc,
+    sync::Arc,
     thread::JoinHandle,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use cleanup::{FileId, remove_journal, remove_store};
 use follow::{Ending, Follow};
-pub use plane::{ControlOptions, ControlPlane};
+pub use plane::{ControlOptions, ControlPlane, PlaneAccess};
 use star_control::{
     AgentConfig, AgentTask, Claim, ControlEvent, LeaseConfig, PlanConfig, PlaneError, ReportChannels, ServerRecord,
     Standing, StoreFacts, agent::JournalFacts,
@@ -28,6 +30,7 @@ pub use star_core::protocol::Hosted;
 use star_core::{
     Epoch, Incarnation, ServerId, StarId,
     protocol::Protocol,
+    security::Security,
     server::{Handle, Limits, Server},
 };
 use star_objstore::MappedStore;
@@ -35,7 +38,7 @@ use tokio::{
     sync::{mpsc, oneshot, watch},
     task::{LocalSet, spawn_local},
 };
-use tracing::{Instrument, error, info, info_span, warn};
+use tracing::{Instrument, error, info, info_span};
 
 /// Who a server is, and what it is part of.
 #[derive(Debug)]
@@ -89,6 +92,8 @@ pub struct Company {
     pub stop: watch::Sender<bool>,
     /// Hears why the server had to end by itself.
     pub failure: watch::Sender<Option<String>>,
+    /// The certificates and keys that they all enforce.
+    pub security: Arc<Security>,
 }
 
 impl Default for Company {
@@ -98,6 +103,7 @@ impl Default for Company {
             retires: false,
             stop: watch::Sender::new(false),
             failure: watch::Sender::new(None),
+            security: Arc::default(),
         }
     }
 }
@@ -328,8 +334,9 @@ impl Run {
             server.allow_faults();
         }
         if let Some(member) = self.options.plane.member.clone() {
-            server.hand_control_to(Box::new(move |stream| member.take(stream)));
+            server.hand_control_connections_to(Box::new(move |connection| member.adopt(connection)));
         }
+        server.enforce(Arc::clone(&self.options.company.security));
         let HostOptions { name, plane, store_path, failing, company, journal_directory, .. } = self.options;
         let Companions { listener, task } = companions;
         let (ending, file) = (Rc::new(Ending::default()), FileId::of(&store_path));
@@ -370,8 +377,9 @@ impl Run {
         handle: Handle<P>,
         agency: Agency,
     ) -> std::io::Result<JoinHandle<()>> {
-        let Agency { events, word, stops } = agency;
-        let options = &self.options;
+        let Agency { events, word, mut stops } = agency;
+        let (options, mut leave) = (&self.options, word.leave.clone());
+        let security = Arc::clone(&options.company.security);
         let me = ServerRecord {
             id: ServerId::default(),
             name: options.name.clone(),
@@ -400,6 +408,13 @@ impl Run {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let span = info_span!("agent", name = %options.name);
         let work = async move {
+            // A cluster that is founded with keys must require them before it has a document of its own.
+            tokio::select! {
+                biased;
+                () = security.decided() => {}
+                _ = leave.wait_for(|leave| *leave) => return,
+                _ = &mut stops => return,
+            }
             if let Err(error) = agent.run(async { drop(stops.await) }).await {
                 error!(%error, "the server must stop");
                 if let Some(directory) = journal.filter(|_| error.gives_journal_up())
@@ -430,33 +445,6 @@ async fn end_with_journal<P: Protocol>(
     error!(why, "the server must stop");
     report.send_replace(why);
     handle.stop();
-}
-
-/// Which file is at a path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct FileId(u64, u64);
-
-impl FileId {
-    fn of(path: &Path) -> Option<Self> {
-        std::fs::metadata(path).ok().map(|found| Self(found.dev(), found.ino()))
-    }
-}
-
-/// Removes the store of a server that has ended, unless another process has put its own file there.
-fn remove_store(path: &Path, ours: Option<FileId>) {
-    if ours.is_none() || FileId::of(path) != ours {
-        return;
-    }
-    if let Err(error) = std::fs::remove_file(path) {
-        warn!(path = %path.display(), %error, "cannot remove the store file");
-    }
-}
-
-/// Removes the journal of a server that does not come back.
-fn remove_journal(directory: &Path) {
-    if let Err(error) = std::fs::remove_dir_all(directory) {
-        warn!(directory = %directory.display(), %error, "cannot remove the journal");
-    }
 }
 
 /// Says once that a link has become slow, and once that it is used again.

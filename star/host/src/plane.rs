@@ -1,10 +1,13 @@
 //! The control plane as a server has it: a client of it, and its own part if it keeps one.
 
-use std::{path::PathBuf, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use star_control::{Plane, PlaneError, RedisOptions, RedisPlane, embedded::ClusterTimes};
-use star_core::cluster::ServerInfo;
-use star_raft::{Member, RaftHost, RaftOptions, remote_client};
+use star_control::{
+    EmbeddedClient, Plane, PlaneError, RedisFiles, RedisOptions, RedisPlane,
+    embedded::{ClusterTimes, TcpCarrier},
+};
+use star_core::{cluster::ServerInfo, security::Credentials};
+use star_raft::{Member, RaftHost, RaftOptions};
 
 use super::HostError;
 
@@ -22,6 +25,32 @@ pub enum ControlOptions {
     Redis(String),
 }
 
+/// How a client authenticates to the control plane.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct PlaneAccess {
+    /// For the embedded one.
+    pub credentials: Credentials,
+    /// For Redis.
+    pub redis: RedisFiles,
+}
+
+impl PlaneAccess {
+    /// Combines both parts.
+    pub fn new(credentials: Credentials, redis: RedisFiles) -> Self {
+        Self { credentials, redis }
+    }
+
+    fn carrier(&self, times: ClusterTimes) -> Arc<TcpCarrier> {
+        Arc::new(TcpCarrier::with_credentials(times.attempt * 2, self.credentials.clone()))
+    }
+
+    fn client_of(&self, member: &RaftHost, ttl_max: Duration) -> Plane {
+        let times = ClusterTimes::for_leases(ttl_max);
+        Plane::Embedded(member.client_through(self.carrier(times), times))
+    }
+}
+
 impl ControlOptions {
     /// Bootstrapped by the first 5, 3 or 1 of these servers. `directory`: of the server that is set up.
     pub fn embedded(servers: &[ServerInfo], directory: PathBuf) -> Self {
@@ -32,13 +61,22 @@ impl ControlOptions {
     /// A client for programs that are none of the cluster's servers, to be used on one runtime. `ttl_max`: the longest
     /// lease that is asked for.
     pub fn client(&self, cluster: &str, ttl_max: Duration) -> Result<Plane, PlaneError> {
+        self.client_with(cluster, ttl_max, &PlaneAccess::default())
+    }
+
+    /// Like [`Self::client`], with credentials.
+    pub fn client_with(&self, cluster: &str, ttl_max: Duration, access: &PlaneAccess) -> Result<Plane, PlaneError> {
         Ok(match self {
             Self::Embedded { members, .. } => {
-                Plane::Embedded(remote_client(members, ClusterTimes::for_leases(ttl_max)))
+                let (addrs, times) =
+                    (members.iter().map(|member| member.addr.clone()), ClusterTimes::for_leases(ttl_max));
+                Plane::Embedded(EmbeddedClient::new(access.carrier(times), addrs.collect(), times))
             }
-            Self::Redis(url) => {
-                Plane::Redis(RedisPlane::new(RedisOptions { ttl_max, ..RedisOptions::new(url, cluster) })?)
-            }
+            Self::Redis(url) => Plane::Redis(RedisPlane::new(RedisOptions {
+                ttl_max,
+                files: access.redis.clone(),
+                ..RedisOptions::new(url, cluster)
+            })?),
         })
     }
 }
@@ -78,31 +116,43 @@ impl ControlPlane {
         cluster: &str,
         me: Member,
         ttl_max: Duration,
+        access: &PlaneAccess,
         adjust: impl FnOnce(&mut RaftOptions),
     ) -> Result<Self, HostError> {
-        let ControlOptions::Embedded { members, directory } = options else {
-            return Self::start(options, cluster, &me.name, ttl_max);
-        };
+        let only_client =
+            || Ok(Self { client: options.client_with(cluster, ttl_max, access)?, member: None, is_shared: false });
+        let ControlOptions::Embedded { members, directory } = options else { return only_client() };
         // Programs for older releases give a further server the options of the first one, whose directory it did not use.
         let is_of_other = members.iter().any(|other| other.name != me.name && directory.ends_with(&other.name));
         let is_founder = members.iter().any(|member| member.name == me.name);
         if !is_founder && directory.as_os_str().is_empty() {
-            return Self::start(options, cluster, &me.name, ttl_max);
+            return only_client();
         }
         let directory = if is_of_other && !is_founder { directory.with_file_name(&me.name) } else { directory.clone() };
         let mut part = RaftOptions::new(cluster, &me.name, members.clone(), directory, ttl_max);
         part.seeds.push(me);
+        part.use_credentials(access.credentials.clone());
         adjust(&mut part);
         let member = RaftHost::start(part)?;
-        let client = Plane::Embedded(member.client(ClusterTimes::for_leases(ttl_max)));
-        Ok(Self { client, member: Some(member), is_shared: false })
+        Ok(Self { client: access.client_of(&member, ttl_max), member: Some(member), is_shared: false })
     }
 
     /// What another server of this process needs, which keeps no part.
     pub fn beside(&self, options: &ControlOptions, cluster: &str, ttl_max: Duration) -> Result<Self, HostError> {
+        self.beside_with(options, cluster, ttl_max, &PlaneAccess::default())
+    }
+
+    /// Like [`Self::beside`], with credentials.
+    pub fn beside_with(
+        &self,
+        options: &ControlOptions,
+        cluster: &str,
+        ttl_max: Duration,
+        access: &PlaneAccess,
+    ) -> Result<Self, HostError> {
         let client = match &self.member {
-            Some(member) => Plane::Embedded(member.client(ClusterTimes::for_leases(ttl_max))),
-            None => options.client(cluster, ttl_max)?,
+            Some(member) => access.client_of(member, ttl_max),
+            None => options.client_with(cluster, ttl_max, access)?,
         };
         Ok(Self { client, member: None, is_shared: false })
     }

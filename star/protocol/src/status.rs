@@ -92,6 +92,8 @@ impl<S: Store> StarNode<S> {
         let (mut counters, readers) = (self.shared.counters, self.store.readers_usage());
         counters.reads_clean += readers.map_or(0, |readers| readers.reads);
         ServerStatus {
+            // The server loop adds it, because it depends on who asks.
+            security: None,
             name: self.config.name.clone(),
             id: self.config.me,
             incarnation: self.config.incarnation,

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    path::PathBuf,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -13,7 +14,7 @@ use pyo3::{
     prelude::*,
     types::{PyDict, PyMapping},
 };
-use star_client::{BlockingClient, ClientError, ObjectRef, Options, StarClient, Transport};
+use star_client::{BlockingClient, ClientError, Credentials, ObjectRef, Options, StarClient, Transport};
 use star_core::{Version, network::address, object::ByteRange};
 
 use crate::{
@@ -100,7 +101,14 @@ impl Client {
 #[pymethods]
 impl Client {
     #[new]
-    fn new(py: Python<'_>, addresses: Vec<String>, timeout: f64, transport: &str) -> PyResult<Self> {
+    #[pyo3(signature = (addresses, timeout, transport, key_file=None))]
+    fn new(
+        py: Python<'_>,
+        addresses: Vec<String>,
+        timeout: f64,
+        transport: &str,
+        key_file: Option<PathBuf>,
+    ) -> PyResult<Self> {
         let addresses: Vec<_> = addresses.into_iter().map(|text| parse_address(&text)).collect::<PyResult<_>>()?;
         let transport = match transport {
             "auto" => Transport::Auto,
@@ -109,7 +117,9 @@ impl Client {
             _ => return Err(PyValueError::new_err(format!("transport must be auto, tcp or shm, not {transport:?}"))),
         };
         let (give_up_after, in_place_from_bytes) = (duration("timeout", timeout)?, IN_PLACE_FROM_BYTES);
-        let options = Options { give_up_after, transport, in_place_from_bytes, ..Options::default() };
+        let mut options = Options { give_up_after, transport, in_place_from_bytes, ..Options::default() };
+        // The Python side applies `STAR_KEY_FILE`.
+        options.network.credentials = key_file.map_or_else(Credentials::none, Credentials::key_file);
         Ok(Self { client: Mutex::new(Some(Arc::new(connect(py, addresses, options)?))), completions: None })
     }
 

@@ -4,6 +4,7 @@ use pyo3::{exceptions::PyRuntimeError, import_exception, prelude::*};
 use star_client::{CasOutcome, ClientError};
 use star_core::{ErrorCode, Version, network::NetworkError};
 
+import_exception!(starstore.errors, AccessDeniedError);
 import_exception!(starstore.errors, ConflictError);
 import_exception!(starstore.errors, DamagedError);
 import_exception!(starstore.errors, ReplacedError);
@@ -31,6 +32,7 @@ impl From<ClientError> for Raised {
 pub(crate) fn raise(error: &ClientError) -> PyErr {
     let text = error.to_string();
     match error {
+        ClientError::Refused(failure) if failure.is_access_denied() => AccessDeniedError::new_err(text),
         ClientError::Refused(failure) => match failure.code {
             // Some server messages already include a hint.
             ErrorCode::NoSpace if text.to_lowercase().contains("delete objects") => StoreFullError::new_err(text),

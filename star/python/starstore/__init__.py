@@ -12,6 +12,7 @@ from __future__ import annotations
 from ._native import Draft, Event, Object, ObjectInfo, Room, Watch, Writer
 from .client import Client, connect
 from .errors import (
+    AccessDeniedError,
     ConflictError,
     DamagedError,
     FormatError,
@@ -26,6 +27,7 @@ from .errors import (
 from .server import PrivateStore, serve
 
 __all__ = [
+    "AccessDeniedError",
     "Client",
     "ConflictError",
     "DamagedError",

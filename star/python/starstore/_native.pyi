@@ -17,7 +17,7 @@ _Value: TypeAlias = Buffer | NDArray[Any]
 class Client:
     """The native base class of `starstore.Client`. Use `starstore.connect` to create a client."""
 
-    def __new__(cls, addresses: list[str], timeout: float, transport: str) -> Self: ...
+    def __new__(cls, addresses: list[str], timeout: float, transport: str, key_file: str | None = None) -> Self: ...
     @overload
     def get(self, key: str, *, wait: float | None = None) -> Object | None:
         """Returns the latest object of `key`, or `default`. With `wait`, it waits that many seconds for one."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import os
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 from weakref import WeakKeyDictionary
@@ -16,6 +17,7 @@ from weakref import WeakKeyDictionary
 from . import _native, arrays, objects
 from .aio_watch import AsyncWatch, Subscription, subscribe
 from .client import Client, Transport
+from .client import connect as connect_blocking
 from .event_loop import Operations
 from .options import WriteOptions
 
@@ -157,7 +159,13 @@ class AsyncClient:
         return AsyncWatch(lambda prefix: subscribe(*self._loop_state(), prefix), prefix)
 
 
-async def connect(*addresses: str, timeout: float = 10.0, transport: Transport = "auto") -> AsyncClient:
+async def connect(
+    *addresses: str,
+    timeout: float = 10.0,
+    transport: Transport = "auto",
+    key_file: str | os.PathLike[str] | None = None,
+) -> AsyncClient:
     """Connects to the cluster of the servers at `addresses`. The arguments are those of `starstore.connect`."""
-    arguments = (addresses or ("127.0.0.1:7000",), timeout, transport)
-    return AsyncClient(await asyncio.get_running_loop().run_in_executor(None, Client, *arguments))
+    return AsyncClient(
+        await asyncio.to_thread(connect_blocking, *addresses, timeout=timeout, transport=transport, key_file=key_file)
+    )

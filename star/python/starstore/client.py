@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Literal, Unpack
 
@@ -27,16 +28,26 @@ class Client(_native.Client):
     """
 
     _arguments: tuple[tuple[str, ...], float, Transport]
+    _key_file: str | None
 
-    def __new__(cls, addresses: tuple[str, ...], timeout: float = 10.0, transport: Transport = "auto") -> Self:
-        self = super().__new__(cls, list(addresses), timeout, transport)
-        self._arguments = (addresses, timeout, transport)
+    def __new__(
+        cls,
+        addresses: tuple[str, ...],
+        timeout: float = 10.0,
+        transport: Transport = "auto",
+        key_file: str | None = None,
+    ) -> Self:
+        key_file = os.path.abspath(key_file) if key_file else None
+        self = super().__new__(cls, list(addresses), timeout, transport, key_file)
+        self._arguments, self._key_file = (addresses or tuple(self._addresses()), timeout, transport), key_file
         return self
 
-    def __reduce__(self) -> tuple[type[Client], tuple[tuple[str, ...], float, Transport]]:
+    def __reduce__(self) -> tuple[type[Client], tuple[Any, ...]]:
         given, timeout, transport = self._arguments
         # The given servers may be down by the time that the copy connects.
-        return type(self), (tuple(dict.fromkeys([*given, *self._addresses()])), timeout, transport)
+        arguments = (tuple(dict.fromkeys([*given, *self._addresses()])), timeout, transport)
+        # A pickle has the key file's path, never its secret.
+        return type(self), (*arguments, self._key_file) if self._key_file else arguments
 
     def __enter__(self) -> Self:
         return self
@@ -111,11 +122,20 @@ class Client(_native.Client):
         return objects.read(self[key], key, writable=writable)
 
 
-def connect(*addresses: str, timeout: float = 10.0, transport: Transport = "auto") -> Client:
+def connect(
+    *addresses: str,
+    timeout: float = 10.0,
+    transport: Transport = "auto",
+    key_file: str | os.PathLike[str] | None = None,
+) -> Client:
     """Connects to the cluster of the servers at `addresses` (`host:port`, by default `127.0.0.1:7000`).
 
     One reachable server is enough. `timeout` is how many seconds an operation is retried. With `transport="auto"`,
     reads use the shared memory of a server on this machine if there is one. `"shm"` fails to connect without such a
     server, and `"tcp"` never uses shared memory.
+
+    `key_file` is a file from `star keys add`, by default `STAR_KEY_FILE`; `""` means none. With one, the connections
+    use TLS, and the default addresses are those in the file.
     """
-    return Client(addresses or ("127.0.0.1:7000",), timeout, transport)
+    path = os.path.expanduser(os.environ.get("STAR_KEY_FILE", "") if key_file is None else key_file)
+    return Client(addresses or (() if path else ("127.0.0.1:7000",)), timeout, transport, path)

@@ -11,6 +11,10 @@ class UnavailableError(StarError, ConnectionError):
     """No server is reachable or able to serve the request. A write may have been applied: read the key to check."""
 
 
+class AccessDeniedError(StarError, PermissionError):
+    """The client has no valid key, or its key lacks the right. This attempt changed nothing."""
+
+
 class StoreFullError(StarError):
     """The servers have no space for the object. Nothing was written."""
 

@@ -55,18 +55,22 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def __init__(
         self,
-        address: str = "127.0.0.1:7000",
+        address: str | None = None,
         timeout: float = 10.0,
         transport: Transport = "auto",
+        key_file: str | os.PathLike[str] | None = None,
         **options: Any,  # noqa: ANN401
     ) -> None:
         super().__init__(address=address, timeout=timeout, **options)
-        self.address = address
         self._made: set[str] = set()  # Folders that `mkdir` has made, and that have had no file yet.
         pickled = _pickled_client.get()
+        given = [] if address is None else [address]
         self.client: Client = (
-            pickle.loads(pickled) if pickled else connect(address, timeout=timeout, transport=transport)
+            pickle.loads(pickled)
+            if pickled
+            else connect(*given, timeout=timeout, transport=transport, key_file=key_file)
         )
+        self.address = address or self.client._arguments[0][0]
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The client knows the other servers, so the copy works even if the one at `address` is down.

@@ -1,15 +1,16 @@
 //! Connections to this member, served on its own thread: a server that is busy with objects does not hold them up.
 
-use std::{net, sync::Arc};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use star_core::message::frame::{Decoder, Frame, FrameKind, HEADER_BYTES_MAX, encode_with};
+use star_core::{
+    message::frame::{Decoder, Frame, FrameKind, HEADER_BYTES_MAX, encode_with},
+    network::{StreamReader, StreamWriter},
+    security::{Access, Action},
+    server::ControlConnection,
+};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{
-        TcpStream,
-        tcp::{OwnedReadHalf, OwnedWriteHalf},
-    },
+    io::AsyncWriteExt,
     sync::{Semaphore, mpsc},
     task::JoinSet,
 };
@@ -44,19 +45,20 @@ impl<S: Answers> Door<S> {
     }
 
     /// Serves a connection until it ends.
-    pub async fn serve(self, stream: net::TcpStream) {
+    pub async fn serve(self, connection: impl Into<ControlConnection>) {
+        let ControlConnection { stream, input: received, access, .. } = connection.into();
         let Ok(_permit) = self.room.try_acquire() else {
             return debug!("refusing a connection to the control plane: {CONNECTIONS_MAX} are open");
         };
         // An answer must not wait until the one before it was acknowledged.
-        let stream = TcpStream::from_std(stream).and_then(|stream| stream.set_nodelay(true).map(|()| stream));
+        let stream = stream.attach().and_then(|stream| stream.socket().set_nodelay(true).map(|()| stream));
         match stream {
-            Ok(stream) => {
-                let (input, output) = stream.into_split();
+            Ok(mut stream) => {
+                let (input, output) = stream.split();
                 let (answers, outbox) = mpsc::channel(CALLS_MAX);
                 tokio::select! {
                     () = write(output, outbox) => {}
-                    () = read(&self.service, input, answers) => {}
+                    () = read(&self.service, input, received, access, answers) => {}
                 }
             }
             Err(error) => debug!(%error, "cannot set up a control-plane connection"),
@@ -64,7 +66,7 @@ impl<S: Answers> Door<S> {
     }
 }
 
-async fn write(mut output: OwnedWriteHalf, mut outbox: mpsc::Receiver<Vec<u8>>) {
+async fn write(mut output: StreamWriter<'_>, mut outbox: mpsc::Receiver<Vec<u8>>) {
     let mut batch = Vec::new();
     while let Some(answer) = outbox.recv().await {
         batch.extend_from_slice(&answer);
@@ -79,11 +81,20 @@ async fn write(mut output: OwnedWriteHalf, mut outbox: mpsc::Receiver<Vec<u8>>) 
 }
 
 /// Reads calls; each is answered when it is done, whichever came first. Ends with the stream, or when it makes no sense.
-async fn read<S: Answers>(service: &Arc<S>, mut input: OwnedReadHalf, answers: mpsc::Sender<Vec<u8>>) {
+async fn read<S: Answers>(
+    service: &Arc<S>,
+    mut input: StreamReader<'_>,
+    mut buffer: BytesMut,
+    mut access: Access,
+    answers: mpsc::Sender<Vec<u8>>,
+) {
     let mut calls = JoinSet::new();
-    let (mut decoder, mut buffer) = (Decoder::new(HEADER_BYTES_MAX as u64), BytesMut::new());
+    let mut decoder = Decoder::new(HEADER_BYTES_MAX as u64);
     loop {
         match decoder.decode(&mut buffer) {
+            Ok(Some(_)) if let Err(denial) = access.authorize(Action::ServerFrame) => {
+                return debug!(why = %denial.failure, "closing a control-plane connection");
+            }
             Ok(Some(Frame::Compact { kind: FrameKind::Control, id, header, .. })) => {
                 let (service, answers) = (Arc::clone(service), answers.clone());
                 calls.spawn(async move {

@@ -124,7 +124,12 @@ impl RaftHost {
     /// Serves a connection that calls come on: frames of kind `Control` in, `ControlAnswer` out. The stream must not block;
     /// the work is done on the member's own thread.
     pub fn take(&self, stream: std::net::TcpStream) {
-        self.0.runtime.spawn(self.0.door.clone().serve(stream));
+        self.adopt(stream.into());
+    }
+
+    /// Like [`Self::take`], for a connection that a server has accepted, with its TLS state and its rights.
+    pub fn adopt(&self, connection: star_core::server::ControlConnection) {
+        self.0.runtime.spawn(self.0.door.clone().serve(connection));
     }
 
     /// A client that asks this member without a detour, and the others over TCP.

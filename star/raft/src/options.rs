@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use star_control::embedded::{Carrier, TcpCarrier};
 use star_control::voters::MEMBER_COUNTS;
-use star_core::{config::ControlConfig, message::to_postcard};
+use star_core::{config::ControlConfig, message::to_postcard, security::Credentials};
 
 use crate::{
     store::SlowDisk,
@@ -132,6 +132,11 @@ impl RaftOptions {
             carrier: Arc::new(TcpCarrier::new(times.election_max * 4)),
             slow_disk: SlowDisk::default(),
         }
+    }
+
+    /// Calls the other members over TCP with these credentials.
+    pub fn use_credentials(&mut self, credentials: Credentials) {
+        self.carrier = Arc::new(TcpCarrier::with_credentials(self.times.election_max * 4, credentials));
     }
 
     /// Checks that the options make sense.

@@ -25,7 +25,7 @@ pub(crate) struct Clients {
 struct Client {
     /// Bytes received but not processed. After [`Clients::serve`] this is a partial frame, unless the client is returning.
     input: BytesMut,
-    /// Responses not yet handed to the kernel.
+    /// Responses not yet encrypted, or handed to the kernel.
     output: Vec<u8>,
     pass: OffloadState,
     /// Whether the connection must return to the server's thread.
@@ -43,7 +43,11 @@ impl Client {
         if self.is_returning {
             return;
         }
-        let Served { used, answered, needs_server } = responder.answer(&self.input, &mut self.output);
+        let Some(rights) = self.pass.access.read_rights() else {
+            self.is_returning = true;
+            return;
+        };
+        let Served { used, answered, needs_server } = responder.answer(&self.input, &mut self.output, rights);
         if used > KEPT_BYTES_MAX {
             self.input = BytesMut::from(&self.input[used..]);
         } else if used == self.input.len() {
@@ -73,8 +77,9 @@ impl Clients {
             return (self.return_connection)(OffloadedConnection { stream, input, output, pass });
         }
         let (is_returning, is_due, is_stalled) = (false, false, false);
-        self.slots[slot] = Some(Client { input: BytesMut::new(), output, pass, is_returning, is_due, is_stalled });
-        self.on_received(slot, &input);
+        self.slots[slot] =
+            Some(Client { input: BytesMut::from(&input[..]), output, pass, is_returning, is_due, is_stalled });
+        self.mark_due(slot);
     }
 
     pub(crate) fn on(&mut self, event: Event<'_>) {
@@ -82,7 +87,10 @@ impl Clients {
             Event::Came(slot, bytes) => self.on_received(slot, bytes),
             Event::Unsent(slot, bytes) => {
                 if let Some(client) = &mut self.slots[slot] {
-                    client.output.splice(..0, bytes.iter().copied());
+                    match &mut client.pass.tls {
+                        Some(tls) => tls.keep_unsent(bytes),
+                        None => drop(client.output.splice(..0, bytes.iter().copied())),
+                    }
                     client.is_returning = true;
                     self.mark_due(slot);
                 }
@@ -94,7 +102,16 @@ impl Clients {
     fn on_received(&mut self, slot: usize, bytes: &[u8]) {
         let Some(client) = &mut self.slots[slot] else { return };
         client.is_stalled = false;
-        client.input.extend_from_slice(bytes);
+        match &mut client.pass.tls {
+            None => client.input.extend_from_slice(bytes),
+            // The session keeps its error, and the server's thread closes the connection.
+            Some(tls) => {
+                if tls.decrypt(bytes, &mut client.input).is_err() {
+                    client.is_returning = true;
+                    return self.mark_due(slot);
+                }
+            }
+        }
         if !client.is_returning {
             self.mark_due(slot);
         }
@@ -126,6 +143,13 @@ impl Clients {
             if client.is_returning {
                 sockets.leave(slot);
             } else if !client.output.is_empty() {
+                if let Some(tls) = &mut client.pass.tls
+                    && tls.encrypt_in_place(&mut client.output).is_err()
+                {
+                    client.is_returning = true;
+                    sockets.leave(slot);
+                    continue;
+                }
                 sockets.send(slot, &mut client.output);
                 if client.output.capacity() > KEPT_BYTES_MAX {
                     client.output = Vec::new();
@@ -140,17 +164,19 @@ impl Clients {
         let Client { input, output, pass, .. } = client;
         self.free.push(slot);
         // A client that has only closed its sending side still waits for responses.
-        if !is_closed || !output.is_empty() || !input.is_empty() {
+        let has_unsent = pass.tls.as_ref().is_some_and(|tls| tls.unsent_bytes() > 0);
+        if !is_closed || !output.is_empty() || !input.is_empty() || has_unsent {
             (self.return_connection)(OffloadedConnection { stream, input, output, pass });
         }
     }
 
-    /// Returns clients with a stalled partial frame to the server's thread, which enforces the timeout.
+    /// Returns clients with a stalled partial frame or without a valid key to the server's thread, which enforces the timeout.
     pub(crate) fn return_stalled(&mut self) {
         for slot in 0..self.slots.len() {
             let Some(client) = &mut self.slots[slot] else { continue };
             let is_partial = !client.input.is_empty() && !client.is_returning;
-            if is_partial && std::mem::replace(&mut client.is_stalled, true) {
+            let is_refused = !client.is_returning && client.pass.access.refusal().is_some();
+            if is_refused || is_partial && std::mem::replace(&mut client.is_stalled, true) {
                 client.is_returning = true;
                 self.mark_due(slot);
             }

@@ -9,6 +9,7 @@ use star_core::{
         frame::{FrameKind, NextRead, ReadFrame, encode_with, next_read},
         to_postcard,
     },
+    security::Rights,
 };
 use star_objstore::{Answer, Batch, ReadStats, Reader};
 
@@ -58,7 +59,8 @@ impl Responder {
     }
 
     /// Serves the reads at the front of `input`, which begins at a frame boundary, and appends the responses to `output`.
-    pub(crate) fn answer(&mut self, input: &[u8], output: &mut Vec<u8>) -> Served {
+    /// With `rights`, it stops at the first key that they do not cover.
+    pub(crate) fn answer(&mut self, input: &[u8], output: &mut Vec<u8>, rights: Option<&Rights>) -> Served {
         let (mut used, mut answered) = (0, 0);
         let needs_server = loop {
             let mut reads = [ReadFrame { id: 0, key: "", frame_bytes: 0 }; BATCH_READS];
@@ -66,6 +68,10 @@ impl Responder {
             let (mut count, mut at) = (0, used);
             let next = loop {
                 match next_read(&input[at..]) {
+                    // The server's thread refuses and counts it.
+                    NextRead::Whole(read) if rights.is_some_and(|rights| !rights.may_read(read.key)) => {
+                        break NextRead::Other;
+                    }
                     NextRead::Whole(read) if count < BATCH_READS => {
                         (reads[count], keys[count]) = (read, KeyRef::new(read.key));
                         (count, at) = (count + 1, at + read.frame_bytes);
@@ -173,11 +179,11 @@ mod tests {
 
         store.set_lease(Time(u64::MAX));
         let all = Served { used: input.len(), answered: 40, needs_server: false };
-        assert_eq!(responder.answer(&input, &mut output), all);
+        assert_eq!(responder.answer(&input, &mut output, None), all);
 
         let earlier = output.clone();
         store.set_lease(Time(1));
-        assert_eq!(responder.answer(&input, &mut output), Served { used: 0, answered: 0, needs_server: true });
+        assert_eq!(responder.answer(&input, &mut output, None), Served { used: 0, answered: 0, needs_server: true });
         assert_eq!(output, earlier);
     }
 }

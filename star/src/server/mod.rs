@@ -8,14 +8,15 @@ mod ports;
 mod prepared;
 mod readers;
 mod retirement;
+mod security;
 mod trouble;
 mod writers;
 
 use std::{net::TcpListener, sync::Arc};
 
 use star_control::{ClusterState, ControlEvent};
-use star_core::{Epoch, ServerId, config::Config, server::Server, store::Store};
-use star_host::{Companions, Company, ControlPlane, Host, HostError};
+use star_core::{Epoch, ServerId, config::Config, security::Credentials, server::Server, store::Store};
+use star_host::{Companions, Company, ControlPlane, Host, HostError, PlaneAccess};
 use star_objstore::{AtPath, MappedStore, OpenError, Recovered};
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -24,7 +25,13 @@ pub use self::{
     options::{ServerOptions, StartError},
     plane::control_plane,
 };
-use self::{ports::Ports, prepared::PreparedServer, retirement::Retirement, writers::WriteThread};
+use self::{
+    ports::Ports,
+    prepared::PreparedServer,
+    retirement::Retirement,
+    security::{KeyThread, ServerKeys},
+    writers::WriteThread,
+};
 use crate::protocol::StarNode;
 
 type Node = StarNode<MappedStore>;
@@ -35,6 +42,8 @@ pub struct StarServer {
     /// One for each thread that writes, and those that hand over what an earlier start left. The first has the server's name.
     hosts: Vec<Host<Node>>,
     failure: watch::Receiver<Option<String>>,
+    /// After `hosts`, which serve clients while they stop.
+    _keys: KeyThread,
 }
 
 impl StarServer {
@@ -47,10 +56,17 @@ impl StarServer {
     /// Starts a server on a socket from [`ServerOptions::bind`] or [`star_core::server::bind`].
     pub fn start_on(listener: TcpListener, options: ServerOptions) -> Result<Self, StartError> {
         let bound = listener.local_addr().map_err(HostError::from)?;
-        if !bound.ip().is_loopback() {
+        let keys = ServerKeys::load(&options)?;
+        let security = Arc::clone(&keys.security);
+        let access = PlaneAccess::new(Credentials::server(&security), options.redis_files.clone());
+        if keys.is_open() && bound.ip().is_loopback() {
+            info!(
+                "the cluster is open: every user of this machine can read and change all objects. `star keys` closes it"
+            );
+        } else if keys.is_open() {
             warn!(
                 "listening at {bound}, beyond this machine, without authentication: any client that reaches port {} can read, \
-                 overwrite and delete every object. Restrict the port to a trusted network with a firewall",
+                 overwrite and delete every object. Close the cluster with `star keys`, or restrict its ports with a firewall",
                 bound.port()
             );
         }
@@ -60,24 +76,32 @@ impl StarServer {
         let mut writers = writers::plan(options)?;
         let first = writers.remove(0);
         let listeners = ports.bind(&mut writers, bound)?;
-        let mut plane = plane::join(&first.options, bound, shared_settings)?;
+        let mut plane = plane::join(&first.options, bound, &access, shared_settings)?;
         plane.is_shared = !writers.is_empty();
         let mut all = Vec::new();
         for (listener, writer) in listeners.into_iter().zip(writers) {
-            all.push((listener, writer, plane.beside(&control, &cluster, ttl)?));
+            all.push((listener, writer, plane.beside_with(&control, &cluster, ttl, &access)?));
         }
+        let keys_plane = plane.beside_with(&control, &cluster, ttl, &access)?.client;
         all.insert(0, (listener, first, plane));
         let failure = watch::Sender::new(None);
-        let mut server = Self { hosts: Vec::new(), failure: failure.subscribe() };
         // All are ready before one of them starts: a store that cannot be used keeps them all from it.
         let prepare = |(listener, writer, plane): (_, WriteThread, _)| {
             let WriteThread { machine, retires, .. } = &writer;
             let (machine, retires, failure) = (machine.clone(), *retires, failure.clone());
-            PreparedServer::new(listener, writer, plane, Company { machine, retires, failure, ..Company::default() })
+            let security = Arc::clone(&security);
+            PreparedServer::new(
+                listener,
+                writer,
+                plane,
+                Company { machine, retires, failure, security, ..Company::default() },
+            )
         };
         let prepared = all.into_iter().map(prepare).collect::<Result<Vec<_>, _>>()?;
         // Only now is it certain that no other process runs as this server.
         ports.save();
+        let keys = keys.start(keys_plane, failure.clone()).map_err(HostError::from)?;
+        let mut server = Self { hosts: Vec::new(), failure: failure.subscribe(), _keys: keys };
         for one in prepared {
             server.hosts.push(one.start()?);
         }

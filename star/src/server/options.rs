@@ -6,11 +6,12 @@ use std::{
     time::Duration,
 };
 
-use star_control::{LeaseConfig, PlanConfig};
+use star_control::{LeaseConfig, PlanConfig, RedisFiles};
 use star_core::{
     Incarnation, ServerId,
     cluster::ServerInfo,
     config::{Backend, Config, GroupAccess, ReaderIo, SyncMode},
+    security::{KeyFolder, ServerMode},
     server::{BindError, Limits, bind_for},
 };
 use star_host::{ControlOptions, HostError};
@@ -70,6 +71,13 @@ pub struct ServerOptions {
     pub lose_objects: bool,
     /// The control plane, which stores views and leases.
     pub control: ControlOptions,
+    /// The files with the password and the CA of Redis.
+    pub redis_files: RedisFiles,
+    /// The key folder. Until it exists, the server is open to everybody.
+    pub key_folder: KeyFolder,
+    /// The file in which the server remembers that keys are required; with `None`, it is open after a restart until it has reached the
+    /// control plane.
+    pub key_mode_file: Option<PathBuf>,
     /// The servers at which an embedded control plane is looked for, besides those in `control`.
     pub seeds: Vec<ServerInfo>,
     /// The numbers of stars and replicas that the planner aims for.
@@ -139,6 +147,9 @@ impl ServerOptions {
                 }
                 Backend::Redis => ControlOptions::Redis(config.control.redis_url.clone()),
             },
+            redis_files: RedisFiles::of(&config.control),
+            key_folder: config.key_folder(),
+            key_mode_file: Some(ServerMode::path(&config.control_directory().join(&cluster.name), name)),
             seeds: servers.clone(),
             plan: PlanConfig {
                 stars: cluster.stars,
@@ -209,6 +220,15 @@ pub enum StartError {
          it; set [server] reader_io = \"auto\" to fall back to epoll"
     )]
     Readers(std::io::Error),
+    /// The key folder cannot be used.
+    #[error("{0}")]
+    Keys(String),
+    /// The cluster requires keys, and the key folder is missing.
+    #[error("this cluster requires keys, and there is no key folder at {}. Copy it from another server", path.display())]
+    KeyFolderMissing {
+        /// Where the folder should be.
+        path: PathBuf,
+    },
     /// The server's threads or its control plane cannot start.
     #[error(transparent)]
     Host(#[from] HostError),

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use star_control::Plane;
 use star_core::{cluster::ServerInfo, config::Config, protocol::Input, server::Handle};
-use star_host::{ControlOptions, ControlPlane, HostError};
+use star_host::{ControlOptions, ControlPlane, HostError, PlaneAccess};
 use star_raft::{Member, MemberState};
 use tokio::sync::watch;
 
@@ -46,18 +46,20 @@ pub fn control_plane(config: &Config) -> Result<Plane, StartError> {
     if let ControlOptions::Embedded { members, .. } = &mut options.control {
         *members = seeds(&options.seeds);
     }
-    Ok(options.control.client(&options.cluster, options.lease.ttl).map_err(HostError::from)?)
+    let access = PlaneAccess::new(config.admin_credentials(), options.redis_files);
+    Ok(options.control.client_with(&options.cluster, options.lease.ttl, &access).map_err(HostError::from)?)
 }
 
 /// Connects a server that listens at `bound` to its control plane, and starts its replica of an embedded one.
 pub(super) fn join(
     options: &ServerOptions,
     bound: SocketAddr,
+    access: &PlaneAccess,
     shared_settings: Vec<(String, u64)>,
 ) -> Result<ControlPlane, HostError> {
     let me = Member::new(&options.name, options.told_addr(bound).unwrap_or_else(|| bound.to_string()));
     let ServerOptions { control, cluster, lease, .. } = options;
-    ControlPlane::join(control, cluster, me, lease.ttl, |part| {
+    ControlPlane::join(control, cluster, me, lease.ttl, access, |part| {
         part.seeds.extend(seeds(&options.seeds));
         (part.shared_settings, part.bootstrap_wait) = (shared_settings, options.bootstrap_wait);
     })

@@ -31,7 +31,7 @@ const WAIT_MS_DEFAULT: u32 = 1000;
 
 /// What a client may ask for.
 const TYPES: &str = "SET, GET, DELETE, CAS, LIST, STATUS, CREATE, SEAL, ABORT, CAPACITY, WATCH, FAIL_LINK, FIX_LINK, \
-                     FAIL_PROCESS, PUT, STAT, READ, SCAN, DELETE_PREFIX, HOLD, PUT_CHUNK";
+                     FAIL_PROCESS, PUT, STAT, READ, SCAN, DELETE_PREFIX, HOLD, PUT_CHUNK, AUTH";
 
 /// What servers say to one another; known here only to explain themselves.
 const TYPES_BETWEEN_SERVERS: [&str; 10] =

@@ -21,6 +21,8 @@ pub(super) struct Name {
 pub(super) struct Merge<'a, S> {
     store: &'a S,
     prefix: &'a str,
+    /// The parts of `prefix` that are listed, in ascending order.
+    within: &'a [CompactString],
     /// Empty for none.
     delimiter: &'a str,
     /// The next name of each star that has one.
@@ -31,10 +33,10 @@ impl<'a, S: Store> Merge<'a, S> {
     pub(super) fn new(
         store: &'a S,
         stars: impl Iterator<Item = StarId>,
-        (prefix, delimiter): (&'a str, &'a str),
+        (prefix, within, delimiter): (&'a str, &'a [CompactString], &'a str),
         after: Option<&str>,
     ) -> Self {
-        let mut merge = Self { store, prefix, delimiter, next: BinaryHeap::new() };
+        let mut merge = Self { store, prefix, within, delimiter, next: BinaryHeap::new() };
         stars.for_each(|star| merge.advance(star, after));
         merge
     }
@@ -50,12 +52,17 @@ impl<'a, S: Store> Merge<'a, S> {
         let mut from = folder.map(end_of).or_else(|| after.map(CompactString::from));
         loop {
             let mut first = None;
-            self.store.list(star, self.prefix, from.as_deref(), &mut |key| {
-                // Keys that continue with the highest character follow `end_of` their folder.
-                let is_skipped = folder.is_some_and(|folder| key.starts_with(folder));
-                first = (!is_skipped).then(|| CompactString::from(key));
-                is_skipped
-            });
+            for part in self.within {
+                self.store.list(star, part, from.as_deref(), &mut |key| {
+                    // Keys that continue with the highest character follow `end_of` their folder.
+                    let is_skipped = folder.is_some_and(|folder| key.starts_with(folder));
+                    first = (!is_skipped).then(|| CompactString::from(key));
+                    is_skipped
+                });
+                if first.is_some() {
+                    break;
+                }
+            }
             let Some(key) = first else { return };
             if is_internal(&key) {
                 from = Some(end_of(INTERNAL_PREFIX).max(key));
@@ -112,6 +119,7 @@ mod tests {
             prefix in "[ab/]{0,2}",
             delimiter in "[a/\u{10FFFF}]{0,2}",
             after in prop::option::of(TEXT),
+            readable in prop::collection::vec("[ab/]{0,3}", 1..4),
         ) {
             let mut store = MemoryStore::new(3, 1 << 20);
             let chunks = (0..3).map(|star| RunId::from(1).chunk_key(0, StarId(star), 3));
@@ -123,8 +131,11 @@ mod tests {
                 let end = key.strip_prefix(&prefix)?.find(&delimiter).filter(|_| !delimiter.is_empty());
                 Some(end.map_or(key.as_str(), |end| &key[..prefix.len() + end + delimiter.len()]).to_owned())
             };
-            let expected: BTreeSet<_> = keys.iter().filter_map(name).filter(|name| Some(name) > after.as_ref()).collect();
-            let merge = Merge::new(&store, (0..3).map(StarId), (&prefix, &delimiter), after.as_deref());
+            let rights = crate::security::Rights { read: readable, ..Default::default() };
+            let within: Vec<CompactString> = rights.readable_under(&prefix).into_iter().map(Into::into).collect();
+            let visible = keys.iter().filter(|key| rights.may_read(key));
+            let expected: BTreeSet<_> = visible.filter_map(name).filter(|name| Some(name) > after.as_ref()).collect();
+            let merge = Merge::new(&store, (0..3).map(StarId), (&prefix, &within, &delimiter), after.as_deref());
             let found: Vec<String> = merge.map(|name| name.text.into()).collect();
             prop_assert_eq!(found, Vec::from_iter(expected));
         }

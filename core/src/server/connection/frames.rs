@@ -2,7 +2,7 @@
 //! commands. Rejects invalid and oversized frames.
 
 use bytes::Bytes;
-use tracing::{debug, info, warn};
+use tracing::{debug, warn};
 
 use super::{Connection, Next};
 use crate::{
@@ -13,6 +13,7 @@ use crate::{
         from_postcard, json,
     },
     protocol::{Input, Protocol},
+    security::{Action, Refusal, login::Login, tls::HANDSHAKE_BYTE},
     server::{Hello, State, io::JSON_REQUEST},
 };
 
@@ -23,14 +24,14 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         match frame {
             Frame::Compact { kind: FrameKind::Peer, header, tail, .. } => self.on_peer(&header, tail),
             Frame::Compact { kind: FrameKind::Request, id, header, tail } => {
-                self.on_request(id, &header, tail);
+                let next = self.on_request(id, &header, tail);
                 let pressure = &mut self.shared.state.borrow_mut().pressure;
                 if is_read {
                     pressure.reads += 1;
                 } else {
                     pressure.writes += 1;
                 }
-                Next::Read
+                next
             }
             other => {
                 self.step_inputs();
@@ -41,14 +42,17 @@ impl<P: Protocol + 'static> Connection<'_, P> {
 
     fn on_rare_frame(&mut self, frame: Frame) -> Next {
         match frame {
-            Frame::Json(text) => self.on_json(&text),
+            Frame::Json(text) => return self.on_json(&text),
             Frame::Compact { kind: FrameKind::Hello, id, header, .. } => return self.on_hello(id, &header),
             Frame::Compact { kind: FrameKind::Control, id, .. } => return self.on_control(id),
-            Frame::Compact { kind: FrameKind::Fault, id, header, tail } => match Fault::decode(&header, tail) {
-                Ok(fault) => self.on_fault(id, &fault),
-                Err(why) => self.answer(id, &ResponseBody::error(ErrorCode::BadRequest, why)),
-            },
-            Frame::Compact { kind: FrameKind::Local, id, header, tail } => self.on_local(id, &header, tail),
+            Frame::Compact { kind: FrameKind::Fault, id, header, tail } => {
+                self.begin_request();
+                match Fault::decode(&header, tail) {
+                    Ok(fault) => return self.on_fault(id, &fault),
+                    Err(why) => self.answer(id, &ResponseBody::error(ErrorCode::BadRequest, why)),
+                }
+            }
+            Frame::Compact { kind: FrameKind::Local, id, header, tail } => return self.on_local(id, &header, tail),
             Frame::Compact { kind: FrameKind::Response, header, .. } if self.is_link() => {
                 warn!(from = ?self.from, why = ?from_postcard::<ResponseBody>(&header), "a peer rejected a message");
             }
@@ -65,52 +69,80 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         self.shared.state.borrow_mut().io.get(self.id).is_some_and(|connection| connection.link.is_some())
     }
 
-    fn on_json(&self, text: &[u8]) {
+    fn on_json(&self, text: &[u8]) -> Next {
         let asked = json::asked(text);
+        if let Some(login) = asked.is_err().then(|| Login::decode(text)).flatten() {
+            return self.on_login(&login);
+        }
         self.begin_request();
         self.with(|connection| connection.speaks_json = true);
         match asked {
-            Ok(Asked::Request(request)) => {
-                self.shared.step(Input::Request { token: self.id.token(JSON_REQUEST), request });
-            }
-            Ok(Asked::Fault(fault)) => self.on_fault(JSON_REQUEST, &fault),
-            Ok(Asked::Local(question)) => self.shared.ask_local(self.id.token(JSON_REQUEST), question),
+            Ok(Asked::Request(mut request)) => match self.authorize(Action::Request(&mut request)) {
+                Ok(()) => self.shared.step(Input::Request { token: self.id.token(JSON_REQUEST), request }),
+                Err(denial) => return self.deny(JSON_REQUEST, denial),
+            },
+            Ok(Asked::Fault(fault)) => return self.on_fault(JSON_REQUEST, &fault),
+            Ok(Asked::Local(question)) => return self.ask_local(JSON_REQUEST, question),
             Err(failure) => self.answer(JSON_REQUEST, &ResponseBody::Error(failure)),
         }
+        Next::Read
     }
 
-    fn on_request(&mut self, frame_id: u64, header: &[u8], tail: Bytes) {
+    fn on_request(&mut self, frame_id: u64, header: &[u8], tail: Bytes) -> Next {
         if frame_id == JSON_REQUEST {
-            return self.refuse(ErrorCode::BadRequest, "frame id 2^64 - 1 is reserved; use another");
+            return self.refuse_reserved_id();
         }
         self.begin_request();
         match Request::decode(header, tail) {
-            Ok(request) => self.inputs.push(Input::Request { token: self.id.token(frame_id), request }),
+            Ok(mut request) => match self.authorize(Action::Request(&mut request)) {
+                Ok(()) => self.inputs.push(Input::Request { token: self.id.token(frame_id), request }),
+                Err(denial) => return self.deny(frame_id, denial),
+            },
             Err(why) => self.answer(frame_id, &ResponseBody::error(ErrorCode::BadRequest, why)),
         }
+        Next::Read
     }
 
-    fn on_local(&self, frame_id: u64, header: &[u8], tail: Bytes) {
+    fn on_local(&self, frame_id: u64, header: &[u8], tail: Bytes) -> Next {
         if frame_id == JSON_REQUEST {
-            return self.refuse(ErrorCode::BadRequest, "frame id 2^64 - 1 is reserved; use another");
+            return self.refuse_reserved_id();
         }
         self.begin_request();
         match Local::decode(header, tail) {
-            Ok(question) => self.shared.ask_local(self.id.token(frame_id), question),
+            Ok(question) => return self.ask_local(frame_id, question),
             Err(why) => self.answer(frame_id, &ResponseBody::error(ErrorCode::BadRequest, why)),
         }
+        Next::Read
     }
 
-    fn begin_request(&self) {
+    fn ask_local(&self, frame_id: u64, mut question: Local) -> Next {
+        if let Err(denial) = self.authorize(Action::Local(&mut question)) {
+            return self.deny(frame_id, denial);
+        }
+        self.shared.ask_local(self.id.token(frame_id), question);
+        Next::Read
+    }
+
+    #[cold]
+    fn refuse_reserved_id(&self) -> Next {
+        self.refuse(ErrorCode::BadRequest, "frame id 2^64 - 1 is reserved; use another");
+        Next::Read
+    }
+
+    pub(super) fn begin_request(&self) {
         self.shared.state.borrow_mut().io.begin_request(self.id);
     }
 
-    fn on_fault(&self, frame_id: u64, fault: &Fault) {
+    fn on_fault(&self, frame_id: u64, fault: &Fault) -> Next {
+        if let Err(denial) = self.authorize(Action::Fault) {
+            return self.deny(frame_id, denial);
+        }
         let mut state = self.shared.state.borrow_mut();
         let State { faults, io, .. } = &mut *state;
         let answer = faults.have(fault, io);
         drop(state);
         self.answer(frame_id, &answer);
+        Next::Read
     }
 
     fn on_hello(&self, ticket: u64, header: &[u8]) -> Next {
@@ -185,7 +217,14 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     }
 
     pub(super) fn on_broken_stream(&self, error: FrameError) -> Next {
-        info!(from = ?self.from, %error, "closing a connection after an invalid frame");
+        if let Some(next) = matches!(error, FrameError::Absurd { .. }).then(|| self.deny_long_frame()).flatten() {
+            return next;
+        }
+        let is_tls_offer = error == FrameError::Garbage(HANDSHAKE_BYTE) && !self.is_tls;
+        if !is_tls_offer {
+            debug!(from = ?self.from, %error, "closing a connection after an invalid frame");
+            self.with(|connection| connection.access.count(Refusal::BadProtocol));
+        }
         let code = match error {
             FrameError::Absurd { .. } => ErrorCode::TooLarge,
             _ => ErrorCode::BadRequest,
@@ -195,7 +234,8 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             FrameError::UnknownKind(_) | FrameError::Reserved(_) => false,
             FrameError::Absurd { is_json, .. } => is_json,
         };
-        let body = ResponseBody::error(code, format!("{error}; the connection is closed"));
+        let hint = if is_tls_offer { ", and this server has no key folder for TLS" } else { "" };
+        let body = ResponseBody::error(code, format!("{error}{hint}; the connection is closed"));
         self.shared.with_io(|io| io.refuse(self.id, is_json, &body));
         Next::End
     }
@@ -208,8 +248,8 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         });
     }
 
-    fn answer(&self, frame_id: u64, body: &ResponseBody) {
+    pub(super) fn answer(&self, frame_id: u64, body: &ResponseBody) {
         let token = self.id.token(frame_id);
-        self.shared.with_io(|io| crate::protocol::Effects::<P::Message>::reply(io, token, body, &[]));
+        self.shared.with_io(|io| io.respond(token, body, &[]));
     }
 }

@@ -17,6 +17,7 @@ use crate::{
     },
     outbox::Outbox,
     protocol::{Effects, Token},
+    security::Session,
 };
 
 /// Responses are batched only with this many other requests in flight. With fewer, one slow request would delay the responses of a client
@@ -24,6 +25,18 @@ use crate::{
 const BATCH_FROM: usize = 8;
 /// A batch of this many responses is sent at once.
 const BATCH_MAX: usize = 64;
+
+/// Writes without blocking, and returns how many bytes of `slices` are done.
+fn try_write(
+    stream: &OwnedWriteHalf,
+    tls: &mut Option<Box<Session>>,
+    slices: &[IoSlice<'_>],
+) -> std::io::Result<usize> {
+    match tls {
+        None => stream.try_write_vectored(slices),
+        Some(session) => session.write(slices, |bytes| stream.try_write(bytes)),
+    }
+}
 
 impl Connection {
     /// Counts a queued response, and returns whether it should wait for the next ones. A client that receives its responses in a batch
@@ -131,19 +144,21 @@ impl Io {
         }
     }
 
-    fn flush_one(&mut self, id: ConnectionId) {
+    pub(super) fn flush_one(&mut self, id: ConnectionId) {
         let Some(connection) = self.get(id) else { return };
         (connection.is_dirty, connection.batched) = (false, 0);
         if connection.is_blocked {
             return;
         }
-        while connection.outbox.len() > 0 {
-            let written = match connection.outbox.only_slice() {
-                Some(bytes) => connection.stream.try_write(bytes),
+        while connection.has_output() {
+            let Connection { outbox, stream, tls, .. } = connection;
+            let written = match outbox.only_slice() {
+                Some(bytes) if tls.is_none() => stream.try_write(bytes),
+                Some(bytes) => try_write(stream, tls, &[IoSlice::new(bytes)]),
                 None => {
                     let mut slices: Vec<IoSlice<'_>> = Vec::new();
-                    connection.outbox.slices(&mut slices);
-                    connection.stream.try_write_vectored(&slices)
+                    outbox.slices(&mut slices);
+                    try_write(stream, tls, &slices)
                 }
             };
             match written {
@@ -165,6 +180,7 @@ impl Io {
                     // The reading side still receives the peer's last messages, and then sees the end of the stream.
                     connection.outbox = Outbox::default();
                     let _ = shutdown(connection.socket(), Shutdown::Both);
+                    break;
                 }
             }
         }
@@ -200,6 +216,20 @@ impl<M: Wire> Effects<M> for Io {
     }
 
     fn reply(&mut self, token: Token, body: &ResponseBody, value: &[u8]) {
+        if matches!(body, ResponseBody::Status(_) | ResponseBody::Notices { .. })
+            && let Some(connection) = self.get(ConnectionId::from_token(token))
+            && let Some(adjusted) = connection.access.adjust_response(body)
+        {
+            return self.respond(token, &adjusted, &[]);
+        }
+        self.respond(token, body, value);
+    }
+}
+
+impl Io {
+    /// Queues the response to a request.
+    #[inline]
+    pub(in crate::server) fn respond(&mut self, token: Token, body: &ResponseBody, value: &[u8]) {
         let id = ConnectionId::from_token(token);
         let refusal = self.refuse_answer(body, value.len());
         let (body, value) = refusal.as_ref().map_or((body, value), |refusal| (refusal, &[]));
@@ -212,9 +242,9 @@ impl<M: Wire> Effects<M> for Io {
             json::response(body, value, out);
         } else {
             frame::encode_with(FrameKind::Response, token.request, value.len(), out, |out| to_postcard(body, out));
-            let Connection { outbox, stream, is_blocked, unread_age_s, .. } = connection;
+            let Connection { outbox, stream, tls, is_blocked, unread_age_s, .. } = connection;
             outbox.write_through(value, |slices| {
-                if *is_blocked { Ok(0) } else { stream.try_write_vectored(slices).inspect(|_| *unread_age_s = 0) }
+                if *is_blocked { Ok(0) } else { try_write(stream, tls, slices).inspect(|_| *unread_age_s = 0) }
             });
         }
         let waits = may_wait && connection.batch_response();
@@ -247,7 +277,7 @@ mod tests {
             let (stream, _) = listener.accept().await.expect("a client");
             stream.writable().await.expect("a new socket");
             let mut io = Io::new(Limits::default());
-            let id = io.add(stream.into_split().1);
+            let id = io.add(stream.into_split().1, None, crate::security::Access::default());
             io.batches_responses = is_starved;
             (0..in_flight).for_each(|_| io.begin_request(id));
             Self { io, id, _client: client }

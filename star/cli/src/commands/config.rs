@@ -16,7 +16,7 @@ const DOCUMENTED: &str = include_str!("../../../../config.toml");
 
 const EXAMPLES: &str = "\
 Precedence, highest first: flags, environment, configuration file, defaults.
-The output includes any password in control.redis_url.
+A password in control.redis_url is shown as ***.
 
 Examples:
   star config > config.toml              create a configuration file
@@ -29,6 +29,13 @@ pub(crate) struct ConfigArgs {}
 pub(crate) fn run(global: &GlobalArgs) -> CliResult {
     let (config, warnings) = settings::as_written(global).map_err(|error| CliError::from(error).without_hint())?;
     warnings.iter().for_each(|warning| output::note(format!("warning: {warning}")));
+    let shown = config.clone().without_secrets();
+    if shown != config {
+        output::note(
+            "note: the password in control.redis_url is hidden. control.redis_password_file keeps it out of the configuration",
+        );
+    }
+    let config = shown;
     if global.json {
         output::json_line(&config)?;
     } else {

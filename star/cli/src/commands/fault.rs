@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use star_core::message::Fault;
+use star_core::{message::Fault, security::Credentials};
 
 use crate::{
     args::GlobalArgs,
@@ -58,19 +58,25 @@ pub(crate) fn run(global: &GlobalArgs, args: &FaultArgs) -> CliResult {
         What::FixLink { server } => Fault::FixLink { server: server.into() },
         What::FailProcess => Fault::FailProcess,
     };
-    let known = connection::servers(&global.connect, &settings::load(global)?);
+    let config = settings::load(global)?;
+    let (known, credentials) = (connection::servers(&global.connect, &config), config.client_credentials());
     connection::runtime()?.block_on(async {
-        let addr = addr_of(&known, at, args.timeout).await?;
-        have(global, at, &addr, &fault, args.timeout).await
+        let addr = addr_of(&known, at, args.timeout, &credentials).await?;
+        have(global, at, &addr, &fault, args.timeout, &credentials).await
     })
 }
 
 /// Where the server of this name listens, by what is known, or by what the others say.
-pub(super) async fn addr_of(known: &[(String, String)], name: &str, timeout: Duration) -> Result<String, CliError> {
+pub(super) async fn addr_of(
+    known: &[(String, String)],
+    name: &str,
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<String, CliError> {
     if let Some((_, addr)) = known.iter().find(|(known, _)| known == name) {
         return Ok(addr.clone());
     }
-    let cluster = status::gather(known, timeout).await;
+    let cluster = status::gather_with(known, timeout, credentials).await;
     let names: Vec<&str> = cluster.servers.iter().map(|server| server.name.as_str()).collect();
     let unknown = || {
         CliError::usage(format!("there is no server {name:?}")).hint(format!("the servers are {}", names.join(", ")))
@@ -79,8 +85,15 @@ pub(super) async fn addr_of(known: &[(String, String)], name: &str, timeout: Dur
 }
 
 /// Has the fault, and says what came of it.
-pub(super) async fn have(global: &GlobalArgs, name: &str, addr: &str, fault: &Fault, timeout: Duration) -> CliResult {
-    let failed_links = faults::ask(addr, fault, timeout).await?;
+pub(super) async fn have(
+    global: &GlobalArgs,
+    name: &str,
+    addr: &str,
+    fault: &Fault,
+    timeout: Duration,
+    credentials: &Credentials,
+) -> CliResult {
+    let failed_links = faults::ask_with(addr, fault, timeout, credentials).await?;
     let has_ended = *fault == Fault::FailProcess;
     if global.json {
         let state = if has_ended { json!({"ended": true}) } else { json!({"failed_links": failed_links}) };

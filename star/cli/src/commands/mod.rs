@@ -9,6 +9,7 @@ pub(crate) mod del;
 pub(crate) mod demo;
 pub(crate) mod fault;
 pub(crate) mod get;
+pub(crate) mod keys;
 pub(crate) mod ls;
 pub(crate) mod model;
 pub(crate) mod restore;
@@ -38,6 +39,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Up(args) => up::run(&global, &args),
         Command::Serve(args) => serve::run(&global, &args),
         Command::Server(args) => server::run(&global, &args),
+        Command::Keys(args) => keys::run(&global, &args),
         Command::Set(args) => set::run(&global, &args),
         Command::Get(args) => get::run(&global, &args),
         Command::Del(args) => del::run(&global, &args),

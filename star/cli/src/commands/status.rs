@@ -14,9 +14,9 @@ use star_core::{
 use crate::{
     args::GlobalArgs,
     connection,
-    error::{CliResult, Exit},
+    error::{CliError, CliResult, Exit},
     output, settings,
-    status::{self, ClusterStatus, Health, ServerLine, UP},
+    status::{self, ClusterStatus, Health, ServerLine, UP, security::Summary},
 };
 
 const EXAMPLES: &str = "\
@@ -28,6 +28,7 @@ Server states:
   joining     does not serve all of its stars yet
   no lease    cannot serve reads until it renews its lease
   no answer   the status request timed out, or the server runs behind a blocked port
+  refused     it refused this command's key, or its certificate is not trusted
   down        not reachable
 `on disk` is the size of the journal (write-ahead log, snapshots and value files). `sync` is its recent sync latency.
 Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, and why a star is not served.
@@ -56,18 +57,31 @@ struct Report<'a> {
     #[serde(flatten)]
     details: &'a Health,
     health: &'a Assessment,
+    security: Summary<'a>,
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let config = settings::load(global)?;
     let known = connection::servers(&global.connect, &config);
-    let mut cluster = connection::runtime()?.block_on(status::gather(&known, args.timeout));
+    let mut cluster =
+        connection::runtime()?.block_on(status::gather_with(&known, args.timeout, &config.client_credentials()));
+    if cluster.servers.iter().all(|server| server.own.is_none())
+        && let Some((addr, why)) =
+            cluster.servers.iter().find_map(|server| Some((&server.addr, server.error.as_ref()?)))
+    {
+        return Err(CliError::new(format!("cannot get the status from {addr}: {why}")));
+    }
     // Those that were asked for by address are shown in any case.
     let strangers = if global.connect.is_empty() { cluster.take_out_strangers() } else { Vec::new() };
     cluster.sort_by_name();
     let (health, details) = (cluster.assess(), Health::of(&cluster));
     let printed = if global.json {
-        output::json_line(&Report { cluster: &cluster, details: &details, health: &health })
+        output::json_line(&Report {
+            cluster: &cluster,
+            details: &details,
+            health: &health,
+            security: Summary::of(&cluster.servers),
+        })
     } else if strangers.is_empty() {
         print(&cluster)
     } else {
@@ -134,6 +148,7 @@ pub(super) fn print(cluster: &ClusterStatus) -> io::Result<()> {
             "{name}: the journal disk is {what}. The other servers continue without this one where possible"
         ))?;
     }
+    Summary::of(&cluster.servers).sentences().into_iter().try_for_each(output::line)?;
     let exposed: Vec<_> =
         cluster.servers.iter().filter(|server| server.is_exposed).map(|server| &*server.name).collect();
     if !exposed.is_empty() {
@@ -142,7 +157,10 @@ pub(super) fn print(cluster: &ClusterStatus) -> io::Result<()> {
             "open to the network: {exposed}. Anyone who can reach their ports can read, overwrite and delete every object"
         ))?;
     }
-    let noted = cluster.servers.iter().filter_map(|server| Some((&server.name, server.note.as_ref()?)));
+    let noted = cluster
+        .servers
+        .iter()
+        .filter_map(|server| Some((&server.name, server.note.as_ref().or(server.error.as_ref())?)));
     noted.into_iter().try_for_each(|(name, note)| output::line(format!("{name}: {note}")))?;
     Health::of(cluster).lines().into_iter().try_for_each(output::line)
 }

@@ -92,7 +92,7 @@ impl Processes {
     /// The cluster as its servers see it.
     pub async fn status(&self) -> ClusterStatus {
         let known: Vec<_> = self.plan.servers.iter().map(|server| (server.name.clone(), server.addr.clone())).collect();
-        status::gather(&known, STATUS_WITHIN).await
+        status::gather_with(&known, STATUS_WITHIN, &self.plan.credentials).await
     }
 
     /// Every server's process.

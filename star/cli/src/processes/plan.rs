@@ -8,6 +8,7 @@ use std::{
 use star_core::{
     cluster::ServerInfo,
     config::{Backend, Config, StoreConfig},
+    security::Credentials,
 };
 
 use tokio::process::Command;
@@ -24,6 +25,8 @@ const CLUSTER_NAME_MAX: usize = 64;
 #[derive(Debug)]
 pub struct Plan {
     pub(super) servers: Vec<ServerInfo>,
+    /// Those of the servers' key folder, if they have one.
+    pub(super) credentials: Credentials,
     /// How many threads of each write.
     pub(super) writers: usize,
     /// Where these run; those behind the last one, on this machine.
@@ -85,6 +88,8 @@ impl Plan {
                 ("cluster.replicas".to_owned(), "0".to_owned()),
                 ("server.writer_port_step".to_owned(), "0".to_owned()),
                 set("control.backend", "embedded"),
+                set("cluster.keys_directory", &records.path().join("keys").to_string_lossy()),
+                set("client.key_file", ""),
                 set("service.directory", &records.path().to_string_lossy()),
             ];
             all.extend(servers_override(&servers));
@@ -168,6 +173,7 @@ impl Plan {
             config.cluster.name = name;
         }
         Ok(Self {
+            credentials: config.admin_credentials(),
             servers: config.cluster.servers,
             writers: config.server.writers,
             hosts: Vec::new(),

@@ -121,7 +121,17 @@ mod tests {
             ..ServerStatus::default()
         };
         let (name, addr) = (name.to_owned(), String::new());
-        ServerLine { name, addr, pid: None, state: UP, version: None, is_exposed: false, note: None, own: Some(own) }
+        ServerLine {
+            name,
+            addr,
+            pid: None,
+            state: UP,
+            version: None,
+            is_exposed: false,
+            note: None,
+            error: None,
+            own: Some(own),
+        }
     }
 
     fn star(id: u16, members: &str, joining: &str, learners: &str) -> StarLine {

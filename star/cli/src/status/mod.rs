@@ -2,6 +2,7 @@
 
 mod arrivals;
 mod health;
+pub(crate) mod security;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -12,7 +13,8 @@ use star_core::{
     health::{Assessment, Probe, ProblemKind, assess, newest_state},
     machine,
     message::{RequestBody, Response, ResponseBody},
-    network::{ClientOptions, NetworkError, TcpClient},
+    network::{ClientOptions, DialError, NetworkError, TcpClient},
+    security::Credentials,
     status::{Readiness, ServerStatus, server_version},
 };
 use tokio::task::JoinSet;
@@ -112,12 +114,15 @@ pub struct ServerLine {
     pub state: &'static str,
     /// The version of its program; `None` if it did not answer, or is 0.1.1 or older and reports none.
     pub version: Option<String>,
-    /// Whether it listens beyond the loopback interface: whoever reaches its port has all objects.
+    /// Whether it listens beyond the loopback interface, and requires no key: whoever reaches its port has all objects.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_exposed: bool,
     /// What is wrong with it, and what to do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
+    /// Why it runs and gave no status: it refused this program's key, or its certificate is not trusted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
     /// All that it says of itself, if it answered.
     #[serde(skip)]
     pub own: Option<ServerStatus>,
@@ -153,6 +158,7 @@ impl StarLine {
 pub const UP: &str = "up";
 const DOWN: &str = "down";
 const SILENT: &str = "no answer";
+const REFUSED: &str = "refused";
 const STARTING: &str = "starting";
 const NO_LEASE: &str = "no lease";
 const JOINING: &str = "joining";
@@ -169,13 +175,16 @@ fn state(own: &ServerStatus) -> &'static str {
 
 /// Asks one server for its status.
 pub async fn ask(addr: &str, timeout: Duration) -> Result<ServerStatus, NetworkError> {
-    ask_through(&status_client(addr, timeout)).await
+    ask_through(&single_client(addr, timeout, &Credentials::none())).await
 }
 
-fn status_client(addr: &str, timeout: Duration) -> TcpClient {
-    let options =
-        ClientOptions { pool_size: 1, connect_timeout: timeout, request_timeout: timeout, ..ClientOptions::default() };
-    TcpClient::new(addr.to_owned(), options)
+/// Returns a client with one connection, and one timeout for everything.
+pub(crate) fn single_client(addr: &str, timeout: Duration, credentials: &Credentials) -> TcpClient {
+    let (connect_timeout, request_timeout, credentials) = (timeout, timeout, credentials.clone());
+    TcpClient::new(
+        addr.to_owned(),
+        ClientOptions { pool_size: 1, connect_timeout, request_timeout, credentials, ..ClientOptions::default() },
+    )
 }
 
 /// Asks the server of this client for its status.
@@ -191,6 +200,7 @@ async fn status_and_version(client: &TcpClient) -> Result<(ServerStatus, Option<
             let status = serde_json::from_str(&text).map_err(|error| unexpected(error.to_string()))?;
             Ok((status, server_version(&text)))
         }
+        Response { body: ResponseBody::Error(failure), .. } => Err(unexpected(failure.message)),
         other => Err(unexpected(format!("{:?}", other.body))),
     }
 }
@@ -198,13 +208,18 @@ async fn status_and_version(client: &TcpClient) -> Result<(ServerStatus, Option<
 /// Asks these servers, by name and address, and all others of their cluster. A server whose name is not known goes by
 /// its address until it says its name.
 pub async fn gather(known: &[(String, String)], timeout: Duration) -> ClusterStatus {
-    let mut lines = ask_all(known.to_vec(), timeout).await;
+    gather_with(known, timeout, &Credentials::none()).await
+}
+
+/// Like [`gather`], for a cluster that may require keys.
+pub async fn gather_with(known: &[(String, String)], timeout: Duration, credentials: &Credentials) -> ClusterStatus {
+    let mut lines = ask_all(known.to_vec(), timeout, credentials).await;
     let is_asked = |record: &&ServerRecord| {
         lines.iter().any(|line| line.addr == record.addr || (line.name == record.name && line.own.is_some()))
     };
     let others = newest(&lines).into_iter().flat_map(ClusterState::present).filter(|record| !is_asked(record));
     let others: BTreeMap<_, _> = others.map(|record| (record.name.clone(), record.addr.clone())).collect();
-    for line in ask_all(others.into_iter().collect(), timeout).await {
+    for line in ask_all(others.into_iter().collect(), timeout, credentials).await {
         // A server that has moved is shown at its registered address, and not at the configured one.
         match lines.iter_mut().find(|known| known.name == line.name && known.own.is_none()) {
             Some(known) => *known = line,
@@ -245,16 +260,18 @@ fn plane(lines: &[ServerLine], health: &Assessment) -> Option<PlaneLine> {
 }
 
 /// Asks all at once; the answers come in the order of `servers`.
-async fn ask_all(servers: Vec<(String, String)>, timeout: Duration) -> Vec<ServerLine> {
+async fn ask_all(servers: Vec<(String, String)>, timeout: Duration, credentials: &Credentials) -> Vec<ServerLine> {
     let mut asked = JoinSet::new();
     for (place, (name, addr)) in servers.into_iter().enumerate() {
+        let client = single_client(&addr, timeout, credentials);
         asked.spawn(async move {
-            let line = match status_and_version(&status_client(&addr, timeout)).await {
+            let line = match status_and_version(&client).await {
                 Ok((own, version)) => {
                     let record = own.cluster.as_ref().and_then(|cluster| cluster.server_named(&own.name));
                     let pid = record.map(|record| record.pid);
                     let note = note(&own, &addr, pid);
-                    let is_exposed = own.listens_at.is_some_and(|at| !at.ip().is_loopback());
+                    let is_exposed = own.listens_at.is_some_and(|at| !at.ip().is_loopback())
+                        && !own.security.as_ref().is_some_and(|security| security.is_required);
                     ServerLine {
                         name: own.name.clone(),
                         addr,
@@ -263,12 +280,30 @@ async fn ask_all(servers: Vec<(String, String)>, timeout: Duration) -> Vec<Serve
                         version,
                         is_exposed,
                         note,
+                        error: None,
                         own: Some(own),
                     }
                 }
                 Err(error) => {
-                    let state = if matches!(error, NetworkError::TimedOut { .. }) { SILENT } else { DOWN };
-                    ServerLine { name, addr, pid: None, state, version: None, is_exposed: false, note: None, own: None }
+                    let (state, error) = match error {
+                        NetworkError::TimedOut { .. } => (SILENT, None),
+                        NetworkError::Unexpected { reason, .. } => (REFUSED, Some(reason)),
+                        NetworkError::Unreachable { reason, .. } if DialError::is_about_tls(&reason) => {
+                            (REFUSED, Some(reason))
+                        }
+                        _ => (DOWN, None),
+                    };
+                    ServerLine {
+                        name,
+                        addr,
+                        pid: None,
+                        state,
+                        version: None,
+                        is_exposed: false,
+                        note: None,
+                        error,
+                        own: None,
+                    }
                 }
             };
             (place, line)
@@ -382,6 +417,7 @@ mod tests {
             state: DOWN,
             version: None,
             is_exposed: false,
+            error: None,
             note: None,
             own: None,
         };
@@ -401,6 +437,7 @@ mod tests {
             state,
             version: None,
             is_exposed: false,
+            error: None,
             note: None,
             own: None,
         };

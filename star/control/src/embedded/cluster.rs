@@ -17,8 +17,9 @@ use dashmap::DashMap;
 use serde::{Deserialize, Serialize};
 use star_core::{
     Clock, Time,
-    message::{frame::FrameKind, from_postcard, to_postcard},
+    message::{ResponseBody, frame::FrameKind, from_postcard, to_postcard},
     network::{ClientOptions, NetworkError, TcpClient},
+    security::{Credentials, Purpose},
 };
 
 use super::Call;
@@ -93,10 +94,16 @@ pub struct TcpCarrier {
 impl TcpCarrier {
     /// A carrier that gives a connection up when it was silent for `silence` while calls timed out.
     pub fn new(silence: Duration) -> Self {
+        Self::with_credentials(silence, Credentials::none())
+    }
+
+    /// Like [`Self::new`], with the credentials of a server or of the key folder.
+    pub fn with_credentials(silence: Duration, credentials: Credentials) -> Self {
         let options = ClientOptions {
             pool_size: 1,
             connect_timeout: silence,
             request_timeout: silence,
+            credentials: credentials.with_purpose(Purpose::Control),
             ..ClientOptions::default()
         };
         Self { clients: DashMap::new(), options }
@@ -117,6 +124,12 @@ impl Carrier for TcpCarrier {
         Box::pin(async move {
             match client.exchange_within(FrameKind::Control, &call, Bytes::new(), limit).await {
                 Ok((FrameKind::ControlAnswer, header, _)) => Ok(header),
+                Ok((FrameKind::Response, header, _))
+                    if let Ok(ResponseBody::Error(failure)) = from_postcard(&header)
+                        && failure.is_access_denied() =>
+                {
+                    Err(CarryError::NotSent(format!("{addr}: {}", failure.message)))
+                }
                 // A server that does not know such frames has done nothing.
                 Ok((kind, ..)) => Err(CarryError::NotSent(format!(
                     "the server at {addr} is not a member of the control plane (it sent a {kind:?} frame)"

@@ -16,13 +16,14 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::{failure::failure, url::RedisUrl};
+use super::{RedisFiles, failure::failure, url::RedisUrl};
 use crate::plane::PlaneError;
 
 pub(super) struct Connections {
     /// Where Redis is, without the password, for people.
     pub(super) plane: String,
     source: Source,
+    files: RedisFiles,
     /// How long an answer, or making a connection, may take.
     answer: Duration,
     /// Touched when Redis says that a document has changed, and when the connection breaks.
@@ -31,7 +32,7 @@ pub(super) struct Connections {
 }
 
 enum Source {
-    Fixed(Box<Client>),
+    Fixed(Box<ConnectionInfo>),
     Sentinels(Sentinels),
 }
 
@@ -51,7 +52,7 @@ pub(super) struct Live {
 }
 
 impl Connections {
-    pub(super) fn new(url: &str, answer: Duration) -> Result<Self, PlaneError> {
+    pub(super) fn new(url: &str, files: RedisFiles, answer: Duration) -> Result<Self, PlaneError> {
         let refused = |why: &dyn Display| {
             let forms = "redis://host:port or redis+sentinel://host:port,host:port/primary";
             PlaneError::Refused(format!("invalid Redis URL: {why}; use {forms}"))
@@ -62,14 +63,21 @@ impl Connections {
         let source = match url {
             RedisUrl::Server(info) => {
                 let settings = info.redis_settings().clone().set_protocol(ProtocolVersion::RESP3);
-                let client = Client::open(info.set_redis_settings(settings));
-                Source::Fixed(Box::new(client.map_err(|error| failure(&plane, &error))?))
+                let info = info.set_redis_settings(settings);
+                files.client(&info).map_err(PlaneError::Refused)?;
+                Source::Fixed(Box::new(info))
+            }
+            RedisUrl::Sentinels { .. } if files.ca.is_some() => {
+                return Err(PlaneError::Refused(
+                    "control.redis_ca_file needs rediss://, and sentinels are not supported with TLS".into(),
+                ));
             }
             RedisUrl::Sentinels { addrs, primary, settings } => {
+                files.login(&settings).map_err(PlaneError::Refused)?;
                 Source::Sentinels(Sentinels { addrs, primary, settings: settings.set_protocol(ProtocolVersion::RESP3) })
             }
         };
-        Ok(Self { plane, source, answer, pushes: watch::Sender::new(()), live: Mutex::default() })
+        Ok(Self { plane, source, files, answer, pushes: watch::Sender::new(()), live: Mutex::default() })
     }
 
     /// Hears of every change, and of much else.
@@ -84,7 +92,7 @@ impl Connections {
             return Ok(Arc::clone(live));
         }
         let client = match &self.source {
-            Source::Fixed(client) => Client::clone(client),
+            Source::Fixed(info) => self.files.client(info).map_err(|why| self.unreachable(why))?,
             Source::Sentinels(sentinels) => self.find(sentinels).await?,
         };
         let touched = self.pushes.clone();
@@ -128,6 +136,8 @@ impl Connections {
 
     /// Asks all sentinels at once. The first one counts that names a Redis which says itself that it is a primary.
     async fn find(&self, sentinels: &Sentinels) -> Result<Client, PlaneError> {
+        let settings = self.files.login(&sentinels.settings).map_err(|why| self.unreachable(why))?;
+        let sentinels = &Sentinels { settings, ..sentinels.clone() };
         let mut asked = JoinSet::new();
         for addr in &sentinels.addrs {
             let (addr, Sentinels { primary, settings, .. }) = (addr.clone(), sentinels.clone());
@@ -149,7 +159,11 @@ impl Connections {
         }
         reasons.sort();
         let why = format!("no sentinel names a usable primary: {}", reasons.join("; "));
-        Err(PlaneError::Unreachable { plane: self.plane.clone(), why })
+        Err(self.unreachable(why))
+    }
+
+    fn unreachable(&self, why: String) -> PlaneError {
+        PlaneError::Unreachable { plane: self.plane.clone(), why }
     }
 }
 

@@ -12,6 +12,7 @@
 
 mod connection;
 mod failure;
+mod files;
 mod scripts;
 mod url;
 
@@ -21,6 +22,7 @@ use ::redis::{RedisResult, ScriptInvocation};
 use bytes::Bytes;
 use star_core::ids::Incarnation;
 
+pub use self::files::RedisFiles;
 use self::{
     connection::{Connections, Live},
     failure::failure,
@@ -37,9 +39,11 @@ use crate::{
 /// Which Redis, and how long to wait for it.
 #[derive(Clone, Debug)]
 pub struct RedisOptions {
-    /// `redis://[[user]:password@]host:port[/database]`, or, where sentinels know which Redis is the primary,
+    /// `redis://[[user]:password@]host:port[/database]`, the same with `rediss://` for TLS, or, where sentinels know which Redis is the primary,
     /// `redis+sentinel://[[user]:password@]host[:port][,host[:port]…]/primary[/database]`.
     pub url: String,
+    /// The files with the password and the CA.
+    pub files: RedisFiles,
     /// The cluster: many can share a Redis.
     pub cluster: String,
     /// The longest lease; and how long after a start of Redis nobody may be taken out of a view. Default: 10 s.
@@ -55,6 +59,7 @@ impl RedisOptions {
     pub fn new(url: impl Into<String>, cluster: impl Into<String>) -> Self {
         Self {
             url: url.into(),
+            files: RedisFiles::default(),
             cluster: cluster.into(),
             ttl_max: Duration::from_secs(10),
             answer: Duration::from_millis(500),
@@ -90,7 +95,7 @@ impl RedisPlane {
         check_name(&options.cluster).map_err(PlaneError::Refused)?;
         Ok(Self(Arc::new(Shared {
             prefix: format!("{{star:{}}}", options.cluster),
-            connections: Connections::new(&options.url, options.answer)?,
+            connections: Connections::new(&options.url, options.files.clone(), options.answer)?,
             options,
             scripts: Scripts::new(),
         })))

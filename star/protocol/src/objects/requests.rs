@@ -119,6 +119,13 @@ impl<S: Store> StarNode<S> {
                 list.kind = ListKind::Entries { delimiter };
                 Step::List(list)
             }
+            ObjectRequest::ListWithin { within, prefix, after, delimiter, limit, stars: listed } => {
+                check(delimiter.as_ref().and_then(|delimiter| refuse_range("delimiter", delimiter)))?;
+                let mut list = List::new(token, (prefix, after), limit, &listed, stars)?;
+                list.restrict_to(within)?;
+                list.kind = delimiter.map_or(ListKind::Keys, |delimiter| ListKind::Entries { delimiter });
+                Step::List(list)
+            }
             ObjectRequest::DeletePrefix { prefix, limit, stars: listed } => {
                 let mut list = List::new(token, (prefix, None), limit, &listed, stars)?;
                 list.kind = ListKind::Delete;

@@ -6,6 +6,7 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Read},
+    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
 };
@@ -122,9 +123,10 @@ impl Place {
     /// Makes the file, and gives it its name when it is filled and on disk.
     pub fn make(&self, write: impl FnOnce(&Database) -> Result<(), String>) -> Result<Database, String> {
         let directory = self.path.parent().unwrap_or(Path::new("."));
-        fs::create_dir_all(directory).map_err(text)?;
+        directory.parent().map_or(Ok(()), fs::create_dir_all).map_err(text)?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(text)?;
         let unfinished = self.path.with_added_extension(UNFINISHED);
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&unfinished);
+        let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(&unfinished);
         let backend = Backend::new(file.map_err(text)?, self.disk.clone()).map_err(text)?;
         let database = Builder::new().create_with_backend(backend).map_err(text)?;
         write(&database)?;

@@ -14,6 +14,7 @@
 use std::{
     fs::{self, File, OpenOptions},
     io,
+    os::unix::fs::OpenOptionsExt,
     os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
 };
@@ -46,7 +47,7 @@ impl Journal {
     /// Makes an empty one, or empties one that is there. Nothing counts in it before [`Self::begin`].
     pub fn make(path: &Path, disk: SlowDisk) -> io::Result<Self> {
         disk.works()?;
-        let file = OpenOptions::new().write(true).create(true).truncate(true).open(path)?;
+        let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
         // Written once, so that no later write changes more than its own page.
         file.write_all_at(&vec![0; FILE_BYTES], 0)?;
         file.sync_all()?;

@@ -51,7 +51,7 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
     let mut description = None;
     let addr = if settings::file(global).is_none() && !global.connect.is_empty() {
         let addr = args.addr.clone().map_or_else(|| default_addr(&global.connect), Ok)?;
-        let cluster = description.insert(runtime.block_on(wait_for_description(&global.connect))?);
+        let cluster = description.insert(runtime.block_on(wait_for_description(&global.connect, &config))?);
         config.cluster.name.clone_from(&cluster.cluster);
         config.cluster.servers = cluster.servers.iter().map(|(name, addr)| ServerInfo::new(name, addr)).collect();
         // The description may still list a removed server at this address.
@@ -69,7 +69,7 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
 
     let state = runtime.block_on(read_state(others.clone(), name))?;
     if let Some(state) = &state {
-        runtime.block_on(check_new_server(state, name, &addr))?;
+        runtime.block_on(check_new_server(&config, state, name, &addr))?;
         inherit_zone(&mut config, state, name);
     }
     if let Some(description) = &description {
@@ -122,7 +122,7 @@ async fn read_state(others: Config, name: &str) -> Result<Option<ClusterState>, 
 }
 
 /// Refuses a name or an address that cannot work in this cluster.
-async fn check_new_server(state: &ClusterState, name: &str, addr: &str) -> Result<(), CliError> {
+async fn check_new_server(config: &Config, state: &ClusterState, name: &str, addr: &str) -> Result<(), CliError> {
     let others = || state.present().filter(|server| server.machine_name() != name);
     if let Some(other) = others().find(|server| server.addr == addr) {
         return Err(address_in_use(&other.name, addr));
@@ -136,7 +136,9 @@ async fn check_new_server(state: &ClusterState, name: &str, addr: &str) -> Resul
         return Err(CliError::usage(why).hint("name this machine's network address, or leave the address out"));
     }
     if let Some(running) = state.present().find(|server| server.name == name && server.addr != addr) {
-        let found = status::gather(&[(name.to_owned(), running.addr.clone())], RETRY_AFTER).await;
+        let found =
+            status::gather_with(&[(name.to_owned(), running.addr.clone())], RETRY_AFTER, &config.admin_credentials())
+                .await;
         if found.servers.iter().any(|server| server.own.as_ref().is_some_and(|own| own.name == name)) {
             let why = format!("server {name} is running at {}", running.addr);
             return Err(CliError::new(why).hint("choose another name, or stop that server first"));
@@ -178,10 +180,10 @@ fn default_addr(cluster: &[String]) -> Result<String, CliError> {
     })
 }
 
-async fn wait_for_description(addrs: &[String]) -> Result<Description, CliError> {
+async fn wait_for_description(addrs: &[String], config: &Config) -> Result<Description, CliError> {
     let mut has_waited = false;
     loop {
-        match describe_any(addrs).await {
+        match describe_any(addrs, config).await {
             Ok(Some(description)) if !description.servers.is_empty() => return Ok(description),
             // A configuration that listed only the new server would make it create a cluster of its own.
             Ok(Some(_)) if !std::mem::replace(&mut has_waited, true) => {
@@ -220,6 +222,10 @@ fn save_configuration(config: &Config, cluster: &Description, name: &str) -> Res
     }
     if !config.server.zone.is_empty() {
         set("server.zone", value(&config.server.zone));
+    }
+    // Without a file, the folder may be elsewhere than beside the new one.
+    if config.key_folder().exists() {
+        set("cluster.keys_directory", value(config.key_folder().path().to_string_lossy().as_ref()));
     }
     let path = Path::new(FILE_NAME);
     let write = || {

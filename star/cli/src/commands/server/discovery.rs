@@ -17,9 +17,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 type Response = Result<Option<Description>, CarryError>;
 
 /// Returns the configuration, with the servers of `--connect` if there are any. Without a file, the cluster provides its settings.
-pub(super) async fn configuration(global: &GlobalArgs, mut config: Config) -> Result<Config, CliError> {
+pub(in crate::commands) async fn configuration(global: &GlobalArgs, mut config: Config) -> Result<Config, CliError> {
     if !global.connect.is_empty() {
-        let description = describe_any(&global.connect).await.ok().flatten();
+        let description = describe_any(&global.connect, &config).await.ok().flatten();
         let described = description.iter().filter(|_| settings::file(global).is_none()).flat_map(|it| &it.settings);
         let described: Vec<_> = described.map(|(key, number)| (key.clone(), number.to_string())).collect();
         config.cluster.replicas = settings::load_with(global, &described)?.cluster.replicas;
@@ -33,7 +33,7 @@ pub(super) async fn configuration(global: &GlobalArgs, mut config: Config) -> Re
 /// use up its timeout.
 pub(super) async fn with_responder_first(mut config: Config) -> Config {
     if config.control.backend == Backend::Embedded {
-        let mut requests = describe_all(config.cluster.servers.iter().map(|server| &server.addr));
+        let mut requests = describe_all(config.cluster.servers.iter().map(|server| &server.addr), &config);
         while let Some(Ok((index, response))) = requests.join_next().await {
             if response.is_ok() {
                 config.cluster.servers[..=index].rotate_right(1);
@@ -50,8 +50,8 @@ pub(super) fn seeds(addrs: &[String]) -> impl Iterator<Item = ServerInfo> {
 }
 
 /// Returns the first description that one of these servers gives. Fails if none of them responds.
-pub(super) async fn describe_any(addrs: &[String]) -> Response {
-    let mut requests = describe_all(addrs.iter());
+pub(super) async fn describe_any(addrs: &[String], config: &Config) -> Response {
+    let mut requests = describe_all(addrs.iter(), config);
     let mut result = Err(CarryError::NotSent("no address was given".into()));
     while let Some(Ok((_, response))) = requests.join_next().await {
         match response {
@@ -63,9 +63,10 @@ pub(super) async fn describe_any(addrs: &[String]) -> Response {
 }
 
 /// Sends the requests concurrently. Each result has the index of its address.
-fn describe_all<'a>(addrs: impl Iterator<Item = &'a String>) -> JoinSet<(usize, Response)> {
-    let request = |(index, addr): (usize, String)| async move {
-        (index, star_raft::describe(&TcpCarrier::new(CONNECT_TIMEOUT), &addr).await)
+fn describe_all<'a>(addrs: impl Iterator<Item = &'a String>, config: &Config) -> JoinSet<(usize, Response)> {
+    let request = |(index, addr): (usize, String)| {
+        let carrier = TcpCarrier::with_credentials(CONNECT_TIMEOUT, config.admin_credentials());
+        async move { (index, star_raft::describe(&carrier, &addr).await) }
     };
     addrs.cloned().enumerate().map(request).collect()
 }

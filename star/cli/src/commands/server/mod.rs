@@ -1,7 +1,7 @@
 //! `star server`: the servers of a running cluster, and what they are to be.
 
 mod add;
-mod discovery;
+pub(super) mod discovery;
 mod recover;
 mod remove;
 
@@ -118,8 +118,8 @@ enum Vote {
     Only,
 }
 
-async fn vote_of(plane: &Plane, state: &ClusterState, name: &str) -> Result<Vote, CliError> {
-    let carrier = TcpCarrier::new(SHOW_EVERY);
+async fn vote_of(config: &Config, plane: &Plane, state: &ClusterState, name: &str) -> Result<Vote, CliError> {
+    let carrier = TcpCarrier::with_credentials(SHOW_EVERY, config.admin_credentials());
     let alive = alive(state, &plane.leases().await?);
     let mut is_unknown = state.level() >= 2;
     for server in state.servers.iter().filter(|server| alive.contains(&server.id) && server.machine.is_empty()) {
@@ -216,7 +216,7 @@ async fn drain(
     let Some(timeout) = wait else { return done(global, name, standing, false) };
     let (ends, mut said, mut shown) = (Clock.now() + timeout, BTreeSet::new(), Clock.now());
     loop {
-        let (state, left, vote) = match drain_progress(&plane, id, name).await {
+        let (state, left, vote) = match drain_progress(config, &plane, id, name).await {
             Ok(progress) => progress,
             // Moving the vote of the control plane's leader causes an election.
             Err(error) if error.is_plane_unreachable() && Clock.now() < ends => {
@@ -248,7 +248,7 @@ async fn drain(
             output::note(format!("server {name} is {role}"));
         }
         if !global.json && Clock.now().since(shown) >= SHOW_EVERY {
-            show_arrivals(&state).await;
+            show_arrivals(config, &state).await;
             shown = Clock.now();
         }
         if Clock.now() >= ends {
@@ -262,19 +262,27 @@ async fn drain(
 }
 
 /// Returns the cluster, the number of stars that the server is in, and its vote once it is in none.
-async fn drain_progress(plane: &Plane, id: ServerId, name: &str) -> Result<(ClusterState, usize, Vote), CliError> {
+async fn drain_progress(
+    config: &Config,
+    plane: &Plane,
+    id: ServerId,
+    name: &str,
+) -> Result<(ClusterState, usize, Vote), CliError> {
     let (_, state) = state(plane).await?;
     let left: usize = state.meant_by(id).into_iter().map(|id| Part::of(&state, id).views).sum();
-    let vote =
-        if left == 0 && matches!(plane, Plane::Embedded(_)) { vote_of(plane, &state, name).await? } else { Vote::None };
+    let vote = if left == 0 && matches!(plane, Plane::Embedded(_)) {
+        vote_of(config, plane, &state, name).await?
+    } else {
+        Vote::None
+    };
     Ok((state, left, vote))
 }
 
 /// Says how far those are that take the place of others.
-async fn show_arrivals(state: &ClusterState) {
+async fn show_arrivals(config: &Config, state: &ClusterState) {
     let there = state.servers.iter().filter(|one| one.standing != Standing::Removed);
     let servers: Vec<_> = there.map(|one| (one.name.clone(), one.addr.clone())).collect();
-    let cluster = status::gather(&servers, SHOW_EVERY).await;
+    let cluster = status::gather_with(&servers, SHOW_EVERY, &config.admin_credentials()).await;
     cluster.arriving.iter().for_each(|one| output::note(one.to_string()));
 }
 

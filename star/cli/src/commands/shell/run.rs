@@ -216,7 +216,7 @@ impl Session {
     }
 
     async fn gather(&mut self) -> ClusterStatus {
-        let cluster = status::gather(&self.servers, STATUS_WITHIN).await;
+        let cluster = status::gather_with(&self.servers, STATUS_WITHIN, self.client().credentials()).await;
         // Names and servers that were not known before.
         self.servers = cluster.servers.iter().map(|server| (server.name.clone(), server.addr.clone())).collect();
         cluster
@@ -240,8 +240,8 @@ impl Session {
             return Err(CliError::usage("no target server for the fault")
                 .hint("name it as the first argument, or run `use NAME`"));
         };
-        let addr = fault::addr_of(&self.servers, name, STATUS_WITHIN).await?;
-        fault::have(&self.global, name, &addr, &fault, STATUS_WITHIN).await
+        let addr = fault::addr_of(&self.servers, name, STATUS_WITHIN, self.client().credentials()).await?;
+        fault::have(&self.global, name, &addr, &fault, STATUS_WITHIN, self.client().credentials()).await
     }
 
     async fn use_server(&mut self, name: &str) -> CliResult {

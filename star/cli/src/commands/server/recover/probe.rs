@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use star_core::{cluster::ServerInfo, config::Config, network::NetworkError};
+use star_core::{
+    cluster::ServerInfo,
+    config::Config,
+    network::{DialError, NetworkError},
+};
 use tokio::task::JoinSet;
 
 use crate::{connection, error::CliError, status};
@@ -18,9 +22,9 @@ pub(super) fn check_stopped(
 ) -> Result<(), CliError> {
     let servers: BTreeSet<(String, String)> = servers.into_iter().map(|server| (server.name, server.addr)).collect();
     let responses = connection::runtime()?.block_on(async {
-        let ask = |(name, addr): (String, String)| async move {
-            let response = status::ask(&addr, TIMEOUT).await;
-            (name, addr, response)
+        let ask = |(name, addr): (String, String)| {
+            let client = status::single_client(&addr, TIMEOUT, &config.admin_credentials());
+            async move { (name, addr, status::ask_through(&client).await) }
         };
         servers.into_iter().filter(|(_, addr)| !addr.is_empty()).map(ask).collect::<JoinSet<_>>().join_all().await
     });
@@ -31,7 +35,8 @@ pub(super) fn check_stopped(
             Ok(status) if status.cluster.as_ref().is_none_or(|state| state.name() == config.cluster.name) => {
                 running.insert(format!("{name} at {addr}"));
             }
-            Ok(_) | Err(NetworkError::Unreachable { .. }) => {}
+            Ok(_) => {}
+            Err(NetworkError::Unreachable { reason, .. }) if !DialError::is_about_tls(&reason) => {}
             Err(_) if assumed_stopped.contains(&name) => {}
             Err(_) => drop(silent.insert(format!("{name} at {addr}"))),
         }

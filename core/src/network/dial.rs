@@ -1,0 +1,135 @@
+//! The one place that opens connections to servers: TCP, the TLS handshake, and the client's key.
+
+use std::{future::poll_fn, io, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use rustls::ClientConnection;
+use tokio::{net::TcpStream, time::timeout};
+
+use super::Stream;
+use crate::{
+    error::{ErrorCode, Failure},
+    message::{
+        ResponseBody,
+        frame::{Decoder, Frame, FrameKind},
+        to_postcard,
+    },
+    security::{Credentials, Purpose, Refusal, Session, login, tls},
+};
+
+/// The least time that a handshake may take. Unlike TCP's, it waits for the server's thread, which may have many others to do.
+const HANDSHAKE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+
+const TLS_FAILED: &str = "TLS failed: ";
+
+/// Why no connection was made. Nothing was sent.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DialError {
+    /// The server is not reachable, or is not trusted.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The credentials cannot be read, or the server refused them.
+    #[error("{}", .0.message)]
+    Refused(Failure),
+}
+
+impl DialError {
+    /// Returns whether the reason of an unreachable server is that TLS failed, so that the server runs.
+    pub fn is_about_tls(reason: &str) -> bool {
+        reason.starts_with(TLS_FAILED)
+    }
+
+    /// Returns the frame that reports a refusal to the caller of a request, or the reason why the server is unreachable.
+    pub fn into_response(self) -> Result<(FrameKind, Bytes, Bytes), String> {
+        match self {
+            Self::Unreachable(reason) => Err(reason),
+            Self::Refused(failure) => {
+                let mut header = Vec::new();
+                to_postcard(&ResponseBody::Error(failure), &mut header);
+                Ok((FrameKind::Response, header.into(), Bytes::new()))
+            }
+        }
+    }
+}
+
+impl From<io::Error> for DialError {
+    fn from(error: io::Error) -> Self {
+        let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+        Self::Unreachable(match cause.map(tls::refusal_of) {
+            Some(Refusal::ExpiredCertificate) => {
+                format!("{TLS_FAILED}a certificate has expired, or a clock is wrong ({error})")
+            }
+            Some(Refusal::UnknownCertificate) => {
+                format!(
+                    "{TLS_FAILED}the server is of another cluster, or the CA has changed and this machine has an old key file or folder ({error})"
+                )
+            }
+            Some(_) => format!("{TLS_FAILED}{error}"),
+            None => error.to_string(),
+        })
+    }
+}
+
+/// Connects to the server at `addr`, and authenticates. `connect_timeout` limits TCP's part.
+pub async fn dial(addr: &str, credentials: &Credentials, connect_timeout: Duration) -> Result<Stream, DialError> {
+    let setup =
+        credentials.setup().map_err(|error| DialError::Refused(Failure::new(ErrorCode::Unauthenticated, error.0)))?;
+    let mut socket = connect(addr, connect_timeout).await?;
+    let Some(setup) = setup else { return Ok(Stream::new(socket, None)) };
+    let secure = async {
+        let mut connection = ClientConnection::new(setup.config, setup.server_name).map_err(io::Error::other)?;
+        if !offer_tls(&mut connection, &mut socket).await? {
+            return Ok(None);
+        }
+        let mut session = Session::handshake(connection.into(), &socket).await?;
+        if let Some(login) = &setup.login {
+            session.send(&socket, &login.encode()).await?;
+        }
+        // In TLS 1.3, the handshake ends before the server has checked this side's certificate.
+        if setup.login.is_some() || credentials.purpose() != Purpose::Client {
+            await_confirmation(&mut session, &mut socket).await?;
+        }
+        Ok::<_, DialError>(Some(session))
+    };
+    let limit = connect_timeout.max(HANDSHAKE_TIMEOUT_MIN);
+    let late = |_| DialError::Unreachable(format!("the TLS handshake timed out after {} ms", limit.as_millis()));
+    match timeout(limit, secure).await.map_err(late)?? {
+        Some(session) => Ok(Stream::new(socket, Some(session))),
+        None if setup.may_fall_back => Ok(Stream::new(connect(addr, connect_timeout).await?, None)),
+        None => {
+            Err(DialError::Unreachable(format!("{TLS_FAILED}the server has no key folder, or is older than 0.1.2")))
+        }
+    }
+}
+
+async fn connect(addr: &str, limit: Duration) -> Result<TcpStream, DialError> {
+    let late = |_| DialError::Unreachable(format!("timed out after {} ms", limit.as_millis()));
+    let socket = timeout(limit, TcpStream::connect(addr)).await.map_err(late)??;
+    socket.set_nodelay(true)?;
+    Ok(socket)
+}
+
+/// Sends the first message of the handshake. Returns false if the response is a JSON error, as from a server without TLS.
+async fn offer_tls(connection: &mut ClientConnection, socket: &mut TcpStream) -> io::Result<bool> {
+    let (mut hello, mut first) = (Vec::new(), [tls::HANDSHAKE_BYTE]);
+    connection.write_tls(&mut hello)?;
+    tokio::io::AsyncWriteExt::write_all(socket, &hello).await?;
+    socket.peek(&mut first).await?;
+    Ok(first != [0])
+}
+
+/// Waits for the server's response to the key or certificate. It sends nothing else before it has received a frame.
+async fn await_confirmation(session: &mut Session, socket: &mut TcpStream) -> Result<(), DialError> {
+    let (mut decoder, mut buffer) = (Decoder::new(login::FRAME_BYTES_MAX), BytesMut::new());
+    loop {
+        if poll_fn(|context| session.poll_read(context, socket, &mut buffer, usize::MAX)).await? == 0 {
+            return Err(DialError::Unreachable("it closed the connection after the TLS handshake".into()));
+        }
+        match decoder.decode(&mut buffer) {
+            Ok(None) => {}
+            Ok(Some(Frame::Json(text))) => return login::outcome(&text).map_err(DialError::Refused),
+            _ => return Err(DialError::Unreachable("its response to the key is invalid".into())),
+        }
+    }
+}

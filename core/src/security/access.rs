@@ -1,0 +1,285 @@
+//! Who is at the other end of a connection, and the one check that all its frames pass.
+
+use std::{net::IpAddr, sync::Arc};
+
+use rustls::pki_types::CertificateDer;
+
+use super::{KeyRecord, Refusal, Rights, Security, Session, login::Login, rules, tls};
+use crate::{
+    error::{ErrorCode, Failure, KEY_REQUIRED},
+    message::{Local, Request, RequestBody, ResponseBody},
+    time::Clock,
+};
+
+/// What a frame asks for.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Action<'a> {
+    /// Anything at all: it needs only that the connection is accepted.
+    Any,
+    /// A request. The check may narrow it to what the key may see.
+    Request(&'a mut Request),
+    /// A request about the server's own store. The check may narrow it too.
+    Local(&'a mut Local),
+    /// The injection of a fault.
+    Fault,
+    /// A frame of replication, or of the control plane.
+    ServerFrame,
+}
+
+/// The result of a refused [`Action`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Denial {
+    /// The response.
+    pub failure: Failure,
+    /// Whether the connection must be closed.
+    pub ends_connection: bool,
+}
+
+#[derive(Debug)]
+enum Principal {
+    Anonymous,
+    /// A server, or a command that has the key folder, with its certificate and intermediates.
+    Server(Vec<CertificateDer<'static>>),
+    Key(Arc<KeyRecord>),
+}
+
+/// The identity and rights of one connection. It follows changes of the server's [`Security`].
+#[derive(Debug)]
+pub struct Access {
+    security: Arc<Security>,
+    /// The generation of the policy from which `refusal` and `is_unrestricted` were derived.
+    generation: u64,
+    is_unrestricted: bool,
+    /// Why everything is refused.
+    refusal: Option<Refusal>,
+    principal: Principal,
+    is_tls: bool,
+    from: Option<IpAddr>,
+    /// Whether the connection counts among the anonymous clients.
+    is_listed: bool,
+}
+
+/// A connection to an open server.
+impl Default for Access {
+    fn default() -> Self {
+        Self::new(&Arc::default(), None)
+    }
+}
+
+impl Access {
+    /// Returns the access of a connection without TLS.
+    pub(crate) fn new(security: &Arc<Security>, from: Option<IpAddr>) -> Self {
+        let mut access = Self {
+            security: Arc::clone(security),
+            generation: 0,
+            is_unrestricted: false,
+            refusal: None,
+            principal: Principal::Anonymous,
+            is_tls: false,
+            from: from.map(|ip| ip.to_canonical()),
+            is_listed: false,
+        };
+        access.evaluate();
+        access
+    }
+
+    /// Records a completed handshake.
+    pub(crate) fn set_tls(&mut self, session: &Session) {
+        self.is_tls = true;
+        if let chain @ [_, ..] = session.peer_certificates() {
+            self.principal = Principal::Server(chain.to_vec());
+        }
+        self.evaluate();
+    }
+
+    pub(crate) fn is_tls(&self) -> bool {
+        self.is_tls
+    }
+
+    /// Checks a client's key. A connection has at most one.
+    pub(crate) fn log_in(&mut self, login: &Login) -> Result<(), Denial> {
+        let end = |code, text: &str| Denial { failure: Failure::new(code, text), ends_connection: true };
+        if !self.is_tls {
+            self.count(Refusal::NoKey);
+            return Err(end(
+                ErrorCode::Unauthenticated,
+                "AUTH needs TLS. This secret was sent unencrypted: revoke its key",
+            ));
+        }
+        if !matches!(self.principal, Principal::Anonymous) {
+            return Err(end(ErrorCode::BadRequest, "this connection is already authenticated"));
+        }
+        // Read first: a confirmation follows the keys that it confirms.
+        let is_current = self.security.are_keys_current();
+        let key = self.security.policy().keys.get(&login.id).filter(|key| key.secret == login.secret).cloned();
+        let Some(key) = key else {
+            if !is_current {
+                return Err(Denial { ends_connection: true, ..stale() });
+            }
+            self.count(Refusal::WrongKey);
+            return Err(end(
+                ErrorCode::Unauthenticated,
+                "the key is unknown or revoked, or its secret is wrong. Ask for a new key file",
+            ));
+        };
+        self.principal = Principal::Key(key);
+        self.unlist();
+        self.evaluate();
+        Ok(())
+    }
+
+    /// Returns true if [`Self::authorize`] would allow and leave unchanged every action.
+    #[inline]
+    pub fn is_unrestricted(&self) -> bool {
+        self.is_unrestricted && self.generation == self.security.generation()
+    }
+
+    /// Returns why the connection may do nothing at all, apart from presenting a key.
+    #[inline]
+    pub fn refusal(&mut self) -> Option<Refusal> {
+        if self.generation != self.security.generation() {
+            self.evaluate();
+        }
+        self.refusal
+    }
+
+    /// Decides whether the connection may do this now, and counts a refusal.
+    pub fn authorize(&mut self, action: Action<'_>) -> Result<(), Denial> {
+        if let Some(refusal) = self.refusal() {
+            let is_posing = refusal == Refusal::NoKey && matches!(action, Action::ServerFrame);
+            return Err(self.deny(if is_posing { Refusal::ServerFrame } else { refusal }));
+        }
+        let key = match (&self.principal, &action) {
+            _ if self.is_unrestricted => return Ok(()),
+            (_, Action::ServerFrame) => return Err(self.deny(Refusal::ServerFrame)),
+            (_, Action::Any) => return Ok(()),
+            (Principal::Key(key), _) => key,
+            _ => {
+                self.list();
+                return Ok(());
+            }
+        };
+        let is_status = matches!(action, Action::Request(Request { body: RequestBody::Status, .. }));
+        if !is_status && !self.security.are_keys_current() {
+            return Err(stale());
+        }
+        rules::apply(key, action).map_err(|what| {
+            self.count(Refusal::Forbidden);
+            let text = format!("the key {:?} may not {what}. `star keys list` shows its rights", key.name);
+            Denial { failure: Failure::new(ErrorCode::Forbidden, text), ends_connection: false }
+        })
+    }
+
+    /// For a thread that serves only reads: returns whether any may be served now, and within which rights. It must leave all others
+    /// to [`Self::authorize`].
+    #[inline]
+    #[allow(clippy::option_option, reason = "no reads, all reads, or some")]
+    pub fn read_rights(&mut self) -> Option<Option<&Rights>> {
+        if self.refusal().is_some() {
+            return None;
+        }
+        if !self.is_unrestricted && matches!(self.principal, Principal::Anonymous) {
+            self.list();
+        }
+        match &self.principal {
+            Principal::Key(key) => self.security.are_keys_current().then_some(Some(&key.rights)),
+            _ => Some(None),
+        }
+    }
+
+    /// Returns what to send instead of a response: notices without unreadable keys, or a status with its part `security`.
+    #[cold]
+    pub(crate) fn adjust_response(&mut self, body: &ResponseBody) -> Option<ResponseBody> {
+        if let Some(refusal) = self.refusal() {
+            return Some(ResponseBody::Error(self.deny(refusal).failure));
+        }
+        let rights = if let Principal::Key(key) = &self.principal { Some(&key.rights) } else { None };
+        match body {
+            ResponseBody::Notices { .. } if rights.is_some() && !self.security.are_keys_current() => {
+                Some(ResponseBody::Error(stale().failure))
+            }
+            ResponseBody::Notices { notices, missed, next } => {
+                let rights = rights?;
+                // Notices without a key say which stars the server serves.
+                let visible = notices.iter().filter(|notice| notice.key.is_empty() || rights.may_read(&notice.key));
+                Some(ResponseBody::Notices { notices: visible.cloned().collect(), missed: *missed, next: *next })
+            }
+            ResponseBody::Status(text) => {
+                let mut status = self.security.status()?;
+                status.is_caller_restricted = rights.is_some_and(|rights| !rights.may_read(""));
+                if rights.is_some_and(|rights| !rights.admin) {
+                    status.anonymous.clear();
+                }
+                let status = serde_json::to_string(&status).ok()?;
+                Some(ResponseBody::Status(format!("{},\"security\":{status}}}", text.strip_suffix('}')?)))
+            }
+            _ => None,
+        }
+    }
+
+    /// Counts a refusal that ends the connection, and returns the response.
+    pub(crate) fn deny(&self, refusal: Refusal) -> Denial {
+        self.count(refusal);
+        let text = match refusal {
+            Refusal::NoKey => format!(
+                "{KEY_REQUIRED}. Get a key file with `star keys add`, and set STAR_KEY_FILE to it (release 0.1.2 or later)"
+            ),
+            Refusal::ServerFrame => format!(
+                "{KEY_REQUIRED}, and only its servers may send this. Copy the cluster's key folder to this machine"
+            ),
+            Refusal::RevokedKey => "the key was revoked. Ask for a new key file".to_owned(),
+            _ => "the certificate has expired, or is not that of a server of this cluster".to_owned(),
+        };
+        // Released clients have no TLS, and cannot decode a newer code.
+        let code = if self.is_tls { ErrorCode::Unauthenticated } else { ErrorCode::Disabled };
+        Denial { failure: Failure::new(code, text), ends_connection: true }
+    }
+
+    pub(crate) fn count(&self, refusal: Refusal) {
+        let name = if let Principal::Key(key) = &self.principal { Some(key.name.as_str()) } else { None };
+        self.security.count(refusal, self.from, name);
+    }
+
+    /// Counts the connection among the anonymous clients, if it is served.
+    pub(crate) fn list(&mut self) {
+        if let Some(ip) = self.from.filter(|_| !self.is_listed && self.refusal.is_none()) {
+            self.is_listed = true;
+            self.security.anonymous.lock().open(ip);
+        }
+    }
+
+    fn unlist(&mut self) {
+        if let Some(ip) = self.from.filter(|_| std::mem::take(&mut self.is_listed)) {
+            self.security.anonymous.lock().close(ip, Clock.now());
+        }
+    }
+
+    #[cold]
+    fn evaluate(&mut self) {
+        let policy = self.security.policy();
+        self.generation = self.security.generation();
+        self.refusal = match &self.principal {
+            Principal::Anonymous => policy.is_required.then_some(Refusal::NoKey),
+            Principal::Key(key) => (policy.keys.get(&key.id) != Some(key)).then_some(Refusal::RevokedKey),
+            Principal::Server(chain) => match &policy.certificates {
+                Some(certificates) => certificates.verify_server(chain).err().map(|error| tls::refusal_of(&error)),
+                None => Some(Refusal::UnknownCertificate),
+            },
+        };
+        self.is_unrestricted =
+            self.refusal.is_none() && (!self.is_tls || matches!(self.principal, Principal::Server(_)));
+    }
+}
+
+impl Drop for Access {
+    fn drop(&mut self) {
+        self.unlist();
+    }
+}
+
+fn stale() -> Denial {
+    let text = "this server cannot reach the control plane, so it cannot check the key; try another server";
+    Denial { failure: Failure::new(ErrorCode::NoLease, text), ends_connection: false }
+}

@@ -1,0 +1,155 @@
+//! A server's certificate and the CAs that it trusts, ready for connections.
+
+use std::{fmt::Write, sync::Arc, time::Duration};
+
+use rustls::{
+    CertificateError, Error, RootCertStore, ServerConfig,
+    client::{WebPkiServerVerifier, danger::ServerCertVerifier},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
+    server::{NoServerSessionStorage, WebPkiClientVerifier},
+    sign::{CertifiedKey, SingleCertAndKey},
+};
+
+use super::{
+    KeyError, Purpose,
+    authority::Authority,
+    credentials::TlsSetup,
+    folder::{CA_CERTIFICATE, CA_KEY, FolderContents, OwnKey, SERVER_CERTIFICATE, SERVER_KEY},
+    key_file::without_bom,
+    tls,
+};
+use crate::time::Clock;
+
+/// The last second of the year 9999, which no certificate outlasts.
+const END_OF_TIME_S: u64 = 253_402_300_799;
+
+/// The validated contents of a key folder.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Certificates {
+    /// The fingerprints of the trusted CAs.
+    pub trusted: Vec<String>,
+    /// The fingerprint of the CA that signed the server's certificate.
+    pub issuer: String,
+    /// When the server's certificate expires, in seconds since 1970.
+    pub expires_s: u64,
+    /// The fingerprint of the cluster's secret.
+    pub folder: String,
+    pub(crate) server_config: Arc<ServerConfig>,
+    roots: Arc<RootCertStore>,
+    own: Arc<CertifiedKey>,
+    server_name: ServerName<'static>,
+}
+
+/// Returns the first 64 bits of the SHA-256 digest, in hexadecimal.
+pub(super) fn fingerprint(bytes: &[u8]) -> String {
+    hex(&ring::digest::digest(&ring::digest::SHA256, bytes).as_ref()[..8])
+}
+
+pub(super) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
+}
+
+fn now() -> UnixTime {
+    UnixTime::since_unix_epoch(Duration::from_millis(Clock.unix_ms()))
+}
+
+fn verify(
+    roots: &Arc<RootCertStore>,
+    name: &ServerName<'_>,
+    chain: &[CertificateDer<'_>],
+    at: UnixTime,
+) -> Result<(), Error> {
+    let (certificate, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(roots), tls::provider()).build();
+    let verifier = verifier.map_err(|error| Error::General(error.to_string()))?;
+    verifier.verify_server_cert(certificate, intermediates, name, &[], at).map(drop)
+}
+
+impl Certificates {
+    /// Validates a folder's contents, and signs a certificate if it has the CA's key. `hosts` become further names in that.
+    pub fn new(contents: &FolderContents, hosts: &[String]) -> Result<Self, KeyError> {
+        let invalid = |file: &str, why: &dyn std::fmt::Display| {
+            KeyError(format!("{}: {why}", contents.path.join(file).display()))
+        };
+        let authorities =
+            tls::parse_certificates(contents.ca.as_bytes()).map_err(|why| invalid(CA_CERTIFICATE, &why))?;
+        let roots = tls::roots(&authorities).map_err(|why| invalid(CA_CERTIFICATE, &why))?;
+        let server_name = tls::server_name(&contents.server_name)?;
+        let (file, (chain, key)) = match &contents.own {
+            OwnKey::Authority(key) => {
+                let authority = Authority::parse(key).map_err(|why| invalid(CA_KEY, &why))?;
+                if !authorities.iter().any(|certificate| authority.owns(certificate)) {
+                    return Err(invalid(CA_KEY, &format!("it belongs to no certificate in {CA_CERTIFICATE}")));
+                }
+                (CA_KEY, authority.issue(&contents.server_name, hosts)?)
+            }
+            OwnKey::Server { certificate, key } => {
+                let chain =
+                    tls::parse_certificates(certificate.as_bytes()).map_err(|why| invalid(SERVER_CERTIFICATE, &why))?;
+                let key = PrivateKeyDer::from_pem_slice(without_bom(key.expose().as_bytes()));
+                (
+                    SERVER_CERTIFICATE,
+                    (chain, key.map_err(|_| invalid(SERVER_KEY, &"it has no unencrypted private key in PEM"))?),
+                )
+            }
+        };
+        let own = CertifiedKey::from_der(chain, key, &tls::provider());
+        let own = Arc::new(
+            own.map_err(|why| invalid(SERVER_KEY, &format!("it cannot be used with {SERVER_CERTIFICATE}: {why}")))?,
+        );
+        let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), tls::provider());
+        let clients = clients.allow_unauthenticated().build().map_err(|why| invalid(CA_CERTIFICATE, &why))?;
+        verify(&roots, &server_name, &own.cert, now())
+            .and_then(|()| clients.verify_client_cert(&own.cert[0], &own.cert[1..], now()))
+            .map_err(|why| {
+                let needs = format!(
+                    "signed by a CA in {CA_CERTIFICATE}, for {}, and for both server and client use",
+                    contents.server_name
+                );
+                invalid(file, &format!("{why}. The certificate must be valid now, {needs}"))
+            })?;
+        let has_signed = |authority: &&CertificateDer<'static>| {
+            tls::roots(std::slice::from_ref(authority))
+                .is_ok_and(|root| verify(&root, &server_name, &own.cert, now()).is_ok())
+        };
+        // The verifier names the end of the validity in its error, which saves a second parser of certificates.
+        let end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(END_OF_TIME_S));
+        let expires_s = match verify(&roots, &server_name, &own.cert, end_of_time) {
+            Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => not_after.as_secs(),
+            _ => END_OF_TIME_S,
+        };
+        let mut config = ServerConfig::builder_with_provider(tls::provider())
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .expect("the provider has suites of TLS 1.3")
+            .with_client_cert_verifier(clients)
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&own))));
+        // A client takes any byte on an idle connection for its end, and a resumed session would skip a changed CA.
+        (config.send_tls13_tickets, config.session_storage) = (0, Arc::new(NoServerSessionStorage {}));
+        config.alpn_protocols =
+            [Purpose::Client, Purpose::Peer, Purpose::Control].map(|one| one.alpn().to_vec()).into();
+        Ok(Self {
+            trusted: authorities.iter().map(|authority| fingerprint(authority)).collect(),
+            issuer: authorities.iter().find(has_signed).map(|authority| fingerprint(authority)).unwrap_or_default(),
+            expires_s,
+            folder: contents.secret.fingerprint(),
+            server_config: Arc::new(config),
+            roots,
+            own,
+            server_name,
+        })
+    }
+
+    /// Checks that a certificate and its intermediates are those of a server of this cluster: signed by a trusted CA, with its name.
+    pub(super) fn verify_server(&self, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
+        verify(&self.roots, &self.server_name, chain, now())
+    }
+
+    pub(super) fn setup(&self, purpose: Purpose, may_fall_back: bool) -> TlsSetup {
+        let config = tls::client_config(Arc::clone(&self.roots), Some(Arc::clone(&self.own)), purpose);
+        TlsSetup { config, server_name: self.server_name.clone(), login: None, may_fall_back }
+    }
+}

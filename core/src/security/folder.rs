@@ -1,0 +1,245 @@
+//! The key folder: the files that make a machine a server or an administrator of a cluster.
+
+use std::{
+    fs::{self, DirBuilder, File, OpenOptions},
+    io::{self, Write},
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
+    path::{Path, PathBuf},
+};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+
+use super::{
+    ClusterSecret, KeyError, KeyFile, KeyRecord, Secret,
+    authority::Authority,
+    key_file::{read_bounded, without_bom},
+    tls,
+};
+
+/// Its presence makes a directory a key folder. Another directory named `keys` is ignored.
+const SECRET: &str = "cluster.secret";
+const SERVER_NAME: &str = "server-name";
+pub(super) const CA_CERTIFICATE: &str = "ca.crt";
+pub(super) const CA_KEY: &str = "ca.key";
+/// During a rotation: the key of the CA that is trusted, but does not sign yet.
+const NEXT_CA_KEY: &str = "ca-next.key";
+pub(super) const SERVER_CERTIFICATE: &str = "server.crt";
+pub(super) const SERVER_KEY: &str = "server.key";
+/// Tells commands, not servers, never to connect without TLS.
+const REQUIRED: &str = "required";
+
+/// The path of a key folder, which need not exist.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyFolder(PathBuf);
+
+/// The files of a key folder at one time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FolderContents {
+    /// Encrypts the client keys in the control plane.
+    pub secret: ClusterSecret,
+    /// The DNS name in every server's certificate.
+    pub server_name: String,
+    /// The trusted CAs, in PEM.
+    pub ca: String,
+    pub(super) own: OwnKey,
+    pub(super) path: PathBuf,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum OwnKey {
+    Authority(Secret),
+    Server { certificate: String, key: Secret },
+}
+
+impl FolderContents {
+    /// Returns the file for a client with this key.
+    pub fn key_file(&self, key: &KeyRecord, addresses: Vec<String>) -> Result<KeyFile, KeyError> {
+        // An operator's `ca.crt` may hold a private key too.
+        let ca = tls::parse_certificates(self.ca.as_bytes())?.iter().map(|der| to_pem(der)).collect();
+        Ok(KeyFile {
+            id: key.id.clone(),
+            secret: key.secret.clone(),
+            addresses,
+            server_name: self.server_name.clone(),
+            ca,
+        })
+    }
+}
+
+fn to_pem(der: &[u8]) -> String {
+    let lines: Vec<String> = der.chunks(48).map(|line| STANDARD.encode(line)).collect();
+    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
+}
+
+/// Replaces a file atomically and durably. Only its owner can read it.
+pub(super) fn write_private(path: &Path, text: &str) -> io::Result<()> {
+    let temporary = path.with_added_extension("new");
+    let _ = fs::remove_file(&temporary);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&temporary, path)?;
+    sync_parent(path)
+}
+
+pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
+    File::open(path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))?.sync_all()
+}
+
+impl KeyFolder {
+    /// Names the folder at `path`. The empty path stands for none.
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        Self(path.into())
+    }
+
+    /// Returns the path.
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Returns whether the folder exists, or may exist behind missing permissions.
+    pub fn exists(&self) -> bool {
+        let is_hidden = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied && self.0.is_dir();
+        !self.0.as_os_str().is_empty() && fs::metadata(self.0.join(SECRET)).map_or_else(is_hidden, |_| true)
+    }
+
+    /// Returns whether the folder exists, and this user may read it.
+    pub fn is_readable(&self) -> bool {
+        self.exists() && File::open(self.0.join(SECRET)).is_ok()
+    }
+
+    /// Returns a file with a secret that every user of the machine can read, if there is one.
+    pub fn exposed_file(&self) -> Option<PathBuf> {
+        let allows_others = |path: &Path, bits: u32| fs::metadata(path).is_ok_and(|found| found.mode() & bits != 0);
+        let files = [SECRET, CA_KEY, NEXT_CA_KEY, SERVER_KEY].map(|name| self.0.join(name));
+        files.into_iter().find(|file| allows_others(file, 0o004) && allows_others(&self.0, 0o001))
+    }
+
+    /// Creates the folder with a new secret. Without `own_ca`, a certificate in PEM, it also creates a CA.
+    pub fn create(&self, server_name: &str, own_ca: Option<&[u8]>) -> Result<(), KeyError> {
+        tls::server_name(server_name)?;
+        let mut files = vec![(SERVER_NAME, format!("{server_name}\n"))];
+        if let Some(pem) = own_ca {
+            let authorities =
+                tls::parse_certificates(pem).map_err(|why| KeyError(format!("cannot use the CA's file: {why}")))?;
+            tls::roots(&authorities)?;
+            files.push((CA_CERTIFICATE, authorities.iter().map(|der| to_pem(der)).collect()));
+        } else {
+            let authority = Authority::generate()?;
+            files.extend([
+                (CA_CERTIFICATE, authority.certificate_pem()?),
+                (CA_KEY, authority.private_pem().expose().to_owned()),
+            ]);
+        }
+        // Last, because running servers read the folder once this file exists.
+        files.push((SECRET, ClusterSecret::generate().to_text()));
+        if let Some((name, _)) = files.iter().rfind(|(name, _)| self.0.join(name).symlink_metadata().is_ok()) {
+            let path = self.0.join(name);
+            return Err(KeyError(format!(
+                "{} exists already. A cluster has one key folder: copy it to the other machines",
+                path.display()
+            )));
+        }
+        let create = || {
+            self.0.parent().map_or(Ok(()), fs::create_dir_all)?;
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+            sync_parent(&self.0)
+        };
+        create().map_err(|error| KeyError::io("create", &self.0, &error))?;
+        files.iter().try_for_each(|(name, text)| self.write(name, text))
+    }
+
+    /// Reads the folder. [`super::Certificates::new`] validates the result.
+    pub fn read(&self) -> Result<FolderContents, KeyError> {
+        let secret = ClusterSecret::from_text(&self.text(SECRET)?);
+        let secret = secret
+            .ok_or_else(|| KeyError(format!("{} is damaged: copy it from a server", self.0.join(SECRET).display())))?;
+        let own = if self.has(SERVER_CERTIFICATE) || !self.has(CA_KEY) {
+            OwnKey::Server { certificate: self.text(SERVER_CERTIFICATE)?, key: Secret::new(self.text(SERVER_KEY)?) }
+        } else {
+            OwnKey::Authority(Secret::new(self.text(CA_KEY)?))
+        };
+        let server_name = self.text(SERVER_NAME)?.trim().to_owned();
+        Ok(FolderContents { secret, server_name, ca: self.text(CA_CERTIFICATE)?, own, path: self.0.clone() })
+    }
+
+    /// Returns whether a new CA is trusted that does not sign yet.
+    pub fn has_next_ca(&self) -> bool {
+        self.has(NEXT_CA_KEY)
+    }
+
+    /// The first step of a rotation: creates a CA, and adds it to the trusted ones. It can be repeated.
+    pub fn add_next_ca(&self) -> Result<(), KeyError> {
+        self.authority(CA_KEY)?;
+        if !self.has_next_ca() {
+            self.write(NEXT_CA_KEY, Authority::generate()?.private_pem().expose())?;
+        }
+        let (next, trusted) = (self.authority(NEXT_CA_KEY)?, self.text(CA_CERTIFICATE)?);
+        if tls::parse_certificates(trusted.as_bytes())?.iter().any(|certificate| next.owns(certificate)) {
+            return Ok(());
+        }
+        self.write(CA_CERTIFICATE, &format!("{}\n{}", trusted.trim_end(), next.certificate_pem()?))
+    }
+
+    /// The second step: the new CA signs the servers' certificates.
+    pub fn switch_ca(&self) -> Result<(), KeyError> {
+        self.add_next_ca()?;
+        let (next, current) = (self.0.join(NEXT_CA_KEY), self.0.join(CA_KEY));
+        fs::rename(next, &current)
+            .and_then(|()| sync_parent(&current))
+            .map_err(|error| KeyError::io("replace", &current, &error))
+    }
+
+    /// The last step: only the CA that signs remains trusted.
+    pub fn remove_old_cas(&self) -> Result<(), KeyError> {
+        let (authority, all) =
+            (self.authority(CA_KEY)?, tls::parse_certificates(self.text(CA_CERTIFICATE)?.as_bytes())?);
+        let own = all.iter().find(|certificate| authority.owns(certificate));
+        let own = own.ok_or_else(|| KeyError(format!("{CA_KEY} belongs to no certificate in {CA_CERTIFICATE}")))?;
+        self.write(CA_CERTIFICATE, &to_pem(own))
+    }
+
+    /// Returns whether a command has seen that the cluster requires keys.
+    pub(super) fn is_known_required(&self) -> bool {
+        self.has(REQUIRED)
+    }
+
+    /// Records whether the cluster requires keys. If it does, commands with this folder never connect without TLS.
+    pub fn set_known_required(&self, is_required: bool) -> Result<(), KeyError> {
+        match (self.is_known_required(), is_required) {
+            (false, true) => self.write(REQUIRED, ""),
+            (true, false) => {
+                fs::remove_file(self.0.join(REQUIRED)).map_err(|error| KeyError::io("change", &self.0, &error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn authority(&self, name: &str) -> Result<Authority, KeyError> {
+        if self.has(SERVER_CERTIFICATE) || !self.has(CA_KEY) {
+            let what = format!(
+                "{} uses your own CA: replace its files instead, as docs/operate/security.md shows",
+                self.0.display()
+            );
+            return Err(KeyError(what));
+        }
+        Authority::parse(&Secret::new(self.text(name)?))
+            .map_err(|why| KeyError(format!("{}: {why}", self.0.join(name).display())))
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.0.join(name).exists()
+    }
+
+    fn text(&self, name: &str) -> Result<String, KeyError> {
+        let path = self.0.join(name);
+        let bytes = read_bounded(&path).map_err(|error| KeyError::io("read", &path, &error))?;
+        Ok(String::from_utf8_lossy(without_bom(&bytes)).into_owned())
+    }
+
+    fn write(&self, name: &str, text: &str) -> Result<(), KeyError> {
+        let path = self.0.join(name);
+        write_private(&path, text).map_err(|error| KeyError::io("write", &path, &error))
+    }
+}

@@ -1,0 +1,104 @@
+//! The file that gives a client all it needs: addresses, the CA, and its key.
+
+use std::{fmt, fs::File, io::Read, path::Path};
+
+use serde::{Deserialize, Serialize};
+use subtle::ConstantTimeEq;
+
+use super::KeyError;
+
+/// No file of keys or certificates is longer.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// A text that is hidden in debug output, and compared in constant time.
+#[derive(Clone, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Secret(String);
+
+impl Secret {
+    /// Wraps a text.
+    pub fn new(text: impl Into<String>) -> Self {
+        Self(text.into())
+    }
+
+    /// Returns the text.
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+}
+
+impl PartialEq for Secret {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.as_bytes().ct_eq(other.0.as_bytes()).into()
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("(secret)")
+    }
+}
+
+/// A client's key file, as `star keys add` writes it in JSON.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeyFile {
+    /// The key's id.
+    pub id: String,
+    /// The key's secret.
+    pub secret: Secret,
+    /// The addresses of the servers when the file was written.
+    #[serde(default)]
+    pub addresses: Vec<String>,
+    /// The DNS name that a server's certificate must have.
+    pub server_name: String,
+    /// The certificates of the trusted CAs, in PEM.
+    pub ca: String,
+}
+
+impl KeyFile {
+    /// Reads a key file.
+    pub fn read(path: &Path) -> Result<Self, KeyError> {
+        let bytes = read_bounded(path).map_err(|error| KeyError::io("read the key file", path, &error))?;
+        Self::parse(&bytes).map_err(|error| KeyError(format!("{}: {error}", path.display())))
+    }
+
+    /// Parses the content of a key file.
+    pub fn parse(bytes: &[u8]) -> Result<Self, KeyError> {
+        // serde's own message may quote the secret.
+        serde_json::from_slice(without_bom(bytes)).map_err(|error| {
+            KeyError(format!("not a key file (line {}). `star keys add` and `star keys file` write one", error.line()))
+        })
+    }
+}
+
+/// Removes the byte order mark that some editors add.
+pub(super) fn without_bom(bytes: &[u8]) -> &[u8] {
+    bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes)
+}
+
+/// Reads a small file. The path may be that of a large or endless one by mistake.
+pub(super) fn read_bounded(path: &Path) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        return Err(std::io::Error::other("it is longer than 1 MiB"));
+    }
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neither_errors_nor_debug_output_show_the_secret() {
+        let error = KeyFile::parse(br#"{"id":"i","secret":"s","addresses":"hunter2"}"#).unwrap_err();
+        assert!(!error.to_string().contains("hunter2"), "{error}");
+        let file = KeyFile::parse(
+            "\u{feff}{\"id\":\"i\",\"secret\":\"hunter2\",\"server_name\":\"n\",\"ca\":\"\"}\r\n".as_bytes(),
+        );
+        assert!(!format!("{file:?}").contains("hunter2"));
+        assert_eq!(file.unwrap().secret.expose(), "hunter2");
+        assert!(KeyFile::read(Path::new("/dev/zero")).unwrap_err().to_string().contains("longer than"));
+    }
+}

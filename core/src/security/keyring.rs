@@ -1,0 +1,203 @@
+//! The client keys of a cluster, and their encrypted document in the control plane.
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use ring::{
+    aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
+    hmac,
+    rand::SystemRandom,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    KeyError, Rights, Secret,
+    certificates::{fingerprint, hex},
+};
+use crate::{admission::KEY_BYTES_LIMIT, time::Clock};
+
+/// The name of the document in the control plane. It is not part of the cluster's document, from which older servers would drop it.
+pub const KEYS_DOCUMENT: &str = "keys";
+
+const FORMAT: u32 = 1;
+const NAME_BYTES_MAX: usize = 64;
+/// Every request is compared with all prefixes of its key.
+pub(crate) const PREFIXES_MAX: usize = 64;
+
+fn random<const N: usize>() -> [u8; N]
+where
+    [u8; N]: ring::rand::RandomlyConstructable,
+{
+    ring::rand::generate(&SystemRandom::new()).expect("the system has random numbers").expose()
+}
+
+/// The secret that encrypts a cluster's client keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterSecret(Secret);
+
+impl ClusterSecret {
+    /// Returns a random secret of 256 bits.
+    pub fn generate() -> Self {
+        Self(Secret::new(hex(&random::<32>())))
+    }
+
+    /// Parses 64 hexadecimal digits.
+    pub fn from_text(text: &str) -> Option<Self> {
+        let text = text.trim();
+        (text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| Self(Secret::new(text)))
+    }
+
+    pub(super) fn to_text(&self) -> String {
+        format!("{}\n", self.0.expose())
+    }
+
+    fn derive(&self, label: &str) -> hmac::Tag {
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.0.expose().as_bytes()), label.as_bytes())
+    }
+
+    pub(super) fn fingerprint(&self) -> String {
+        fingerprint(self.derive("fingerprint").as_ref())
+    }
+
+    fn cipher(&self) -> LessSafeKey {
+        LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, self.derive("keys").as_ref()).expect("a key of 256 bits"))
+    }
+}
+
+/// One client key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeyRecord {
+    /// The operator's name for it.
+    pub name: String,
+    /// Its random id, which is never used again.
+    pub id: String,
+    /// Its secret. It is not a hash, because signatures of requests need the secret itself.
+    pub secret: Secret,
+    /// What it may do. That never changes.
+    pub rights: Rights,
+    /// When it was made, in milliseconds since 1970.
+    pub created_ms: u64,
+}
+
+impl KeyRecord {
+    /// Returns a key with a random id and secret.
+    pub fn generate(name: &str, rights: Rights) -> Result<Self, KeyError> {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        if name.len() > NAME_BYTES_MAX
+            || !name.starts_with(|first: char| first.is_ascii_alphanumeric())
+            || !name.bytes().all(is_allowed)
+        {
+            let rule =
+                format!("1 to {NAME_BYTES_MAX} letters, digits, '-', '_' or '.', and begin with a letter or digit");
+            return Err(KeyError(format!("{name:?} is not a valid name for a key: it must have {rule}")));
+        }
+        let prefixes = || rights.read.iter().chain(&rights.write);
+        if prefixes().count() > PREFIXES_MAX || prefixes().any(|prefix| prefix.len() > KEY_BYTES_LIMIT) {
+            return Err(KeyError(format!(
+                "a key may have at most {PREFIXES_MAX} prefixes, of at most {KEY_BYTES_LIMIT} bytes each"
+            )));
+        }
+        let (id, secret) =
+            (format!("STAR{}", hex(&random::<8>()).to_uppercase()), Secret::new(hex(&random::<32>()[..20])));
+        Ok(Self { name: name.to_owned(), id, secret, rights, created_ms: Clock.unix_ms() })
+    }
+}
+
+/// All client keys of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Keyring {
+    /// Whether connections without a key are refused. `None` if that was never decided: each server then keeps its own mode, so that a
+    /// lost document does not open a cluster.
+    pub is_required: Option<bool>,
+    /// The keys.
+    pub keys: Vec<KeyRecord>,
+}
+
+/// The document. `required` is readable, for servers without the secret, and is authenticated with the keys.
+#[derive(Serialize, Deserialize)]
+struct Document {
+    format: u32,
+    required: Option<bool>,
+    /// The nonce, then the encrypted JSON of the keys, in base64.
+    keys: String,
+}
+
+impl Document {
+    fn parse(bytes: &[u8]) -> Result<Self, KeyError> {
+        match serde_json::from_slice::<Self>(bytes) {
+            Ok(document) if document.format == FORMAT => Ok(document),
+            _ => Err(KeyError("the list of client keys is damaged, or of a newer release".into())),
+        }
+    }
+}
+
+fn associated_data(is_required: Option<bool>) -> Aad<[u8; 2]> {
+    Aad::from([FORMAT as u8, is_required.map_or(2, u8::from)])
+}
+
+impl Keyring {
+    /// Returns the encrypted document.
+    pub fn encrypt(&self, secret: &ClusterSecret) -> Vec<u8> {
+        let nonce: [u8; NONCE_LEN] = *random::<16>().first_chunk().expect("a nonce is shorter");
+        let mut keys = serde_json::to_vec(&self.keys).expect("keys are valid JSON");
+        let (cipher, data) = (secret.cipher(), associated_data(self.is_required));
+        cipher.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), data, &mut keys).expect("a short text");
+        let keys = STANDARD.encode([&nonce[..], &keys].concat());
+        serde_json::to_vec(&Document { format: FORMAT, required: self.is_required, keys })
+            .expect("a document is valid JSON")
+    }
+
+    /// Decrypts a document, and checks that nobody without the secret has changed it.
+    pub fn decrypt(document: &[u8], secret: &ClusterSecret) -> Result<Self, KeyError> {
+        let Document { required, keys, .. } = Document::parse(document)?;
+        let open = || {
+            let mut bytes = STANDARD.decode(keys).ok()?;
+            let (nonce, encrypted) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
+            let nonce = Nonce::assume_unique_for_key(*nonce);
+            serde_json::from_slice(secret.cipher().open_in_place(nonce, associated_data(required), encrypted).ok()?)
+                .ok()
+        };
+        let why = "cannot decrypt the client keys: they belong to another key folder, or are damaged. Copy the cluster's key folder here";
+        Ok(Self { is_required: required, keys: open().ok_or_else(|| KeyError(why.into()))? })
+    }
+
+    /// Returns whether a document claims that keys are required. Without the secret, that cannot be verified.
+    pub fn claims_required(document: &[u8]) -> bool {
+        Document::parse(document).is_ok_and(|document| document.required == Some(true))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_document_hides_its_keys_and_any_change_of_it_is_noticed() {
+        let key = KeyRecord::generate("shop", Rights { write: vec!["shop/".into()], ..Rights::default() }).unwrap();
+        let (keyring, secret) =
+            (Keyring { is_required: Some(true), keys: vec![key.clone()] }, ClusterSecret::generate());
+        let document = keyring.encrypt(&secret);
+        let text = String::from_utf8(document.clone()).unwrap();
+        assert!(!text.contains(key.secret.expose()) && !text.contains("shop/") && Keyring::claims_required(&document));
+        assert_eq!(Keyring::decrypt(&document, &secret), Ok(keyring));
+        assert!(Keyring::decrypt(&document, &ClusterSecret::generate()).is_err());
+        for required in [":false", ":null"] {
+            assert!(Keyring::decrypt(text.replace(":true", required).as_bytes(), &secret).is_err());
+        }
+        for at in 0..document.len() {
+            let mut changed = document.clone();
+            changed[at] ^= 1;
+            assert!(
+                Keyring::decrypt(&changed, &secret).is_err() && Keyring::decrypt(&document[..at], &secret).is_err(),
+                "{at}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_name_is_a_harmless_file_name() {
+        for name in ["", "..", "../x", "-x", "a b", "é", &"x".repeat(65)] {
+            assert!(KeyRecord::generate(name, Rights::default()).is_err(), "{name}");
+        }
+    }
+}

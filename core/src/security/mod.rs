@@ -1,0 +1,59 @@
+//! TLS, client keys and their rights. `DESIGN/security.md` describes the design, and `docs/operate/security.md` the procedures.
+//!
+//! A connection is made by [`crate::network::dial`] with [`Credentials`], and accepted by the server loop. From then on its `Access`
+//! travels with it from thread to thread, and authorizes every frame.
+
+#[cfg(feature = "server")]
+mod access;
+#[cfg(feature = "server")]
+mod anonymous;
+#[cfg(feature = "server")]
+mod authority;
+#[cfg(feature = "server")]
+mod certificates;
+mod credentials;
+#[cfg(feature = "server")]
+mod folder;
+mod key_file;
+#[cfg(feature = "server")]
+mod keyring;
+pub(crate) mod login;
+mod rights;
+#[cfg(feature = "server")]
+mod rules;
+pub(crate) mod session;
+#[cfg(feature = "server")]
+mod state;
+mod status;
+pub(crate) mod tls;
+
+#[cfg(feature = "server")]
+pub(crate) use self::keyring::PREFIXES_MAX;
+#[cfg(feature = "server")]
+pub use self::{
+    access::{Access, Action, Denial},
+    certificates::Certificates,
+    folder::{FolderContents, KeyFolder},
+    keyring::{ClusterSecret, KEYS_DOCUMENT, KeyRecord, Keyring},
+    state::{Security, ServerMode},
+};
+pub use self::{
+    credentials::{Credentials, KEY_FILE_VARIABLE},
+    key_file::{KeyFile, Secret},
+    rights::Rights,
+    session::Session,
+    status::{AnonymousClient, Refusal, SecurityStatus},
+    tls::Purpose,
+};
+
+/// The error of reading or writing keys and certificates. Its text never contains a secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+#[non_exhaustive]
+pub struct KeyError(pub(crate) String);
+
+impl KeyError {
+    pub(crate) fn io(action: &str, path: &std::path::Path, error: &std::io::Error) -> Self {
+        Self(format!("cannot {action} {}: {error}", path.display()))
+    }
+}

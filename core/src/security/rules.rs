@@ -1,0 +1,145 @@
+//! Which right each request needs. The matches name every variant, so a new request does not compile until it has a rule.
+
+use compact_str::CompactString;
+
+use super::{Action, KeyRecord, Rights, certificates::hex};
+use crate::{
+    admission::refuse_request_id,
+    ids::RequestId,
+    message::{Condition, Local, ObjectRequest, RequestBody},
+};
+
+/// The error completes the words "may not".
+type Decision = Result<(), String>;
+
+/// Checks an action of a client with this key, and narrows it where it asks for more than the key may see.
+pub(super) fn apply(key: &KeyRecord, action: Action<'_>) -> Decision {
+    let rights = &key.rights;
+    match action {
+        Action::Any => Ok(()),
+        Action::Request(request) => check_request(key, &mut request.body),
+        Action::Local(Local::Capacity) => Ok(()),
+        Action::Local(Local::Watch { prefix, .. }) => {
+            // The response is filtered too.
+            if let [only] = &readable(rights, prefix)?[..] {
+                prefix.clone_from(only);
+            }
+            Ok(())
+        }
+        // A room is named by a number that can be guessed, and its producer can write the whole mapped file anyway.
+        Action::Local(
+            Local::Create { .. } | Local::Abort { .. } | Local::CreateChunk { .. } | Local::SealChunk { .. },
+        ) => {
+            ensure(rights.may_write(""), || "write to shared memory, which needs the right to write everything".into())
+        }
+        Action::Local(Local::Seal { condition, request_id, .. }) => check_write(key, "", *condition, request_id),
+        Action::Fault => ensure(rights.admin, || "inject faults, which needs an admin key".into()),
+        Action::ServerFrame => Err("act as a server".into()),
+    }
+}
+
+fn check_request(record: &KeyRecord, body: &mut RequestBody) -> Decision {
+    let rights = &record.rights;
+    match body {
+        RequestBody::Status => Ok(()),
+        // Clients probe a slow server with this, and get the error for an invalid key.
+        RequestBody::Get { key } if key.as_str().is_empty() => Ok(()),
+        RequestBody::Get { key } => check_read(rights, key.as_str()),
+        RequestBody::GetMany { keys } => keys.iter().try_for_each(|key| check_read(rights, key.as_str())),
+        RequestBody::Set { key, condition, request_id, .. } | RequestBody::Delete { key, condition, request_id } => {
+            check_write(record, key.as_str(), *condition, request_id)
+        }
+        RequestBody::SetMany { entries, request_id } => {
+            scope(record, request_id);
+            entries.iter().try_for_each(|entry| {
+                check_write(record, entry.key.as_str(), Condition::Always, &mut RequestId::Unnamed)
+            })
+        }
+        RequestBody::List { prefix, .. } if rights.may_read(prefix) => Ok(()),
+        RequestBody::List { prefix, after, limit, stars } => {
+            let (within, prefix) = (readable(rights, prefix)?, prefix.clone());
+            let (after, limit, stars) = (after.take(), *limit, std::mem::take(stars));
+            *body = RequestBody::Object(Box::new(ObjectRequest::ListWithin {
+                within,
+                prefix,
+                after,
+                delimiter: None,
+                limit,
+                stars,
+            }));
+            Ok(())
+        }
+        RequestBody::Object(request) => check_object_request(record, request),
+    }
+}
+
+fn check_object_request(record: &KeyRecord, request: &mut ObjectRequest) -> Decision {
+    let rights = &record.rights;
+    match request {
+        ObjectRequest::Put { key, condition, request_id, .. } => {
+            check_write(record, key.as_str(), *condition, request_id)
+        }
+        ObjectRequest::PutChunk { key, request_id, .. } => {
+            check_write(record, key.as_str(), Condition::Always, request_id)
+        }
+        // A slow reader takes a hold. Only who could read an object knows the random ids of its runs.
+        ObjectRequest::Hold { key, request_id, .. } => {
+            scope(record, request_id);
+            check_read(rights, key.as_str())
+        }
+        ObjectRequest::Read { key, .. } | ObjectRequest::ReadChunk { key, .. } => check_read(rights, key.as_str()),
+        ObjectRequest::Scan { prefix, .. } if rights.may_read(prefix) => Ok(()),
+        ObjectRequest::Scan { prefix, after, delimiter, limit, stars } => {
+            let (within, prefix, delimiter) = (readable(rights, prefix)?, prefix.clone(), Some(delimiter.clone()));
+            let (after, limit, stars) = (after.take(), *limit, std::mem::take(stars));
+            *request = ObjectRequest::ListWithin { within, prefix, after, delimiter, limit, stars };
+            Ok(())
+        }
+        ObjectRequest::ListWithin { prefix, .. } => check_read(rights, prefix),
+        ObjectRequest::DeletePrefix { prefix, .. } => {
+            check_write(record, prefix, Condition::Always, &mut RequestId::Unnamed)
+        }
+    }
+}
+
+#[inline]
+fn check_read(rights: &Rights, key: &str) -> Decision {
+    ensure(rights.may_read(key), || format!("read {}", quoted(key)))
+}
+
+#[inline]
+fn check_write(record: &KeyRecord, key: &str, condition: Condition, request_id: &mut RequestId) -> Decision {
+    ensure(record.rights.may_write(key), || format!("write {}", quoted(key)))?;
+    scope(record, request_id);
+    // It changes the versions of all objects of its star.
+    let is_restore = matches!(condition, Condition::Restore { .. });
+    ensure(record.rights.admin || !is_restore, || "restore a backup, which needs an admin key".into())
+}
+
+fn readable(rights: &Rights, prefix: &str) -> Result<Vec<CompactString>, String> {
+    let parts = rights.readable_under(prefix);
+    ensure(!parts.is_empty(), || format!("read anything under {}", quoted(prefix)))?;
+    Ok(parts.into_iter().map(CompactString::from).collect())
+}
+
+/// Makes a text id specific to the key. Writes with equal ids count as one, so another client's would otherwise suppress this one.
+#[inline]
+fn scope(record: &KeyRecord, request_id: &mut RequestId) {
+    // An invalid id stays, and is refused later.
+    if let RequestId::Text(text) = &*request_id
+        && refuse_request_id(request_id).is_none()
+    {
+        let digest = ring::digest::digest(&ring::digest::SHA256, format!("{}:{text}", record.id).as_bytes());
+        *request_id = RequestId::Text(hex(&digest.as_ref()[..16]).into());
+    }
+}
+
+#[inline]
+fn ensure(holds: bool, what: impl FnOnce() -> String) -> Decision {
+    if holds { Ok(()) } else { Err(what()) }
+}
+
+/// The key's length is not checked yet.
+fn quoted(key: &str) -> String {
+    format!("{:?}", &key[..key.floor_char_boundary(256)])
+}

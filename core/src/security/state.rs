@@ -1,0 +1,238 @@
+//! The certificates, keys and mode that a running server enforces. All its threads share them.
+
+use std::{
+    fs, io,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::watch;
+use tracing::warn;
+
+use super::{
+    Certificates, KeyError, KeyRecord, Purpose, Refusal, SecurityStatus,
+    anonymous::AnonymousClients,
+    credentials::TlsSetup,
+    folder::{sync_parent, write_private},
+};
+use crate::time::{Clock, Time};
+
+/// Each kind of refusal is logged at most this often.
+const LOG_EVERY: Duration = Duration::from_secs(10);
+
+const MARKER_EXTENSION: &str = "keys";
+
+/// Whether a server accepts connections without a key. It keeps that in a file, so that a restart does not open it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ServerMode {
+    /// It does.
+    #[default]
+    Open,
+    /// It does not, until the control plane says otherwise: it started with a key folder and without data.
+    Undecided,
+    /// It does not.
+    Required,
+}
+
+impl ServerMode {
+    /// Returns the path of a server's file in the directory of its cluster.
+    pub fn path(directory: &Path, server: &str) -> PathBuf {
+        directory.join(format!("{server}.{MARKER_EXTENSION}"))
+    }
+
+    /// Reads the file. A damaged one counts as [`Self::Required`].
+    pub fn load(path: &Path) -> Result<Self, KeyError> {
+        match fs::read(path) {
+            Ok(text) if text == b"undecided\n" => Ok(Self::Undecided),
+            Ok(_) => Ok(Self::Required),
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+                Ok(Self::Open)
+            }
+            Err(error) => Err(KeyError::io("read", path, &error)),
+        }
+    }
+
+    /// Writes the file, or removes it for [`Self::Open`].
+    pub fn save(self, path: &Path) -> Result<(), KeyError> {
+        let write = |text| {
+            let directory = path.parent().unwrap_or(path);
+            fs::create_dir_all(directory).and_then(|()| sync_parent(directory)).and_then(|()| write_private(path, text))
+        };
+        match self {
+            Self::Open if !path.exists() => Ok(()),
+            Self::Open => fs::remove_file(path).and_then(|()| sync_parent(path)),
+            Self::Undecided => write("undecided\n"),
+            Self::Required => write("required\n"),
+        }
+        .map_err(|error| KeyError::io("write", path, &error))
+    }
+
+    /// Returns whether a server with its file in this directory requires keys.
+    pub(super) fn is_any_required(directory: &Path) -> bool {
+        let mut paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+        paths.any(|path| path.extension() == Some(MARKER_EXTENSION.as_ref()) && Self::load(&path) == Ok(Self::Required))
+    }
+}
+
+/// What a server enforces. The default is an open server without TLS.
+#[derive(Debug, Default)]
+pub struct Security {
+    policy: RwLock<Policy>,
+    /// Counts changes of the policy. A connection compares it once for each batch of frames.
+    generation: AtomicU64,
+    trust_epoch: AtomicU64,
+    /// Until when the keys are known to be current, as a [`Time`].
+    keys_valid_until: AtomicU64,
+    is_undecided: watch::Sender<bool>,
+    /// For each [`Refusal`], its count and when it was last logged.
+    refusals: Mutex<[(u64, Option<Time>); Refusal::ALL.len()]>,
+    pub(super) anonymous: Mutex<AnonymousClients>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Policy {
+    pub(super) is_required: bool,
+    pub(super) certificates: Option<Arc<Certificates>>,
+    /// By id.
+    pub(super) keys: std::collections::BTreeMap<String, Arc<KeyRecord>>,
+    revision: u64,
+    note: Option<String>,
+}
+
+/// Two are equal if they are the same server's.
+impl PartialEq for Security {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Eq for Security {}
+
+impl Security {
+    /// Sets whether connections without a key are refused. Open ones follow.
+    pub fn set_mode(&self, mode: ServerMode) {
+        self.change(|policy| {
+            let was_required = std::mem::replace(&mut policy.is_required, mode != ServerMode::Open);
+            policy.is_required && !was_required
+        });
+        self.is_undecided.send_replace(mode == ServerMode::Undecided);
+    }
+
+    /// Replaces the certificates. Connections with servers that these no longer trust are closed.
+    pub fn set_certificates(&self, new: Certificates) {
+        self.change(|policy| {
+            let is_narrower =
+                policy.certificates.as_ref().is_none_or(|old| old.trusted.iter().any(|ca| !new.trusted.contains(ca)));
+            policy.certificates = Some(Arc::new(new));
+            is_narrower
+        });
+    }
+
+    /// Replaces the client keys. Connections with any other key are refused from now on.
+    pub fn set_keys(&self, keys: Vec<KeyRecord>, revision: u64) {
+        self.change(|policy| {
+            policy.keys = keys.into_iter().map(|key| (key.id.clone(), Arc::new(key))).collect();
+            policy.revision = revision;
+            false
+        });
+    }
+
+    /// Confirms the keys. Without a further confirmation, requests with a key get `NO_LEASE` after `until`: it may have been revoked.
+    pub fn confirm_keys(&self, until: Time) {
+        self.keys_valid_until.store(until.0, Ordering::Release);
+    }
+
+    /// Sets what the status says about a problem with the key folder.
+    pub fn set_note(&self, note: Option<String>) {
+        self.policy.write().note = note;
+    }
+
+    /// Waits until the mode is not [`ServerMode::Undecided`].
+    pub async fn decided(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.is_undecided.subscribe().wait_for(|is_undecided| !is_undecided).await;
+    }
+
+    /// `change` returns whether dialed connections must be replaced.
+    fn change(&self, change: impl FnOnce(&mut Policy) -> bool) {
+        let mut policy = self.policy.write();
+        if change(&mut policy) {
+            self.trust_epoch.fetch_add(1, Ordering::Release);
+        }
+        self.generation.fetch_add(1, Ordering::Release);
+    }
+
+    #[inline]
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
+    }
+
+    pub(super) fn trust_epoch(&self) -> u64 {
+        self.trust_epoch.load(Ordering::Acquire)
+    }
+
+    pub(super) fn policy(&self) -> parking_lot::RwLockReadGuard<'_, Policy> {
+        self.policy.read()
+    }
+
+    pub(super) fn are_keys_current(&self) -> bool {
+        Clock.now().0 < self.keys_valid_until.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn certificates(&self) -> Option<Arc<Certificates>> {
+        self.policy().certificates.clone()
+    }
+
+    pub(super) fn setup(&self, purpose: Purpose) -> Result<Option<TlsSetup>, KeyError> {
+        let policy = self.policy();
+        match &policy.certificates {
+            None if policy.is_required => {
+                Err(KeyError("the cluster requires keys, and this server has no key folder".into()))
+            }
+            certificates => {
+                Ok(certificates.as_ref().map(|certificates| certificates.setup(purpose, !policy.is_required)))
+            }
+        }
+    }
+
+    /// Counts a refusal. `key` is the name of a valid key: what a stranger sends is never logged.
+    pub(crate) fn count(&self, refusal: Refusal, from: Option<IpAddr>, key: Option<&str>) {
+        let (now, mut refusals) = (Clock.now(), self.refusals.lock());
+        let (count, logged) = &mut refusals[refusal as usize];
+        *count += 1;
+        if logged.is_none_or(|logged| now.since(logged) >= LOG_EVERY) {
+            *logged = Some(now);
+            let from = from.map(tracing::field::display);
+            warn!(reason = refusal.name(), from, key, total = *count, "refused a connection or a request");
+        }
+    }
+
+    /// Returns the status for an administrator; `None` if the server has no key folder.
+    pub fn status(&self) -> Option<SecurityStatus> {
+        let policy = self.policy();
+        if policy.certificates.is_none() && policy.note.is_none() {
+            return None;
+        }
+        let refusals = *self.refusals.lock();
+        let mut status = SecurityStatus {
+            is_required: policy.is_required,
+            keys_revision: policy.revision,
+            refused: Refusal::ALL.map(|refusal| (refusal.name().to_owned(), refusals[refusal as usize].0)).into(),
+            anonymous: if policy.is_required { Vec::new() } else { self.anonymous.lock().list(Clock.now()) },
+            note: policy.note.clone(),
+            ..SecurityStatus::default()
+        };
+        if let Some(Certificates { trusted, issuer, expires_s, folder, .. }) = policy.certificates.as_deref() {
+            (status.trusted, status.issuer, status.folder) = (trusted.clone(), issuer.clone(), folder.clone());
+            status.certificate_expires_s = *expires_s;
+        }
+        Some(status)
+    }
+}

@@ -1,0 +1,130 @@
+//! The one place that accepts connections: tells TLS from plain frames, does the handshake, and sorts clients from servers.
+
+use std::{io, time::Duration};
+
+use rustls::server::Acceptor;
+use tokio::{net::TcpStream, task::yield_now, time::timeout};
+use tracing::debug;
+
+use super::{Connection, shown};
+use crate::{
+    message::{
+        ResponseBody,
+        frame::{self, FrameKind},
+        json,
+    },
+    protocol::Protocol,
+    security::{
+        Action, Certificates, Purpose, Refusal, Session,
+        session::Socket,
+        tls::{self, HANDSHAKE_BYTE},
+    },
+    server::log_end,
+};
+
+/// The handshakes of clients that a server begins in one turn. More would delay the requests of connected clients.
+pub(in crate::server) const HANDSHAKES_PER_TURN: usize = 8;
+
+/// How long a connection may stay open without having proved who it is, where that is required.
+pub(in crate::server) const AUTHENTICATE_WITHIN: Duration = Duration::from_secs(10);
+
+impl<P: Protocol + 'static> Connection<'_, P> {
+    /// Returns what a new connection is for; `None` if it ends here. Without TLS, nothing is read.
+    pub(super) async fn accept(&mut self, socket: &TcpStream) -> Option<Purpose> {
+        let mut start = [0; 2];
+        socket
+            .peek(&mut start)
+            .await
+            .inspect_err(|error| log_end(shown(self.from), error))
+            .ok()
+            .filter(|count| *count > 0)?;
+        self.with(|connection| connection.begun = true);
+        let purpose = match (start, self.shared.security.certificates()) {
+            ([HANDSHAKE_BYTE, _], Some(certificates)) => return self.accept_tls(socket, &certificates).await,
+            // The error that this gets tells the other side to dial again without TLS.
+            ([HANDSHAKE_BYTE, _], None) => return Some(Purpose::Client),
+            ([frame::MAGIC, kind], _) if kind == FrameKind::Hello as u8 => Purpose::Peer,
+            ([frame::MAGIC, kind], _) if kind == FrameKind::Control as u8 => Purpose::Control,
+            _ => Purpose::Client,
+        };
+        if purpose == Purpose::Client && matches!(start[0], 0 | frame::MAGIC) {
+            self.with(|connection| connection.access.list());
+        }
+        // Where keys are required, the first frame is refused like a client's.
+        let purpose =
+            if self.with_access(|access| access.refusal()).flatten().is_some() { Purpose::Client } else { purpose };
+        self.has_space_for(purpose).then_some(purpose)
+    }
+
+    fn has_space_for(&self, purpose: Purpose) -> bool {
+        let has_space = !self.is_for_servers || purpose != Purpose::Client;
+        if !has_space {
+            let max = self.shared.limits.connections_max;
+            debug!(from = ?self.from, max, "closing a client connection: the connection limit is reached");
+        }
+        has_space
+    }
+
+    async fn accept_tls(&mut self, socket: &TcpStream, certificates: &Certificates) -> Option<Purpose> {
+        let handshake = timeout(AUTHENTICATE_WITHIN, self.handshake(socket, certificates)).await;
+        let (mut session, purpose) = match handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            Ok(established) => established?,
+            Err(error) => {
+                let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+                // A client that goes away during the handshake was not refused.
+                if cause.is_some() || matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::InvalidData) {
+                    self.with(|connection| {
+                        connection.access.count(cause.map_or(Refusal::BadProtocol, tls::refusal_of))
+                    });
+                }
+                log_end(shown(self.from), &error);
+                return None;
+            }
+        };
+        self.with(|connection| connection.access.set_tls(&session));
+        if purpose != Purpose::Client {
+            let decision = self.with_access(|access| access.authorize(Action::ServerFrame))?;
+            let (is_server, mut confirmation) = (decision.is_ok(), Vec::new());
+            let body = decision.map_or_else(|denial| ResponseBody::Error(denial.failure), |()| ResponseBody::Done);
+            json::response(&body, &[], &mut confirmation);
+            session.send(socket, &confirmation).await.ok().filter(|()| is_server)?;
+        }
+        // The first frames may have come with the end of the handshake.
+        session.decrypt(&[], &mut self.buffer).ok()?;
+        self.with(|connection| connection.tls = Some(session));
+        self.is_tls = true;
+        Some(purpose)
+    }
+
+    /// Returns `None` if the connection limit leaves no space for the connection.
+    async fn handshake(
+        &self,
+        socket: &TcpStream,
+        certificates: &Certificates,
+    ) -> io::Result<Option<(Box<Session>, Purpose)>> {
+        let refuse = |(error, mut alert): (rustls::Error, rustls::server::AcceptedAlert)| {
+            let _ = alert.write(&mut Socket(socket));
+            io::Error::new(io::ErrorKind::InvalidData, error)
+        };
+        let mut acceptor = Acceptor::default();
+        let accepted = loop {
+            Socket(socket).receive(|socket| acceptor.read_tls(socket)).await?;
+            if let Some(accepted) = acceptor.accept().map_err(refuse)? {
+                break accepted;
+            }
+        };
+        let is_offered = |purpose: &Purpose| {
+            accepted.client_hello().alpn().is_some_and(|mut all| all.any(|one| one == purpose.alpn()))
+        };
+        let purpose = [Purpose::Peer, Purpose::Control].into_iter().find(is_offered).unwrap_or_default();
+        if !self.has_space_for(purpose) {
+            return Ok(None);
+        }
+        // Servers have a queue of their own, so that they do not wait for a crowd of clients.
+        let permit = self.shared.handshakes[usize::from(purpose != Purpose::Client)].acquire().await;
+        let connection = accepted.into_connection(certificates.server_config.clone()).map_err(refuse)?;
+        yield_now().await;
+        drop(permit);
+        Ok(Some((Session::handshake(connection.into(), socket).await?, purpose)))
+    }
+}

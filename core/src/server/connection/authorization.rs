@@ -1,0 +1,95 @@
+//! Passes a connection's frames to its [`Access`], and responds to those that it refuses.
+
+use super::{Connection, Next};
+use crate::{
+    message::{
+        ResponseBody,
+        frame::{self, Decoder, Frame, FrameKind},
+    },
+    protocol::Protocol,
+    security::{
+        Access, Action, Denial, Refusal,
+        login::{self, Login},
+    },
+    server::io::JSON_REQUEST,
+};
+
+impl<P: Protocol + 'static> Connection<'_, P> {
+    /// Returns `None` if the connection is gone.
+    pub(super) fn with_access<T>(&self, use_it: impl FnOnce(&mut Access) -> T) -> Option<T> {
+        self.shared.state.borrow_mut().io.get(self.id).map(|connection| use_it(&mut connection.access))
+    }
+
+    /// Notes whether the next frames need a check, and limits their size for a connection that is refused.
+    pub(super) fn review_access(&mut self, decoder: &mut Decoder) {
+        let state = self.with_access(|access| (access.refusal().is_some(), !access.is_unrestricted()));
+        let is_refused;
+        (is_refused, self.is_restricted) = state.unwrap_or((true, true));
+        decoder.set_limit(if is_refused { login::FRAME_BYTES_MAX } else { self.shared.limits.frame_bytes_max });
+    }
+
+    /// Checks a frame of a restricted connection before it is decoded. `None`: it may be handled.
+    pub(super) fn screen(&mut self, frame: &Frame, decoder: &mut Decoder) -> Option<Next> {
+        let (frame_id, action) = match frame {
+            Frame::Json(text) if let Some(login) = self.first_login(text) => {
+                let next = self.on_login(&login);
+                self.review_access(decoder);
+                return Some(next);
+            }
+            Frame::Json(_) => (JSON_REQUEST, Action::Any),
+            Frame::TooLarge { id, .. } => (id.unwrap_or(JSON_REQUEST), Action::Any),
+            Frame::Compact { kind: FrameKind::Request | FrameKind::Local | FrameKind::Fault, id, .. } => {
+                (*id, Action::Any)
+            }
+            Frame::Compact { id, .. } => (*id, Action::ServerFrame),
+        };
+        let denial = self.authorize(action).err()?;
+        self.begin_request();
+        Some(self.deny(frame_id, denial))
+    }
+
+    /// Decodes a login on a connection that may send nothing else.
+    fn first_login(&self, text: &[u8]) -> Option<Login> {
+        self.with_access(Access::refusal)?.and_then(|_| Login::decode(text))
+    }
+
+    /// Checks an action, and may narrow it.
+    #[inline]
+    pub(super) fn authorize(&self, action: Action<'_>) -> Result<(), Box<Denial>> {
+        if self.is_restricted { self.authorize_restricted(action) } else { Ok(()) }
+    }
+
+    #[inline(never)]
+    fn authorize_restricted(&self, action: Action<'_>) -> Result<(), Box<Denial>> {
+        let gone = || Err(Access::default().deny(Refusal::NoKey));
+        self.with_access(|access| access.authorize(action)).unwrap_or_else(gone).map_err(Box::new)
+    }
+
+    /// Responds to a request that has begun.
+    #[cold]
+    #[allow(clippy::boxed_local, reason = "the box keeps the result of the common case small")]
+    pub(super) fn deny(&self, frame_id: u64, denial: Box<Denial>) -> Next {
+        self.answer(frame_id, &ResponseBody::Error(denial.failure));
+        if denial.ends_connection { Next::End } else { Next::Read }
+    }
+
+    pub(super) fn on_login(&self, login: &Login) -> Next {
+        self.begin_request();
+        match self.with_access(|access| access.log_in(login)) {
+            Some(Ok(())) => {
+                self.answer(JSON_REQUEST, &ResponseBody::Done);
+                Next::Read
+            }
+            Some(Err(denial)) => self.deny(JSON_REQUEST, Box::new(denial)),
+            None => Next::End,
+        }
+    }
+
+    /// Refuses the frame at the front of the buffer, which is too long even to be skipped, if the connection may send nothing anyway.
+    pub(super) fn deny_long_frame(&self) -> Option<Next> {
+        let denial = self.authorize(Action::Any).err()?;
+        let id = self.buffer.get(12..frame::FIXED_BYTES).filter(|_| self.buffer[0] == frame::MAGIC);
+        self.begin_request();
+        Some(self.deny(id.and_then(|id| id.try_into().ok()).map_or(JSON_REQUEST, u64::from_le_bytes), denial))
+    }
+}

@@ -1,0 +1,212 @@
+//! The access of `star keys` to a running cluster: its list of client keys, and what its servers report.
+
+use std::{fs::File, io::Read, path::Path, time::Duration};
+
+use star_control::{CasOutcome, ControlPlane, Plane, plane::Revision};
+use star_core::{
+    Clock,
+    config::Config,
+    security::{Certificates, FolderContents, KEYS_DOCUMENT, KeyFolder, Keyring, SecurityStatus},
+};
+
+use crate::{
+    args::GlobalArgs,
+    commands::server::discovery,
+    connection,
+    error::CliError,
+    output,
+    status::{self, ServerLine},
+};
+
+const STATUS_WITHIN: Duration = Duration::from_secs(2);
+/// How long a command waits for the control plane, and then for the servers to follow it.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+const FILE_BYTES_MAX: u64 = 2 << 20;
+
+pub(super) struct Admin<'a> {
+    pub(super) global: &'a GlobalArgs,
+    pub(super) config: Config,
+    pub(super) folder: KeyFolder,
+    pub(super) contents: FolderContents,
+    pub(super) certificates: Certificates,
+    known: Vec<(String, String)>,
+    plane: Plane,
+}
+
+impl<'a> Admin<'a> {
+    pub(super) async fn connect(global: &'a GlobalArgs, config: Config) -> Result<Self, CliError> {
+        let folder = config.key_folder();
+        if !folder.exists() {
+            let hint = "copy it from a server, or create the cluster's first one with `star keys init`";
+            return Err(CliError::usage(format!("there is no key folder at {}", folder.path().display())).hint(hint));
+        }
+        let contents = folder.read()?;
+        let certificates = Certificates::new(&contents, &[])?;
+        let known = connection::servers(&global.connect, &config);
+        let config = discovery::configuration(global, config).await?;
+        let plane = star::control_plane(&config)?;
+        Ok(Self { global, config, folder, contents, certificates, known, plane })
+    }
+
+    /// Returns all servers of the cluster, with a line for each write thread.
+    pub(super) async fn servers(&self) -> Vec<ServerLine> {
+        let mut cluster = status::gather_with(&self.known, STATUS_WITHIN, &self.config.admin_credentials()).await;
+        cluster.take_out_strangers();
+        cluster.sort_by_name();
+        cluster.servers
+    }
+
+    /// Returns the encrypted document, if there is one.
+    pub(super) async fn document(&self) -> Result<(Revision, Option<Vec<u8>>), CliError> {
+        let deadline = Clock.now() + WAIT_MAX;
+        loop {
+            match self.plane.get(KEYS_DOCUMENT).await {
+                Ok(found) => {
+                    return Ok(
+                        found.map_or((Revision::ABSENT, None), |found| (found.revision, Some(found.value.into())))
+                    );
+                }
+                Err(error) if error.retry() && Clock.now() < deadline => tokio::time::sleep(RETRY_AFTER).await,
+                Err(error) => {
+                    return Err(
+                        CliError::from(error).hint("the cluster must be running; `star status` shows whether it is")
+                    );
+                }
+            }
+        }
+    }
+
+    pub(super) async fn read(&self) -> Result<(Revision, Keyring), CliError> {
+        let (revision, document) = self.document().await?;
+        let keyring =
+            document.map_or(Ok(Keyring::default()), |bytes| Keyring::decrypt(&bytes, &self.contents.secret))?;
+        self.remember(&keyring);
+        Ok((revision, keyring))
+    }
+
+    /// Changes the keyring, and waits until the servers enforce it. `change` may run several times, also on its own result.
+    pub(super) async fn update(
+        &self,
+        mut change: impl FnMut(&mut Keyring) -> Result<(), CliError>,
+    ) -> Result<Keyring, CliError> {
+        let deadline = Clock.now() + WAIT_MAX;
+        loop {
+            let (revision, before) = self.read().await?;
+            if revision == Revision::ABSENT {
+                self.check_same_folder().await?;
+            }
+            let mut after = before.clone();
+            change(&mut after)?;
+            if after == before {
+                self.await_servers(revision).await;
+                return Ok(after);
+            }
+            match self.write(revision, &after).await {
+                Ok(true) => return Ok(after),
+                Err(error) if !error.is_plane_unreachable() || Clock.now() >= deadline => return Err(error),
+                Ok(false) | Err(_) => {}
+            }
+        }
+    }
+
+    /// Replaces the document if it has this revision, and waits until the servers enforce it.
+    pub(super) async fn write(&self, revision: Revision, keyring: &Keyring) -> Result<bool, CliError> {
+        let document = keyring.encrypt(&self.contents.secret);
+        let CasOutcome::Done(revision) =
+            self.plane.compare_and_set(KEYS_DOCUMENT, revision, document.into(), &[]).await?
+        else {
+            return Ok(false);
+        };
+        self.remember(keyring);
+        self.await_servers(revision).await;
+        Ok(true)
+    }
+
+    fn remember(&self, keyring: &Keyring) {
+        // A read-only folder only lacks the protection against a downgrade.
+        self.folder.set_known_required(keyring.is_required == Some(true)).ok();
+    }
+
+    /// The first document fixes the secret, so it must not be written with a folder that the servers do not have.
+    async fn check_same_folder(&self) -> Result<(), CliError> {
+        let servers = self.servers().await;
+        let is_foreign =
+            |status: &SecurityStatus| !status.folder.is_empty() && status.folder != self.certificates.folder;
+        if let Some(server) =
+            servers.iter().find(|server| server.error.is_some() || security(server).is_some_and(is_foreign))
+        {
+            let why = server.error.as_deref().unwrap_or("it has another key folder");
+            return Err(CliError::new(format!("server {}: {why}", server.name))
+                .hint("all machines need copies of one key folder"));
+        }
+        Ok(())
+    }
+
+    async fn await_servers(&self, revision: Revision) {
+        let deadline = Clock.now() + WAIT_MAX;
+        loop {
+            let servers = self.servers().await;
+            let is_behind =
+                |server: &&ServerLine| security(server).is_some_and(|status| status.keys_revision < revision.0);
+            let behind: Vec<_> = servers.iter().filter(is_behind).map(|server| server.name.as_str()).collect();
+            if behind.is_empty() {
+                return;
+            }
+            if Clock.now() >= deadline {
+                return output::note(format!(
+                    "warning: {} did not apply the change yet; `star status` shows why",
+                    behind.join(", ")
+                ));
+            }
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+    }
+
+    /// Waits a moment until every server responds and `problem` finds nothing in its status. Servers reload the folder every second.
+    pub(super) async fn check_servers(
+        &self,
+        problem: impl Fn(&SecurityStatus) -> Option<&'static str>,
+    ) -> Result<Vec<ServerLine>, CliError> {
+        let deadline = Clock.now() + WAIT_MAX;
+        loop {
+            let servers = self.servers().await;
+            let describe = |server: &ServerLine| {
+                let why = match security(server) {
+                    _ if server.own.is_none() => {
+                        server.error.as_deref().unwrap_or("it does not respond: start it, or remove it")
+                    }
+                    None => "it has no key folder, or is older than 0.1.2",
+                    Some(SecurityStatus { note: Some(note), .. }) => note,
+                    Some(status) if status.folder != self.certificates.folder => "it has another key folder",
+                    Some(status) => problem(status)?,
+                };
+                Some(format!("server {}: {why}", server.name))
+            };
+            let problems: Vec<_> = servers.iter().filter_map(describe).collect();
+            if problems.is_empty() {
+                return Ok(servers);
+            }
+            if Clock.now() >= deadline {
+                let hint = format!(
+                    "nothing was changed. Copy {} to every server, and try again",
+                    self.folder.path().display()
+                );
+                return Err(CliError::new(problems.join("; ")).hint(hint));
+            }
+            tokio::time::sleep(RETRY_AFTER * 4).await;
+        }
+    }
+}
+
+pub(super) fn security(server: &ServerLine) -> Option<&SecurityStatus> {
+    server.own.as_ref()?.security.as_ref()
+}
+
+/// Reads a certificate or an export; `-` is stdin.
+pub(super) fn read_small(path: &Path) -> Result<Vec<u8>, CliError> {
+    let (mut bytes, source) = (Vec::new(), if path == Path::new("-") { Path::new("/dev/stdin") } else { path });
+    let read = File::open(source).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+    read.map_err(|error| CliError::usage(format!("cannot read {}: {error}", path.display())))?;
+    Ok(bytes)
+}

@@ -1,0 +1,230 @@
+//! Adds, lists, revokes and saves client keys.
+
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+};
+
+use serde_json::json;
+use star_core::{
+    config::GroupAccess,
+    security::{KeyFile, KeyRecord, Keyring, Rights},
+};
+
+use super::{
+    admin::{Admin, read_small, security},
+    report,
+};
+use crate::{atomic_file::AtomicFile, error::CliError, output};
+
+/// A file that only its owner can read, or stdout for `-`. It is opened before the cluster is changed.
+struct PrivateOutput(PathBuf, Option<AtomicFile>);
+
+impl PrivateOutput {
+    /// An existing file is replaced only if `may_replace` accepts its content.
+    fn open(path: &Path, may_replace: impl Fn(&[u8]) -> bool) -> Result<Self, CliError> {
+        if path == Path::new("-") {
+            return Ok(Self(path.to_owned(), None));
+        }
+        if path.is_file() && !may_replace(&read_small(path)?) {
+            let why = format!("{} exists, and has other content", path.display());
+            return Err(CliError::usage(why).hint("remove it, or choose another file"));
+        }
+        let create = || {
+            let file = AtomicFile::create_with_mode(path, 0o600)?;
+            if file.is_regular() {
+                file.file().set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
+            }
+            std::io::Result::Ok(file)
+        };
+        let file = create().map_err(|error| CliError::usage(format!("cannot write {}: {error}", path.display())))?;
+        Ok(Self(path.to_owned(), Some(file)))
+    }
+
+    /// Writes the content. Unless that goes to stdout, it then prints the command's result.
+    fn finish(
+        self,
+        admin: &Admin<'_>,
+        content: &[u8],
+        mut fields: serde_json::Value,
+        text: &str,
+    ) -> Result<(), CliError> {
+        let Self(path, file) = self;
+        let content = [content, b"\n"].concat();
+        let Some(mut file) = file else { return Ok(std::io::stdout().write_all(&content)?) };
+        let written = file.write_all(&content).and_then(|()| file.finish());
+        written.map_err(|error| CliError::new(format!("cannot write {}: {error}", path.display())))?;
+        fields["file"] = path.to_string_lossy().into();
+        report(admin.global, fields, &format!("{text} {}", path.display()))
+    }
+}
+
+fn key_file_path(name: &str, output: Option<&Path>) -> PathBuf {
+    output.map_or_else(|| format!("{name}.key").into(), Path::to_owned)
+}
+
+fn find<'a>(keyring: &'a Keyring, name: &str) -> Result<&'a KeyRecord, CliError> {
+    let found = keyring.keys.iter().find(|key| key.name == name || key.id == name);
+    found.ok_or_else(|| CliError::new(format!("there is no key {name:?}")).hint("`star keys list` shows the keys"))
+}
+
+pub(super) async fn add(admin: &Admin<'_>, name: &str, rights: Rights, output: Option<&Path>) -> Result<(), CliError> {
+    if rights == Rights::default() {
+        return Err(
+            CliError::usage("a key without rights is of no use").hint("add --read PREFIX, --write PREFIX or --admin")
+        );
+    }
+    let key = KeyRecord::generate(name, rights).map_err(|error| CliError::usage(error.to_string()))?;
+    let check_name = |keyring: &Keyring| match keyring.keys.iter().find(|other| other.name == name) {
+        Some(other) if other.id != key.id => {
+            Err(CliError::new(format!("the key {name:?} exists already")).hint(format!(
+                "`star keys file {name}` writes its file again. For other rights, add a new key and revoke this one"
+            )))
+        }
+        _ => Ok(()),
+    };
+    check_name(&admin.read().await?.1)?;
+    let file = PrivateOutput::open(&key_file_path(name, output), |_| false)?;
+    let insert = |keyring: &mut Keyring| {
+        check_name(keyring)?;
+        keyring.keys.extend((!keyring.keys.contains(&key)).then(|| key.clone()));
+        Ok(())
+    };
+    let keyring = admin.update(insert).await?;
+    let again = format!("the key exists. `star keys file {name}` writes its file");
+    write_key_file(admin, &key, file, "added the key, and wrote").await.map_err(|error| error.hint(again))?;
+    if let Some(pattern) = key.rights.read.iter().chain(&key.rights.write).find(|prefix| prefix.contains('*')) {
+        output::note(format!("warning: {pattern:?} is a prefix, not a pattern: its * is an ordinary character"));
+    }
+    if admin.config.store.group != GroupAccess::None && !key.rights.may_read("") {
+        output::note(
+            "warning: [store] group is set. Users of that group can read every object in a server's mapped store, with any key or none",
+        );
+    }
+    if keyring.is_required != Some(true) {
+        output::note("the cluster is still open to clients without a key: `star keys require` closes it");
+    }
+    Ok(())
+}
+
+pub(super) async fn write_again(admin: &Admin<'_>, name: &str, output: Option<&Path>) -> Result<(), CliError> {
+    let keyring = admin.read().await?.1;
+    let key = find(&keyring, name)?;
+    let is_same_key = |bytes: &[u8]| KeyFile::parse(bytes).is_ok_and(|file| file.id == key.id);
+    write_key_file(admin, key, PrivateOutput::open(&key_file_path(&key.name, output), is_same_key)?, "wrote").await
+}
+
+async fn write_key_file(admin: &Admin<'_>, key: &KeyRecord, file: PrivateOutput, text: &str) -> Result<(), CliError> {
+    let servers = admin.servers().await;
+    if let Some(server) = servers.iter().find(|server| server.own.is_some() && security(server).is_none()) {
+        output::note(format!(
+            "warning: server {} has no key folder yet. Clients with a key need it on every server",
+            server.name
+        ));
+    }
+    // Clients discover further write threads.
+    let is_thread = |name: &str, addr: &str| name != addr && name.contains('.');
+    let addresses =
+        servers.into_iter().filter(|server| !is_thread(&server.name, &server.addr)).map(|server| server.addr);
+    let content = serde_json::to_vec_pretty(&admin.contents.key_file(key, addresses.collect())?)?;
+    file.finish(admin, &content, json!({"name": key.name, "id": key.id}), text)
+}
+
+pub(super) async fn list(admin: &Admin<'_>) -> Result<(), CliError> {
+    let mut keyring = admin.read().await?.1;
+    keyring.keys.sort_by(|one, other| one.name.cmp(&other.name));
+    if admin.global.json {
+        for KeyRecord { name, id, rights: Rights { read, write, admin, .. }, created_ms, .. } in &keyring.keys {
+            output::json_line(
+                &json!({"name": name, "id": id, "read": read, "write": write, "admin": admin, "created_ms": created_ms}),
+            )?;
+        }
+        return Ok(());
+    }
+    let mut table = output::table(&["name", "id", "created", "rights"], &[]);
+    for key in &keyring.keys {
+        table.add_row([key.name.clone(), key.id.clone(), output::time(key.created_ms), describe(&key.rights)]);
+    }
+    output::line(if keyring.keys.is_empty() { "no client keys".to_owned() } else { table.to_string() })?;
+    let is_required = keyring.is_required == Some(true);
+    Ok(output::line(if is_required { "keys are required" } else { "keys are not required: the cluster is open" })?)
+}
+
+fn describe(rights: &Rights) -> String {
+    let rule = |verb: &'static str| {
+        move |prefix: &String| {
+            if prefix.is_empty() { format!("{verb} everything") } else { format!("{verb} {prefix:?}") }
+        }
+    };
+    let rules = rights.write.iter().map(rule("write")).chain(rights.read.iter().map(rule("read")));
+    rights.admin.then(|| "admin".to_owned()).into_iter().chain(rules).collect::<Vec<_>>().join(", ")
+}
+
+pub(super) async fn revoke(admin: &Admin<'_>, name: &str) -> Result<(), CliError> {
+    let key = find(&admin.read().await?.1, name)?.clone();
+    let remove = |keyring: &mut Keyring| {
+        keyring.keys.retain(|other| other.id != key.id);
+        Ok(())
+    };
+    if admin.update(remove).await?.is_required != Some(true) {
+        output::note(
+            "warning: the cluster is open, so that client can still connect without a key. `star keys require` closes it",
+        );
+    }
+    report(admin.global, json!({"name": key.name, "id": key.id}), &format!("revoked the key {}", key.name))
+}
+
+pub(super) async fn revoke_all(admin: &Admin<'_>) -> Result<(), CliError> {
+    // With a wrong folder, this would replace the list by one that no server can read.
+    let servers = admin.servers().await;
+    if !servers.iter().filter_map(security).any(|status| status.folder == admin.certificates.folder) {
+        return Err(
+            CliError::new("no running server has this key folder").hint("copy it to the servers, and restart them")
+        );
+    }
+    loop {
+        let (revision, document) = admin.document().await?;
+        let mut empty = Keyring::default();
+        empty.is_required = document.is_some_and(|bytes| Keyring::claims_required(&bytes)).then_some(true);
+        if admin.write(revision, &empty).await? {
+            return report(admin.global, json!({}), "revoked all keys");
+        }
+    }
+}
+
+pub(super) async fn export(admin: &Admin<'_>, path: &Path) -> Result<(), CliError> {
+    let (keyring, secret) = (admin.read().await?.1, &admin.contents.secret);
+    // An empty list may be the result of a loss, and the file the last copy of the keys.
+    let may_replace =
+        |bytes: &[u8]| Keyring::decrypt(bytes, secret).is_ok_and(|old| old.keys.is_empty() || !keyring.keys.is_empty());
+    let (file, count) = (PrivateOutput::open(path, may_replace)?, keyring.keys.len());
+    file.finish(admin, &keyring.encrypt(secret), json!({"keys": count}), &format!("saved {} in", keys(count)))
+}
+
+pub(super) async fn import(admin: &Admin<'_>, path: &Path) -> Result<(), CliError> {
+    let saved = Keyring::decrypt(&read_small(path)?, &admin.contents.secret);
+    let saved = saved.map_err(|error| CliError::from(error).context(format!("cannot import {}", path.display())))?;
+    let before = admin.read().await?.1;
+    let merge = |keyring: &mut Keyring| {
+        let is_free = |key: &&KeyRecord| keyring.keys.iter().all(|other| other.name != key.name);
+        let missing: Vec<_> = saved.keys.iter().filter(is_free).cloned().collect();
+        keyring.keys.extend(missing);
+        Ok(())
+    };
+    let after = admin.update(merge).await?;
+    for key in saved.keys.iter().filter(|key| !after.keys.contains(key)) {
+        output::note(format!("skipped {}: the cluster has another key of that name", key.name));
+    }
+    let added: Vec<_> = saved
+        .keys
+        .iter()
+        .filter(|key| after.keys.contains(key) && !before.keys.contains(key))
+        .map(|key| &*key.name)
+        .collect();
+    let names = if added.is_empty() { String::new() } else { format!(": {}", added.join(" ")) };
+    report(admin.global, json!({"added": added}), &format!("added {}{names}", keys(added.len())))
+}
+
+fn keys(count: usize) -> String {
+    format!("{count} key{}", if count == 1 { "" } else { "s" })
+}

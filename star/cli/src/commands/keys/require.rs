@@ -1,0 +1,45 @@
+//! `star keys require`: closes the cluster to connections without a key, or opens it again.
+
+use serde_json::json;
+use star_core::security::Keyring;
+
+use super::{admin::Admin, report};
+use crate::{error::CliError, output, status::security::anonymous_clients};
+
+pub(super) async fn run(admin: &Admin<'_>, is_forced: bool) -> Result<(), CliError> {
+    if admin.read().await?.1.is_required != Some(true) {
+        let servers = admin.check_servers(|_| None).await?;
+        let (connected, recent) = anonymous_clients(&servers);
+        if let Some(connected) = connected {
+            if !is_forced {
+                let hint = "nothing was changed. Give them keys with `star keys add`, or cut them off with --force";
+                return Err(CliError::new(format!("clients without a key are connected from {connected}")).hint(hint));
+            }
+            output::note(format!("cutting off the clients from {connected}"));
+        }
+        if let Some(recent) = recent {
+            output::note(format!(
+                "warning: in the last ten minutes, clients without a key connected from {recent}. They will be refused"
+            ));
+        }
+    }
+    set(admin, true).await?;
+    report(admin.global, json!({"required": true}), "keys are required")
+}
+
+pub(super) async fn undo(admin: &Admin<'_>) -> Result<(), CliError> {
+    set(admin, false).await?;
+    report(
+        admin.global,
+        json!({"required": false}),
+        "keys are not required: anyone who can reach a server can read and change every object",
+    )
+}
+
+async fn set(admin: &Admin<'_>, is_required: bool) -> Result<(), CliError> {
+    let change = |keyring: &mut Keyring| {
+        keyring.is_required = Some(is_required);
+        Ok(())
+    };
+    admin.update(change).await.map(drop)
+}

@@ -1,0 +1,93 @@
+//! What `star status` says about keys: whether the cluster is open, who still connects without a key, and what was refused.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use serde::Serialize;
+use star_core::{Clock, security::SecurityStatus};
+
+use super::ServerLine;
+use crate::output;
+
+/// Certificates that expire within this time are shown.
+const EXPIRY_WARNING_S: u64 = 30 * 24 * 3600;
+/// The most addresses in one sentence.
+const ADDRESSES_MAX: usize = 20;
+
+/// The part `security` of `star status --json`.
+#[derive(Debug, Serialize)]
+pub(crate) struct Summary<'a> {
+    /// Whether a server that responds accepts connections without a key.
+    open: bool,
+    /// The servers that have a key folder, by name. A server's write threads share one entry.
+    servers: BTreeMap<&'a str, &'a SecurityStatus>,
+    #[serde(skip)]
+    lines: &'a [ServerLine],
+}
+
+/// Returns the responding servers, without their further write threads.
+fn machines(lines: &[ServerLine]) -> impl Iterator<Item = (&str, Option<&SecurityStatus>)> {
+    let own = lines.iter().filter_map(|line| line.own.as_ref());
+    own.filter(|own| !own.name.contains('.')).map(|own| (own.name.as_str(), own.security.as_ref()))
+}
+
+/// Returns the addresses from which clients without a key are connected, and those from which they were recently.
+pub(crate) fn anonymous_clients(lines: &[ServerLine]) -> (Option<String>, Option<String>) {
+    let mut all = BTreeMap::<IpAddr, usize>::new();
+    for client in machines(lines).filter_map(|(_, status)| status).flat_map(|status| &status.anonymous) {
+        *all.entry(client.ip).or_default() += client.connections;
+    }
+    let list = |is_connected: bool| {
+        let ips: Vec<_> =
+            all.iter().filter(|(_, count)| (**count > 0) == is_connected).map(|(ip, _)| ip.to_string()).collect();
+        let more =
+            if ips.len() > ADDRESSES_MAX { format!(" and {} more", ips.len() - ADDRESSES_MAX) } else { String::new() };
+        (!ips.is_empty()).then(|| ips[..ips.len().min(ADDRESSES_MAX)].join(", ") + &more)
+    };
+    (list(true), list(false))
+}
+
+impl<'a> Summary<'a> {
+    pub(crate) fn of(lines: &'a [ServerLine]) -> Self {
+        let open = machines(lines).any(|(_, status)| !status.is_some_and(|status| status.is_required));
+        Self { open, servers: machines(lines).filter_map(|(name, status)| Some((name, status?))).collect(), lines }
+    }
+
+    /// Returns the sentences for people.
+    pub(crate) fn sentences(&self) -> Vec<String> {
+        let without: Vec<_> =
+            machines(self.lines).filter(|(_, status)| status.is_none()).map(|(name, _)| name).collect();
+        let mut sentences = vec![match (self.open, self.servers.is_empty()) {
+            (false, true) => return Vec::new(),
+            (false, false) => "keys: required, with TLS".to_owned(),
+            (true, true) => "keys: none, so the cluster is open. `star keys init` creates them".to_owned(),
+            (true, false) if without.is_empty() => {
+                "keys: the cluster is still open. `star keys require` closes it".to_owned()
+            }
+            (true, false) => format!("keys: the cluster is still open. Copy the key folder to {}", without.join(" ")),
+        }];
+        let (connected, recent) = anonymous_clients(self.lines);
+        sentences.extend(connected.map(|ips| format!("connected without a key: {ips}")));
+        sentences.extend(recent.map(|ips| format!("connected without a key in the last ten minutes: {ips}")));
+        let mut refused = BTreeMap::<&str, u64>::new();
+        for (reason, count) in self.servers.values().flat_map(|status| &status.refused).filter(|(_, count)| **count > 0)
+        {
+            *refused.entry(reason).or_default() += count;
+        }
+        let refused =
+            refused.iter().map(|(reason, count)| format!("{} {}", output::printable(reason), output::count(*count)));
+        sentences.extend(
+            refused.reduce(|all, one| format!("{all}, {one}")).map(|all| format!("refused since the start: {all}")),
+        );
+        for (name, status) in &self.servers {
+            sentences.extend(status.note.as_ref().map(|note| format!("{name}: {note}")));
+            let expires_s = status.certificate_expires_s;
+            if expires_s > 0 && expires_s < Clock.unix_ms() / 1000 + EXPIRY_WARNING_S {
+                sentences.push(format!(
+                    "{name}: its certificate expires at {}. Replace server.crt",
+                    output::time(expires_s * 1000)
+                ));
+            }
+        }
+        sentences
+    }
+}

@@ -1,0 +1,265 @@
+//! Keeps a server's [`Security`] current: reloads the key folder, and polls the client keys in the control plane.
+
+use std::{cell::RefCell, path::PathBuf, sync::Arc, thread::JoinHandle, time::Duration};
+
+use star_control::{ControlPlane, Plane, PlaneError, document::CLUSTER_KEY, plane::Revision};
+use star_core::{
+    Clock, Time,
+    security::{Certificates, FolderContents, KEYS_DOCUMENT, KeyFolder, Keyring, Security, ServerMode},
+};
+use star_host::ControlOptions;
+use tokio::{
+    sync::{oneshot, watch},
+    time::sleep,
+};
+use tracing::{Instrument, debug, error, info, info_span, warn};
+
+use super::options::{ServerOptions, StartError};
+
+const RELOAD_EVERY: Duration = Duration::from_secs(1);
+/// How often a server signs a new certificate for itself, or checks the given one.
+const RENEW_EVERY: Duration = Duration::from_secs(24 * 3600);
+const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// The keys are polled, because a watch would not show that they are still current.
+const POLL_EVERY: Duration = Duration::from_millis(250);
+const POLL_WHILE_UNDECIDED: Duration = Duration::from_millis(20);
+const POLL_WITHOUT_FOLDER: Duration = Duration::from_secs(5);
+/// How long a poll confirms the keys, if the lease is shorter.
+const VALID_FOR_MIN: Duration = Duration::from_secs(1);
+
+/// A server's keys, before their thread runs.
+pub(super) struct ServerKeys {
+    pub(super) security: Arc<Security>,
+    name: String,
+    folder: KeyFolder,
+    /// The hosts of the servers, as further names in the certificate.
+    hosts: Vec<String>,
+    mode_file: Option<PathBuf>,
+    valid_for: Duration,
+    /// A server without a key folder cannot reach an embedded control plane that requires keys, but it can reach Redis.
+    uses_redis: bool,
+    state: RefCell<State>,
+}
+
+#[derive(Default)]
+struct State {
+    mode: ServerMode,
+    saved_mode: ServerMode,
+    /// The contents in use, and when their certificate was made.
+    loaded: Option<(FolderContents, Time)>,
+    /// The document in use. From then on the folder's secret must not change.
+    document: Option<Option<bytes::Bytes>>,
+    /// What is wrong with the folder, and with the document.
+    problems: [Option<String>; 2],
+}
+
+/// The thread that keeps the keys current. Dropping this stops it.
+#[derive(Debug)]
+pub(super) struct KeyThread(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
+
+impl ServerKeys {
+    /// Loads the key folder and the saved mode. Must run before the server creates any file.
+    pub(super) fn load(options: &ServerOptions) -> Result<Self, StartError> {
+        let folder = options.key_folder.clone();
+        let saved_mode = options.key_mode_file.as_deref().map_or(Ok(ServerMode::Open), ServerMode::load);
+        let saved_mode = saved_mode.map_err(|error| StartError::Keys(error.to_string()))?;
+        let control =
+            if let ControlOptions::Embedded { directory, .. } = &options.control { Some(directory) } else { None };
+        let mut data = [control, options.journal.as_ref(), options.unused_journal.as_ref(), Some(&options.store_path)]
+            .into_iter()
+            .flatten();
+        let mode = match (saved_mode, folder.exists()) {
+            (ServerMode::Required, false) => {
+                return Err(StartError::KeyFolderMissing { path: folder.path().to_owned() });
+            }
+            (ServerMode::Open, true) if !data.any(|path| path.exists()) => ServerMode::Undecided,
+            (_, false) => ServerMode::Open,
+            (mode, true) => mode,
+        };
+        let host = |addr: &String| Some(addr.rsplit_once(':')?.0.trim_matches(['[', ']']).to_owned());
+        let hosts = [&options.addr].into_iter().chain(options.seeds.iter().map(|server| &server.addr)).filter_map(host);
+        let keys = Self {
+            security: Arc::default(),
+            name: options.name.clone(),
+            folder,
+            hosts: hosts.collect::<std::collections::BTreeSet<_>>().into_iter().collect(),
+            mode_file: options.key_mode_file.clone(),
+            valid_for: (options.lease.ttl + POLL_EVERY).max(VALID_FOR_MIN),
+            uses_redis: control.is_none(),
+            state: RefCell::new(State { saved_mode, ..State::default() }),
+        };
+        keys.reload().map_err(StartError::Keys)?;
+        keys.set_mode(mode).map_err(StartError::Keys)?;
+        Ok(keys)
+    }
+
+    /// Returns whether the server accepts connections without a key.
+    pub(super) fn is_open(&self) -> bool {
+        self.state.borrow().mode == ServerMode::Open
+    }
+
+    /// Starts the thread. It reports to `failure` if the server must stop.
+    pub(super) fn start(self, plane: Plane, failure: watch::Sender<Option<String>>) -> std::io::Result<KeyThread> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let (stop, stopped) = oneshot::channel();
+        let span = info_span!("keys", name = %self.name);
+        let thread = std::thread::Builder::new().name(format!("keys-{}", self.name)).spawn(move || {
+            let work = async {
+                tokio::select! {
+                    _ = stopped => {}
+                    () = self.follow_folder() => {}
+                    why = self.follow_plane(&plane) => {
+                        error!(why, "the server must stop");
+                        failure.send_replace(Some(why));
+                    }
+                }
+            };
+            runtime.block_on(work.instrument(span));
+        })?;
+        Ok(KeyThread(Some((stop, thread))))
+    }
+
+    async fn follow_folder(&self) {
+        loop {
+            sleep(RELOAD_EVERY).await;
+            self.report(0, self.reload().err().map(|why| format!("{why}. The server keeps the key files that it had")));
+        }
+    }
+
+    /// Loads the folder if it has changed. After an error, the previous certificates stay in use.
+    fn reload(&self) -> Result<(), String> {
+        let (mut state, path) = (self.state.borrow_mut(), self.folder.path().display());
+        if state.loaded.is_none() && !self.folder.exists() {
+            return Ok(());
+        }
+        let contents = self.folder.read().map_err(|error| error.to_string())?;
+        match &state.loaded {
+            Some((old, at)) if *old == contents && Clock.now().since(*at) < RENEW_EVERY => return Ok(()),
+            Some((old, _)) if old.secret != contents.secret && matches!(state.document, Some(Some(_))) => {
+                return Err(format!("{path} now has another cluster.secret, which only a restart applies"));
+            }
+            _ => {}
+        }
+        let certificates = Certificates::new(&contents, &self.hosts).map_err(|error| error.to_string())?;
+        info!(%path, issuer = certificates.issuer, trusted = certificates.trusted.join(" "), "loaded the key folder");
+        let left = Duration::from_secs(certificates.expires_s.saturating_sub(Clock.unix_ms() / 1000));
+        if left < EXPIRY_WARNING {
+            warn!(%path, days = left.as_secs() / (24 * 3600), "the server's certificate expires soon: replace it");
+        }
+        if let Some(file) = self.folder.exposed_file() {
+            warn!(file = %file.display(), "every user of this machine can read a secret: run `chmod -R go= {path}`");
+        }
+        self.security.set_certificates(certificates);
+        state.loaded = Some((contents, Clock.now()));
+        Ok(())
+    }
+
+    /// Returns only if the server must stop.
+    async fn follow_plane(&self, plane: &Plane) -> String {
+        let mut next_check = Time::ZERO;
+        loop {
+            let (began, has_folder) = (Clock.now(), self.state.borrow().loaded.is_some());
+            if has_folder {
+                match self.poll(plane).await {
+                    Ok(true) => self.security.confirm_keys(began + self.valid_for),
+                    Ok(false) => {}
+                    // The agent reports problems of the control plane.
+                    Err(error) => debug!(%error, "cannot read the client keys"),
+                }
+            } else if self.uses_redis
+                && began >= next_check
+                && let Ok(found) = plane.get(KEYS_DOCUMENT).await
+            {
+                next_check = began + POLL_WITHOUT_FOLDER;
+                if found.is_some_and(|found| Keyring::claims_required(&found.value)) && !self.folder.exists() {
+                    self.security.set_mode(ServerMode::Required);
+                    return StartError::KeyFolderMissing { path: self.folder.path().to_owned() }.to_string();
+                }
+            }
+            let is_undecided = self.state.borrow().mode == ServerMode::Undecided;
+            sleep(if is_undecided {
+                POLL_WHILE_UNDECIDED
+            } else {
+                POLL_EVERY.saturating_sub(Clock.now().since(began))
+            })
+            .await;
+        }
+    }
+
+    /// Applies the control plane's document, and returns whether the keys are current now.
+    async fn poll(&self, plane: &Plane) -> Result<bool, PlaneError> {
+        let mode = self.state.borrow().mode;
+        // Servers that found a cluster with keys write the keys' document first, so the other one is read first.
+        let is_founding = mode == ServerMode::Undecided && plane.get(CLUSTER_KEY).await?.is_none();
+        let found = plane.get(KEYS_DOCUMENT).await?;
+        let (revision, document) = found.map_or((Revision::ABSENT, None), |found| (found.revision, Some(found.value)));
+        let secret = match &*self.state.borrow() {
+            state if state.document.as_ref() == Some(&document) && state.mode == state.saved_mode => return Ok(true),
+            State { loaded: Some((contents, _)), .. } => contents.secret.clone(),
+            _ => return Ok(false),
+        };
+        let mut keyring =
+            match document.as_ref().map_or(Ok(Keyring::default()), |bytes| Keyring::decrypt(bytes, &secret)) {
+                Ok(keyring) => keyring,
+                Err(error) => {
+                    self.report(1, Some(error.to_string()));
+                    // An unverified claim may close the server, and never opens it.
+                    if document.is_some_and(|bytes| Keyring::claims_required(&bytes)) {
+                        self.set_mode(ServerMode::Required).ok();
+                    }
+                    return Ok(false);
+                }
+            };
+        if keyring.is_required.is_none() && (is_founding || mode == ServerMode::Required) {
+            keyring.is_required = Some(true);
+            plane.compare_and_set(KEYS_DOCUMENT, revision, keyring.encrypt(&secret).into(), &[]).await?;
+            return Ok(false);
+        }
+        let saved =
+            self.set_mode(if keyring.is_required == Some(true) { ServerMode::Required } else { ServerMode::Open });
+        self.report(1, saved.err());
+        self.security.set_keys(keyring.keys, revision.0);
+        self.state.borrow_mut().document = Some(document);
+        Ok(true)
+    }
+
+    /// Applies a mode, and saves it. It is applied even if that fails.
+    fn set_mode(&self, mode: ServerMode) -> Result<(), String> {
+        let mut state = self.state.borrow_mut();
+        if std::mem::replace(&mut state.mode, mode) != mode {
+            self.security.set_mode(mode);
+            match mode {
+                ServerMode::Required => info!("keys are required: connections without one are refused"),
+                ServerMode::Open => warn!("keys are not required: any client may connect until `star keys require`"),
+                _ => info!("connections without a key are refused, unless the cluster turns out to be open"),
+            }
+        }
+        if let Some(path) = self.mode_file.as_ref().filter(|_| state.saved_mode != mode) {
+            mode.save(path).map_err(|error| error.to_string())?;
+        }
+        state.saved_mode = mode;
+        Ok(())
+    }
+
+    /// Logs a problem once, and shows it in the status while it lasts.
+    fn report(&self, index: usize, problem: Option<String>) {
+        let problems = &mut self.state.borrow_mut().problems;
+        if problems[index] != problem {
+            problem.iter().for_each(|problem| warn!("{problem}"));
+            problems[index] = problem;
+            self.security.set_note(problems.iter().flatten().cloned().reduce(|one, other| format!("{one}; {other}")));
+        }
+    }
+}
+
+impl Drop for KeyThread {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.0.take() {
+            drop(stop);
+            if thread.join().is_err() {
+                error!("the thread that follows the keys panicked");
+            }
+        }
+    }
+}
