@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures writes from Python to a private one-server store in memory.
 
-The first table compares writes of a 1 GiB array with Plasma and SharedMemory. The second shows the cost of idle watches.
+It compares writes of a 1 GiB array with Plasma and SharedMemory, and shows the cost of idle watches.
 It takes three minutes, and needs 5 GiB in /dev/shm and:
 
     python3.11 -m venv V && V/bin/pip install starstore-*.whl 'pyarrow==11.*' 'numpy<2'

@@ -64,6 +64,11 @@ fn the_backup_examples_work() {
 }
 
 #[test]
+fn the_security_examples_work() {
+    run_examples("docs/operate/security.md");
+}
+
+#[test]
 fn the_zones_examples_work() {
     const PAGE: &str = "docs/operate/zones.md";
     let place = Place::new(6);

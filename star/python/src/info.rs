@@ -7,6 +7,9 @@ use std::{
 
 use pyo3::prelude::*;
 
+type Fields =
+    (String, u64, u64, Option<SystemTime>, Option<SystemTime>, Option<String>, BTreeMap<String, String>, bool);
+
 /// The description of an object, or a common prefix of a listing.
 #[pyclass(frozen, get_all, eq, module = "starstore")]
 #[derive(PartialEq, Eq)]
@@ -41,6 +44,18 @@ impl ObjectInfo {
 
 #[pymethods]
 impl ObjectInfo {
+    /// For `pickle`.
+    #[new]
+    fn restore(fields: Fields) -> Self {
+        let (key, version, size, modified, expires, content_type, metadata, is_prefix) = fields;
+        Self { key, version, size, modified, expires, content_type, metadata, is_prefix }
+    }
+
+    fn __getnewargs__(&self) -> (Fields,) {
+        let Self { key, version, size, modified, expires, content_type, metadata, is_prefix } = self;
+        ((key.clone(), *version, *size, *modified, *expires, content_type.clone(), metadata.clone(), *is_prefix),)
+    }
+
     fn __repr__(&self) -> String {
         if self.is_prefix {
             return format!("<starstore.ObjectInfo: the prefix {:?}>", self.key);

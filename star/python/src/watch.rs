@@ -20,6 +20,16 @@ pub(crate) struct Event {
 
 #[pymethods]
 impl Event {
+    /// For `pickle`.
+    #[new]
+    fn restore(key: Option<String>, version: u64, size: Option<u64>) -> Self {
+        Self { key, version, size }
+    }
+
+    fn __getnewargs__(&self) -> (Option<String>, u64, Option<u64>) {
+        (self.key.clone(), self.version, self.size)
+    }
+
     #[staticmethod]
     fn _missed() -> Self {
         star_client::Event::Missed.into()

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import os
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 from weakref import WeakKeyDictionary

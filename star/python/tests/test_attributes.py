@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import threading
 import time
 from datetime import UTC, datetime, timedelta
@@ -107,3 +108,10 @@ def test_objects_outlive_a_closed_client(cluster: Cluster) -> None:
     assert found == LARGE
     with pytest.raises(ValueError, match="closed"):
         store.get("closed/k")
+
+
+def test_descriptions_and_events_can_be_sent_to_other_processes(store: starstore.Client) -> None:
+    changes = store.watch("pickled/")
+    store.set("pickled/k", b"value", ttl=600, content_type="text/plain", metadata={"a": "b"})
+    for value in (store.stat("pickled/k"), next(changes)):
+        assert pickle.loads(pickle.dumps(value)) == value
