@@ -5,6 +5,7 @@ mod chaos;
 mod compare;
 mod cores;
 mod daemon;
+mod keys;
 mod network;
 mod peers;
 

@@ -61,6 +61,36 @@ fn with_a_stale_read(history: &str) -> String {
 }
 
 #[test]
+fn a_load_with_tls_on_a_cluster_of_its_own_is_linearizable() {
+    let place = Place::new(1);
+    let report = bench(&place, &["--tls", "--transport", "tcp", "--history", "h.jsonl", "--json"]).expect(0).json();
+    assert_eq!((&report["tls"], &report["errors"]), (&true.into(), &0.into()), "{report}");
+    assert!(report["read"]["ops"].as_u64() > Some(0) && report["write"]["ops"].as_u64() > Some(0), "{report}");
+    place.run(&["check", "h.jsonl"]).expect(0);
+    assert_eq!(place.left_behind(), [place.path().join("h.jsonl")]);
+    let refused = bench(&place, &["--tls", "--system", "craq"]).expect(2);
+    assert!(refused.stderr.contains("--system star or redis"), "{refused:#?}");
+}
+
+#[test]
+fn a_running_cluster_with_tls_takes_a_load_only_with_the_right_to_write_its_keys() {
+    let place = Place::new(1);
+    place.run(&["keys", "init"]).expect(0);
+    let _servers = Running::serve(&place);
+    place.run(&["keys", "add", "load", "--write", "key-"]).expect(0);
+    place.run(&["keys", "add", "other", "--write", "other/"]).expect(0);
+    // The key folder, and a key with values that span several TLS records.
+    for more in [&[][..], &["--key-file", "load.key", "--value-size", "100000"]] {
+        let report = bench(&place, &[&["--transport", "tcp", "--json"], more].concat()).expect(0).json();
+        assert_eq!((&report["tls"], &report["servers"], &report["errors"]), (&true.into(), &1.into(), &0.into()));
+    }
+    let forbidden = bench(&place, &["--key-file", "other.key"]).expect(1);
+    assert!(forbidden.stderr.contains("may write under \"key-\""), "{forbidden:#?}");
+    let without_key = bench(&place, &["--set", "cluster.keys_directory=\"missing\""]).expect(1);
+    assert!(without_key.stderr.contains("--key-file"), "{without_key:#?}");
+}
+
+#[test]
 fn loads_on_craq_and_raft_are_linearizable_too() {
     let place = Place::new(1);
     for system in ["craq", "raft"] {

@@ -103,6 +103,15 @@ fn nothing_is_lost_when_voters_lose_their_disks_and_members_change() {
 }
 
 #[test]
+fn nothing_is_lost_with_tls_and_client_keys() {
+    let report = chaos(&["--tls", "--failures", "3", "--servers", "3", "--faults", "link,all,replace"]);
+    assert_eq!(report["tls"], true, "{report:#}");
+    for kind in ["link cut", "all servers", "replaced"] {
+        assert!(had(&report, kind) > 0, "{kind}: {report:#}");
+    }
+}
+
+#[test]
 fn faults_that_change_members_name_their_requirements() {
     let place = Place::new(1);
     for (servers, faults, why) in [("2", "wipe", "at least 3 servers"), ("3", "disk,replace", "use separate runs")] {

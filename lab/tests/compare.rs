@@ -64,6 +64,22 @@ fn reads_at_one_server_have_rows_of_their_own_on_redis_too() {
 }
 
 #[test]
+fn systems_with_tls_stand_beside_those_without_on_redis_too() {
+    let place = Place::new(1);
+    let rows = ["--rows", "SET, 256", "--rows", "GET of 64 KiB"];
+    let cells = compare(&place, &[&rows[..], &["--systems", "star-tls,star,redis-tls"]].concat()).json();
+    let cells = cells.as_array().expect("cells");
+    assert_eq!(cells.len(), 6, "two rows of three systems: {cells:?}");
+    for cell in cells {
+        let report = &cell["reports"][0];
+        assert_eq!((&report["errors"], &report["tls"]), (&0.into(), &(cell["system"] != "star").into()), "{cell}");
+        assert!(report["cpu_us_per_op"].as_f64() > Some(0.0), "{cell}");
+    }
+    let left = place.left_behind();
+    assert!(left.iter().all(|path| path.starts_with(place.path().join("report"))), "{left:?}");
+}
+
+#[test]
 fn writes_to_disk_have_a_row_where_a_system_has_a_disk_on_redis_too() {
     let place = Place::new(1);
     let cells = compare(&place, &["--rows", "SET to disk", "--systems", "star,craq,redis"]).json();

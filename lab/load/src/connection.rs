@@ -14,8 +14,12 @@ use crate::{
     BenchError,
     dialect::{Answer, Dialect, System},
     fill,
+    security::Tls,
     workload::{Options, Target},
 };
+
+/// The least free space for one read.
+const READ_BYTES: usize = 64 << 10;
 
 /// What is said on a connection to a server of the system that is measured. Its socket is kept beside it.
 pub(crate) struct Connection {
@@ -23,6 +27,14 @@ pub(crate) struct Connection {
     dialect: Box<dyn Dialect>,
     out: Vec<u8>,
     buffer: BytesMut,
+    encryption: Option<Box<Encryption>>,
+}
+
+/// The TLS state of a connection, and its encrypted bytes.
+struct Encryption {
+    tls: Tls,
+    unsent: Vec<u8>,
+    received: Vec<u8>,
 }
 
 impl fmt::Debug for Connection {
@@ -32,20 +44,26 @@ impl fmt::Debug for Connection {
 }
 
 impl Connection {
-    pub(crate) async fn dial(system: &System, target: &Target) -> Result<(Self, TcpStream), BenchError> {
+    pub(crate) async fn dial(options: &Options, target: &Target) -> Result<(Self, TcpStream), BenchError> {
         let addr = &target.addr;
-        let failed = |source| BenchError::Connection { addr: addr.clone(), source };
-        let stream = TcpStream::connect(addr).await.map_err(failed)?;
-        stream.set_nodelay(true).map_err(failed)?;
-        let (dialect, mut out) = (system.dialect(), Vec::new());
+        let (stream, tls) = options.security.connect(addr).await?;
+        let encryption = tls.map(|tls| Box::new(Encryption { tls, unsent: Vec::new(), received: Vec::new() }));
+        let (dialect, mut out) = (options.system.dialect(), Vec::new());
         dialect.greeting(&mut out);
-        Ok((Self { addr: addr.clone(), dialect, out, buffer: BytesMut::new() }, stream))
+        Ok((Self { addr: addr.clone(), dialect, out, buffer: BytesMut::new(), encryption }, stream))
+    }
+
+    pub(crate) fn has_tls(&self) -> bool {
+        self.encryption.is_some()
     }
 
     /// The bytes that are to be sent now. The caller removes what it sends.
-    pub(crate) fn outgoing(&mut self) -> &mut Vec<u8> {
+    pub(crate) fn outgoing(&mut self) -> Result<&mut Vec<u8>, BenchError> {
         self.dialect.before_flush(&mut self.out);
-        &mut self.out
+        let Some(encryption) = &mut self.encryption else { return Ok(&mut self.out) };
+        let encrypted = encryption.tls.encrypt(&mut self.out, &mut encryption.unsent);
+        encrypted.map_err(|source| BenchError::Connection { addr: self.addr.clone(), source })?;
+        Ok(&mut encryption.unsent)
     }
 
     pub(crate) fn queue_get(&mut self, id: u64, key: &Key) {
@@ -59,35 +77,37 @@ impl Connection {
     /// Writes what is queued, and says whether that had to wait until the system took more. If it is given up, the
     /// connection is of no use any more.
     pub(crate) async fn flush(&mut self, stream: &TcpStream) -> Result<bool, BenchError> {
-        self.dialect.before_flush(&mut self.out);
-        let (mut written, mut has_waited) = (0, false);
-        while written < self.out.len() {
-            match stream.try_write(&self.out[written..]) {
-                Ok(count) => written += count,
-                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
-                    has_waited = true;
-                    stream.writable().await.map_err(|source| self.failed(source))?;
-                }
-                Err(source) => return Err(self.failed(source)),
-            }
-        }
-        self.out.clear();
-        Ok(has_waited)
+        write_all(stream, self.outgoing()?).await.map_err(|source| self.failed(source))
     }
 
     /// Waits for bytes and hands each whole answer to `take`.
     pub(crate) async fn receive(&mut self, stream: &mut TcpStream, take: impl FnMut(Answer)) -> Result<(), BenchError> {
-        self.buffer.reserve(64 << 10);
-        let read = stream.read_buf(&mut self.buffer).await.map_err(|source| self.failed(source))?;
-        if read == 0 {
+        if self.read(stream).await.map_err(|source| self.failed(source))? == 0 {
             return Err(self.failed(std::io::ErrorKind::UnexpectedEof.into()));
         }
         self.came(&[], take)
     }
 
+    /// Reads from the socket into `buffer`. Returns 0 at the end of the stream.
+    async fn read(&mut self, stream: &mut TcpStream) -> std::io::Result<usize> {
+        self.buffer.reserve(READ_BYTES);
+        let Some(encryption) = &mut self.encryption else { return stream.read_buf(&mut self.buffer).await };
+        encryption.received.clear();
+        encryption.received.reserve(READ_BYTES);
+        let count = stream.read_buf(&mut encryption.received).await?;
+        encryption.tls.decrypt(&encryption.received, &mut self.buffer)?;
+        Ok(count)
+    }
+
     /// Adds bytes to what has come in, and hands each whole answer to `take`.
     pub(crate) fn came(&mut self, bytes: &[u8], mut take: impl FnMut(Answer)) -> Result<(), BenchError> {
-        self.buffer.extend_from_slice(bytes);
+        match &mut self.encryption {
+            None => self.buffer.extend_from_slice(bytes),
+            Some(_) if bytes.is_empty() => {}
+            Some(encryption) => {
+                encryption.tls.decrypt(bytes, &mut self.buffer).map_err(|source| self.failed(source))?
+            }
+        }
         loop {
             match self.dialect.answer(&mut self.buffer, &mut self.out) {
                 Ok(Some(answer)) => take(answer),
@@ -100,6 +120,23 @@ impl Connection {
     pub(crate) fn failed(&self, source: std::io::Error) -> BenchError {
         BenchError::Connection { addr: self.addr.clone(), source }
     }
+}
+
+/// Writes and removes all bytes. Returns whether the socket was full in between.
+async fn write_all(stream: &TcpStream, bytes: &mut Vec<u8>) -> std::io::Result<bool> {
+    let (mut written, mut has_waited) = (0, false);
+    while written < bytes.len() {
+        match stream.try_write(&bytes[written..]) {
+            Ok(count) => written += count,
+            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
+                has_waited = true;
+                stream.writable().await?;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    bytes.clear();
+    Ok(has_waited)
 }
 
 /// The connections of one client: one, or one to each server, where writes go to whoever leads their key. A client of Star that reads

@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use star_core::{ClientId, Clock, Key, RequestId, Time, session::Numbers};
+use star_core::{ClientId, Clock, ErrorCode, Key, RequestId, Time, session::Numbers};
 use tokio::net::TcpStream;
 
 use crate::{
     BenchError,
     connection::Connection,
     dialect::{Answer, Outcome},
-    workload::{Options, Target, key_text},
+    workload::{KEY_PREFIX, Options, Target, key_text},
 };
 
 /// For so long a server that was just started may break connections, or refuse, without anything getting done.
@@ -20,7 +20,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 pub(crate) async fn dial(options: &Options, target: &Target) -> Result<(Connection, TcpStream), BenchError> {
     let ends = Clock.now() + PATIENCE;
     loop {
-        match Connection::dial(&options.system, target).await {
+        match Connection::dial(options, target).await {
             Err(BenchError::Connection { .. }) if Clock.now() < ends => tokio::time::sleep(PAUSE).await,
             outcome => return outcome,
         }
@@ -112,6 +112,10 @@ impl Filling {
             };
             connection.receive(stream, take).await?;
             if let Some(refusal) = refusal {
+                if matches!(&refusal, Outcome::Refused { code, .. } if code == ErrorCode::Forbidden.name()) {
+                    let why = format!("the load needs a key that may write under {KEY_PREFIX:?}");
+                    return Err(BenchError::Refused { addr: options.targets[self.target].addr.clone(), why });
+                }
                 if Clock.now().since(self.moved) >= PATIENCE {
                     let why = format!("cannot write the initial keys: {refusal:?}");
                     return Err(BenchError::Options(why));

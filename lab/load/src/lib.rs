@@ -13,6 +13,7 @@ mod pace;
 mod record;
 mod report;
 mod run;
+mod security;
 mod tally;
 mod uring_driver;
 mod usage;
@@ -22,7 +23,8 @@ pub use dialect::System;
 pub use record::{Operation, Recorded};
 pub use report::{OpenLoop, Part, Percentile, Report};
 pub use run::{Progress, run};
-pub use workload::{Distribution, Options, Target};
+pub use security::{RedisTls, Security};
+pub use workload::{Distribution, KEY_PREFIX, Options, Target};
 
 /// Why a load could not be run to its end.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +36,14 @@ pub enum BenchError {
         addr: String,
         /// Why.
         source: std::io::Error,
+    },
+    /// The credentials cannot be read, or a server refused them.
+    #[error("no access to {addr}: {why}")]
+    Refused {
+        /// The server.
+        addr: String,
+        /// Why.
+        why: String,
     },
     /// What came back is not an answer.
     #[error("{addr} sent an invalid response: {why}")]

@@ -9,6 +9,8 @@ use crate::record::Recorded;
 pub struct Report {
     /// The system that was measured.
     pub system: String,
+    /// Whether all connections of the load used TLS.
+    pub tls: bool,
     /// Servers of the system, as far as they are known: at least those that the load went to.
     pub servers: usize,
     /// Seconds counted.

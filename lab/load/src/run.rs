@@ -8,7 +8,7 @@ use tokio::task::{LocalSet, spawn_local};
 use crate::{
     BenchError,
     client::Client,
-    connection::Connections,
+    connection::{Connection, Connections},
     fill::fill,
     report::Report,
     tally::Tally,
@@ -31,6 +31,8 @@ pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) keys: Keys,
     pub(crate) clock: Clock,
+    /// Whether all connections use TLS.
+    has_tls: bool,
     /// The keys, made once: a load generator must not spend its time on that.
     names: Vec<Key>,
     /// The first client of this run in request ids.
@@ -69,6 +71,7 @@ async fn run_local(options: Options, watch: impl FnMut(Progress) + 'static) -> R
         keys,
         names,
         clock,
+        has_tls: connections.iter().flat_map(|client| &client.all).all(Connection::has_tls),
         client: ClientId::draw(),
         begin,
         count_from,
@@ -136,6 +139,7 @@ impl Shared {
         };
         Report {
             system: self.options.system.name().to_owned(),
+            tls: self.has_tls,
             servers: self.options.servers,
             seconds,
             errors: tally.error_codes.values().sum(),

@@ -57,7 +57,7 @@ pub(crate) async fn run(shared: &Shared, mut sockets: Uring, mut clients: Vec<Cl
         for number in ready.drain(..) {
             clients[number].fill_window(now);
             for (connection, slot) in clients[number].connections.all.iter_mut().zip(number * per_client..) {
-                let bytes = connection.outgoing();
+                let bytes = connection.outgoing()?;
                 if !bytes.is_empty() {
                     sockets.send(slot, bytes);
                 }
@@ -74,7 +74,7 @@ pub(crate) async fn run(shared: &Shared, mut sockets: Uring, mut clients: Vec<Cl
             let connection = &mut client.connections.all[slot % per_client];
             match event {
                 Event::Came(_, bytes) => connection.came(bytes, |answer| answers.push(answer))?,
-                Event::Unsent(_, bytes) => drop(connection.outgoing().splice(..0, bytes.iter().copied())),
+                Event::Unsent(_, bytes) => drop(connection.outgoing()?.splice(..0, bytes.iter().copied())),
                 Event::Over(..) => return Err(connection.failed(io::ErrorKind::UnexpectedEof.into())),
             }
             // All events of one wait arrived before the first is reported, so one timestamp serves them all.

@@ -2,7 +2,10 @@
 
 use std::path::PathBuf;
 
-use crate::{BenchError, dialect::System};
+use crate::{BenchError, dialect::System, security::Security};
+
+/// The prefix of all keys of a load.
+pub const KEY_PREFIX: &str = "key-";
 
 /// A server that the load goes to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +30,8 @@ pub enum Distribution {
 pub struct Options {
     /// What the servers are.
     pub system: System,
+    /// How connections are encrypted and authenticated.
+    pub security: Security,
     /// The servers; client `i` talks to server `i % targets`.
     pub targets: Vec<Target>,
     /// For each star the target that leads it, where clients send each write there, as `StarClient` does while it has few
@@ -169,7 +174,7 @@ impl Keys {
 
 /// The text of a key.
 pub(crate) fn key_text(key: u64) -> String {
-    format!("key-{key:08}")
+    format!("{KEY_PREFIX}{key:08}")
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use star_bench::{Distribution, Options, Part, Report, System, Target};
+use star_bench::{Distribution, Options, Part, Report, Security, System, Target};
 use star_core::{Clock, Time};
 
 /// How long a server does not answer: long beside what a busy machine does to a load.
@@ -83,6 +83,7 @@ fn sleep(span: Duration) {
 fn options(addr: SocketAddr, rate: Option<f64>) -> Options {
     Options {
         system: System::Redis { replicas: 0 },
+        security: Security::None,
         targets: vec![Target { addr: addr.to_string(), store: None }],
         leaders: Vec::new(),
         servers: 1,

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use star_bench::{Distribution, Options, Report, System, Target};
+use star_bench::{Distribution, Options, Report, Security, System, Target};
 
 /// A server with a directory of its own. Both go away with it.
 struct Redis {
@@ -90,6 +90,7 @@ impl Drop for Redis {
 fn options() -> Options {
     Options {
         system: System::Redis { replicas: 0 },
+        security: Security::None,
         targets: Vec::new(),
         leaders: Vec::new(),
         servers: 2,

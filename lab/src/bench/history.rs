@@ -4,9 +4,9 @@ use std::{borrow::Cow, fs::File, io::BufWriter, path::Path};
 
 use bytes::Bytes;
 use star::{StarClient, Transport};
-use star_bench::{Operation, Options, Recorded};
+use star_bench::{Operation, Options, Recorded, Security};
 use star_cli::error::CliError;
-use star_core::Version;
+use star_core::{Version, security::Credentials};
 use star_history::{Op, Record, write_record};
 
 /// The most writes in one request, and the most bytes of all their values.
@@ -20,7 +20,11 @@ const INITIAL: u8 = b'.';
 /// Writes every key once, so that all that can be read stands in the history; returns the keys' versions.
 pub(super) async fn fill(options: &Options) -> Result<Vec<Recorded>, CliError> {
     let addrs: Vec<String> = options.targets.iter().map(|target| target.addr.clone()).collect();
-    let only_given = star::Options { transport: Transport::Tcp, only_given: true, ..star::Options::default() };
+    let mut only_given = star::Options { transport: Transport::Tcp, only_given: true, ..star::Options::default() };
+    only_given.network.credentials = match &options.security {
+        Security::Star(credentials) => credentials.clone(),
+        Security::None | Security::Redis(_) => Credentials::none(),
+    };
     let client = StarClient::connect(&addrs, only_given).await?;
     let value = Bytes::from(vec![INITIAL; options.value_bytes]);
     let text = String::from_utf8_lossy(&value).into_owned();

@@ -8,7 +8,7 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use star::StarClient;
-use star_bench::{BenchError, Distribution, Options, Progress, Report, System, Target};
+use star_bench::{BenchError, Distribution, KEY_PREFIX, Options, Progress, Report, Security, System, Target};
 use star_cli::{
     args::{GlobalArgs, TransportArg},
     connection,
@@ -19,10 +19,13 @@ use star_cli::{
     signals::Signals,
     status::{self, ClusterStatus, StarLine},
 };
-use star_core::{config::units, status::ServerStatus};
+use star_core::{config::units, security::Credentials, status::ServerStatus};
 use star_objstore::Reader;
 
-use crate::peers::{CraqLayout, Group, Peer, Wanted};
+use crate::{
+    keys,
+    peers::{CraqLayout, Group, Peer, Wanted},
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -31,9 +34,11 @@ Examples:
   star bench --rate 20000 --transport tcp               open loop: 20,000 a second, even if a server stalls
   star bench --transport tcp --keys 1000 --distribution zipf
   star bench --seconds 5 --history run.jsonl && star check run.jsonl
+  star bench --tls --transport tcp                      a temporary cluster with TLS and keys
   star bench --system redis --read-share 0              the same workload on another system
 With auto and shm, clients read from the shared memory of local servers when possible.
-The keys key-00000000, key-00000001 … are written once before the load.";
+The keys key-00000000, key-00000001 … are written once before the load.
+If the running cluster requires keys, use one that may write under `key-`.";
 
 /// The shortest values of a load that is recorded.
 const RECORDED_BYTES_MIN: usize = 24;
@@ -87,6 +92,21 @@ pub(crate) struct BenchArgs {
     /// Start temporary servers even if a cluster is running, so that the load overwrites none of its keys
     #[arg(long)]
     temporary: bool,
+    /// Start temporary servers that require TLS and a client key; for Redis, TLS and a password
+    #[arg(long)]
+    tls: bool,
+}
+
+impl BenchArgs {
+    /// Returns the system that `--system` and `--tls` select together.
+    fn system(&self) -> Result<SystemArg, CliError> {
+        match self.system.without_tls() {
+            _ if !self.tls => Ok(self.system),
+            SystemArg::Star => Ok(SystemArg::StarTls),
+            SystemArg::Redis => Ok(SystemArg::RedisTls),
+            _ => Err(CliError::usage("--tls works only with --system star or redis")),
+        }
+    }
 }
 
 /// The systems that can be measured.
@@ -94,12 +114,16 @@ pub(crate) struct BenchArgs {
 pub(crate) enum SystemArg {
     /// Star replication
     Star,
+    /// Star with TLS on every connection, and a client key that is limited to a prefix
+    StarTls,
     /// CRAQ, with the same network and storage code as Star
     Craq,
     /// A key-value store on Raft (openraft), with its log on disk
     Raft,
     /// Redis: each write waits for all replicas; needs the Debian package redis-server
     Redis,
+    /// Redis with TLS for clients and replicas, and a password
+    RedisTls,
     /// etcd through its JSON gateway, with its log on disk; needs the Debian package etcd-server
     Etcd,
     /// A key-value bucket of NATS; needs the Debian package nats-server
@@ -113,23 +137,35 @@ impl SystemArg {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Star => "star",
+            Self::StarTls => "star-tls",
             Self::Craq => "craq",
             Self::Raft => "raft",
             Self::Etcd => "etcd",
             Self::Redis => "redis",
+            Self::RedisTls => "redis-tls",
             Self::Nats => "nats",
             Self::Memcached => "memcached",
+        }
+    }
+
+    /// Returns the same system without TLS.
+    pub(crate) fn without_tls(self) -> Self {
+        match self {
+            Self::StarTls => Self::Star,
+            Self::RedisTls => Self::Redis,
+            other => other,
         }
     }
 
     /// The system as one that is not Star.
     pub(crate) fn peer(self) -> Option<Peer> {
         match self {
-            Self::Star => None,
+            Self::Star | Self::StarTls => None,
             Self::Craq => Some(Peer::Craq),
             Self::Raft => Some(Peer::Raft),
             Self::Etcd => Some(Peer::Etcd),
             Self::Redis => Some(Peer::Redis),
+            Self::RedisTls => Some(Peer::RedisTls),
             Self::Nats => Some(Peer::Nats),
             Self::Memcached => Some(Peer::Memcached),
         }
@@ -184,15 +220,17 @@ pub(crate) fn run(global: &GlobalArgs, args: &BenchArgs) -> CliResult {
             CliError::usage("this --rate schedules no operation within --seconds").hint("increase --rate or --seconds")
         );
     }
-    if let Some(peer) = args.system.peer() {
+    let system = args.system()?;
+    let has_tls = system == SystemArg::StarTls;
+    if let Some(peer) = system.peer() {
         return connection::runtime()?.block_on(run_peer(global, args, peer));
     }
     connection::runtime()?.block_on(async {
         let mut signals = Signals::new()?;
-        let (cluster, own) = match running(global, args).await? {
+        let (cluster, own) = match running(global, args, has_tls).await? {
             Some(cluster) => (cluster, None),
             None => {
-                let mut own = Processes::start(own_plan(global, args)?)?;
+                let mut own = Processes::start(own_plan(global, args, has_tls)?)?;
                 let ready = tokio::select! {
                     () = signals.next() => None,
                     ready = own.ready(|_| {}) => Some(ready),
@@ -206,7 +244,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &BenchArgs) -> CliResult {
         };
         let outcome = tokio::select! {
             () = signals.next() => Ok(Exit::Interrupted),
-            outcome = measure(global, args, &cluster, own.is_some()) => outcome,
+            outcome = measure(global, args, &cluster, own.as_ref(), has_tls) => outcome,
         };
         match own {
             Some(own) => own.stop_after(outcome).await,
@@ -241,7 +279,8 @@ async fn run_peer(global: &GlobalArgs, args: &BenchArgs, peer: Peer) -> CliResul
             TransportArg::Shm => group.mapped_targets(),
         };
         let servers = usize::from(args.servers);
-        let options = Options { system: group.system.clone(), servers, pids: group.pids(), ..options(args, targets) };
+        let (system, security) = (group.system.clone(), group.security.clone());
+        let options = Options { system, security, servers, pids: group.pids(), ..options(args, targets) };
         let report = load(args, options).await?;
         print(global, args, &report)?;
         if matches!(peer, Peer::Craq | Peer::Raft) {
@@ -256,13 +295,14 @@ async fn run_peer(global: &GlobalArgs, args: &BenchArgs, peer: Peer) -> CliResul
 }
 
 /// The cluster that runs already, if one does.
-async fn running(global: &GlobalArgs, args: &BenchArgs) -> Result<Option<ClusterStatus>, CliError> {
-    if args.temporary {
-        global.refuse_connect("bench --temporary", "starts its own cluster")?;
+async fn running(global: &GlobalArgs, args: &BenchArgs, has_tls: bool) -> Result<Option<ClusterStatus>, CliError> {
+    if args.temporary || has_tls {
+        global.refuse_connect(if has_tls { "bench --tls" } else { "bench --temporary" }, "starts its own cluster")?;
         return Ok(None);
     }
-    let known = connection::servers(&global.connect, &settings::load(global)?);
-    let cluster = status::gather(&known, LOOK_WITHIN).await;
+    let config = settings::load(global)?;
+    let known = connection::servers(&global.connect, &config);
+    let cluster = status::gather_with(&known, LOOK_WITHIN, &config.client_credentials()).await;
     let asks_all = args.read_share > 0.0 || args.writes_to != WritesTo::Leader;
     if let Some(star) = cluster.unserved_somewhere().filter(|_| asks_all) {
         return Err(CliError::new(format!(
@@ -272,6 +312,11 @@ async fn running(global: &GlobalArgs, args: &BenchArgs) -> Result<Option<Cluster
     }
     if cluster.servers.iter().any(|server| server.state == status::UP) {
         return Ok(Some(cluster));
+    }
+    // A temporary cluster in its place would hide a missing or wrong key.
+    if let Some((name, why)) = cluster.servers.iter().find_map(|server| Some((&server.name, server.error.as_ref()?))) {
+        return Err(CliError::new(format!("server {name} refused the connection: {why}"))
+            .hint("give a valid key with --key-file, or measure a temporary cluster with --temporary"));
     }
     if global.connect.is_empty() && cluster.servers.iter().all(|server| server.own.is_none()) {
         return Ok(None);
@@ -283,9 +328,21 @@ async fn running(global: &GlobalArgs, args: &BenchArgs) -> Result<Option<Cluster
 }
 
 /// A cluster of its own, with room for all keys.
-fn own_plan(global: &GlobalArgs, args: &BenchArgs) -> Result<Plan, CliError> {
+fn own_plan(global: &GlobalArgs, args: &BenchArgs, has_tls: bool) -> Result<Plan, CliError> {
     let own = [("store.capacity_bytes".to_owned(), capacity(global, args)?.to_string())];
-    Plan::own_cluster(global, "bench", usize::from(args.servers), &own)
+    let plan = Plan::own_cluster(global, "bench", usize::from(args.servers), &own)?;
+    if has_tls {
+        keys::create_folder(&plan, global)?;
+    }
+    Ok(plan)
+}
+
+/// Returns how the load connects to a temporary cluster. With TLS, it gets a new key for its own prefix.
+pub(crate) async fn own_security(own: &Processes, has_tls: bool) -> Result<Security, CliError> {
+    if !has_tls {
+        return Ok(Security::None);
+    }
+    Ok(Security::Star(Credentials::key_file(keys::add_client_key(own, &[KEY_PREFIX]).await?)))
 }
 
 /// Room for all keys, in bytes.
@@ -297,16 +354,26 @@ fn capacity(global: &GlobalArgs, args: &BenchArgs) -> Result<u64, CliError> {
     Ok(needed.max(configured.unwrap_or(512 << 20)))
 }
 
-async fn measure(global: &GlobalArgs, args: &BenchArgs, cluster: &ClusterStatus, own: bool) -> CliResult {
+async fn measure(
+    global: &GlobalArgs,
+    args: &BenchArgs,
+    cluster: &ClusterStatus,
+    own: Option<&Processes>,
+    has_tls: bool,
+) -> CliResult {
     let mut options = options(args, targets(args.transport, cluster)?);
     options.pids = cluster.pids();
+    options.security = match own {
+        Some(own) => own_security(own, has_tls).await?,
+        None => Security::Star(settings::load(global)?.client_credentials()),
+    };
     let under_way = args.clients.saturating_mul(args.pipeline);
     let few = under_way <= StarClient::leader_first_under_way_max(args.value_size);
     if args.writes_to == WritesTo::Leader || (args.writes_to == WritesTo::Auto && few) {
         options.leaders = leaders(cluster, &options.targets);
     }
     if output::stderr_is_terminal() {
-        let whose = if own { "a temporary cluster" } else { "the running cluster" };
+        let whose = if own.is_some() { "a temporary cluster" } else { "the running cluster" };
         output::note(format!("{} servers of {whose}", options.targets.len()));
     }
     let report = load(args, options).await?;
@@ -340,6 +407,7 @@ async fn run_load(options: Options) -> Result<Report, CliError> {
 fn options(args: &BenchArgs, targets: Vec<Target>) -> Options {
     Options {
         system: System::Star,
+        security: Security::None,
         servers: targets.len(),
         pids: Vec::new(),
         targets,

@@ -30,8 +30,9 @@ fn row(name: &str, part: &Part) -> [String; 7] {
 /// What the table leaves out.
 pub(super) fn summary(report: &Report) -> String {
     let text = format!(
-        "{}, {} servers, {} s; {} reads from shared memory; {}",
+        "{}{}, {} servers, {} s; {} reads from shared memory; {}",
         report.system,
+        if report.tls { " with TLS" } else { "" },
         report.servers,
         report.seconds,
         output::count(report.mapped_reads),

@@ -12,7 +12,7 @@ use std::{
 };
 
 use serde::Serialize;
-use star_bench::{Distribution, Options, System, Target};
+use star_bench::{Distribution, Options, Security, System, Target};
 use star_cli::{
     error::CliError,
     status::{ClusterStatus, StarLine},
@@ -80,7 +80,7 @@ pub(super) struct Saturation {
 
 impl Saturation {
     /// Begins, at all servers of a process; the requests go on for `time`. Each server refuses what others have.
-    pub(super) fn begin(servers: &[ServerInfo], time: Duration) -> Result<Self, CliError> {
+    pub(super) fn begin(servers: &[ServerInfo], time: Duration, security: Security) -> Result<Self, CliError> {
         let is_over = Arc::new(AtomicBool::new(false));
         let cores = thread::available_parallelism().map_or(1, usize::from);
         let spin = || {
@@ -94,6 +94,7 @@ impl Saturation {
         let spinning = (0..cores).map(|_| spin()).collect::<Result<_, _>>()?;
         let options = Options {
             system: System::Star,
+            security,
             targets: servers.iter().map(|server| Target { addr: server.addr.clone(), store: None }).collect(),
             leaders: Vec::new(),
             pids: Vec::new(),

@@ -21,6 +21,7 @@ use super::{
     ChaosArgs, ControlArg, disk::FullDisk, faults::Kind, power_disk::PowerDisk, redis::Redis, shared::Shared,
     snapshots::Snapshots,
 };
+use crate::keys;
 
 /// How long healing may take, on a loaded machine.
 const WHOLE_WITHIN: Duration = Duration::from_secs(45);
@@ -108,6 +109,9 @@ impl Cluster {
         }
         if let Some(library) = &args.preload {
             plan.preload(library.clone());
+        }
+        if args.tls {
+            keys::create_folder(&plan, global)?;
         }
         let config = plan.config(global)?;
         let lease = Duration::from_millis(config.control.lease_ttl_ms);

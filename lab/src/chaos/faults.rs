@@ -4,6 +4,7 @@ use std::{rc::Rc, time::Duration};
 
 use clap::ValueEnum;
 use rustix::process::Signal;
+use star_bench::Security;
 use star_cli::{error::CliError, faults};
 use star_core::{cluster::ServerInfo, message::Fault};
 use star_history::random::Random;
@@ -164,15 +165,15 @@ impl Chaos<'_> {
         let other = (one + self.random.between(1, servers as u64 - 1) as usize) % servers;
         let both_sides = self.random.below(2) == 0;
         let (one, other) = (self.cluster.servers_of(one).await, self.cluster.servers_of(other).await);
-        set_links(&one, &other, true).await?;
+        set_links(self.shared, &one, &other, true).await?;
         if both_sides {
-            set_links(&other, &one, true).await?;
+            set_links(self.shared, &other, &one, true).await?;
         }
         self.pause(300, 2500).await;
         self.end(if both_sides { Phase::LinkCutBothSides } else { Phase::LinkCutOneSide }, &[]);
-        set_links(&one, &other, false).await?;
+        set_links(self.shared, &one, &other, false).await?;
         if both_sides {
-            set_links(&other, &one, false).await?;
+            set_links(self.shared, &other, &one, false).await?;
         }
         self.wait_until_whole(Phase::LinkMended, &[]).await
     }
@@ -213,7 +214,11 @@ impl Chaos<'_> {
     async fn busy(&mut self) -> Result<(), CliError> {
         let victim = self.any_victim().await;
         let mut changes = Changes::since(&self.cluster.processes.status().await);
-        let saturation = Saturation::begin(&self.cluster.servers_of(victim).await, self.busy_for)?;
+        let saturation = Saturation::begin(
+            &self.cluster.servers_of(victim).await,
+            self.busy_for,
+            Security::Star(self.shared.config.client_credentials()),
+        )?;
         let ends = self.shared.now() + self.busy_for;
         while self.shared.now() < ends {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -275,11 +280,11 @@ impl Chaos<'_> {
 }
 
 /// Cuts or mends all links between the servers of two processes, at one side.
-async fn set_links(at: &[ServerInfo], to: &[ServerInfo], is_cut: bool) -> Result<(), CliError> {
+async fn set_links(shared: &Shared, at: &[ServerInfo], to: &[ServerInfo], is_cut: bool) -> Result<(), CliError> {
     for (at, to) in at.iter().flat_map(|at| to.iter().map(move |to| (at, to))) {
         let server = to.name.as_str().into();
         let fault = if is_cut { Fault::FailLink { server } } else { Fault::FixLink { server } };
-        faults::ask(&at.addr, &fault, ANSWER_WITHIN).await?;
+        faults::ask_with(&at.addr, &fault, ANSWER_WITHIN, &shared.config.admin_credentials()).await?;
     }
     Ok(())
 }

@@ -34,6 +34,7 @@ use faults::{Chaos, Kind};
 use report::ChaosReport;
 use serde::Serialize;
 use shared::Shared;
+use star_bench::KEY_PREFIX;
 use star_cli::{
     args::GlobalArgs,
     connection,
@@ -46,6 +47,8 @@ use star_history::random::Random;
 use tokio::task::LocalSet;
 use verdict::{FIRST_LAST_READER, Verdict};
 
+use crate::keys;
+
 const EXAMPLES: &str = "\
 Examples:
   star chaos                                  one minute of the default faults, on five servers
@@ -56,6 +59,7 @@ Examples:
   star chaos --faults wipe,replace,resize     does the cluster survive lost disks and new members?
   star chaos --little-memory                  the default faults, with most values evicted to disk
   star chaos --faults busy --busy-seconds 60  does an overloaded server stay in its views?
+  star chaos --tls                            the default faults, with TLS and client keys
   star chaos --set server.writers=2           the default faults, with two write threads per process
 Clients continuously write, delete, compare-and-set and read on all servers, over TCP and from shared memory.
 Meanwhile servers are killed (one, two or all at once), paused until their lease expires, disconnected and restarted,
@@ -104,6 +108,9 @@ pub(crate) struct ChaosArgs {
     /// Give servers so little memory that most large values are evicted to disk
     #[arg(long)]
     little_memory: bool,
+    /// Require TLS and keys. The clients get a key that is limited to their prefixes
+    #[arg(long)]
+    tls: bool,
     /// How long the fault `busy` overloads a server
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = star_core::config::units::whole_seconds_in(1..=3600))]
     busy_seconds: u64,
@@ -158,7 +165,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &ChaosArgs) -> CliResult {
         let work = LocalSet::new();
         let outcome = tokio::select! {
             () = signals.next() => Ok(None),
-            report = work.run_until(break_all(args, seed, &config, &mut cluster)) => report.map(Some),
+            report = work.run_until(break_all(args, seed, config, &mut cluster)) => report.map(Some),
         };
         // Its clients go before the servers do, so that these need not wait for anybody.
         drop(work);
@@ -186,11 +193,15 @@ pub(crate) fn run(global: &GlobalArgs, args: &ChaosArgs) -> CliResult {
 async fn break_all(
     args: &ChaosArgs,
     seed: u64,
-    config: &Config,
+    mut config: Config,
     cluster: &mut Cluster,
 ) -> Result<ChaosReport, CliError> {
     let status = cluster.processes.ready(|_| {}).await?;
-    let shared = Rc::new(Shared::new(&status, config, if args.little_memory { 40 } else { 1 }, seed).await?);
+    if args.tls {
+        let prefixes = [shared::HOT_PREFIX, shared::STILL_PREFIX, KEY_PREFIX];
+        config.client.key_file = keys::add_client_key(&cluster.processes, &prefixes).await?;
+    }
+    let shared = Rc::new(Shared::new(&status, &config, if args.little_memory { 40 } else { 1 }, seed).await?);
     for key in &shared.still {
         shared.write_still(key).await?;
     }

@@ -20,6 +20,8 @@ pub(super) struct ChaosReport {
     passed: bool,
     servers: u16,
     control: ControlArg,
+    /// Whether the cluster required TLS and keys.
+    tls: bool,
     seed: u64,
     /// How long things were to be broken; `None` where faults were counted.
     seconds: Option<u64>,
@@ -92,6 +94,7 @@ impl ChaosReport {
             passed: verdict.is_clean() && record.surprises.is_empty(),
             servers: args.servers,
             control: args.control,
+            tls: args.tls,
             seed,
             seconds: args.failures.is_none().then_some(args.seconds),
             counts: record.counts,

@@ -23,12 +23,17 @@ const WRITER_PATIENCE: Duration = Duration::from_millis(250);
 const WRITER_GIVES_UP: Duration = Duration::from_secs(20);
 /// So many wrong reads of unchanged objects are described. The others are only counted.
 const DESCRIBED_MAX: u64 = 10;
+/// The prefix of the keys that change all the time.
+pub(super) const HOT_PREFIX: &str = "hot";
+/// The prefix of the keys that are written once.
+pub(super) const STILL_PREFIX: &str = "still";
 
 /// See the module.
 pub(super) struct Shared {
     /// One for each process.
     pub(super) servers: Vec<ProcessReader>,
-    config: Config,
+    /// The servers' configuration, with the clients' key file if they need one.
+    pub(super) config: Config,
     /// All servers; each write goes to any of them.
     writer: StarClient,
     pub(super) stars: u16,
@@ -71,8 +76,8 @@ impl Shared {
             config: config.clone(),
             writer,
             stars,
-            hot: keys("hot", stars, HOT_KEYS),
-            still: keys("still", stars, STILL_KEYS).concat(),
+            hot: keys(HOT_PREFIX, stars, HOT_KEYS),
+            still: keys(STILL_PREFIX, stars, STILL_KEYS).concat(),
             large_percent,
             versions: RefCell::default(),
             clock,

@@ -3,7 +3,7 @@
 use std::{ops::RangeInclusive, time::Duration};
 
 use indicatif::ProgressBar;
-use star_bench::{Options, Report, System, Target};
+use star_bench::{Options, Report, Security, System, Target};
 use star_cli::{
     args::{GlobalArgs, TransportArg},
     error::CliError,
@@ -15,6 +15,7 @@ use super::{Row, rows::SET_256};
 use crate::{
     bench::{self, SystemArg, targets},
     cores::Cores,
+    keys,
     peers::{CraqLayout, Group, Wanted},
 };
 
@@ -53,7 +54,7 @@ pub(super) async fn one_round(
 
 /// Whether a system can have writes on disk before it answers them.
 fn has_synced_row(system: SystemArg) -> bool {
-    matches!(system, SystemArg::Star | SystemArg::Raft | SystemArg::Redis | SystemArg::Etcd)
+    matches!(system.without_tls(), SystemArg::Star | SystemArg::Raft | SystemArg::Redis | SystemArg::Etcd)
 }
 
 /// All rows of a load, on servers that are started for them.
@@ -72,7 +73,8 @@ async fn with_servers(
         let group = Group::start(peer, &wanted).await?;
         let (tcp, mapped) = (group.tcp_targets(), group.mapped_targets());
         let leaders = leaders(&group.system, &tcp).await;
-        let place = Place { system: group.system.clone(), pids: group.pids(), tcp: &tcp, mapped: &mapped, leaders };
+        let (system, security) = (group.system.clone(), group.security.clone());
+        let place = Place { system, security, pids: group.pids(), tcp: &tcp, mapped: &mapped, leaders };
         return all_rows(load, &place, bar, measured).await;
     }
     let mut own = vec![("store.capacity_bytes".to_owned(), CAPACITY_BYTES.to_string())];
@@ -80,13 +82,18 @@ async fn with_servers(
         own.push(("journal.sync".to_owned(), "always".to_owned()));
     }
     let plan = Plan::own_cluster_on(global, "compare", load.hosts, &own)?;
+    let has_tls = system == SystemArg::StarTls;
+    if has_tls {
+        keys::create_folder(&plan, global)?;
+    }
     let mut own = Processes::start(if load.is_synced { plan } else { plan.with_journals_beside_stores() })?;
     let outcome = async {
         let cluster = own.ready(|_| {}).await?;
         let (tcp, mapped) = (targets(TransportArg::Tcp, &cluster)?, targets(TransportArg::Auto, &cluster)?);
         let leaders = bench::leaders(&cluster, &tcp);
         let pids = own.states().iter().map(|server| server.pid).collect();
-        let place = Place { system: System::Star, pids, tcp: &tcp, mapped: &mapped, leaders };
+        let security = bench::own_security(&own, has_tls).await?;
+        let place = Place { system: System::Star, security, pids, tcp: &tcp, mapped: &mapped, leaders };
         all_rows(load, &place, bar, &mut measured).await
     };
     let outcome = outcome.await;
@@ -114,6 +121,7 @@ pub(super) struct Load<'a> {
 /// Where the loads go.
 struct Place<'a> {
     system: System,
+    security: Security,
     pids: Vec<u32>,
     tcp: &'a [Target],
     /// With mapped stores; empty if the system has none.
@@ -193,6 +201,7 @@ fn options(load: &Load<'_>, row: &Row, place: &Place<'_>, targets: &[Target]) ->
         row.read_share < 1.0 && !row.at_one_server && load.craq_layout.is_some_and(CraqLayout::writes_to_head);
     Options {
         system: place.system.clone(),
+        security: place.security.clone(),
         targets: targets.to_vec(),
         leaders: if row.writes_to_leader() || to_head { place.leaders.clone() } else { Vec::new() },
         servers: load.hosts.len(),
@@ -220,7 +229,14 @@ mod tests {
     #[test]
     fn etcd_has_no_pipelined_rows() {
         let tcp = [Target { addr: "a:1".to_owned(), store: None }];
-        let place = Place { system: System::Etcd, pids: Vec::new(), tcp: &tcp, mapped: &[], leaders: Vec::new() };
+        let place = Place {
+            system: System::Etcd,
+            security: Security::None,
+            pids: Vec::new(),
+            tcp: &tcp,
+            mapped: &[],
+            leaders: Vec::new(),
+        };
         assert!(place.targets(&SET_256).is_empty());
         assert_eq!(place.targets(&ROWS[0]), tcp);
     }
@@ -228,7 +244,14 @@ mod tests {
     #[test]
     fn clients_are_at_one_server_or_at_all() {
         let tcp = ["a:1", "b:2", "c:3"].map(|addr| Target { addr: addr.to_owned(), store: None });
-        let place = Place { system: System::Star, pids: Vec::new(), tcp: &tcp, mapped: &[], leaders: vec![2, 1, 0] };
+        let place = Place {
+            system: System::Star,
+            security: Security::None,
+            pids: Vec::new(),
+            tcp: &tcp,
+            mapped: &[],
+            leaders: vec![2, 1, 0],
+        };
         let load = Load {
             hosts: &vec![Host::default(); 3],
             cores: None,

@@ -39,6 +39,7 @@ Examples:
   star compare                                     all installed systems, 3 servers; takes about 15 minutes
   star compare --systems star,redis --rows SET     the rows that begin with SET
   star compare --systems star,redis,etcd --synced  sync writes to disk before they are acknowledged
+  star compare --systems star-tls,star,redis-tls   the cost of TLS and keys
   star compare --servers 3,5 --out report          write tables, JSON results and plots to a directory
   star compare --systems star,craq --set journal.sync=off --craq-layouts single,ring,mesh --apart --link-rate 200mbit
                                                    Star and CRAQ with equal durability, on rate-limited links

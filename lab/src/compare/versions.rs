@@ -6,15 +6,21 @@ use crate::bench::SystemArg;
 
 /// Returns the versions of Star and of the installed peers among `systems`, such as `star 0.1.2, redis 7.0.15`.
 pub(super) fn describe(systems: &[SystemArg]) -> String {
-    let peers = systems.iter().filter_map(|system| Some(format!("{} {}", system.name(), installed(*system)?)));
+    let mut programs = Vec::new();
+    for system in systems.iter().map(|system| system.without_tls()) {
+        if !programs.contains(&system) {
+            programs.push(system);
+        }
+    }
+    let peers = programs.iter().filter_map(|system| Some(format!("{} {}", system.name(), installed(*system)?)));
     std::iter::once(format!("star {}", star_core::VERSION)).chain(peers).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the version of an external system. CRAQ and the Raft store are part of this program.
 fn installed(system: SystemArg) -> Option<String> {
     let program = match system {
-        SystemArg::Star | SystemArg::Craq | SystemArg::Raft => return None,
-        SystemArg::Redis => "redis-server",
+        SystemArg::Star | SystemArg::StarTls | SystemArg::Craq | SystemArg::Raft => return None,
+        SystemArg::Redis | SystemArg::RedisTls => "redis-server",
         SystemArg::Etcd => "etcd",
         SystemArg::Nats => "nats-server",
         SystemArg::Memcached => "memcached",

@@ -5,6 +5,7 @@ use star::{Options, StarClient};
 use star_bench::{System, Target};
 use star_cli::{error::CliError, names::free_ports};
 use star_control::ClusterState;
+use star_core::security::Credentials;
 
 use super::{Group, Wanted};
 use crate::daemon::Daemon;
@@ -86,7 +87,10 @@ async fn serves(coordinator: &str, nodes: usize, chains: usize) -> bool {
 }
 
 async fn cluster(coordinator: &str) -> Option<ClusterState> {
-    let client = StarClient::connect(&[coordinator.to_owned()], Options::one_server()).await.ok()?;
+    let mut options = Options::one_server();
+    // A key file in the environment is that of a Star cluster.
+    options.network.credentials = Credentials::none();
+    let client = StarClient::connect(&[coordinator.to_owned()], options).await.ok()?;
     let (_, status) = client.status().await.into_iter().next()?;
     let mut status: serde_json::Value = serde_json::from_str(&status.ok()?).ok()?;
     serde_json::from_value(status["cluster"].take()).ok()

@@ -6,10 +6,11 @@ mod memcached;
 mod nats;
 mod raft;
 pub(crate) mod redis;
+mod redis_tls;
 
 use std::path::{Path, PathBuf};
 
-use star_bench::{System, Target};
+use star_bench::{Security, System, Target};
 use star_cli::{error::CliError, names::free_ports, processes::Host};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -30,6 +31,8 @@ pub(crate) enum Peer {
     Etcd,
     /// One Redis server that takes the writes, and its replicas.
     Redis,
+    /// The same with TLS for clients and replicas, and a password.
+    RedisTls,
     /// A NATS cluster with a key-value bucket that all of its servers hold.
     Nats,
     /// One memcached server.
@@ -41,7 +44,7 @@ impl Peer {
     pub(crate) fn is_checkable(self) -> bool {
         match self {
             Self::Craq | Self::Raft => true,
-            Self::Etcd | Self::Redis | Self::Nats | Self::Memcached => false,
+            Self::Etcd | Self::Redis | Self::RedisTls | Self::Nats | Self::Memcached => false,
         }
     }
 }
@@ -51,6 +54,8 @@ impl Peer {
 pub(crate) struct Group {
     /// What the load has to speak.
     pub(crate) system: System,
+    /// How the load connects.
+    pub(crate) security: Security,
     /// Where the load goes.
     pub(crate) targets: Vec<Target>,
     daemons: Vec<Daemon>,
@@ -82,7 +87,8 @@ impl Group {
             Peer::Craq => craq::group(wanted).await,
             Peer::Raft => raft::group(wanted).await,
             Peer::Etcd => etcd::group(&wanted.hosts).await,
-            Peer::Redis => redis::group(wanted).await,
+            Peer::Redis => redis::group(wanted, false).await,
+            Peer::RedisTls => redis::group(wanted, true).await,
             Peer::Nats => nats::group(&wanted.hosts).await,
             Peer::Memcached => memcached::group(wanted).await,
         }
@@ -98,7 +104,14 @@ impl Group {
     fn new(system: System) -> Result<Self, CliError> {
         let directory = std::env::temp_dir().join(format!("star-bench-{}-{}", system.name(), std::process::id()));
         std::fs::create_dir_all(&directory)?;
-        Ok(Self { system, targets: Vec::new(), daemons: Vec::new(), directories: vec![directory], new_directory: None })
+        Ok(Self {
+            system,
+            security: Security::None,
+            targets: Vec::new(),
+            daemons: Vec::new(),
+            directories: vec![directory],
+            new_directory: None,
+        })
     }
 
     /// The directory of its own.

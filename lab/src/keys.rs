@@ -1,0 +1,26 @@
+//! Makes a temporary Star cluster a closed one: with TLS everywhere, and only for clients with a key.
+
+use std::path::PathBuf;
+
+use star_cli::{
+    args::GlobalArgs,
+    error::CliError,
+    processes::{Plan, Processes},
+};
+
+/// Creates the key folder of a plan from `Plan::own_cluster`. A new cluster that starts with one requires keys.
+pub(crate) fn create_folder(plan: &Plan, global: &GlobalArgs) -> Result<(), CliError> {
+    Ok(plan.config(global)?.key_folder().create("lab.star.internal", None)?)
+}
+
+/// Adds a key that may read and write only under these prefixes, so that servers check the rights of every request.
+///
+/// Returns its key file, which is removed with the servers' logs.
+pub(crate) async fn add_client_key(processes: &Processes, prefixes: &[&str]) -> Result<PathBuf, CliError> {
+    let file = processes.log_directory().join("client.key");
+    let output = file.to_string_lossy();
+    let mut args = vec!["keys", "add", "client", "--output", &output];
+    args.extend(prefixes.iter().flat_map(|prefix| ["--write", prefix]));
+    processes.run(&args).await?;
+    Ok(file)
+}
