@@ -17,6 +17,9 @@ const MAGIC: [u8; 8] = *b"STARJRN1";
 /// The size of a batch header: magic, batch number, length of the records, their checksum, and a checksum of these fields.
 pub(crate) const HEAD_BYTES: usize = 40;
 
+/// The limit of the batch numbers, log file numbers and lengths that are read from files. No journal reaches it, and sums cannot overflow.
+pub(crate) const NUMBER_MAX: u64 = 1 << 62;
+
 /// On a disk, batches up to this length are padded with zeros in every format.
 pub(crate) const PADDED_BYTES_MAX: usize = 32 << 10;
 
@@ -144,7 +147,12 @@ impl Chain {
     fn head(&self, bytes: &[u8]) -> Option<Head> {
         let head = bytes.get(..HEAD_BYTES).filter(|head| head[..8] == MAGIC)?;
         let is_valid = word(head, 4) == xxh3_64_with_seed(&head[..32], self.salt.unwrap_or(0));
-        is_valid.then(|| Head { number: word(head, 1), length: word(head, 2) as usize, sum: word(head, 3) })
+        let is_in_range = word(head, 1) <= NUMBER_MAX && word(head, 2) <= NUMBER_MAX;
+        (is_valid && is_in_range).then(|| Head {
+            number: word(head, 1),
+            length: word(head, 2) as usize,
+            sum: word(head, 3),
+        })
     }
 
     /// Returns where the records of the batch at `at` are, if they match its header.

@@ -9,7 +9,7 @@ use std::{io, sync::Arc};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    batch::word,
+    batch::{NUMBER_MAX, word},
     directory::{Directory, Name},
     fs::{BLOCK, File, Mode, if_found},
 };
@@ -44,7 +44,7 @@ impl Records {
     }
 
     fn decode(slot: &[u8]) -> Option<Self> {
-        let head = slot.get(..HEAD_BYTES).filter(|head| head[8..16] == MAGIC)?;
+        let head = slot.get(..HEAD_BYTES).filter(|head| head[8..16] == MAGIC && word(head, 2) <= NUMBER_MAX)?;
         let slot = slot.get(..HEAD_BYTES.checked_add(word(head, 4) as usize)?)?;
         let records =
             || Self { batch: word(head, 2), ends_batch: word(head, 3) != 0, bytes: slot[HEAD_BYTES..].to_vec() };

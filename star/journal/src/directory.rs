@@ -13,9 +13,11 @@ use std::{
 use star_core::StarId;
 
 use crate::{
+    batch::NUMBER_MAX,
     contents::Contents,
     directory_guard::{DirectoryGuard, is_replaced},
     fs::{File, FileSystem, Mode, if_found},
+    value_log::FILE_NUMBER_MAX,
 };
 
 /// The name of a file in a journal's directory.
@@ -60,6 +62,10 @@ impl Name {
 
     fn parse(text: &str) -> Option<Self> {
         let number: u64 = text.split_once('-').and_then(|(_, number)| number.parse().ok()).unwrap_or_default();
+        let number_max = if text.starts_with("values-") { FILE_NUMBER_MAX.into() } else { NUMBER_MAX };
+        if number > number_max {
+            return None;
+        }
         let numbered = [Self::Log, Self::SavedCheckpoint, Self::Spare].map(|name| name(number));
         let narrow = [Self::Snapshot(StarId(number as u16)), Self::Values(number as u32)];
         let plain = [Self::Checkpoint, Self::Incomplete, Self::DamagedMarker, Self::Unsynced, Self::Mount, Self::Lock];

@@ -13,7 +13,7 @@ use star_core::StarId;
 
 pub use self::entry::{Body, Entry};
 use crate::{
-    batch::{self, Chain, Found, HEAD_BYTES, word},
+    batch::{self, Chain, Found, HEAD_BYTES, NUMBER_MAX, word},
     contents::Contents,
     directory::{Directory, Name},
     error::{Damage, DamageKind, JournalError},
@@ -67,6 +67,7 @@ impl SnapshotFile {
             needed_from = is_complete.then(|| word(mark, 2));
             batches.truncate(index);
         }
+        needed_from = needed_from.filter(|file| *file <= NUMBER_MAX);
         let (mut state, mut objects, mut count, mut value_ends) = (None, Vec::new(), 0, BTreeMap::new());
         for Found { number, records } in batches {
             if number == 1 {

@@ -22,6 +22,7 @@ use star_core::{
 };
 use tracing::warn;
 
+pub(crate) use self::location::FILE_NUMBER_MAX;
 pub use self::{
     lent::LentRecord,
     location::{Cursor, Spot, Stored, VALUE_BYTES_MIN},
@@ -276,8 +277,8 @@ impl ValueLog {
         encoding: StoredEncoding,
         stored: Stored,
     ) -> Result<Vec<u8>, ValueFault> {
-        let mut record = vec![0; stored.record_bytes(key.len())];
-        self.read_record(stored.spot, &mut record)?;
+        let mut record = self.buffer_for(key, stored)?;
+        self.read_record(stored.spot, 0, &mut record)?;
         self.check(key, version, encoding, stored, &record)?;
         record.drain(..key.len());
         Ok(record)
@@ -291,19 +292,28 @@ impl ValueLog {
         encoding: StoredEncoding,
         stored: Stored,
     ) -> Result<(), ValueFault> {
-        let (spot, mut record) = (stored.spot, vec![0; stored.record_bytes(key.len())]);
+        let (spot, mut record) = (stored.spot, self.buffer_for(key, stored)?);
         let path = self.directory.path_of(Name::Values(spot.file));
         let open = || Uncached::open(&*self.directory.fs, &path, spot.at.into()..stored.end(key.len()), |_| Ok(()));
         match self.open_with(open).and_then(|mut file| file.read_exact(&mut record)) {
             Err(error) if is_damage(&error) => return Err(self.damaged(spot, &error)),
             // A buffered read distinguishes a missing file from one that is still open, or inaccessible.
-            Err(_) => self.read_record(spot, &mut record)?,
+            Err(_) => self.read_record(spot, 0, &mut record)?,
             Ok(()) => {}
         }
         self.check(key, version, encoding, stored, &record)
     }
 
-    fn read_record(&self, spot: Spot, record: &mut [u8]) -> Result<(), ValueFault> {
+    /// Allocates a record's buffer. If that is larger than a usual file, the file must first prove to have the record's last byte.
+    fn buffer_for(&self, key: &Key, stored: Stored) -> Result<Vec<u8>, ValueFault> {
+        let bytes = stored.record_bytes(key.len());
+        if bytes > location::FILE_BYTES as usize {
+            self.read_record(stored.spot, bytes as u64 - 1, &mut [0])?;
+        }
+        Ok(vec![0; bytes])
+    }
+
+    fn read_record(&self, spot: Spot, offset: u64, record: &mut [u8]) -> Result<(), ValueFault> {
         if spot.file == 0 {
             return Err(ValueFault::Damaged);
         }
@@ -314,7 +324,8 @@ impl ValueLog {
         let file = if_found(self.reader(spot.file)).map_err(inaccessible)?;
         let file = file.ok_or_else(|| self.damaged(spot, &"the file is missing"))?;
         // A second attempt keeps a transient error from counting as damage.
-        let read = file.read_exact_at(record, spot.at.into()).or_else(|_| file.read_exact_at(record, spot.at.into()));
+        let at = u64::from(spot.at) + offset;
+        let read = file.read_exact_at(record, at).or_else(|_| file.read_exact_at(record, at));
         read.map_err(|error| if is_damage(&error) { self.damaged(spot, &error) } else { inaccessible(error) })
     }
 

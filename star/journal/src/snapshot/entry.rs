@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use star_core::{Key, Version, store::StoredEncoding};
 
-use crate::value_log::Stored;
+use crate::value_log::{FILE_NUMBER_MAX, Stored};
 
 const HEAD_BYTES: usize = 17;
 
@@ -82,7 +82,8 @@ pub(super) fn count(mut rest: &[u8], ends: &mut BTreeMap<u32, u64>) -> Option<u6
         let (key_bytes, value_bytes) = (length(9), length(13));
         let value = behind.get(key_bytes..key_bytes + value_bytes)?;
         if head[8] & STORED != 0 {
-            let stored = Stored::from_bytes(value.get(..Stored::BYTES)?)?;
+            let stored =
+                Stored::from_bytes(value.get(..Stored::BYTES)?).filter(|stored| stored.spot.file <= FILE_NUMBER_MAX)?;
             let end = ends.entry(stored.spot.file).or_default();
             *end = stored.end(key_bytes).max(*end);
         }

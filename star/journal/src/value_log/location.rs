@@ -8,7 +8,10 @@ use crate::fs::BLOCK;
 pub const VALUE_BYTES_MIN: usize = 1024;
 
 /// The approximate size of a value file.
-const FILE_BYTES: u32 = 64 << 20;
+pub(super) const FILE_BYTES: u32 = 64 << 20;
+
+/// The limit of the value file numbers that are read from files. It leaves numbers for new files.
+pub(crate) const FILE_NUMBER_MAX: u32 = u32::MAX - (1 << 24);
 
 /// The file and offset of a record, which is a key followed by its value. Later records compare greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,6 +68,8 @@ impl Stored {
     /// Decodes the result of [`Stored::to_reference`].
     pub fn of_reference(reference: &ValueRef) -> Self {
         let spot = Spot { file: (reference.location >> 32) as u32, at: reference.location as u32 };
+        // An invalid location counts as none.
+        let spot = if spot.file <= FILE_NUMBER_MAX { spot } else { Spot::default() };
         Self { spot, value_bytes: reference.value_bytes, digest: reference.digest }
     }
 

@@ -9,7 +9,7 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    batch::{Chain, word},
+    batch::{Chain, NUMBER_MAX, word},
     fs::BLOCK,
 };
 
@@ -89,7 +89,7 @@ fn decode_copy(bytes: &[u8], number: u64) -> Decoded {
     let old = |block| Header { number, chain: Chain::chained(after, seed), block, previous: 0, follows_gap: false };
     match format {
         _ if format > FORMAT => Decoded::Newer,
-        _ if word(bytes, 1) != number => Decoded::Damaged,
+        _ if word(bytes, 1) != number || after > NUMBER_MAX => Decoded::Damaged,
         b'1' | b'2' => Decoded::Intact(old(BLOCK)),
         OLD_MEMORY_FORMAT => Decoded::Intact(old(MEMORY_BLOCK)),
         FORMAT if has_checksum(8) && [BLOCK, MEMORY_BLOCK].contains(&(word(bytes, 5) as usize)) => {

@@ -67,6 +67,27 @@ pub(super) enum Change<'a> {
     CopiedByReference(Option<Since>, Cow<'a, Changes>, CopiedValues),
 }
 
+impl Record<'_> {
+    /// Returns whether a stamp has its write, and whether the counters that replay increments are far from overflowing.
+    pub(super) fn is_valid(&self) -> bool {
+        const COUNTER_MAX: u64 = 1 << 62;
+        match self {
+            Self::Run(Incarnation(counter))
+            | Self::Star(_, Change::FellBehind(Seq(counter)) | Change::Exact(Seq(counter))) => *counter <= COUNTER_MAX,
+            Self::Star(_, Change::State(state)) => state.committed.0 <= COUNTER_MAX,
+            Self::Positions(incarnation, positions) => {
+                let counters = positions.iter().flat_map(|one| [one.records, one.end.ready.0, one.end.committed.0]);
+                counters.chain([incarnation.0]).all(|counter| counter <= COUNTER_MAX)
+            }
+            Self::Star(_, Change::Ready(stamp, None)) => !stamp.is_remembered(),
+            Self::Star(_, Change::Ready(stamp, Some(head)) | Change::ReadyByReference(stamp, head, _)) => {
+                head.id == stamp.write
+            }
+            _ => true,
+        }
+    }
+}
+
 /// Variant indices, which postcard writes before a variant's fields.
 const STAR: u8 = 2;
 const READY: u8 = 3;

@@ -229,5 +229,6 @@ pub(super) fn next_record<'b>(batch: &mut &'b [u8]) -> Result<(Record<'b>, &'b [
     let (head, rest) = rest.split_at_checked(length(0)).ok_or_else(truncated)?;
     let (value, rest) = rest.split_at_checked(length(4)).ok_or_else(truncated)?;
     *batch = rest;
-    Ok((from_postcard(head)?, value))
+    let record: Record<'_> = from_postcard(head)?;
+    if record.is_valid() { Ok((record, value)) } else { Err("a record has invalid contents".to_owned()) }
 }

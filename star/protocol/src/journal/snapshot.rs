@@ -37,7 +37,7 @@ pub(super) struct State {
     epoch: Epoch,
     founded: Epoch,
     resumed: Option<Resumed>,
-    committed: Seq,
+    pub(super) committed: Seq,
     version_floor: Version,
     goal: Seq,
     remembered: Vec<Remembered>,
