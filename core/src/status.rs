@@ -99,7 +99,7 @@ pub struct Counters {
 impl Counters {
     /// Reads that the server answered. It does not see those from its mapped store.
     pub fn reads(&self) -> u64 {
-        self.reads_clean + self.reads_dirty
+        self.reads_clean.saturating_add(self.reads_dirty)
     }
 }
 

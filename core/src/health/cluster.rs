@@ -14,7 +14,12 @@ pub fn newest_state<'a>(statuses: impl Iterator<Item = &'a ServerStatus>) -> Opt
     // A status has no revision. A server with a lease follows the control plane, and epochs only grow.
     let newest = known.iter().max_by_key(|(has_lease, state)| {
         let agreeing = known.iter().filter(|(_, other)| other.cluster == state.cluster).count();
-        (*has_lease, agreeing, state.stars.iter().map(|view| view.epoch.0).sum::<u64>(), state.servers.len())
+        (
+            *has_lease,
+            agreeing,
+            state.stars.iter().map(|view| u128::from(view.epoch.0)).sum::<u128>(),
+            state.servers.len(),
+        )
     });
     newest.map(|(_, state)| *state)
 }

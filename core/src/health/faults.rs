@@ -126,7 +126,7 @@ fn member(cluster: &Cluster<'_>, name: &str, should_vote: bool) -> Option<Proble
 
 fn disk(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem> {
     let journal = own.journal?;
-    let (cause, action) = if journal.damaged_values + journal.damaged_files > 0 {
+    let (cause, action) = if journal.damaged_values > 0 || journal.damaged_files > 0 {
         (format!("the journal of {name} is damaged"), "keep all servers running for the repair, and check its disk")
     } else if journal.is_tight {
         (format!("the disk of {name} is nearly full"), "delete objects, or other files on that disk")

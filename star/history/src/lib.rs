@@ -247,6 +247,11 @@ fn outcome_of(record: &Record<'_>) -> Result<Outcome, String> {
 }
 
 fn check_request(record: &Record<'_>) -> Result<(), String> {
+    // The checkers compute with twice a version. No server issues one this high.
+    const VERSION_MAX: Version = Version(1 << 62);
+    if let Some(version) = record.version.max(record.if_version).filter(|version| *version > VERSION_MAX) {
+        return Err(format!("version {version} exceeds the limit of {VERSION_MAX}"));
+    }
     let name = record.op.name();
     match record.op {
         Op::Write | Op::CompareAndSet if record.value.is_none() => Err(format!("a `{name}` needs a `value`")),
