@@ -48,7 +48,7 @@ impl Input {
 
 /// What a model takes under a name. A size of -1 stands for any.
 #[derive(Debug)]
-struct Wanted {
+pub(crate) struct Wanted {
     name: String,
     datatype: Option<Datatype>,
     shape: Vec<i64>,
@@ -94,7 +94,7 @@ impl Triton {
     }
 }
 
-fn wanted(about: &Answer) -> Vec<Wanted> {
+pub(crate) fn wanted(about: &Answer) -> Vec<Wanted> {
     let about: Value = serde_json::from_slice(&about.body).unwrap_or_default();
     let inputs = about["inputs"].as_array().into_iter().flatten();
     let inputs = inputs.map(|input| Wanted {
@@ -112,7 +112,7 @@ fn key_input<'a>(name: &str, wanted: &'a [Wanted]) -> Option<&'a Wanted> {
 }
 
 /// Inputs for people: `x (FP32 [-1,4]) or x=star:KEY, y (INT64 [1])`.
-fn all(wanted: &[Wanted]) -> String {
+pub(crate) fn all(wanted: &[Wanted]) -> String {
     if wanted.is_empty() {
         return "inputs that the server does not describe".to_owned();
     }
@@ -204,7 +204,7 @@ fn request(tensors: &[Tensor], as_binary: bool) -> (Vec<u8>, Option<usize>) {
     (body, Some(json_bytes))
 }
 
-fn outputs(answer: &Answer) -> Result<Vec<Tensor>, String> {
+pub(crate) fn outputs(answer: &Answer) -> Result<Vec<Tensor>, String> {
     let json_bytes = answer.json_bytes.unwrap_or(answer.body.len());
     let (text, mut data) = answer.body.split_at_checked(json_bytes).ok_or("the response is truncated")?;
     let text: Value = serde_json::from_slice(text).map_err(|error| error.to_string())?;
@@ -215,7 +215,8 @@ fn outputs(answer: &Answer) -> Result<Vec<Tensor>, String> {
         let datatype =
             Datatype::of_name(datatype).ok_or_else(|| format!("output {name:?} has the type {datatype:?}"))?;
         let shape = output["shape"].as_array().into_iter().flatten().filter_map(Value::as_u64);
-        let shape = shape.map(|size| size as usize).collect();
+        let shape: Vec<_> = shape.map(|size| size as usize).collect();
+        crate::tensor::check_dimensions(&shape).map_err(|why| format!("output {name:?}: {why}"))?;
         let tensor = match output["parameters"]["binary_data_size"].as_u64() {
             Some(bytes) => {
                 let (own, rest) = data.split_at_checked(bytes as usize).ok_or("the response is truncated")?;

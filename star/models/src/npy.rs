@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use crate::tensor::{Datatype, Tensor, push_string, strings};
+use crate::tensor::{Datatype, Tensor, check_dimensions, push_string, strings};
 
 pub(crate) const MAGIC: &[u8] = b"\x93NUMPY";
 /// The header ends at a multiple of this.
@@ -26,10 +26,14 @@ pub(crate) fn read(name: &str, file: &[u8]) -> Result<Tensor, String> {
     let shape = field("shape").and_then(|rest| rest.strip_prefix('(')?.split(')').next()).ok_or_else(cut)?;
     let shape = shape.split(',').map(str::trim).filter(|size| !size.is_empty()).map(str::parse);
     let shape: Vec<usize> = shape.collect::<Result<_, _>>().map_err(|_| cut())?;
+    check_dimensions(&shape)?;
     let descr = field("descr").ok_or_else(cut)?;
     let descr = descr.strip_prefix('\'').and_then(|rest| rest.split('\'').next()).unwrap_or(descr);
     let (datatype, size) = kind(descr)?;
     let elements = shape.iter().try_fold(size, |all: usize, size| all.checked_mul(*size)).ok_or_else(cut)?;
+    if size == 0 && !shape.contains(&0) {
+        return Err(format!("its type {descr:?} has no bytes; convert it in numpy with .astype(…)"));
+    }
     if data.len() != elements {
         return Err(cut());
     }

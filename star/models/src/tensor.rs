@@ -176,6 +176,15 @@ impl Tensor {
     }
 }
 
+/// Rejects more dimensions than numpy supports. Each one nests the tensor's JSON one level deeper, and lengthens its `.npy` header.
+pub(crate) fn check_dimensions(shape: &[usize]) -> Result<(), String> {
+    const DIMENSIONS_MAX: usize = 64;
+    if shape.len() > DIMENSIONS_MAX {
+        return Err(format!("it has {} dimensions; the limit is {DIMENSIONS_MAX}", shape.len()));
+    }
+    Ok(())
+}
+
 /// The strings of a tensor of type BYTES.
 pub(crate) fn strings(mut data: &[u8]) -> Option<Vec<&[u8]>> {
     let mut strings = Vec::new();
