@@ -25,11 +25,14 @@ CELLS ?=
 ONE_IN ?= 1
 SEED ?= 1
 JOBS ?= 4
+# How long `make fuzz` runs each target, in seconds, and which targets; all if empty.
+FUZZ_SECONDS ?= 30
+TARGETS ?=
 
 .DEFAULT_GOAL := help
 # Cargo builds in parallel by itself, and two targets at once would compete for the package manager and the profile.
 .NOTPARALLEL:
-.PHONY: help build dist run quick test check python fmt redis objstore triton stop status bench profile sim chaos damage sanitize clean tools built-tools
+.PHONY: help build dist run quick test check python fmt redis objstore triton stop status bench profile sim chaos damage fuzz sanitize clean tools built-tools
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -121,6 +124,10 @@ damage: ## Damage the files of real servers in every way of the damage matrix; C
 	$(CARGO) build --release --package star-cli
 	DAMAGE_CELLS=$(CELLS) DAMAGE_ONE_IN=$(ONE_IN) DAMAGE_SEED=$(SEED) DAMAGE_JOBS=$(JOBS) TEST_STAR_PROGRAM=$(abspath $(TARGET))/star \
 		$(CARGO) test --package star-cli --test damage_matrix -- --ignored --nocapture
+
+fuzz: ## Fuzz each decoder for FUZZ_SECONDS=30; TARGETS="json journal" runs only those (needs cargo-fuzz and a C++ compiler)
+	scripts/need.sh cc
+	scripts/fuzz.sh $(FUZZ_SECONDS) $(TARGETS)
 
 sanitize: ## Run the tests of the mapped store under the address sanitizer (needs a nightly compiler)
 	scripts/sanitize.sh address

@@ -12,6 +12,8 @@ mod cluster_state;
 mod command_line;
 mod commands;
 pub mod connection;
+#[doc(hidden)]
+pub mod decoders;
 pub mod error;
 pub mod faults;
 mod fetch;

@@ -26,6 +26,8 @@
 //! ```
 
 #[doc(hidden)]
+pub mod decoders;
+#[doc(hidden)]
 pub mod door;
 #[doc(hidden)]
 pub mod founding;

@@ -103,7 +103,7 @@ fn forget(file: &File) {
     let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
 }
 
-fn record(generation: u64, number: u64, content: &[u8]) -> Vec<u8> {
+pub(crate) fn record(generation: u64, number: u64, content: &[u8]) -> Vec<u8> {
     let mut record = Vec::with_capacity(HEAD_BYTES + content.len() + 8);
     for word in [generation, number, content.len() as u64, 0] {
         record.extend(word.to_le_bytes());
@@ -116,7 +116,7 @@ fn record(generation: u64, number: u64, content: &[u8]) -> Vec<u8> {
 }
 
 /// All entries of a generation. A record that was not written to its end is the last one, and nobody was told of it.
-fn read(file: &[u8], generation: u64) -> Result<Entries, String> {
+pub(crate) fn read(file: &[u8], generation: u64) -> Result<Entries, String> {
     let (mut entries, mut at, mut number) = (Vec::new(), 0, 0);
     while let Some((content, len)) = record_at(file, at, generation, |found| found == number) {
         entries.extend(decoded::<Entries>(content)?);

@@ -19,7 +19,7 @@ mod disk;
 mod durable;
 mod file;
 mod identity;
-mod journal;
+pub(crate) mod journal;
 mod log;
 mod state;
 

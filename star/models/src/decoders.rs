@@ -1,0 +1,26 @@
+//! Exposes this crate's private decoders to the fuzz targets. It is not part of the API.
+
+use std::io::{self, Cursor};
+
+use serde_json::{Map, Value};
+
+use crate::{Tensor, infer, npy, onnx, pbtxt, triton::Answer};
+
+pub fn npy(file: &[u8]) -> Result<Tensor, String> {
+    npy::read("x", file)
+}
+
+pub fn onnx(file: &[u8]) -> io::Result<()> {
+    onnx::summarize(Cursor::new(file), file.len() as u64).map(drop)
+}
+
+pub fn pbtxt(text: &str) -> Result<Map<String, Value>, String> {
+    pbtxt::to_json(text)
+}
+
+/// Decodes a body as each kind of response: an error, a model's metadata, and the outputs of an inference.
+pub fn response(body: Vec<u8>, json_bytes: Option<usize>) -> Result<Vec<Tensor>, String> {
+    let answer = Answer { status: 200, json_bytes, body };
+    drop((answer.error(), infer::all(&infer::wanted(&answer))));
+    infer::outputs(&answer)
+}

@@ -1,0 +1,26 @@
+//! Exposes this crate's private decoders to the fuzz targets. It is not part of the API.
+
+use crate::{
+    membership::announcement::{Request, to_json},
+    replica::Content,
+    store::journal,
+};
+
+/// Decodes a discovery request, and encodes it again.
+pub fn discovery(request: &[u8]) -> Option<Vec<u8>> {
+    serde_json::from_slice::<Request>(request).ok().map(|request| to_json(&request))
+}
+
+/// Decodes a snapshot of the control plane, and encodes it again.
+pub fn snapshot(bytes: &[u8]) -> Option<Vec<u8>> {
+    Content::decode(bytes).ok().map(|content| content.encode())
+}
+
+/// Returns the indexes and the encoded entries in `control.journal`.
+pub fn read_journal(file: &[u8], generation: u64) -> Result<Vec<(u64, Vec<u8>)>, String> {
+    journal::read(file, generation)
+}
+
+pub fn journal_record(generation: u64, number: u64, content: &[u8]) -> Vec<u8> {
+    journal::record(generation, number, content)
+}
