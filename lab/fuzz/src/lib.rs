@@ -13,6 +13,7 @@ mod frames;
 mod history;
 mod image;
 mod journal;
+mod keys;
 mod messages;
 mod models;
 mod parts;
@@ -55,6 +56,8 @@ pub const TARGETS: &[Target] = &[
     target("store", store::run, store::seeds, 200),
     target("backup", backup::run, backup::seeds, 20_000),
     target("config", config::run, config::seeds, 2_000),
+    target("keys", keys::documents, keys::document_seeds, 20_000),
+    target("key_folder", keys::folder, keys::folder_seeds, 1_000),
     target("history", history::run, history::seeds, 20_000),
     target("npy", models::npy, models::npy_seeds, 50_000),
     target("onnx", models::onnx, models::onnx_seeds, 50_000),
