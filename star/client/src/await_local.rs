@@ -62,7 +62,7 @@ impl StarClient {
         let mut polls_left = 0;
         if size >= WAIT_FROM_BYTES {
             polls_left = POLLS_MAX.min(POLLS_MIN + POLLS_PER_MIB * (size >> 20));
-            servers.reopen_if_replaced(key);
+            servers.reopen_if_replaced(key).await;
         }
         loop {
             match self.pin_or_load(key, loads_left).await {

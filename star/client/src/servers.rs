@@ -417,8 +417,14 @@ impl Servers {
     }
 
     /// Opens the new store of a restarted server now, instead of within a second.
-    pub(super) fn reopen_if_replaced(&self, key: KeyRef<'_>) {
-        if self.mapped.check_serving(key) == Err(Reason::Moved) {
+    pub(super) async fn reopen_if_replaced(&self, key: KeyRef<'_>) {
+        let Err(reason @ (Reason::Moved | Reason::NoLease)) = self.mapped.check_serving(key) else { return };
+        // The new store may have another path.
+        let client = self.any().client.clone();
+        if let Ok(Ok(status)) = timeout(ASK_WITHIN, ask_status(client.clone())).await {
+            self.update_directory(client.addr(), &status);
+        }
+        if reason == Reason::Moved || self.of_this_machine(Some(key)).is_none() {
             // Otherwise reads use TCP.
             let _ = self.open_mapped();
         }

@@ -28,17 +28,26 @@ pub(crate) fn wait<T: Send, E: Into<Raised>, F: Future<Output = Result<T, E>>>(
 ) -> PyResult<T> {
     let result = py.detach(|| {
         let async_client = client.client().map_err(|error| raise(&error))?.clone();
-        let mut work = pin!(work(async_client));
-        loop {
-            let step = async { tokio::time::timeout(SIGNAL_CHECK_INTERVAL, work.as_mut()).await };
-            match client.wait(step).map_err(|error| raise(&error))? {
-                Ok(done) => return done.map_err(|error| error.into().0),
-                Err(_) => check_signals()?,
-            }
+        let result = finish(client, work(async_client));
+        if result.is_err() {
+            // The aborted tasks of an upload hold the caller's buffer until the runtime has dropped them.
+            let _ = client.wait(tokio::task::yield_now());
         }
+        result
     });
     // A pending signal would otherwise interrupt the import of the exception's class.
     result.or_else(|error| py.check_signals().and(Err(error)))
+}
+
+fn finish<T, E: Into<Raised>>(client: &BlockingClient, work: impl Future<Output = Result<T, E>>) -> PyResult<T> {
+    let mut work = pin!(work);
+    loop {
+        let step = async { tokio::time::timeout(SIGNAL_CHECK_INTERVAL, work.as_mut()).await };
+        match client.wait(step).map_err(|error| raise(&error))? {
+            Ok(done) => return done.map_err(|error| error.into().0),
+            Err(_) => check_signals()?,
+        }
+    }
 }
 
 /// Connects on a thread of its own, which finishes alone if a signal ends the wait.

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 import time
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -103,3 +104,46 @@ time.sleep(0.05)
 """
     done = subprocess.run([sys.executable, "-c", program, cluster.addresses[0]], capture_output=True, timeout=120)
     assert (done.returncode, done.stderr) == (0, b"")
+
+
+def test_the_first_large_read_after_a_restart_is_in_place(tmp_path: Path) -> None:
+    """`star up` gives its store another path at each start."""
+    flags = ("--data", str(tmp_path / "data"))
+    cluster = Cluster(1, ("control.lease_ttl_ms=5000",), tmp_path, *flags)
+    try:
+        store = cluster.connect()
+        store["large"] = bytes(70 << 20)
+        cluster.stop()
+        cluster = Cluster(1, ("control.lease_ttl_ms=5000",), tmp_path, *flags, port=cluster.port)
+        assert store["large"].in_place
+    finally:
+        cluster.stop()
+
+
+def test_an_interrupted_write_releases_its_buffer() -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    value = bytearray(256 << 20)
+    with running(1) as cluster:
+        store = cluster.connect()
+        before = signal.signal(signal.SIGUSR1, interrupt)
+
+        def stall_and_interrupt() -> None:
+            observer = cluster.connect()
+            while observer.capacity()["used_bytes"] < 8 << 20:
+                pass
+            os.kill(cluster.pids[0], signal.SIGSTOP)
+            os.kill(os.getpid(), signal.SIGUSR1)
+
+        thread = threading.Thread(target=stall_and_interrupt)
+        try:
+            with pytest.raises(KeyboardInterrupt):
+                thread.start()
+                store["k"] = value
+                time.sleep(60)
+            value.append(0)
+        finally:
+            thread.join()
+            os.kill(cluster.pids[0], signal.SIGCONT)
+            signal.signal(signal.SIGUSR1, before)
