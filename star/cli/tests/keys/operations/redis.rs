@@ -1,0 +1,129 @@
+//! A closed cluster whose control plane is a real Redis, without and with TLS.
+
+use std::{
+    fs,
+    net::TcpStream,
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use star_test_support::free_port;
+
+use super::{
+    assert_closed, assert_fails, assert_reads, assert_says,
+    authority::Authority,
+    failed_start,
+    secrets::{assert_hidden, assert_hidden_in_files, secrets},
+};
+use crate::{
+    cluster::{Cluster, WITHOUT_FOLDER},
+    support::{Running, wait_until},
+};
+
+const PASSWORD: &str = "password-of-this-test";
+
+/// Starts a Redis that appends every write to a file in `redis-data`, uncompressed. `args` must make it listen at `port`.
+fn start_redis(directory: &Path, port: u16, args: &[&str]) -> Running {
+    let data = directory.join("redis-data");
+    fs::create_dir(&data).expect("a directory");
+    let mut command = Command::new("redis-server");
+    command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "yes", "--appendfsync", "always"]).args(args);
+    let mut redis =
+        Running(vec![command.current_dir(data).stdout(Stdio::null()).spawn().expect("redis-server is installed")]);
+    wait_until("Redis listens", || {
+        assert!(!redis.has_last_ended(), "redis-server has exited: these tests need one that is built with TLS");
+        TcpStream::connect(("127.0.0.1", port)).is_ok()
+    });
+    redis
+}
+
+#[test]
+fn a_server_without_the_folder_exits_on_redis() {
+    let port = free_port();
+    let mut cluster =
+        Cluster::stopped(2, &format!("[control]\nbackend = \"redis\"\nredis_url = \"redis://127.0.0.1:{port}\""));
+    let _redis = start_redis(cluster.path(), port, &["--port", &port.to_string()]);
+    cluster.keys(&["init"]);
+    cluster.start("a", &[]);
+    wait_until("a requires keys", || cluster.security().get("a").is_some_and(|status| status.keys_revision > 0));
+    assert_closed(&cluster.place.addrs[0]);
+
+    // It has never run, so only Redis can tell it.
+    assert_says(&failed_start(&mut cluster, "b", &WITHOUT_FOLDER), "this cluster requires keys");
+    cluster.start("b", &[]);
+    cluster.wait_until_up();
+    assert_closed(&cluster.place.addrs[1]);
+    let key = cluster.add_key("app", &["--write", ""]);
+    cluster.run_as(Some(&key), &["set", "k", "v"]).expect(0);
+    assert_reads(&cluster, &key, "v");
+    let secrets = secrets(&cluster, &key);
+    cluster.keys(&["revoke", "app"]);
+    assert_fails(&cluster.run_as(Some(&key), &["get", "k"]), "key");
+
+    cluster.kill("a");
+    cluster.kill("b");
+    let files = assert_hidden_in_files(&cluster, &secrets);
+    let has_keys = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains("\"required\":true");
+    assert!(files.iter().any(|path| fs::read(path).is_ok_and(has_keys)), "the data of Redis was not searched");
+}
+
+/// Starts a Redis with TLS and a password, and returns a stopped cluster with a key folder for it, and its port.
+fn with_tls() -> (Cluster, Running, u16) {
+    let port = free_port();
+    let settings = format!(
+        "[control]\nbackend = \"redis\"\nredis_url = \"rediss://127.0.0.1:{port}\"\n\
+         redis_ca_file = \"redis-ca.crt\"\nredis_password_file = \"redis.password\""
+    );
+    let (cluster, authority) = (Cluster::stopped(1, &settings), Authority::new("Redis CA"));
+    authority.issue(cluster.path(), "127.0.0.1", 2200);
+    let wrong_password = format!("not-the-{PASSWORD}");
+    for (name, content) in [
+        ("redis-ca.crt", &authority.certificate),
+        ("wrong-ca.crt", &Authority::new("Another CA").certificate),
+        ("redis.password", &format!("{PASSWORD}\n")),
+        ("wrong.password", &wrong_password),
+    ] {
+        fs::write(cluster.path().join(name), content).expect("a file");
+    }
+    let args = format!(
+        "--port 0 --tls-port {port} --tls-cert-file ../server.crt --tls-key-file ../server.key \
+         --tls-auth-clients no --requirepass {PASSWORD}"
+    );
+    let redis = start_redis(cluster.path(), port, &args.split(' ').collect::<Vec<_>>());
+    cluster.keys(&["init"]);
+    (cluster, redis, port)
+}
+
+#[test]
+fn a_wrong_ca_or_password_is_named_at_the_first_start_on_redis() {
+    let (mut cluster, _redis, _) = with_tls();
+    for (setting, why) in [
+        ("control.redis_ca_file=wrong-ca.crt", "invalid peer certificate"),
+        ("control.redis_password_file=wrong.password", "WRONGPASS"),
+    ] {
+        cluster.start("a", &["--set", setting]);
+        wait_until(why, || cluster.log("a").contains(why));
+        cluster.kill("a");
+    }
+    let log = failed_start(&mut cluster, "a", &["--set", "control.redis_password_file=absent.password"]);
+    assert_says(&log, "absent.password");
+    assert_hidden_in_files(&cluster, &[PASSWORD.to_owned()]);
+}
+
+#[test]
+fn tls_and_a_password_file_work_on_redis() {
+    let (cluster, _redis, port) = with_tls();
+    let mut cluster = cluster.started();
+    let key = cluster.add_key("app", &["--write", ""]);
+    cluster.run_as(Some(&key), &["set", "k", "v"]).expect(0);
+    assert_reads(&cluster, &key, "v");
+    assert_closed(&cluster.place.addrs[0]);
+
+    let secrets = [secrets(&cluster, &key), vec![PASSWORD.to_owned()]].concat();
+    let in_url = format!("control.redis_url=rediss://:{PASSWORD}@127.0.0.1:{port}");
+    for args in [&["config"][..], &["status", "--json"], &["config", "--set", &in_url]] {
+        assert_hidden(&secrets, args[0], format!("{:?}", cluster.run(args).expect(0)).as_bytes());
+    }
+    cluster.kill("a");
+    assert_hidden_in_files(&cluster, &secrets);
+}

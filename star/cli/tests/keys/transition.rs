@@ -1,0 +1,197 @@
+//! A cluster under load goes from open to closed and replaces its CA. Each server has its own copy of the key folder.
+
+mod load;
+
+use std::{fs, time::Duration};
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::{Value, json};
+use star::{ClientError, Options, StarClient, Transport};
+use star_core::{
+    Clock,
+    security::{Certificates, KeyFolder, Refusal},
+};
+use star_test_support::block_on;
+use tokio::task::JoinSet;
+
+use self::load::Load;
+use crate::{
+    cluster::Cluster,
+    operations::{assert_fails, assert_says, copy_folder},
+    support::wait_until,
+};
+
+/// A lease that a loaded machine does not lose by chance.
+const LONG_LEASE: &str = "[control]\nlease_ttl_ms = \"3s\"";
+
+fn start(cluster: &mut Cluster, name: &str) {
+    cluster.start(name, &["--set", &format!("cluster.keys_directory=keys-{name}")]);
+}
+
+fn start_all(mut cluster: Cluster) -> Cluster {
+    for name in ["a", "b", "c"] {
+        start(&mut cluster, name);
+    }
+    cluster.wait_until_up();
+    cluster
+}
+
+/// Copies the administrator's folder to one server after another. Each uses it, and serves the load, before the next gets it.
+fn distribute(cluster: &Cluster, load: &Load, names: &[&str]) {
+    let contents = KeyFolder::new(cluster.folder()).read().expect("a key folder");
+    let own = Certificates::new(&contents, &[]).expect("a valid key folder");
+    for name in names {
+        copy_folder(&cluster.folder(), &cluster.path().join(format!("keys-{name}")));
+        wait_until("the server uses the folder", || {
+            let all = cluster.security();
+            all.get(*name).is_some_and(|one| one.trusted == own.trusted && one.issuer == own.issuer)
+        });
+        load.wait_for_progress();
+    }
+}
+
+#[test]
+fn a_cluster_is_closed_without_a_failed_request() {
+    let mut cluster = start_all(Cluster::stopped(3, LONG_LEASE));
+    let load = Load::start(&cluster.place.addrs, None);
+    load.wait_for_progress();
+    assert_says(&cluster.log("a"), "the cluster is open");
+    assert_says(&cluster.run(&["status"]).stdout, "keys: none, so the cluster is open");
+
+    cluster.keys(&["init"]);
+    distribute(&cluster, &load, &["a"]);
+    assert_says(&cluster.run(&["status"]).stdout, "the cluster is still open. Copy the key folder to b c");
+    distribute(&cluster, &load, &["c"]);
+    cluster.kill("c");
+    load.wait_for_progress();
+    let refusal = cluster.run(&["keys", "require", "--force"]).expect(1).stderr;
+    assert_says(&refusal, "server b: it has no key folder");
+    assert!(refusal.contains("server c: ") && !refusal.contains("server a: "), "{refusal}");
+    // A restart with a folder must not close a server of an open cluster.
+    start(&mut cluster, "c");
+    cluster.wait_until_up();
+    assert!(!cluster.security()["c"].is_required);
+    distribute(&cluster, &load, &["b"]);
+
+    let key = cluster.add_key("app", &["--write", "key-"]);
+    let status = cluster.run(&["status"]).stdout;
+    assert_says(&status, "the cluster is still open. `star keys require` closes it");
+    assert_says(&status, "connected without a key: 127.0.0.1");
+    assert_fails(&cluster.run(&["keys", "require"]), "clients without a key are connected from 127.0.0.1");
+    assert_eq!(cluster.status()["security"]["open"], true);
+
+    load.use_key(&key);
+    wait_until("no client without a key is left", || {
+        cluster.security().values().flat_map(|status| &status.anonymous).all(|client| client.connections == 0)
+    });
+    assert_says(&cluster.keys(&["require"]).stderr, "in the last ten minutes, clients without a key connected from");
+    load.wait_for_progress();
+    assert_says(&cluster.run(&["status"]).stdout, "keys: required, with TLS");
+    assert_fails(&cluster.run_as(None, &["get", "key-0"]), "STAR_KEY_FILE");
+    cluster.wait_until_up();
+    load.wait_for_progress();
+    load.check();
+}
+
+#[test]
+fn the_ca_is_replaced_without_a_failed_request() {
+    let cluster = Cluster::stopped(3, LONG_LEASE);
+    cluster.keys(&["init"]);
+    for copy in ["keys-a", "keys-b", "keys-c", "old"] {
+        copy_folder(&cluster.folder(), &cluster.path().join(copy));
+    }
+    let cluster = start_all(cluster);
+    let (key, old_key) = (cluster.add_key("app", &["--write", "key-"]), cluster.path().join("old.key"));
+    fs::copy(&key, &old_key).expect("a copy");
+    let old_ca = cluster.security()["a"].issuer.clone();
+    let load = Load::start(&cluster.place.addrs, Some(&key));
+    let rotate = |step| cluster.run(&["keys", "rotate", step]);
+
+    assert_fails(&rotate("switch"), "run `star keys rotate begin`");
+    rotate("begin").expect(0);
+    copy_folder(&cluster.folder(), &cluster.path().join("begun"));
+    distribute(&cluster, &load, &["a", "b"]);
+    assert_fails(&rotate("finish"), "run `star keys rotate switch`");
+    assert_fails(&rotate("switch"), "server c: it has an older copy of the key folder");
+    distribute(&cluster, &load, &["c"]);
+    cluster.keys(&["file", "app"]);
+    load.wait_for_progress();
+
+    rotate("switch").expect(0);
+    distribute(&cluster, &load, &["a", "b"]);
+    assert_fails(&rotate("finish"), "server c: it has an older copy of the key folder");
+    distribute(&cluster, &load, &["c"]);
+
+    rotate("finish").expect(0);
+    distribute(&cluster, &load, &["a", "b", "c"]);
+    cluster.keys(&["file", "app"]);
+    load.wait_for_progress();
+    load.check();
+    for status in cluster.security().values() {
+        assert!(status.issuer != old_ca && status.trusted == [status.issuer.clone()], "{status:?}");
+    }
+
+    let get = ["get", "key-0", "--timeout", "1s", "--transport", "tcp"];
+    assert_fails(&cluster.run_as(Some(&old_key), &get), "certificate");
+    let with_folder = |name| cluster.run(&[&["--set", &format!("cluster.keys_directory={name}")], &get[..]].concat());
+    assert_fails(&with_folder("old"), "certificate");
+    // This copy trusts the new CA, so it is the servers that refuse.
+    let before = cluster.refused(Refusal::UnknownCertificate);
+    assert_fails(&with_folder("begun"), "UnknownCA");
+    wait_until("the refusal is counted", || cluster.refused(Refusal::UnknownCertificate) > before);
+    cluster.run_as(Some(&key), &get).expect(0);
+}
+
+/// Returns the epoch of each star, once all three servers are its members.
+fn settled_epochs(cluster: &Cluster) -> Option<Vec<Value>> {
+    let is_settled = |star: &Value| {
+        star["members"].as_array().is_some_and(|all| all.len() == 3)
+            && ["joining", "leaving", "learners"].iter().all(|list| star[list] == json!([]))
+    };
+    let status = cluster.status();
+    status["stars"].as_array()?.iter().map(|star| is_settled(star).then(|| star["epoch"].clone())).collect()
+}
+
+#[test]
+fn leases_hold_while_a_thousand_clients_connect_at_once() {
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).expect("the hard limit is allowed");
+    let cluster = Cluster::closed(3, LONG_LEASE);
+    let key = cluster.add_key("app", &["--read", ""]);
+    cluster.run(&["set", "k", "v"]).expect(0);
+    let mut before = None;
+    wait_until("the views are settled", || {
+        before = settled_epochs(&cluster);
+        before.is_some()
+    });
+
+    // One thread does all handshakes of the clients, so each may wait long.
+    let patience = Duration::from_mins(1);
+    let mut options = Options { transport: Transport::Tcp, give_up_after: patience, ..Options::default() };
+    let network = &mut options.network;
+    (network.pool_size, network.connect_timeout, network.request_timeout) = (1, patience, patience);
+    let (options, deadline) = (options.with_key_file(key), Clock.now() + patience);
+    block_on(async {
+        let mut clients = JoinSet::new();
+        for addr in cluster.place.addrs.iter().cycle().take(1000) {
+            let (addrs, options) = ([addr.clone()], options.clone());
+            clients.spawn(async move {
+                let mut client = StarClient::connect(&addrs, options.clone()).await;
+                // Servers limit the time of a handshake, and on a starved machine this thread exceeds that.
+                while matches!(client, Err(ClientError::NoCluster { .. })) && Clock.now() < deadline {
+                    client = StarClient::connect(&addrs, options.clone()).await;
+                }
+                let client = client.expect("it connects");
+                assert_eq!(&client.get("k").await.expect("it reads").expect("an object").value[..], b"v");
+                client
+            });
+        }
+        assert_eq!(clients.join_all().await.len(), 1000);
+    });
+
+    cluster.run(&["set", "k", "after"]).expect(0);
+    assert_eq!(settled_epochs(&cluster), before);
+    for name in ["a", "b", "c"] {
+        assert!(!cluster.log(name).contains("lease has expired"), "{}", cluster.log(name));
+    }
+}
