@@ -1,0 +1,17 @@
+//! TLS, client keys and their rights, with real server processes.
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod bad_input;
+mod certificates;
+mod cluster;
+mod connection;
+mod listings;
+mod operations;
+mod readers;
+mod records;
+mod refusals;
+mod rights;
+mod server;
+mod transition;
