@@ -8,7 +8,7 @@ use std::{
 
 use star_core::security::KeyFile;
 
-use crate::{cluster::Cluster, support::wait_until};
+use crate::cluster::Cluster;
 
 /// Returns the secrets of the key folder and of this key file.
 pub(super) fn secrets(cluster: &Cluster, key: &Path) -> Vec<String> {
@@ -82,15 +82,12 @@ fn no_secret_is_printed_logged_or_stored_and_files_are_private() {
         assert_hidden(&secrets, &format!("{run:?}"), format!("{}{}", run.stdout, run.stderr).as_bytes());
     }
 
-    let journal = cluster.path().join(".star/control/test/a/control.journal");
-    wait_until("the control plane has a journal", || journal.exists());
     cluster.kill("a");
-    let files = assert_hidden_in_files(&cluster, &secrets);
-    for name in ["control.redb", "control.journal"] {
-        let path = files.iter().find(|path| path.ends_with(name)).expect(name);
-        assert_mode(path, 0o600);
-        assert_mode(path.parent().expect("a directory"), 0o700);
-    }
+    let (files, control) = (assert_hidden_in_files(&cluster, &secrets), cluster.path().join(".star/control/test/a"));
+    // `control.journal` is created on demand, so it is checked only if it is there.
+    assert!(files.contains(&control.join("control.redb")), "{files:?}");
+    files.iter().filter(|path| path.starts_with(&control)).for_each(|path| assert_mode(path, 0o600));
+    assert_mode(&control, 0o700);
     assert_mode(&cluster.folder(), 0o700);
     let folder = fs::read_dir(cluster.folder()).expect("a directory").map(|entry| entry.expect("an entry").path());
     folder.chain([key, cluster.path().join("saved")]).for_each(|path| assert_mode(&path, 0o600));
