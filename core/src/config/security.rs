@@ -67,7 +67,7 @@ pub(super) fn resolve_paths(config: &mut Config, file: Option<&Path>, layers: &L
     }
     let default = KeyFolder::new(beside_file.as_ref().unwrap_or(&here).join(FOLDER_NAME));
     if config.cluster.keys_directory.as_os_str().is_empty() && (may_appear && file.is_some() || default.exists()) {
-        config.cluster.keys_directory = default.path().to_owned();
+        default.path().clone_into(&mut config.cluster.keys_directory);
     }
 }
 

@@ -10,7 +10,7 @@ use tokio::{
     task::AbortHandle,
 };
 
-use super::{NetworkError, Stream, StreamReader, StreamWriter};
+use super::{DialError, NetworkError, Stream, StreamReader, StreamWriter};
 use crate::{
     collections::Map,
     message::frame::{self, Decoder, Frame, FrameKind, HEADER_BYTES_MAX},
@@ -248,7 +248,8 @@ impl Shared {
             match reader.read_buf(&mut buffer).await {
                 Ok(0) => return "the server closed it".to_owned(),
                 Ok(_) => {}
-                Err(error) => return error.to_string(),
+                // A server reports only now that it does not trust this side's certificate.
+                Err(error) => return DialError::from(error).to_string(),
             }
             let end = self.dispatch(&mut decoder, &mut buffer, &mut answers);
             // Callers are woken outside the lock, which they take next.

@@ -8,7 +8,7 @@ use tokio::{net::TcpStream, time::timeout};
 
 use super::Stream;
 use crate::{
-    error::{ErrorCode, Failure},
+    error::{ErrorCode, Failure, KEY_REQUIRED},
     message::{
         ResponseBody,
         frame::{Decoder, Frame, FrameKind},
@@ -35,9 +35,9 @@ pub enum DialError {
 }
 
 impl DialError {
-    /// Returns whether the reason of an unreachable server is that TLS failed, so that the server runs.
-    pub fn is_about_tls(reason: &str) -> bool {
-        reason.starts_with(TLS_FAILED)
+    /// Returns whether the text of an error says that TLS failed, or that keys are required. The server runs then.
+    pub fn is_about_keys(text: &str) -> bool {
+        text.contains(TLS_FAILED) || text.contains(KEY_REQUIRED)
     }
 
     /// Returns the frame that reports a refusal to the caller of a request, or the reason why the server is unreachable.

@@ -21,7 +21,7 @@ const SERVER_DAYS: u32 = 90;
 /// A CA with its private key.
 pub(super) struct Authority(KeyPair);
 
-fn failed(error: rcgen::Error) -> KeyError {
+fn failed(error: impl std::fmt::Display) -> KeyError {
     KeyError(format!("cannot create a certificate: {error}"))
 }
 

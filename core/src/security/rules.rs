@@ -16,9 +16,8 @@ type Decision = Result<(), String>;
 pub(super) fn apply(key: &KeyRecord, action: Action<'_>) -> Decision {
     let rights = &key.rights;
     match action {
-        Action::Any => Ok(()),
+        Action::Any | Action::Local(Local::Capacity) => Ok(()),
         Action::Request(request) => check_request(key, &mut request.body),
-        Action::Local(Local::Capacity) => Ok(()),
         Action::Local(Local::Watch { prefix, .. }) => {
             // The response is filtered too.
             if let [only] = &readable(rights, prefix)?[..] {

@@ -130,6 +130,7 @@ impl Session {
         plain: &mut BytesMut,
         limit: usize,
     ) -> Poll<io::Result<usize>> {
+        #[allow(clippy::large_stack_arrays, reason = "a buffer for each connection would cost far more memory")]
         let mut space = [MaybeUninit::uninit(); READ_BYTES_MAX];
         let mut encrypted = ReadBuf::uninit(&mut space[..limit.min(READ_BYTES_MAX)]);
         ready!(Pin::new(socket).poll_read(context, &mut encrypted))?;

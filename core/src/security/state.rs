@@ -128,10 +128,13 @@ impl Security {
     /// Replaces the certificates. Connections with servers that these no longer trust are closed.
     pub fn set_certificates(&self, new: Certificates) {
         self.change(|policy| {
-            let is_narrower =
-                policy.certificates.as_ref().is_none_or(|old| old.trusted.iter().any(|ca| !new.trusted.contains(ca)));
+            // After a new issuer, the others will soon stop trusting the certificate on this server's connections.
+            let is_outdated = |old: &Arc<Certificates>| {
+                old.issuer != new.issuer || old.trusted.iter().any(|ca| !new.trusted.contains(ca))
+            };
+            let must_redial = policy.certificates.as_ref().is_none_or(is_outdated);
             policy.certificates = Some(Arc::new(new));
-            is_narrower
+            must_redial
         });
     }
 

@@ -28,7 +28,7 @@ use crate::{
     message::frame::{self, Decoder, NextRead},
     network::{DetachedStream, Stream},
     protocol::{Input, Protocol},
-    security::{Access, Purpose, Session, session},
+    security::{Access, Purpose, Refusal, Session, session},
 };
 
 /// How many inputs are read from their frames before the first of them is a step: so many can be got ready for together.
@@ -104,18 +104,18 @@ pub(super) fn came_back<P: Protocol + 'static>(shared: &Rc<Shared<P>>, moving: O
         Err(error) => return log_end(shown(from), &error),
     };
     let (reader, writer) = stream.into_split();
-    let streak = pass.streak_on_return();
+    let reads = pass.streak_on_return();
     let id = shared.with_io(|io| {
         let id = io.add(writer, pass.tls, pass.access);
         io.resume(id, &output);
         id
     });
     serve(shared, id, async move |mut connection: Connection<'_, P>| {
-        (connection.from, connection.buffer, connection.streak) = (from, input, streak);
+        (connection.from, connection.buffer, connection.streak) = (from, input, reads);
         // A reader thread may have met an invalid TLS record.
         let check = |tls: &mut Box<Session>| tls.decrypt(&[], &mut connection.buffer);
         if let Some(Err(error)) = connection.shared.with_io(|io| io.get(id)?.tls.as_mut().map(check)) {
-            return log_end(shown(from), &error);
+            return connection.on_read_error(&error);
         }
         connection.run(reader).await;
     });
@@ -252,12 +252,20 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             match read {
                 Ok(0) => return,
                 Ok(count) => may_have_more = self.read_size.note(count, room),
-                Err(error) => return log_end(shown(self.from), &error),
+                Err(error) => return self.on_read_error(&error),
             }
             if self.may_move(&decoder) {
                 return self.move_on(reader);
             }
         }
+    }
+
+    fn on_read_error(&self, error: &io::Error) {
+        // An invalid TLS record.
+        if error.kind() == io::ErrorKind::InvalidData {
+            self.with(|connection| connection.access.count(Refusal::BadProtocol));
+        }
+        log_end(shown(self.from), error);
     }
 
     /// Finds out what a new connection is for. One to the control plane is handed on, so that neither waits for the other's work; a

@@ -95,6 +95,10 @@ impl Connection {
         self.stream.as_ref().as_ref()
     }
 
+    pub(super) fn is_between_servers(&self) -> bool {
+        self.peer.is_some() || self.link.is_some()
+    }
+
     /// Returns the number of encrypted bytes that wait for the socket.
     #[inline]
     pub(super) fn unsent_bytes(&self) -> usize {

@@ -105,7 +105,7 @@ impl Connection {
             None => self.buffer.extend_from_slice(bytes),
             Some(_) if bytes.is_empty() => {}
             Some(encryption) => {
-                encryption.tls.decrypt(bytes, &mut self.buffer).map_err(|source| self.failed(source))?
+                encryption.tls.decrypt(bytes, &mut self.buffer).map_err(|source| self.failed(source))?;
             }
         }
         loop {

@@ -2,7 +2,10 @@
 
 use std::fmt::Debug;
 
-use star_core::{ErrorCode, Failure, network::NetworkError};
+use star_core::{
+    ErrorCode, Failure,
+    network::{DialError, NetworkError},
+};
 
 /// The error of a client operation.
 ///
@@ -17,7 +20,7 @@ pub enum ClientError {
     #[error("{0}")]
     Network(#[from] NetworkError),
     /// Connecting failed: no server responded at any of the given addresses.
-    #[error("no server answers at {tried}: {last}. {}", star_core::cluster::connect_hint(.tried))]
+    #[error("no server answers at {tried}: {last}. {}", connect_hint(.tried, .last))]
     NoCluster {
         /// The addresses that were tried, separated by commas.
         tried: String,
@@ -30,6 +33,13 @@ pub enum ClientError {
     /// A response did not match its request. The server may run an incompatible release.
     #[error("unexpected response from a server: {0}; check that it runs a compatible version of Star")]
     Unexpected(String),
+}
+
+fn connect_hint(tried: &str, last: &str) -> String {
+    if DialError::is_about_keys(last) {
+        return "Check that the key file or key folder is the cluster's current one".to_owned();
+    }
+    star_core::cluster::connect_hint(tried).to_string()
 }
 
 impl ClientError {

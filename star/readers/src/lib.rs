@@ -104,10 +104,10 @@ impl Readers {
     pub fn adopt(&self, connection: OffloadedConnection) {
         let next = self.next.replace(self.next.get().wrapping_add(1));
         let thread = &self.threads[next % self.threads.len()];
-        let sent = thread.connections.as_ref().map(|connections| connections.send(connection));
-        match sent {
-            Some(Err(refused)) => (self.return_connection)(refused.0),
-            _ => thread.wake(),
+        let Some(connections) = &thread.connections else { return };
+        match connections.send(connection) {
+            Err(refused) => (self.return_connection)(refused.0),
+            Ok(()) => thread.wake(),
         }
     }
 }

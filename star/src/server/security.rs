@@ -2,6 +2,7 @@
 
 use std::{cell::RefCell, path::PathBuf, sync::Arc, thread::JoinHandle, time::Duration};
 
+use bytes::Bytes;
 use star_control::{ControlPlane, Plane, PlaneError, document::CLUSTER_KEY, plane::Revision};
 use star_core::{
     Clock, Time,
@@ -48,8 +49,8 @@ struct State {
     saved_mode: ServerMode,
     /// The contents in use, and when their certificate was made.
     loaded: Option<(FolderContents, Time)>,
-    /// The document in use. From then on the folder's secret must not change.
-    document: Option<Option<bytes::Bytes>>,
+    /// The document in use, which is empty if the control plane has none. With one, the folder's secret must not change.
+    document: Option<Bytes>,
     /// What is wrong with the folder, and with the document.
     problems: [Option<String>; 2],
 }
@@ -99,6 +100,10 @@ impl ServerKeys {
         self.state.borrow().mode == ServerMode::Open
     }
 
+    fn is_undecided(&self) -> bool {
+        self.state.borrow().mode == ServerMode::Undecided
+    }
+
     /// Starts the thread. It reports to `failure` if the server must stop.
     pub(super) fn start(self, plane: Plane, failure: watch::Sender<Option<String>>) -> std::io::Result<KeyThread> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -136,7 +141,10 @@ impl ServerKeys {
         let contents = self.folder.read().map_err(|error| error.to_string())?;
         match &state.loaded {
             Some((old, at)) if *old == contents && Clock.now().since(*at) < RENEW_EVERY => return Ok(()),
-            Some((old, _)) if old.secret != contents.secret && matches!(state.document, Some(Some(_))) => {
+            Some((old, _))
+                if old.secret != contents.secret
+                    && state.document.as_ref().is_some_and(|document| !document.is_empty()) =>
+            {
                 return Err(format!("{path} now has another cluster.secret, which only a restart applies"));
             }
             _ => {}
@@ -164,7 +172,9 @@ impl ServerKeys {
                 match self.poll(plane).await {
                     Ok(true) => self.security.confirm_keys(began + self.valid_for),
                     Ok(false) => {}
-                    // The agent reports problems of the control plane.
+                    // The agent reports problems of the control plane, but it does not run before the mode is decided.
+                    Err(error) if self.is_undecided() && !error.retry() => return error.to_string(),
+                    Err(error) if self.is_undecided() && self.uses_redis => self.report(1, Some(error.to_string())),
                     Err(error) => debug!(%error, "cannot read the client keys"),
                 }
             } else if self.uses_redis
@@ -177,8 +187,7 @@ impl ServerKeys {
                     return StartError::KeyFolderMissing { path: self.folder.path().to_owned() }.to_string();
                 }
             }
-            let is_undecided = self.state.borrow().mode == ServerMode::Undecided;
-            sleep(if is_undecided {
+            sleep(if self.is_undecided() {
                 POLL_WHILE_UNDECIDED
             } else {
                 POLL_EVERY.saturating_sub(Clock.now().since(began))
@@ -195,7 +204,9 @@ impl ServerKeys {
         let found = plane.get(KEYS_DOCUMENT).await?;
         let (revision, document) = found.map_or((Revision::ABSENT, None), |found| (found.revision, Some(found.value)));
         let secret = match &*self.state.borrow() {
-            state if state.document.as_ref() == Some(&document) && state.mode == state.saved_mode => return Ok(true),
+            state if state.document == Some(document.clone().unwrap_or_default()) && state.mode == state.saved_mode => {
+                return Ok(true);
+            }
             State { loaded: Some((contents, _)), .. } => contents.secret.clone(),
             _ => return Ok(false),
         };
@@ -220,7 +231,7 @@ impl ServerKeys {
             self.set_mode(if keyring.is_required == Some(true) { ServerMode::Required } else { ServerMode::Open });
         self.report(1, saved.err());
         self.security.set_keys(keyring.keys, revision.0);
-        self.state.borrow_mut().document = Some(document);
+        self.state.borrow_mut().document = Some(document.unwrap_or_default());
         Ok(true)
     }
 

@@ -74,7 +74,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
                 // A client that goes away during the handshake was not refused.
                 if cause.is_some() || matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::InvalidData) {
                     self.with(|connection| {
-                        connection.access.count(cause.map_or(Refusal::BadProtocol, tls::refusal_of))
+                        connection.access.count(cause.map_or(Refusal::BadProtocol, tls::refusal_of));
                     });
                 }
                 log_end(shown(self.from), &error);

@@ -30,6 +30,17 @@ impl<P: Protocol + 'static> Connection<'_, P> {
 
     /// Checks a frame of a restricted connection before it is decoded. `None`: it may be handled.
     pub(super) fn screen(&mut self, frame: &Frame, decoder: &mut Decoder) -> Option<Next> {
+        // A link is made again after a change of the mode or the CA. That is no refusal.
+        if self
+            .shared
+            .state
+            .borrow_mut()
+            .io
+            .get(self.id)
+            .is_some_and(|one| one.is_between_servers() && one.access.refusal().is_some())
+        {
+            return Some(Next::End);
+        }
         let (frame_id, action) = match frame {
             Frame::Json(text) if let Some(login) = self.first_login(text) => {
                 let next = self.on_login(&login);

@@ -13,7 +13,7 @@ impl Io {
     pub(in crate::server) fn close_if_refused(&mut self, id: ConnectionId) {
         let Some(connection) = self.get(id).filter(|connection| !connection.is_closing) else { return };
         let Some(refusal) = connection.access.refusal() else { return };
-        if connection.peer.is_some() || connection.link.is_some() || connection.greets {
+        if connection.is_between_servers() || connection.greets {
             self.close(id);
         } else if connection.under_way > 0 {
             let body = ResponseBody::Error(connection.access.deny(refusal).failure);

@@ -288,7 +288,9 @@ async fn ask_all(servers: Vec<(String, String)>, timeout: Duration, credentials:
                     let (state, error) = match error {
                         NetworkError::TimedOut { .. } => (SILENT, None),
                         NetworkError::Unexpected { reason, .. } => (REFUSED, Some(reason)),
-                        NetworkError::Unreachable { reason, .. } if DialError::is_about_tls(&reason) => {
+                        NetworkError::Unreachable { reason, .. } | NetworkError::Broken { reason, .. }
+                            if DialError::is_about_keys(&reason) =>
+                        {
                             (REFUSED, Some(reason))
                         }
                         _ => (DOWN, None),

@@ -78,10 +78,10 @@ fn read_responses_late(server: &Server, key: &KeyFile) {
     while by_write_thread() == before {
         assert!(sent < READS, "the connection never returned to the write thread");
         let reads = || server.status(&port.addr)["counters"]["reads_clean"].as_u64().expect("a count");
-        let served = reads();
+        let before = reads();
         connection.send(&(sent..sent + 8).flat_map(|id| read(id, &name(id))).collect::<Vec<_>>());
         sent += 8;
-        wait_until("the reads are served", || reads() > served);
+        wait_until("the reads are served", || reads() > before);
     }
     assert!(server.reader_reads(port) > by_readers + 8, "the reader thread filled the socket");
     connection.send(&(sent..sent + 500).flat_map(|id| read(id, &name(id))).collect::<Vec<_>>());
@@ -98,8 +98,8 @@ fn split_records(server: &Server, key: &KeyFile) {
             bytes.chunks(part_bytes_max as usize * 5).flat_map(|part| connection.encrypt(part)).collect();
         let mut rest = &records[..];
         while !rest.is_empty() {
-            let (part, after) = rest.split_at(rest.len().min(1 + random.below(part_bytes_max) as usize));
-            connection.send_raw(part);
+            let (front, after) = rest.split_at(rest.len().min(1 + random.below(part_bytes_max) as usize));
+            connection.send_raw(front);
             other.ok(&get(&port.shop));
             rest = after;
         }

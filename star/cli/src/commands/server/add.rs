@@ -18,7 +18,7 @@ use star_raft::Description;
 use toml_edit::{Array, DocumentMut, InlineTable, Item, Table, value};
 
 use super::{
-    discovery::{describe_any, seeds, with_responder_first},
+    discovery::{denied, describe_any, seeds, with_responder_first},
     find_state,
 };
 use crate::{
@@ -110,7 +110,7 @@ fn configured_addr(global: &GlobalArgs, config: &Config, args: &AddArgs) -> Resu
 
 /// Returns the cluster's state; `None` if the control plane has none, or does not respond.
 async fn read_state(others: Config, name: &str) -> Result<Option<ClusterState>, CliError> {
-    match find_state(&star::control_plane(&with_responder_first(others).await)?).await {
+    match find_state(&star::control_plane(&with_responder_first(others).await?)?).await {
         Ok(found) => Ok(found.map(|(_, state)| state)),
         Err(error) if error.is_plane_unreachable() => {
             // This server may be one of the voters that the others are waiting for.
@@ -193,6 +193,7 @@ async fn wait_for_description(addrs: &[String], config: &Config) -> Result<Descr
                 let why = "the cluster does not provide its settings: it uses Redis, or a release before 0.1.2";
                 return Err(CliError::usage(why).hint("copy its configuration file to this machine"));
             }
+            Err(error) if let Some(denial) = denied(&error, config) => return Err(denial),
             Err(error) if !std::mem::replace(&mut has_waited, true) => {
                 output::note(format!("waiting for the cluster: {error}"));
             }

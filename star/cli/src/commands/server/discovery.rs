@@ -6,6 +6,7 @@ use star_control::embedded::{CarryError, TcpCarrier};
 use star_core::{
     cluster::ServerInfo,
     config::{Backend, Config},
+    network::DialError,
 };
 use star_raft::Description;
 use tokio::task::JoinSet;
@@ -26,22 +27,35 @@ pub(in crate::commands) async fn configuration(global: &GlobalArgs, mut config: 
         let servers = description.iter().flat_map(|it| &it.servers).map(|(name, addr)| ServerInfo::new(name, addr));
         config.cluster.servers = seeds(&global.connect).chain(servers).collect();
     }
-    Ok(with_responder_first(config).await)
+    with_responder_first(config).await
 }
 
 /// Moves a server that responds to the front. The control plane's client tries one server after another, and a few dead machines would
-/// use up its timeout.
-pub(super) async fn with_responder_first(mut config: Config) -> Config {
+/// use up its timeout. Fails if the only servers that run refuse this machine.
+pub(super) async fn with_responder_first(mut config: Config) -> Result<Config, CliError> {
+    let mut denial = None;
     if config.control.backend == Backend::Embedded {
         let mut requests = describe_all(config.cluster.servers.iter().map(|server| &server.addr), &config);
         while let Some(Ok((index, response))) = requests.join_next().await {
-            if response.is_ok() {
-                config.cluster.servers[..=index].rotate_right(1);
-                break;
+            match response {
+                Ok(_) => {
+                    config.cluster.servers[..=index].rotate_right(1);
+                    return Ok(config);
+                }
+                Err(error) => denial = denial.or_else(|| denied(&error, &config)),
             }
         }
     }
-    config
+    denial.map_or(Ok(config), Err)
+}
+
+/// Returns the error to end with if a server runs, and does not accept this machine's key folder or its lack of one.
+pub(super) fn denied(error: &CarryError, config: &Config) -> Option<CliError> {
+    let hint = format!(
+        "this command needs a current copy of the cluster's key folder at {}",
+        config.key_folder().path().display()
+    );
+    DialError::is_about_keys(&error.to_string()).then(|| CliError::new(error.to_string()).hint(hint))
 }
 
 /// Returns servers of which only the addresses are known. No real server can have such a name.
@@ -56,6 +70,8 @@ pub(super) async fn describe_any(addrs: &[String], config: &Config) -> Response 
     while let Some(Ok((_, response))) = requests.join_next().await {
         match response {
             Ok(Some(description)) => return Ok(Some(description)),
+            // A refusal says more than a server that is down.
+            Err(_) if result.as_ref().is_err_and(|error| denied(error, config).is_some()) => {}
             other => result = result.or(other),
         }
     }

@@ -36,7 +36,7 @@ pub(super) fn check_stopped(
                 running.insert(format!("{name} at {addr}"));
             }
             Ok(_) => {}
-            Err(NetworkError::Unreachable { reason, .. }) if !DialError::is_about_tls(&reason) => {}
+            Err(NetworkError::Unreachable { reason, .. }) if !DialError::is_about_keys(&reason) => {}
             Err(_) if assumed_stopped.contains(&name) => {}
             Err(_) => drop(silent.insert(format!("{name} at {addr}"))),
         }
