@@ -38,7 +38,7 @@ END
 # The integration tests that --quick leaves out, by the name of their file or folder under tests/.
 slow=(
     bad_input bench beyond_memory chaos compare counts craq damage_matrix disks exhaustive faults fill full_stop journal_recovery
-    last_copy leaving model open_loop pieces planted raft reach reader_histories slow_socket star triton up write_threads
+    keys last_copy leaving model open_loop pieces planted raft reach reader_histories slow_socket star triton up write_threads
 )
 # Both runs build with --workspace, so that they share all compiled code.
 programs=()

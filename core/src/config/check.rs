@@ -134,6 +134,8 @@ impl Config {
     }
 
     fn check_control(&self) -> Result<(), Fault> {
+        crate::security::KeyFile::check_path(&self.client.key_file)
+            .map_err(|why| ("client.key_file", why.to_string()))?;
         let control = &self.control;
         range("control.bootstrap_wait_ms", control.bootstrap_wait_ms, 0..=600_000)?;
         range("control.lease_ttl_ms", control.lease_ttl_ms, 50..=600_000)?;

@@ -78,11 +78,13 @@ pub async fn dial(addr: &str, credentials: &Credentials, connect_timeout: Durati
     let mut socket = connect(addr, connect_timeout).await?;
     let Some(setup) = setup else { return Ok(Stream::new(socket, None)) };
     let secure = async {
-        let mut connection = ClientConnection::new(setup.config, setup.server_name).map_err(io::Error::other)?;
+        let mut connection =
+            ClientConnection::new(setup.config, setup.server_name.clone()).map_err(io::Error::other)?;
         if !offer_tls(&mut connection, &mut socket).await? {
             return Ok(None);
         }
         let mut session = Session::handshake(connection.into(), &socket).await?;
+        tls::refuse_wildcard(session.peer_certificates(), &setup.server_name).map_err(io::Error::other)?;
         if let Some(login) = &setup.login {
             session.send(&socket, &login.encode()).await?;
         }

@@ -66,7 +66,8 @@ fn verify(
     let (certificate, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(roots), tls::provider()).build();
     let verifier = verifier.map_err(|error| Error::General(error.to_string()))?;
-    verifier.verify_server_cert(certificate, intermediates, name, &[], at).map(drop)
+    verifier.verify_server_cert(certificate, intermediates, name, &[], at)?;
+    tls::refuse_wildcard(chain, name)
 }
 
 impl Certificates {
@@ -107,7 +108,7 @@ impl Certificates {
             .and_then(|()| clients.verify_client_cert(&own.cert[0], &own.cert[1..], now()))
             .map_err(|why| {
                 let needs = format!(
-                    "signed by a CA in {CA_CERTIFICATE}, for {}, and for both server and client use",
+                    "signed by a CA in {CA_CERTIFICATE}, for {} without a wildcard, and for both server and client use",
                     contents.server_name
                 );
                 invalid(file, &format!("{why}. The certificate must be valid now, {needs}"))

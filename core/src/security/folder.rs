@@ -16,7 +16,7 @@ use super::{
     tls,
 };
 
-/// Its presence makes a directory a key folder. Another directory named `keys` is ignored.
+/// Either of these two makes a directory a key folder. Another directory named `keys` is ignored.
 const SECRET: &str = "cluster.secret";
 const SERVER_NAME: &str = "server-name";
 pub(super) const CA_CERTIFICATE: &str = "ca.crt";
@@ -98,10 +98,21 @@ impl KeyFolder {
         &self.0
     }
 
-    /// Returns whether the folder exists, or may exist behind missing permissions.
+    /// Returns whether the folder exists, if only in part, or may exist behind missing permissions.
     pub fn exists(&self) -> bool {
         let is_hidden = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied && self.0.is_dir();
-        !self.0.as_os_str().is_empty() && fs::metadata(self.0.join(SECRET)).map_or_else(is_hidden, |_| true)
+        let has_secret = || fs::metadata(self.0.join(SECRET)).map_or_else(is_hidden, |_| true);
+        !self.0.as_os_str().is_empty() && (has_secret() || self.has(SERVER_NAME) || self.check_not_nested().is_err())
+    }
+
+    /// Fails if the folder was copied into itself, as `cp -r` does if the target exists.
+    pub fn check_not_nested(&self) -> Result<(), KeyError> {
+        match self.0.file_name().map(|name| self.0.join(name)).filter(|inner| inner.join(SECRET).exists()) {
+            Some(inner) => {
+                Err(KeyError(format!("{} is one level too deep: move its files up, and remove it", inner.display())))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Returns whether the folder exists, and this user may read it.
@@ -152,10 +163,19 @@ impl KeyFolder {
 
     /// Reads the folder. [`super::Certificates::new`] validates the result.
     pub fn read(&self) -> Result<FolderContents, KeyError> {
+        if !self.has(SECRET) {
+            self.check_not_nested()?;
+        }
         let secret = ClusterSecret::from_text(&self.text(SECRET)?);
         let secret = secret
             .ok_or_else(|| KeyError(format!("{} is damaged: copy it from a server", self.0.join(SECRET).display())))?;
-        let own = if self.has(SERVER_CERTIFICATE) || !self.has(CA_KEY) {
+        if !self.has(CA_KEY) && !self.has(SERVER_CERTIFICATE) {
+            return Err(KeyError(format!(
+                "{} lacks {CA_KEY}, or with your own CA {SERVER_CERTIFICATE} and {SERVER_KEY}",
+                self.0.display()
+            )));
+        }
+        let own = if self.has(SERVER_CERTIFICATE) {
             OwnKey::Server { certificate: self.text(SERVER_CERTIFICATE)?, key: Secret::new(self.text(SERVER_KEY)?) }
         } else {
             OwnKey::Authority(Secret::new(self.text(CA_KEY)?))

@@ -59,8 +59,20 @@ pub struct KeyFile {
 impl KeyFile {
     /// Reads a key file.
     pub fn read(path: &Path) -> Result<Self, KeyError> {
+        Self::check_path(path)?;
         let bytes = read_bounded(path).map_err(|error| KeyError::io("read the key file", path, &error))?;
         Self::parse(&bytes).map_err(|error| KeyError(format!("{}: {error}", path.display())))
+    }
+
+    /// Refuses a file's content in place of its path, which any later message would show.
+    pub(crate) fn check_path(path: &Path) -> Result<(), KeyError> {
+        let text = path.to_string_lossy();
+        if text.contains("secret") && text.contains('{') {
+            return Err(KeyError(
+                "this is the content of a key file. Save it to a file, and give the file's path".into(),
+            ));
+        }
+        Ok(())
     }
 
     /// Parses the content of a key file.
@@ -99,6 +111,8 @@ mod tests {
         );
         assert!(!format!("{file:?}").contains("hunter2"));
         assert_eq!(file.unwrap().secret.expose(), "hunter2");
+        let error = KeyFile::read(Path::new(r#"{"id": "i", "secret": "hunter2"}"#)).unwrap_err();
+        assert!(!error.to_string().contains("hunter2"), "{error}");
         assert!(KeyFile::read(Path::new("/dev/zero")).unwrap_err().to_string().contains("longer than"));
     }
 }

@@ -157,7 +157,8 @@ impl Keyring {
             serde_json::from_slice(secret.cipher().open_in_place(nonce, associated_data(required), encrypted).ok()?)
                 .ok()
         };
-        let why = "cannot decrypt the client keys: they belong to another key folder, or are damaged. Copy the cluster's key folder here";
+        let why = "cannot decrypt the client keys: they belong to another key folder, or are damaged. Copy the cluster's key folder here, \
+                   or after replacing it on purpose, run `star keys revoke --all`";
         Ok(Self { is_required: required, keys: open().ok_or_else(|| KeyError(why.into()))? })
     }
 

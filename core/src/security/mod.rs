@@ -54,6 +54,7 @@ pub struct KeyError(pub(crate) String);
 
 impl KeyError {
     pub(crate) fn io(action: &str, path: &std::path::Path, error: &std::io::Error) -> Self {
-        Self(format!("cannot {action} {}: {error}", path.display()))
+        let hint = if error.kind() == std::io::ErrorKind::PermissionDenied { ". Check the file's owner" } else { "" };
+        Self(format!("cannot {action} {}: {error}{hint}", path.display()))
     }
 }

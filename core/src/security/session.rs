@@ -95,7 +95,6 @@ impl Session {
     }
 
     /// Returns the other side's certificate and its intermediates.
-    #[cfg(feature = "server")]
     pub(crate) fn peer_certificates(&self) -> &[rustls::pki_types::CertificateDer<'static>] {
         self.connection.peer_certificates().unwrap_or_default()
     }

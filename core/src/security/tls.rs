@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use rustls::{
     AlertDescription, CertificateError, ClientConfig, Error, RootCertStore,
-    client::Resumption,
+    client::{Resumption, verify_server_name},
     crypto::{CryptoProvider, ring},
     pki_types::{CertificateDer, ServerName, pem::PemObject},
+    server::ParsedCertificate,
     sign::{CertifiedKey, SingleCertAndKey},
 };
 
@@ -69,6 +70,17 @@ pub(super) fn roots(certificates: &[CertificateDer<'static>]) -> Result<Arc<Root
 
 pub(super) fn server_name(name: &str) -> Result<ServerName<'static>, KeyError> {
     ServerName::try_from(name.to_owned()).map_err(|_| KeyError(format!("the server name {name:?} is not a DNS name")))
+}
+
+/// Refuses a certificate that has the name only through a wildcard. An organization's web servers often have such a one.
+pub(crate) fn refuse_wildcard(chain: &[CertificateDer<'_>], name: &ServerName<'_>) -> Result<(), Error> {
+    let name = name.to_str();
+    let sibling = name.split_once('.').and_then(|(_, domain)| server_name(&format!("not-a-star-server.{domain}")).ok());
+    let certificate = ParsedCertificate::try_from(chain.first().ok_or(Error::NoCertificatesPresented)?)?;
+    match sibling.map(|sibling| verify_server_name(&certificate, &sibling)) {
+        Some(Ok(())) => Err(CertificateError::NotValidForName.into()),
+        _ => Ok(()),
+    }
 }
 
 /// Returns the settings of the side that dials.

@@ -59,6 +59,9 @@ impl StarServer {
         let keys = ServerKeys::load(&options)?;
         let security = Arc::clone(&keys.security);
         let access = PlaneAccess::new(Credentials::server(&security), options.redis_files.clone());
+        if !options.key_folder.exists() && !options.key_folder.path().as_os_str().is_empty() {
+            info!("there is no key folder at {}", options.key_folder.path().display());
+        }
         if keys.is_open() && bound.ip().is_loopback() {
             info!(
                 "the cluster is open: every user of this machine can read and change all objects. `star keys` closes it"

@@ -128,7 +128,10 @@ impl ServerKeys {
     async fn follow_folder(&self) {
         loop {
             sleep(RELOAD_EVERY).await;
-            self.report(0, self.reload().err().map(|why| format!("{why}. The server keeps the key files that it had")));
+            let problem = self.reload().err().or_else(|| Some(self.folder.check_not_nested().err()?.to_string()));
+            let kept =
+                if self.state.borrow().loaded.is_some() { ". The server keeps the key files that it had" } else { "" };
+            self.report(0, problem.map(|why| format!("{why}{kept}")));
         }
     }
 
@@ -146,6 +149,10 @@ impl ServerKeys {
                     && state.document.as_ref().is_some_and(|document| !document.is_empty()) =>
             {
                 return Err(format!("{path} now has another cluster.secret, which only a restart applies"));
+            }
+            // Its open connections would still work and new ones not, so it could lead a control plane that nobody reaches.
+            Some((old, _)) if old.server_name != contents.server_name => {
+                return Err(format!("{path} now has another server-name, which only a restart applies"));
             }
             _ => {}
         }

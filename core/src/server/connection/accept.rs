@@ -81,6 +81,8 @@ impl<P: Protocol + 'static> Connection<'_, P> {
                 return None;
             }
         };
+        // The server sends nothing now, so a client with Nagle's algorithm would wait for the delayed ACK.
+        let _ = rustix::net::sockopt::set_tcp_quickack(socket, true);
         self.with(|connection| connection.access.set_tls(&session));
         if purpose != Purpose::Client {
             let decision = self.with_access(|access| access.authorize(Action::ServerFrame))?;

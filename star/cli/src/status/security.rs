@@ -1,6 +1,9 @@
 //! What `star status` says about keys: whether the cluster is open, who still connects without a key, and what was refused.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use serde::Serialize;
 use star_core::{Clock, security::SecurityStatus};
@@ -52,6 +55,13 @@ impl<'a> Summary<'a> {
         Self { open, servers: machines(lines).filter_map(|(name, status)| Some((name, status?))).collect(), lines }
     }
 
+    fn has_problem(&self) -> bool {
+        let folders: BTreeSet<_> = self.servers.values().map(|status| &status.folder).collect();
+        folders.len() > 1
+            || self.servers.values().any(|status| status.note.is_some())
+            || self.lines.iter().any(|line| line.error.is_some())
+    }
+
     /// Returns the sentences for people.
     pub(crate) fn sentences(&self) -> Vec<String> {
         let without: Vec<_> =
@@ -60,11 +70,22 @@ impl<'a> Summary<'a> {
             (false, true) => return Vec::new(),
             (false, false) => "keys: required, with TLS".to_owned(),
             (true, true) => "keys: none, so the cluster is open. `star keys init` creates them".to_owned(),
+            (true, false) if self.has_problem() => {
+                "keys: the cluster is still open, and a key folder is wrong".to_owned()
+            }
             (true, false) if without.is_empty() => {
                 "keys: the cluster is still open. `star keys require` closes it".to_owned()
             }
             (true, false) => format!("keys: the cluster is still open. Copy the key folder to {}", without.join(" ")),
         }];
+        let rotating: Vec<_> =
+            self.servers.iter().filter(|(_, status)| status.trusted.len() > 1).map(|(name, _)| *name).collect();
+        if !rotating.is_empty() {
+            sentences.push(format!(
+                "a change of the CA is not finished: more than one is trusted by {}",
+                rotating.join(" ")
+            ));
+        }
         let (connected, recent) = anonymous_clients(self.lines);
         sentences.extend(connected.map(|ips| format!("connected without a key: {ips}")));
         sentences.extend(recent.map(|ips| format!("connected without a key in the last ten minutes: {ips}")));

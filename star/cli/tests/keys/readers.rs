@@ -14,12 +14,12 @@ fn reader_threads_with_epoll_refuse_and_count() {
 }
 
 #[test]
-fn reader_threads_with_io_uring_refuse_and_count() {
+fn reader_threads_refuse_and_count_under_io_uring() {
     refuse_and_count("io_uring");
 }
 
 fn refuse_and_count(io: &str) {
-    let Some(server) = Server::with_readers(2, io) else { return };
+    let server = Server::with_readers(2, io);
     let (key, admin) =
         (server.cluster.new_key("shop", &["--write", "shop/"]), server.cluster.new_key("admin", &["--admin"]));
     let read = |key: &str| Codec::Compact.encode(&get(key));

@@ -23,12 +23,12 @@ fn tls_delivers_every_byte_once_with_epoll() {
 }
 
 #[test]
-fn tls_delivers_every_byte_once_with_io_uring() {
+fn tls_delivers_every_byte_once_under_io_uring() {
     deliver_every_byte("io_uring");
 }
 
 fn deliver_every_byte(io: &str) {
-    let Some(server) = Server::with_readers(1, io) else { return };
+    let server = Server::with_readers(1, io);
     let key = server.cluster.new_key("shop", &["--write", "shop/"]);
     read_responses_late(&server, &key);
     split_records(&server, &key);

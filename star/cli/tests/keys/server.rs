@@ -134,15 +134,10 @@ impl Server {
         connection
     }
 
-    /// Starts a server whose reader threads use this kind of I/O; `None` if the kernel does not allow it.
-    pub(crate) fn with_readers(writers: usize, io: &str) -> Option<Self> {
-        let server = Self::start(writers, if io == "io_uring" { "auto" } else { io }, "");
-        let used = server.status(&server.ports[0].addr)["readers"]["io"].take();
-        if io == "io_uring" && used == "epoll" {
-            eprintln!("skipped: this kernel does not allow io_uring");
-            return None;
-        }
-        assert_eq!(used, io);
-        Some(server)
+    /// Starts a server whose reader threads use this kind of I/O.
+    pub(crate) fn with_readers(writers: usize, io: &str) -> Self {
+        let server = Self::start(writers, io, "");
+        assert_eq!(server.status(&server.ports[0].addr)["readers"]["io"], io);
+        server
     }
 }

@@ -93,8 +93,12 @@ pub(super) async fn add(admin: &Admin<'_>, name: &str, rights: Rights, output: O
     let keyring = admin.update(insert).await?;
     let again = format!("the key exists. `star keys file {name}` writes its file");
     write_key_file(admin, &key, file, "added the key, and wrote").await.map_err(|error| error.hint(again))?;
-    if let Some(pattern) = key.rights.read.iter().chain(&key.rights.write).find(|prefix| prefix.contains('*')) {
-        output::note(format!("warning: {pattern:?} is a prefix, not a pattern: its * is an ordinary character"));
+    for prefix in key.rights.read.iter().chain(&key.rights.write) {
+        if prefix.contains(['*', ',']) || prefix.starts_with("star://") {
+            output::note(format!(
+                "warning: {prefix:?} is one prefix of plain text, and not a pattern, a list or a URL"
+            ));
+        }
     }
     if admin.config.store.group != GroupAccess::None && !key.rights.may_read("") {
         output::note(

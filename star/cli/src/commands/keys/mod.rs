@@ -5,7 +5,7 @@ mod clients;
 mod require;
 mod rotate;
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -16,7 +16,7 @@ use crate::{
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult, Exit},
-    output, settings,
+    output, settings, status,
 };
 
 const EXAMPLES: &str = "\
@@ -141,6 +141,9 @@ pub(crate) fn run(global: &GlobalArgs, args: &KeysArgs) -> CliResult {
 
 fn init(global: &GlobalArgs, config: &Config, ca: Option<&PathBuf>, server_name: Option<&str>) -> CliResult {
     let folder = config.key_folder();
+    if !folder.exists() && (settings::file(global).is_some() || !global.connect.is_empty()) {
+        connection::runtime()?.block_on(check_first_folder(global, config))?;
+    }
     let label: String = config.cluster.name.to_lowercase().replace('_', "-").chars().take(63).collect();
     let default_name =
         format!("{}.star.internal", Some(label.trim_matches('-')).filter(|label| !label.is_empty()).unwrap_or("star"));
@@ -160,6 +163,17 @@ fn init(global: &GlobalArgs, config: &Config, ca: Option<&PathBuf>, server_name:
         "a new cluster then requires keys from its first start. A running one stays open until `star keys require`",
     );
     Ok(Exit::Done)
+}
+
+/// Fails if a server of the cluster has a key folder. Servers with different ones cannot reach each other.
+async fn check_first_folder(global: &GlobalArgs, config: &Config) -> Result<(), CliError> {
+    let known = connection::servers(&global.connect, config);
+    let servers = status::gather(&known, Duration::from_secs(1)).await.servers;
+    match servers.iter().find(|server| server.error.is_some() || admin::security(server).is_some()) {
+        Some(server) => Err(CliError::new(format!("server {} has a key folder already", server.name))
+            .hint("copy that one here. To replace it, stop all servers first")),
+        None => Ok(()),
+    }
 }
 
 /// Prints a command's result: `fields` for `--json`, and otherwise `text`.

@@ -11,7 +11,7 @@ use star_core::{
 use star_raft::Description;
 use tokio::task::JoinSet;
 
-use crate::{args::GlobalArgs, error::CliError, settings};
+use crate::{args::GlobalArgs, connection, error::CliError, settings};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -19,7 +19,13 @@ type Response = Result<Option<Description>, CarryError>;
 
 /// Returns the configuration, with the servers of `--connect` if there are any. Without a file, the cluster provides its settings.
 pub(in crate::commands) async fn configuration(global: &GlobalArgs, mut config: Config) -> Result<Config, CliError> {
-    if !global.connect.is_empty() {
+    if global.connect.is_empty() {
+        // A key file's addresses replace the default ones.
+        let servers = connection::servers(&[], &config).into_iter();
+        config.cluster.servers = servers
+            .map(|(name, addr)| ServerInfo::new(if name == addr { format!("@{addr}") } else { name }, addr))
+            .collect();
+    } else {
         let description = describe_any(&global.connect, &config).await.ok().flatten();
         let described = description.iter().filter(|_| settings::file(global).is_none()).flat_map(|it| &it.settings);
         let described: Vec<_> = described.map(|(key, number)| (key.clone(), number.to_string())).collect();

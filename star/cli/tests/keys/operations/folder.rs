@@ -50,6 +50,40 @@ fn a_damaged_file_is_reported_while_the_old_one_stays_in_use_and_it_stops_a_star
 }
 
 #[test]
+fn another_server_name_is_not_applied_while_running_and_a_second_folder_is_not_made() {
+    let mut cluster = Cluster::stopped(1, "");
+    let own = cluster.path().join("keys-a");
+    cluster.keys(&["init"]);
+    copy_folder(&cluster.folder(), &own);
+    cluster.start("a", &OWN_FOLDER);
+    cluster.wait_until_up();
+    let key = cluster.add_key("app", &["--write", ""]);
+    cluster.run(&["set", "k", "v"]).expect(0);
+    fs::write(own.join("server-name"), "typo.star.internal").expect("a file");
+    wait_for_note(&cluster, &["another server-name"]);
+    assert_reads(&cluster, &key, "v");
+
+    assert_fails(&cluster.run(&["keys", "init", "--set", "cluster.keys_directory=second"]), "has a key folder already");
+    assert!(!cluster.path().join("second").exists());
+}
+
+#[test]
+fn an_incomplete_or_misplaced_folder_stops_a_start() {
+    let mut cluster = Cluster::stopped(1, "");
+    let own = cluster.path().join("keys-a");
+    cluster.keys(&["init"]);
+    for file in ["cluster.secret", "ca.key"] {
+        copy_folder(&cluster.folder(), &own);
+        fs::remove_file(own.join(file)).expect("a file");
+        assert_says(&failed_start(&mut cluster, "a", &OWN_FOLDER), file);
+    }
+    fs::remove_dir_all(&own).expect("a directory");
+    fs::create_dir(&own).expect("a directory");
+    copy_folder(&cluster.folder(), &own.join("keys-a"));
+    assert_says(&failed_start(&mut cluster, "a", &OWN_FOLDER), "one level too deep");
+}
+
+#[test]
 fn an_unrelated_directory_named_keys_is_ignored() {
     let cluster = Cluster::stopped(1, "");
     fs::create_dir(cluster.folder()).expect("a directory");
@@ -82,6 +116,7 @@ fn certificates_of_your_own_ca_are_checked_and_replaced_while_running() {
         (&authority, NAME, 2001, "expired"),
         (&authority, "web.example.test", 2200, "not valid for name"),
         (&stranger, NAME, 2200, "UnknownIssuer"),
+        (&authority, "*.example.test", 2200, "NotValidForName"),
     ];
     for (issuer, name, year, why) in invalid {
         issuer.issue(&own, name, year);
