@@ -150,10 +150,13 @@ impl<'a> Admin<'a> {
             let is_behind =
                 |server: &&ServerLine| security(server).is_some_and(|status| status.keys_revision < revision.0);
             let behind: Vec<_> = servers.iter().filter(is_behind).map(|server| server.name.as_str()).collect();
-            if behind.is_empty() {
+            // A folder that was just copied is loaded within a second.
+            let is_loading = servers.iter().any(|server| server.own.is_some() && security(server).is_none());
+            let is_late = Clock.now() >= deadline;
+            if behind.is_empty() && (!is_loading || is_late) {
                 return;
             }
-            if Clock.now() >= deadline {
+            if is_late {
                 return output::note(format!(
                     "warning: {} did not apply the change yet; `star status` shows why",
                     behind.join(", ")
