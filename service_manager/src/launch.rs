@@ -11,7 +11,7 @@ use std::{
     },
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use rustix::io::{FdFlags, fcntl_setfd};
@@ -25,6 +25,18 @@ use crate::{
     process::Identity,
     record::{Directory, Process, remove_file},
 };
+
+/// Returns whether a port is free within a few seconds. A killed process keeps its sockets until its last thread has exited.
+#[allow(clippy::disallowed_methods, reason = "a command waits for another process")]
+fn becomes_free(addr: SocketAddr) -> io::Result<bool> {
+    for _ in 0..60 {
+        if is_free(addr)? {
+            return Ok(true);
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    Ok(false)
+}
 
 /// How to start a process.
 #[derive(Clone, Debug)]
@@ -57,7 +69,7 @@ impl Launch {
     pub(crate) fn check_port(&self) -> Result<(), ServiceError> {
         [self.addr].iter().chain(&self.also).try_for_each(|listens_at| {
             let (addr, port) = (listens_at.to_string(), listens_at.port());
-            match is_free(*listens_at) {
+            match becomes_free(*listens_at) {
                 Ok(true) => Ok(()),
                 Ok(false) => Err(ServiceError::BusyPort { name: self.name.clone(), addr, port, holder: holder(port) }),
                 Err(error) => Err(ServiceError::Address { name: self.name.clone(), addr, reason: error.to_string() }),
