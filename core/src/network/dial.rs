@@ -62,7 +62,7 @@ impl From<io::Error> for DialError {
             }
             Some(Refusal::UnknownCertificate) => {
                 format!(
-                    "{TLS_FAILED}the server is of another cluster, or the CA has changed and this machine has an old key file or folder ({error})"
+                    "{TLS_FAILED}the server is of another cluster, or the CA has changed and the server or this machine has an old key file or folder ({error})"
                 )
             }
             Some(_) => format!("{TLS_FAILED}{error}"),

@@ -186,7 +186,8 @@ impl KeyFolder {
 
     /// Returns whether a new CA is trusted that does not sign yet.
     pub fn has_next_ca(&self) -> bool {
-        self.has(NEXT_CA_KEY)
+        // A copy that deletes no files leaves the previous rotation's key behind.
+        self.has(NEXT_CA_KEY) && self.text(NEXT_CA_KEY) != self.text(CA_KEY)
     }
 
     /// The first step of a rotation: creates a CA, and adds it to the trusted ones. It can be repeated.
@@ -261,5 +262,21 @@ impl KeyFolder {
     fn write(&self, name: &str, text: &str) -> Result<(), KeyError> {
         let path = self.0.join(name);
         write_private(&path, text).map_err(|error| KeyError::io("write", &path, &error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leftover_of_the_previous_rotation_is_no_new_ca() {
+        let directory = tempfile::tempdir().unwrap();
+        let folder = KeyFolder::new(directory.path());
+        folder.create("star.internal", None).unwrap();
+        folder.write(NEXT_CA_KEY, &folder.text(CA_KEY).unwrap()).unwrap();
+        assert!(!folder.has_next_ca());
+        folder.add_next_ca().unwrap();
+        assert_eq!(tls::parse_certificates(folder.text(CA_CERTIFICATE).unwrap().as_bytes()).unwrap().len(), 2);
     }
 }

@@ -126,7 +126,13 @@ impl ServerKeys {
     }
 
     async fn follow_folder(&self) {
+        let (mut exposed, path) = (None, self.folder.path().display());
         loop {
+            if std::mem::replace(&mut exposed, self.folder.exposed_file()) != exposed
+                && let Some(file) = &exposed
+            {
+                warn!(file = %file.display(), "every user of this machine can read a secret: run `chmod -R go= {path}`");
+            }
             sleep(RELOAD_EVERY).await;
             let problem = self.reload().err().or_else(|| Some(self.folder.check_not_nested().err()?.to_string()));
             let kept =
@@ -161,9 +167,6 @@ impl ServerKeys {
         let left = Duration::from_secs(certificates.expires_s.saturating_sub(Clock.unix_ms() / 1000));
         if left < EXPIRY_WARNING {
             warn!(%path, days = left.as_secs() / (24 * 3600), "the server's certificate expires soon: replace it");
-        }
-        if let Some(file) = self.folder.exposed_file() {
-            warn!(file = %file.display(), "every user of this machine can read a secret: run `chmod -R go= {path}`");
         }
         self.security.set_certificates(certificates);
         state.loaded = Some((contents, Clock.now()));

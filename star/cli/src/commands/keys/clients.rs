@@ -100,6 +100,10 @@ pub(super) async fn add(admin: &Admin<'_>, name: &str, rights: Rights, output: O
             ));
         }
     }
+    // An unset variable in a script looks the same.
+    if key.rights.read.iter().chain(&key.rights.write).any(String::is_empty) {
+        output::note("the empty prefix covers every object");
+    }
     if admin.config.store.group != GroupAccess::None && !key.rights.may_read("") {
         output::note(
             "warning: [store] group is set. Users of that group can read every object in a server's mapped store, with any key or none",
