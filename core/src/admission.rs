@@ -8,7 +8,7 @@ use crate::{
     ids::{ClientId, RequestId, StarId, Version},
     key::Key,
     message::{Condition, ResponseBody},
-    object::is_internal,
+    object::{is_internal, is_system},
 };
 
 /// The most that `[limits] key_bytes_max` may be.
@@ -25,10 +25,21 @@ pub fn refuse_key(key: &Key, key_bytes_max: usize) -> Option<ResponseBody> {
     if is_internal(key.as_str()) {
         return Some(ResponseBody::error(ErrorCode::BadRequest, "the key is internal to Star"));
     }
-    (key.len() > key_bytes_max).then(|| {
+    (key.len() > key_bytes_max && !fits_s3(key.as_str(), key_bytes_max)).then(|| {
         let text = format!("the key has {} bytes; the limit is {key_bytes_max} ([limits] key_bytes_max)", key.len());
         ResponseBody::error(ErrorCode::TooLarge, text)
     })
+}
+
+/// Returns whether a key is allowed for the sake of S3, whose limit of 1,024 bytes counts neither the bucket nor the gateway's additions.
+#[cold]
+fn fits_s3(key: &str, key_bytes_max: usize) -> bool {
+    const KEY_BYTES: usize = 1024;
+    const BUCKET_BYTES: usize = 63;
+    const ADDED_BYTES: usize = 192;
+    let is_object = |(bucket, key): (&str, &str)| (1..=BUCKET_BYTES).contains(&bucket.len()) && key.len() <= KEY_BYTES;
+    let is_record = is_system(key) && key.len() <= KEY_BYTES + ADDED_BYTES;
+    key_bytes_max >= KEY_BYTES && (is_record || key.split_once('/').is_some_and(is_object))
 }
 
 /// Refuses a text that keys are compared with and that is longer than any key may be: it could only take room while it waits.

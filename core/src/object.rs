@@ -2,6 +2,7 @@
 
 mod catalog;
 mod chunks;
+mod system;
 mod trailer;
 
 use std::{
@@ -14,7 +15,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     catalog::Catalog,
-    chunks::{CHUNK_BYTES, CHUNKS_MAX, ChunkRange, ChunkRanges, INTERNAL_PREFIX, Run, RunId, is_internal},
+    chunks::{CHUNK_BYTES, CHUNKS_MAX, ChunkRange, ChunkRanges, INTERNAL_PREFIX, Run, RunId, is_internal, salted},
+    system::{SYSTEM_PREFIX, is_system},
     trailer::{NewTrailer, Trailer},
 };
 use crate::{ids::Version, store::Encoding};

@@ -121,6 +121,8 @@ pub struct WriteOptions {
     pub expiry: Expiry,
     /// The time to record instead of that of the write, in milliseconds since 1970; 0 records none.
     pub modified_ms: Option<u64>,
+    /// A hold in the key's star. The write fails with `INCOMPLETE` once that has ended.
+    pub fence: Option<RunId>,
 }
 
 impl WriteOptions {
@@ -147,7 +149,10 @@ impl WriteOptions {
 
     /// Returns whether a plain SET stores all that was asked for.
     pub fn is_plain(&self) -> bool {
-        self.attributes == Attributes::default() && self.expiry == Expiry::Never && self.modified_ms.unwrap_or(0) == 0
+        self.attributes == Attributes::default()
+            && self.expiry == Expiry::Never
+            && self.modified_ms.unwrap_or(0) == 0
+            && self.fence.is_none()
     }
 }
 

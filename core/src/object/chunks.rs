@@ -34,6 +34,12 @@ impl From<u128> for RunId {
     }
 }
 
+impl From<RunId> for u128 {
+    fn from(id: RunId) -> Self {
+        id.0
+    }
+}
+
 impl RunId {
     /// Returns what the keys of this run's chunks begin with.
     pub fn chunk_prefix(self) -> String {
@@ -59,7 +65,7 @@ impl RunId {
 }
 
 /// Appends the lowest number that puts the key into `star`.
-fn salted(mut key: String, star: StarId, stars: u16) -> Key {
+pub fn salted(mut key: String, star: StarId, stars: u16) -> Key {
     assert!(star.0 < stars, "star {star} of {stars}");
     let unsalted = key.len();
     let mut salt = 0_u64;

@@ -1,10 +1,11 @@
 //! The trailer that follows the bytes of a [`StoredEncoding::Extended`](crate::store::StoredEncoding::Extended) value.
 //!
 //! ```text
-//! data | attributes and runs (postcard) | size (8) | modified (8) | expires (8) | length of the postcard (4) | encoding (1) | has runs (1) | 0 (2)
+//! data | attributes and runs (postcard) | fence (0 or 16) | size (8) | modified (8) | expires (8)
+//!      | length of the postcard and the fence (4) | encoding (1) | has runs (1) | has a fence (1) | 0 (1)
 //! ```
 
-use super::{Attributes, ObjectInfo, Run};
+use super::{Attributes, ObjectInfo, Run, RunId};
 use crate::{
     ids::Version,
     message::{from_postcard, to_postcard},
@@ -21,20 +22,28 @@ pub struct NewTrailer {
     pub info: ObjectInfo,
     /// The runs that it references.
     pub runs: Vec<Run>,
+    /// The hold that must exist when the write is ordered.
+    pub fence: Option<RunId>,
 }
 
 impl NewTrailer {
     /// Creates the contents.
     pub fn new(info: ObjectInfo, runs: Vec<Run>) -> Self {
-        Self { info, runs }
+        Self { info, runs, fence: None }
     }
 
     /// Returns the stored value: `data`, then this trailer.
     pub fn append_to(&self, data: &[u8]) -> Vec<u8> {
         let (info, mut variable) = (&self.info, Vec::new());
         to_postcard(&(&info.attributes, &self.runs), &mut variable);
+        variable.extend(self.fence.iter().flat_map(|fence| u128::from(*fence).to_le_bytes()));
         let numbers = [info.size, info.modified_ms.unwrap_or(0), info.expires_ms.unwrap_or(0)].map(u64::to_le_bytes);
-        let flags = [u8::from(info.encoding == Encoding::Json), u8::from(!self.runs.is_empty()), 0, 0];
+        let flags = [
+            u8::from(info.encoding == Encoding::Json),
+            u8::from(!self.runs.is_empty()),
+            u8::from(self.fence.is_some()),
+            0,
+        ];
         [data, &variable, numbers.as_flattened(), &(variable.len() as u32).to_le_bytes(), &flags].concat()
     }
 }
@@ -87,7 +96,20 @@ impl<'a> Trailer<'a> {
 
     /// Only servers write trailers, and checksums cover them. An undecodable one has no runs, so its reads fail on the size.
     fn variable(self) -> (Attributes, Vec<Run>) {
-        from_postcard(&self.0[..self.0.len() - FIXED_BYTES]).unwrap_or_default()
+        from_postcard(self.postcard_and_fence().0).unwrap_or_default()
+    }
+
+    fn postcard_and_fence(self) -> (&'a [u8], Option<RunId>) {
+        let both = &self.0[..self.0.len() - FIXED_BYTES];
+        match both.split_last_chunk().filter(|_| self.fixed()[30] != 0) {
+            Some((postcard, fence)) => (postcard, Some(u128::from_le_bytes(*fence).into())),
+            None => (both, None),
+        }
+    }
+
+    /// Returns the hold that must exist when the write is ordered. It has no meaning afterwards.
+    pub fn fence(self) -> Option<RunId> {
+        self.postcard_and_fence().1
     }
 
     /// Returns the runs that it references, in the order of their bytes.

@@ -7,10 +7,13 @@ use crate::{
     admission::refuse_request_id,
     ids::RequestId,
     message::{Condition, Local, ObjectRequest, RequestBody},
+    object::is_system,
 };
 
 /// The error completes the words "may not".
 type Decision = Result<(), String>;
+
+const WRITE_SYSTEM_KEY: &str = "change the records of the S3 gateway, which needs an admin key";
 
 /// Checks an action of a client with this key, and narrows it where it asks for more than the key may see.
 pub(super) fn apply(key: &KeyRecord, action: Action<'_>) -> Decision {
@@ -24,6 +27,9 @@ pub(super) fn apply(key: &KeyRecord, action: Action<'_>) -> Decision {
                 prefix.clone_from(only);
             }
             Ok(())
+        }
+        Action::Local(Local::Create { key, .. }) if is_system(key.as_str()) && !rights.admin => {
+            Err(WRITE_SYSTEM_KEY.into())
         }
         // A room is named by a number that can be guessed, and its producer can write the whole mapped file anyway.
         Action::Local(
@@ -109,6 +115,7 @@ fn check_read(rights: &Rights, key: &str) -> Decision {
 #[inline]
 fn check_write(record: &KeyRecord, key: &str, condition: Condition, request_id: &mut RequestId) -> Decision {
     ensure(record.rights.may_write(key), || format!("write {}", quoted(key)))?;
+    ensure(record.rights.admin || !is_system(key), || WRITE_SYSTEM_KEY.into())?;
     scope(record, request_id);
     // It changes the versions of all objects of its star.
     let is_restore = matches!(condition, Condition::Restore { .. });

@@ -225,3 +225,23 @@ fn a_write_with_a_lifetime_is_refused_if_no_clocks_arrive() {
     (0..10).for_each(|_| net.settle());
     assert!(matches!(&net.responses[&write].0, ResponseBody::Error(failure) if failure.code.retry()));
 }
+
+#[test]
+fn a_write_fails_once_the_end_of_its_fence_is_stamped() {
+    check(ObjectBug::FenceIgnored, |net| {
+        let (key, request_id) = (|| Key::new("k"), || RequestId::Unnamed);
+        let hold = |runs| ObjectRequest::Hold { key: key(), hold: 1.into(), runs, request_id: request_id() }.into();
+        let (mut options, condition) = (WriteOptions::default(), Condition::Always);
+        options.fence = Some(1.into());
+        let put = ObjectRequest::Put { key: key(), options, runs: Vec::new(), condition, request_id: request_id() };
+        net.settle();
+        net.ask(0, hold(vec![1.into()]));
+        let early = net.ask(0, put.clone().with_value(VALUE));
+        assert!(net.is_stored(early));
+        net.stalled = vec![(0, 1)];
+        net.ask(0, hold(Vec::new()));
+        let late = net.ask(0, put.with_value(VALUE));
+        net.resume_links();
+        !net.is_written(late)
+    });
+}

@@ -118,7 +118,8 @@ const WITH_OBJECTS: [(Bug, Mode, &str, u64); 10] = [
 ];
 
 /// Those that hardly any seed shows; `object_rules.rs` has a script for each.
-const OBJECT_SCRIPTS: [Object; 6] = [
+const OBJECT_SCRIPTS: [Object; 7] = [
+    Object::FenceIgnored,
     Object::ReferencesNotRechecked,
     Object::ExpiryUnconditional,
     Object::ConditionSeesDueObject,

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use star_core::{Clock, ClusterState, KeyRef, Time, Version, store::Encoding};
-use star_objstore::{AHEAD, Answer, AtPath, Evicted, Place, Reader, Reason, Ref};
+use star_objstore::{AHEAD, Answer, AtPath, Described, Evicted, Place, Reader, Reason, Ref};
 
 use super::{Object, Value, store_set::StoreSet};
 
@@ -268,6 +268,15 @@ impl Mapped {
             }),
             found => found,
         }
+    }
+
+    /// Returns the key's object with its description, if this store can answer.
+    pub(super) fn describe(&self, key: KeyRef<'_>) -> Result<MappedRead<Described>, Reason> {
+        self.with(key, |reader| match reader.describe(key) {
+            Ok(found) => Ok(MappedRead::Answer(found)),
+            Err(Reason::Dirty | Reason::Contended | Reason::NoPin) => Ok(MappedRead::AskServer),
+            Err(reason) => Err(reason),
+        })
     }
 
     /// Pins the key's object, or reports whether a later attempt may succeed.

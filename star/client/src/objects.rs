@@ -1,14 +1,16 @@
 //! Objects of any size, with attributes and expiry: the calls of [`StarClient`]. `DESIGN/objects.md` describes the protocol.
 
+mod fence;
 mod hold;
 mod no_space;
 mod reader;
+mod staged;
 mod upload;
 mod writer;
 
 use bytes::Bytes;
 use star_core::{
-    Clock, ErrorCode, Failure, Key, RequestId, Version,
+    Clock, ErrorCode, Failure, Key, KeyRef, RequestId, Version,
     message::{
         Condition, ObjectRequest, ObjectResponse, ReadPart, Request, RequestBody, Response, ResponseBody, WriteOptions,
     },
@@ -19,8 +21,8 @@ use tokio::task::JoinSet;
 
 pub(crate) use self::no_space::RetryQueue;
 use self::upload::Upload;
-pub use self::{reader::ObjectReader, writer::ObjectWriter};
-use crate::{CasOutcome, ClientError, Object, StarClient, outcome};
+pub use self::{reader::ObjectReader, staged::Staged, writer::ObjectWriter};
+use crate::{CasOutcome, ClientError, Object, StarClient, mapped::MappedRead, outcome};
 
 /// How often a read of a whole object starts again because the object was replaced meanwhile.
 const READ_ATTEMPTS: usize = 8;
@@ -154,6 +156,17 @@ impl StarClient {
         ObjectReader::open(self, Key::new(key), range.into(), None).await
     }
 
+    /// Like [`Self::reader`], but [`ObjectReader::next_bytes`] returns bytes that are pinned in a local mapped store where possible.
+    ///
+    /// They take space there until they are dropped, so pass them on soon.
+    pub async fn reader_in_place(
+        &self,
+        key: &str,
+        range: impl Into<ByteRange>,
+    ) -> Result<Option<ObjectReader>, ClientError> {
+        ObjectReader::open_in_place(self, Key::new(key), range.into()).await
+    }
+
     /// Like [`Self::reader`], for further ranges of an object whose version is known.
     ///
     /// # Errors
@@ -172,6 +185,9 @@ impl StarClient {
 
     /// Returns the size, version and attributes of `key`'s object, or `None` if the key has no object.
     pub async fn stat(&self, key: &str) -> Result<Option<ObjectInfo>, ClientError> {
+        if let MappedRead::Answer(found) = self.inner.servers.describe_mapped(KeyRef::new(key)) {
+            return Ok(found.map(|found| found.info));
+        }
         let key = Key::new(key);
         match self.read_object(&key, ReadPart::Info, None).await? {
             Some((ObjectResponse::Info(info), _)) => Ok(Some(info)),

@@ -398,6 +398,11 @@ impl Servers {
         }
     }
 
+    /// Reads an object with its description from the mapped store, if it can answer.
+    pub(super) fn describe_mapped(&self, key: KeyRef<'_>) -> MappedRead<star_objstore::Described> {
+        self.mapped.describe(key).unwrap_or_else(|_| self.look_for_another())
+    }
+
     /// Pins the key's object in the mapped store, or reports whether a later attempt may succeed.
     pub(super) fn poll_mapped(&self, key: KeyRef<'_>) -> LocalRead {
         match self.mapped.poll(key) {

@@ -69,7 +69,8 @@ pub use read_stats::ReadStats;
 #[doc(hidden)]
 pub use read_stats::Reads;
 pub use reader::{
-    AHEAD, Answer, Batch, Candidate, Chunk, Draft, Evicted, EvictedChunks, Listing, Place, Reader, Reason, Ref, let_go,
+    AHEAD, Answer, Batch, Candidate, Chunk, Described, Draft, Evicted, EvictedChunks, Listing, PinnedData, Place,
+    Reader, Reason, Ref, let_go,
 };
 #[cfg(feature = "writer")]
 pub use recover::Recovered;

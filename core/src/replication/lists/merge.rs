@@ -6,7 +6,7 @@ use compact_str::{CompactString, format_compact};
 
 use crate::{
     ids::StarId,
-    object::{INTERNAL_PREFIX, is_internal},
+    object::{INTERNAL_PREFIX, SYSTEM_PREFIX, is_internal, is_system},
     store::Store,
 };
 
@@ -66,6 +66,10 @@ impl<'a, S: Store> Merge<'a, S> {
             let Some(key) = first else { return };
             if is_internal(&key) {
                 from = Some(end_of(INTERNAL_PREFIX).max(key));
+                continue;
+            }
+            if is_system(&key) && !is_system(self.prefix) {
+                from = Some(end_of(SYSTEM_PREFIX).max(key));
                 continue;
             }
             let name = match self.common_prefix(&key) {

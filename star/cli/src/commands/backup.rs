@@ -11,7 +11,10 @@ use std::{
 
 use clap::Args;
 use serde_json::json;
-use star_core::object::OBJECTS_LEVEL;
+use star_core::{
+    ErrorCode,
+    object::{OBJECTS_LEVEL, SYSTEM_PREFIX},
+};
 
 use self::{copier::Copier, listing::Listing, sink::Sink};
 use crate::{
@@ -114,6 +117,15 @@ where
     let mut copier = Copier::new(&client, Sink::new(out, name)?);
     while let Some(page) = listing.next().await? {
         copier.copy_page(&page).await?;
+    }
+    if !listing.lacks_descriptions() {
+        let mut records = Listing::new(&client, &format!("{SYSTEM_PREFIX}{}", args.prefix));
+        // A backup has what its key may read.
+        let or_end =
+            |error: star::ClientError| if error.has_code(ErrorCode::Forbidden) { Ok(None) } else { Err(error) };
+        while let Some(page) = records.next().await.or_else(or_end)? {
+            copier.copy_page(&page).await?;
+        }
     }
     let (totals, sink) = copier.finish()?;
     let after = cluster_state::current(&client, args.connect.timeout).await?;

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use star_core::{Key, RequestId, message::ObjectRequest, object::RunId, session::random_number};
+use star_core::{Key, object::RunId, session::random_number};
 use tokio::{runtime::Handle, task::AbortHandle, time::sleep};
 
 use crate::{ClientError, StarClient};
@@ -44,9 +44,7 @@ struct State {
 impl State {
     async fn write(&self, runs: Vec<RunId>) -> Result<(), ClientError> {
         self.may_exist.store(!runs.is_empty(), Ordering::Relaxed);
-        let request =
-            ObjectRequest::Hold { key: self.key.clone(), hold: self.id, runs, request_id: RequestId::Unnamed };
-        self.client.call_object(request.into()).await.map(drop)
+        self.client.write_hold(self.key.clone(), self.id, runs).await
     }
 
     async fn release(&self) {

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use star_core::{
     ErrorCode, Key, KeyRef, Version,
     message::{ObjectRequest, ObjectResponse, ReadPart, ResponseBody},
-    object::{ByteRange, ChunkRange, ChunkRanges, ObjectInfo},
+    object::{ByteRange, ChunkRange, ChunkRanges, ObjectInfo, Run},
 };
 use tokio::{
     io::{AsyncRead, ReadBuf},
@@ -47,6 +47,8 @@ pub struct ObjectReader {
     unrequested: ChunkRanges,
     in_flight: VecDeque<JoinHandle<Result<Bytes, ClientError>>>,
     hold: Option<Hold>,
+    /// Whether chunks are pinned instead of copied.
+    is_in_place: bool,
     /// The first error. Later chunks must not follow a missing one.
     failure: Option<ClientError>,
 }
@@ -64,10 +66,41 @@ impl ObjectReader {
             Some((other, _)) => return Err(ClientError::unexpected(other)),
             None => return Ok(None),
         };
+        Ok(Some(Self::new(client, key, range, (info, runs, buffered))))
+    }
+
+    pub(super) async fn open_in_place(
+        client: &StarClient,
+        key: Key,
+        range: ByteRange,
+    ) -> Result<Option<Self>, ClientError> {
+        let mut reader = match client.inner.servers.describe_mapped((&key).into()) {
+            MappedRead::Answer(found) => found.map(|found| {
+                let data = Bytes::from_owner(found.data);
+                let part = range.within(data.len() as u64);
+                Self::new(
+                    client,
+                    key,
+                    range,
+                    (found.info, found.runs, data.slice(part.start as usize..part.end as usize)),
+                )
+            }),
+            MappedRead::AskServer => Box::pin(Self::open(client, key, range, None)).await?,
+        };
+        reader.iter_mut().for_each(|reader| reader.is_in_place = true);
+        Ok(reader)
+    }
+
+    fn new(
+        client: &StarClient,
+        key: Key,
+        range: ByteRange,
+        (info, runs, buffered): (ObjectInfo, Vec<Run>, Bytes),
+    ) -> Self {
         let (client, range, ids) = (client.clone(), range.within(info.size), runs.iter().map(|run| run.id).collect());
         let hold = (!runs.is_empty()).then(|| Hold::take_after(client.clone(), key.clone(), ids, HOLD_AFTER));
         let unrequested = ChunkRanges::new(runs, range.clone());
-        Ok(Some(Self {
+        Self {
             client,
             key,
             info,
@@ -76,8 +109,9 @@ impl ObjectReader {
             unrequested,
             in_flight: VecDeque::new(),
             hold,
+            is_in_place: false,
             failure: None,
-        }))
+        }
     }
 
     /// Returns the description of the whole object.
@@ -97,6 +131,13 @@ impl ObjectReader {
         match &self.hold {
             Some(hold) => hold.renew().await,
             None => Ok(()),
+        }
+    }
+
+    /// Makes a reader from [`StarClient::reader_in_place`] return copies from now on.
+    pub fn unpin(&mut self) {
+        if std::mem::take(&mut self.is_in_place) {
+            self.buffered = Bytes::copy_from_slice(&self.buffered);
         }
     }
 
@@ -141,7 +182,7 @@ impl ObjectReader {
     fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<Result<(), ClientError>> {
         while self.buffered.is_empty() && self.failure.is_none() {
             for part in self.unrequested.by_ref().take(CHUNKS_IN_FLIGHT - self.in_flight.len()) {
-                let read = read_chunk(self.client.clone(), self.key.clone(), self.info.version, part);
+                let read = read_chunk(self.client.clone(), self.key.clone(), self.info.version, part, self.is_in_place);
                 self.in_flight.push_back(tokio::spawn(read));
             }
             let Some(next) = self.in_flight.front_mut() else { break };
@@ -157,8 +198,14 @@ impl ObjectReader {
 }
 
 /// Reads a part of a chunk of the object with this key and version.
-async fn read_chunk(client: StarClient, key: Key, version: Version, part: ChunkRange) -> Result<Bytes, ClientError> {
-    if let Some(bytes) = read_mapped_chunk(&client, &key, &part) {
+async fn read_chunk(
+    client: StarClient,
+    key: Key,
+    version: Version,
+    part: ChunkRange,
+    is_in_place: bool,
+) -> Result<Bytes, ClientError> {
+    if let Some(bytes) = read_mapped_chunk(&client, &key, &part, is_in_place) {
         return Ok(bytes);
     }
     let range = (part.range.start as u64..part.range.end as u64).into();
@@ -175,10 +222,14 @@ async fn read_chunk(client: StarClient, key: Key, version: Version, part: ChunkR
     }
 }
 
-fn read_mapped_chunk(client: &StarClient, key: &Key, part: &ChunkRange) -> Option<Bytes> {
+fn read_mapped_chunk(client: &StarClient, key: &Key, part: &ChunkRange, is_in_place: bool) -> Option<Bytes> {
     let servers = &client.inner.servers;
     let stars = u16::try_from(servers.directory().stars().count()).ok().filter(|stars| *stars > 0)?;
     let chunk_key = part.run.chunk_key(part.index, key.star(stars), stars);
+    if is_in_place && let MappedRead::Answer(Some(chunk)) = servers.describe_mapped(KeyRef::from(&chunk_key)) {
+        let bytes = Bytes::from_owner(chunk.data);
+        return (bytes.len() == part.chunk_bytes).then(|| bytes.slice(part.range.clone()));
+    }
     let MappedRead::Answer(Some(chunk)) = servers.pin_mapped(KeyRef::from(&chunk_key)) else { return None };
     // A copy, because the caller may keep the bytes for longer than the store can spare them.
     let bytes = chunk.get(part.range.clone()).map(Bytes::copy_from_slice);

@@ -97,6 +97,12 @@ impl Upload {
         written
     }
 
+    /// Waits for all chunks, and returns their run with the hold that keeps it.
+    pub(super) async fn finish(mut self) -> Result<(Run, Hold), ClientError> {
+        poll_fn(|context| self.poll_in_flight(context, 0)).await?;
+        Ok((self.run, self.hold))
+    }
+
     pub(super) async fn abort(mut self) {
         self.in_flight.abort_all();
         self.hold.release().await;

@@ -15,7 +15,7 @@ use star_core::{
 };
 use tokio::{io::AsyncWrite, task::JoinSet};
 
-use super::upload::Upload;
+use super::{Staged, upload::Upload};
 use crate::{CasOutcome, ClientError, StarClient};
 
 /// No server accepts a longer value.
@@ -58,6 +58,11 @@ impl ObjectWriter {
         &mut self.options
     }
 
+    /// Announces that about `bytes` more will be appended, which saves copies while the buffer grows.
+    pub fn reserve(&mut self, bytes: u64) {
+        self.buffer.reserve_exact(bytes.min(self.chunk_bytes.saturating_sub(self.buffer.len()) as u64) as usize);
+    }
+
     /// Appends bytes to the object.
     pub async fn append(&mut self, mut bytes: &[u8]) -> Result<(), ClientError> {
         while !bytes.is_empty() {
@@ -97,6 +102,29 @@ impl ObjectWriter {
             }
             State::Failed(error) => Err(error),
         }
+    }
+
+    /// Ends the stream without changing any key. The result can be committed several times, with options of its own.
+    pub async fn stage(self) -> Result<Staged, ClientError> {
+        self.stage_after(Vec::new()).await
+    }
+
+    /// Like [`Self::stage`], for an object that begins with existing runs.
+    pub(super) async fn stage_after(self, mut runs: Vec<star_core::object::Run>) -> Result<Staged, ClientError> {
+        let Self { client, key, buffer, state, chunk_bytes, .. } = self;
+        let mut upload = match state {
+            State::Failed(error) | State::OneValue(error) => return Err(error),
+            State::Uploading(upload) => upload,
+            _ if runs.is_empty() || buffer.is_empty() => return Ok(Staged::new(client, buffer.into(), runs, None)),
+            _ => Upload::begin(client.clone(), key, chunk_bytes).await?,
+        };
+        if !buffer.is_empty() {
+            upload.ready().await?;
+            upload.send(buffer.into());
+        }
+        let (run, hold) = upload.finish().await?;
+        runs.push(run);
+        Ok(Staged::new(client, Bytes::new(), runs, Some(hold)))
     }
 
     /// Discards the written bytes. Unlike dropping the writer, this waits until the servers know that.

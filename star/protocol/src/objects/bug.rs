@@ -36,11 +36,13 @@ pub enum ObjectBug {
     DeadlineByOwnClock,
     /// A server computes a deadline although it knows the clocks of no majority.
     DeadlineWithoutMajority,
+    /// The leader accepts a write whose fence has ended.
+    FenceIgnored,
 }
 
 impl ObjectBug {
     /// All of them.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::ChunksNotChecked,
         Self::UncommittedDeleteIgnored,
         Self::UncommittedReferenceIgnored,
@@ -57,5 +59,6 @@ impl ObjectBug {
         Self::ConditionSeesDueObject,
         Self::DeadlineByOwnClock,
         Self::DeadlineWithoutMajority,
+        Self::FenceIgnored,
     ];
 }

@@ -62,7 +62,7 @@ impl Collector {
 }
 
 impl Replica {
-    /// Rule 1: returns whether all chunks that a write references exist, with the sizes that it expects.
+    /// Rule 1: returns whether all chunks that a write references exist, with the sizes that it expects, and its fence too.
     #[cold]
     pub(crate) fn has_chunks<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, head: &WriteHead) -> bool {
         if is_internal(head.key.as_str()) || cx.config.has_bug(ObjectBug::ChunksNotChecked) {
@@ -71,6 +71,11 @@ impl Replica {
         let Some(trailer) = self.buffer.get(&head.id).and_then(|write| trailer_of(cx.store, write)) else {
             return false;
         };
+        let has_ended =
+            |fence: RunId| self.latest_value_bytes(cx, &fence.hold_key(self.star, cx.config.stars)).is_none();
+        if trailer.fence().is_some_and(has_ended) && !cx.config.has_bug(ObjectBug::FenceIgnored) {
+            return false;
+        }
         ChunkRanges::new(trailer.runs(), 0..trailer.size()).all(|part| {
             let key = part.run.chunk_key(part.index, self.star, cx.config.stars);
             self.latest_value_bytes(cx, &key) == Some(part.chunk_bytes)

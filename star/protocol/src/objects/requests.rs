@@ -203,5 +203,7 @@ fn extended_value(data: &[u8], options: WriteOptions, runs: Vec<Run>, now_ms: u6
     info.modified_ms = Some(options.modified_ms.unwrap_or(now_ms).min(Expiry::TIME_MS_MAX));
     info.expires_ms = options.expiry.deadline_ms(now_ms);
     info.attributes = options.attributes;
-    Ok(NewTrailer::new(info, runs).append_to(data).into())
+    let mut trailer = NewTrailer::new(info, runs);
+    trailer.fence = options.fence;
+    Ok(trailer.append_to(data).into())
 }

@@ -1,6 +1,9 @@
 //! The keys that a reader finds.
 
-use star_core::{Key, StarId, object::is_internal};
+use star_core::{
+    Key, StarId,
+    object::{is_internal, is_system},
+};
 
 use super::{
     Reader, Reason,
@@ -113,6 +116,7 @@ impl Reader {
                         && let Ok(text) = std::str::from_utf8(&name)
                         && text.starts_with(prefix)
                         && !is_internal(text)
+                        && is_system(text) == is_system(prefix)
                     {
                         found.push((Key::new(text), slot.is_dirty()));
                     }

@@ -19,7 +19,7 @@ fn check_deadline(expires_ms: Option<u64>) -> Result<(), Reason> {
 }
 
 /// Splits a value that a confirmed read has returned.
-fn split(value: &[u8]) -> Result<(usize, Trailer<'_>), Reason> {
+pub(super) fn split(value: &[u8]) -> Result<(usize, Trailer<'_>), Reason> {
     let (data, trailer) = Trailer::split(value).ok_or(Reason::Contended)?;
     check_deadline(trailer.expires_ms())?;
     Ok((data.len(), trailer))

@@ -2,7 +2,7 @@
 
 use star_core::{
     Key, Version,
-    object::{Catalog, is_internal},
+    object::{Catalog, is_internal, is_system},
     store::{Header, StoredEncoding},
 };
 
@@ -70,7 +70,7 @@ impl MappedStore {
     /// Records for watchers that a key has this object now, or none.
     #[inline]
     pub(super) fn notify(&mut self, key: &Key, version: Version, object: Option<Block>) {
-        if is_internal(key.as_str()) {
+        if is_internal(key.as_str()) || is_system(key.as_str()) {
             return;
         }
         let size = object.map(|block| match block.encoding() {
