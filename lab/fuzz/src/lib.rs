@@ -18,6 +18,7 @@ mod messages;
 mod models;
 mod parts;
 mod protocol;
+mod s3;
 mod store;
 
 use std::{fs, path::Path};
@@ -64,6 +65,11 @@ pub const TARGETS: &[Target] = &[
     target("pbtxt", models::pbtxt, models::pbtxt_seeds, 50_000),
     target("model_record", models::record, models::record_seeds, 50_000),
     target("triton", models::response, models::response_seeds, 50_000),
+    target("s3_request", star_s3::decoders::request, s3::request_seeds, 20_000),
+    target("s3_chunks", star_s3::decoders::chunks, s3::chunk_seeds, 20_000),
+    target("s3_form", star_s3::decoders::form, s3::form_seeds, 20_000),
+    target("s3_xml", star_s3::decoders::xml, s3::xml_seeds, 20_000),
+    target("s3_attribute", star_s3::decoders::attribute, s3::attribute_seeds, 20_000),
 ];
 
 impl Target {

@@ -1,0 +1,94 @@
+//! Creates, lists and describes buckets.
+
+use super::{Call, acl, call::Right};
+use crate::{
+    body::Source,
+    error::{Code, Result, S3Error, ensure},
+    http::{Response, text::iso_time, xml::Element},
+    store::{Bucket, Versioning},
+};
+
+pub(super) async fn create(call: &Call, source: &mut Source) -> Result<Response> {
+    let (name, has_object_lock) = (&call.request.bucket, call.request.is_true("x-amz-bucket-object-lock-enabled"));
+    let configuration = call.read_xml(source).await?;
+    let region = configuration.text_of("LocationConstraint").filter(|region| !region.is_empty());
+    ensure!(region.is_none_or(|region| region.len() <= 64), InvalidArgument, "the region's name is too long");
+    if configuration.child("Tags").is_some_and(|tags| !tags.children.is_empty()) {
+        return Err(S3Error::unsupported("tags in CreateBucket. Use PutBucketTagging"));
+    }
+    let exists = || Code::BucketAlreadyOwnedByYou.because(format!("the bucket {name} exists"));
+    if let Err(denied) = call.require(Right::Write, &format!("{name}/")) {
+        // Tools create a bucket before they write into it, and accept this error.
+        return Err(call.store().find_bucket(name).await?.map_or(denied, |_| exists()));
+    }
+    // As in Amazon's first region, creating a bucket again is no error, unless that would drop a setting.
+    let is_new = call.store().create_bucket(name, region.map(str::to_owned), has_object_lock).await?;
+    if !is_new && (has_object_lock || region.is_some()) {
+        return Err(exists());
+    }
+    Ok(Response::default().with("location", format!("/{name}")))
+}
+
+pub(super) async fn list(call: &Call) -> Result<Response> {
+    let request = &call.request;
+    let (prefix, after) = (request.parameter("prefix"), request.parameter("continuation-token").unwrap_or_default());
+    let limit = request.number_parameter("max-buckets")?.unwrap_or(u64::MAX).max(1);
+    let (mut buckets, mut token) = (Element::new("Buckets"), None);
+    for name in call.store().bucket_names().await? {
+        let is_wanted = name.as_str() > after && name.starts_with(prefix.unwrap_or_default());
+        if is_wanted
+            && call.require(Right::List, &format!("{name}/")).is_ok()
+            && let Some(bucket) = call.store().find_bucket(&name).await?
+            && request.parameter("bucket-region").is_none_or(|wanted| wanted == region(call, &bucket))
+        {
+            if buckets.children.len() as u64 == limit {
+                token = buckets.children.last().and_then(|last| last.text_of("Name")).map(str::to_owned);
+                break;
+            }
+            buckets
+                .children
+                .push(Element::new("Bucket").field("Name", name).field("CreationDate", iso_time(bucket.created_ms)));
+        }
+    }
+    let result = Element::new("ListAllMyBucketsResult").with(acl::owner("Owner")).with(buckets);
+    Ok(Response::xml(&result.optional("ContinuationToken", token).optional("Prefix", prefix)))
+}
+
+fn region<'a>(call: &'a Call, bucket: &'a Bucket) -> &'a str {
+    bucket.region.as_ref().unwrap_or(&call.settings().region)
+}
+
+pub(super) fn head(call: &Call, bucket: &Bucket) -> Response {
+    Response::default().with("x-amz-bucket-region", region(call, bucket))
+}
+
+pub(super) fn location(call: &Call, bucket: &Bucket) -> Response {
+    let text = Some(region(call, bucket)).filter(|region| *region != "us-east-1").unwrap_or_default().to_owned();
+    Response::xml(&Element { text, ..Element::new("LocationConstraint") })
+}
+
+pub(super) fn versioning(bucket: &Bucket) -> Response {
+    let status = bucket.is_versioned().then(|| format!("{:?}", bucket.versioning));
+    Response::xml(&Element::new("VersioningConfiguration").optional("Status", status))
+}
+
+pub(super) async fn set_versioning(call: &Call, configuration: &Element) -> Result<Response> {
+    if configuration.text_of("MfaDelete") == Some("Enabled") {
+        return Err(S3Error::unsupported("MFA delete"));
+    }
+    let versioning = match configuration.required("Status")? {
+        "Enabled" => Versioning::Enabled,
+        "Suspended" => Versioning::Suspended,
+        _ => return Err(Code::MalformedXML.because("Status must be Enabled or Suspended")),
+    };
+    let change = |bucket: &mut Bucket| {
+        ensure!(
+            versioning == Versioning::Enabled || !bucket.has_object_lock,
+            InvalidBucketState,
+            "object lock needs versioning"
+        );
+        bucket.versioning = versioning;
+        Ok(())
+    };
+    call.store().update_bucket(&call.request.bucket, change).await.map(|_| Response::default())
+}

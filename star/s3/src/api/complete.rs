@@ -1,0 +1,155 @@
+//! `CompleteMultipartUpload`.
+
+use std::{collections::BTreeMap, rc::Rc};
+
+use star_core::Clock;
+
+use super::{Call, attributes::with_checksum, call::Target, headers::VERSION_ID, multipart::upload_id, put};
+use crate::{
+    body::{
+        Source,
+        checksum::{Algorithm, Checksum},
+    },
+    error::{Code, Result, ensure},
+    http::{Request, Response, conditions::Preconditions, text::hex, xml::Element},
+    store::{Completed, Name, Object, Part, Upload, UploadState},
+};
+
+/// The least size of every part but the last.
+const PART_BYTES_MIN: u64 = 5 << 20;
+
+/// The parts that a client names, by their numbers.
+type Named = BTreeMap<u64, Element>;
+
+fn parse(list: Element) -> Result<Named> {
+    let mut named = Named::new();
+    for part in list.children.into_iter().filter(|child| child.name == "Part") {
+        part.required("PartNumber").and(part.required("ETag"))?;
+        let number = part.parsed("PartNumber")?.unwrap_or(0);
+        ensure!(named.keys().next_back() <= Some(&number), InvalidPartOrder, "the parts must be in ascending order");
+        // Of a part that is named twice, the last entry counts.
+        named.insert(number, part);
+    }
+    ensure!(!named.is_empty(), MalformedXML, "the request names no part");
+    Ok(named)
+}
+
+fn part_etag(part: &Element) -> &str {
+    part.text_of("ETag").unwrap_or_default().trim().trim_matches('"')
+}
+
+fn object_etag(named: &Named) -> String {
+    let digest = |part| {
+        part_etag(part).get(..32).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or(0).to_be_bytes()
+    };
+    format!("{}-{}", hex(fast_md5::digest(&named.values().flat_map(digest).collect::<Vec<_>>())), named.len())
+}
+
+pub(super) async fn upload(call: &Rc<Call>, target: &Target, source: &mut Source) -> Result<Response> {
+    let list = call.read_xml(source).await?;
+    let mut upload = call.store().upload(&target.name, upload_id(call)).await?;
+    let named = parse(list)?;
+    let (early, call, name) = (put::announce(target, &mut upload.object), Rc::clone(call), target.name.clone());
+    let work = async move {
+        let Completed { etag, checksum, version_id } = match Box::pin(complete(&call, &name, upload, &named)).await {
+            Ok(completed) => completed,
+            // Another attempt of the client may have succeeded.
+            Err(error) => match call.store().upload(&name, upload_id(&call)).await?.state {
+                UploadState::Completed(completed) if completed.etag == object_etag(&named) => completed,
+                _ => return Err(error),
+            },
+        };
+        let result = Element::new("CompleteMultipartUploadResult")
+            .field("Location", call.worker.url(&call.request))
+            .field("Bucket", name.bucket())
+            .field("Key", name.key())
+            .field("ETag", format!("\"{etag}\""))
+            .optional("ChecksumType", checksum.as_ref().map(Checksum::kind));
+        Ok(Response::xml(&with_checksum(result, checksum.as_ref())).with_optional(VERSION_ID, version_id))
+    };
+    early.keep_alive_during(work).await
+}
+
+async fn complete(call: &Call, name: &Name, mut upload: Upload, named: &Named) -> Result<Completed> {
+    if let UploadState::Completed(_) = upload.state {
+        return Err(Upload::missing());
+    }
+    let store = call.store();
+    let parts = select(store.parts(name, &upload).await?, named)?;
+    let mut object = describe(&call.request, &upload, &parts)?;
+    object.meta.etag = object_etag(named);
+
+    let _memory = call.worker.shared.uploads.reserve(object.info.size).await?;
+    let sources: Vec<_> = parts.into_iter().map(|part| (part.key, part.object.info.version)).collect();
+    let staged = store.client.concatenate(name.as_str(), &sources).await?;
+    // From here on, an abort is refused.
+    let is_marked =
+        store.set_upload_state(name, &mut upload, UploadState::Completing { since_ms: Clock.unix_ms() }).await?;
+    ensure!(is_marked, SlowDown, "another request completes or aborts the upload");
+    if let Err(error) = store.put(name, &staged, &mut object, Preconditions::of(&call.request)).await {
+        if error.code.status().is_client_error() {
+            store.set_upload_state(name, &mut upload, UploadState::Open).await?;
+        }
+        return Err(error);
+    }
+    let completed =
+        Completed { etag: object.meta.etag, checksum: object.meta.checksum, version_id: object.meta.version_id };
+    store.set_upload_state(name, &mut upload, UploadState::Completed(completed.clone())).await.map(|_| completed)
+}
+
+/// Returns the stored parts that the client names.
+fn select(stored: Vec<Part>, named: &Named) -> Result<Vec<Part>> {
+    let mut stored: BTreeMap<_, _> = stored.into_iter().map(|part| (part.number, part)).collect();
+    let find = |(number, given): (&u64, &Element)| {
+        let is_same = |part: &Part| {
+            let is_right = |checksum: &Checksum| {
+                given.text_of(checksum.algorithm.element()).is_none_or(|value| ["", &checksum.value].contains(&value))
+            };
+            part.object.meta.etag == part_etag(given) && part.object.meta.checksum.as_ref().is_none_or(is_right)
+        };
+        let invalid =
+            || Code::InvalidPart.because(format!("part {number} was not uploaded, or has another ETag or checksum"));
+        stored.remove(number).filter(is_same).ok_or_else(invalid)
+    };
+    let parts = named.iter().map(find).collect::<Result<Vec<_>>>()?;
+    for Part { number, object, .. } in parts.iter().rev().skip(1) {
+        ensure!(
+            object.info.size >= PART_BYTES_MIN,
+            EntityTooSmall,
+            "part {number} is not the last, and has less than 5 MiB"
+        );
+    }
+    Ok(parts)
+}
+
+/// Describes the object, and compares it with the size and checksum that the client expects.
+fn describe(request: &Request, upload: &Upload, parts: &[Part]) -> Result<Object> {
+    let (mut object, sizes) =
+        (upload.object.clone(), parts.iter().map(|part| part.object.info.size).collect::<Vec<_>>());
+    let size = sizes.iter().sum();
+    let has_size = request.number_header("x-amz-mp-object-size")?.is_none_or(|expected| expected == size);
+    ensure!(has_size, InvalidRequest, "the parts have {size} bytes, unlike x-amz-mp-object-size");
+    object.info.size = size;
+    object.meta.parts = sizes.chunk_by(u64::eq).map(|equal| (equal[0], equal.len() as u16)).collect();
+    if let Some((algorithm, is_full)) = upload.checksum {
+        let values = parts.iter().map(|part| part.object.meta.checksum.as_ref().map_or("", |checksum| &checksum.value));
+        object.meta.checksum =
+            Some(Checksum::of_parts(algorithm, is_full, &values.clone().zip(sizes).collect::<Vec<_>>()));
+        object.meta.part_checksums = values.map(str::to_owned).collect();
+    }
+    for algorithm in
+        request.header_names().filter_map(|name| Algorithm::parse(name.strip_prefix("x-amz-checksum-")?).ok())
+    {
+        let expected = request.header(algorithm.header()).and_then(|value| value.split('-').next());
+        let computed = object.meta.checksum.as_ref().filter(|checksum| checksum.algorithm == algorithm);
+        ensure!(
+            computed.is_some(),
+            InvalidRequest,
+            "the upload was not created with the checksum {}",
+            algorithm.name()
+        );
+        let is_equal = computed.and_then(|checksum| checksum.value.split('-').next()) == expected;
+        ensure!(is_equal, BadDigest, "the object does not match its {} checksum", algorithm.name());
+    }
+    Ok(object)
+}

@@ -1,0 +1,121 @@
+//! `CopyObject` and `UploadPartCopy`.
+
+use std::rc::Rc;
+
+use star_client::ByteRange;
+
+use super::{
+    Call,
+    attributes::with_checksum,
+    call::{Right, Target},
+    headers, multipart,
+    put::{self, Received, Sink},
+};
+use crate::{
+    body::{Digests, checksum::Algorithm},
+    error::{Code, Result, ensure},
+    http::{
+        Response,
+        conditions::{Preconditions, is_modified, parse_closed_range},
+        text::{decode, iso_time},
+        xml::Element,
+    },
+    store::{Found, Name, Object},
+};
+
+pub(super) const SOURCE: &str = "x-amz-copy-source";
+
+/// Opens the source. Also returns its name, unless the request names a version of it.
+async fn open(call: &Call, range: ByteRange) -> Result<(Found, Option<Name>)> {
+    let text = call.request.header(SOURCE).unwrap_or_default();
+    let (path, version_id) = text.rsplit_once("?versionId=").map_or((text, None), |(path, id)| (path, Some(id)));
+    let path = decode(path)?;
+    let parts = path.strip_prefix('/').unwrap_or(&path).split_once('/');
+    let (bucket, key) = parts.ok_or_else(|| Code::InvalidArgument.because(format!("{SOURCE} must be BUCKET/KEY")))?;
+    let Target { bucket, name } = call.target(Right::Read, bucket, key).await?;
+    let mut found = call.store().find(&bucket, &name, version_id, Some(range)).await?;
+    found.reader.iter_mut().for_each(|reader| reader.unpin());
+    let holds =
+        is_modified(&call.request, "x-amz-copy-source-", &found.object.meta.etag, found.object.info.modified_ms)?;
+    ensure!(holds, PreconditionFailed, "the source does not meet the request's conditions");
+    Ok((found, version_id.is_none().then_some(name)))
+}
+
+async fn transfer(
+    call: &Call,
+    source: &mut Found,
+    name: &Name,
+    algorithm: Option<Algorithm>,
+    copy: &mut Object,
+) -> Result<Received> {
+    let mut reader = source.reader.take().expect("the source was opened with a range");
+    let (length, digests) =
+        (reader.range().end - reader.range().start, Digests::new(!call.settings().fast_etags, algorithm));
+    let mut sink = Sink::new(call, name, Some(length), digests).await?;
+    while let Some(bytes) = reader.next_bytes().await? {
+        sink.write(&bytes).await?;
+    }
+    sink.finish(&[], copy).await
+}
+
+fn result(root: &'static str, source: &Found, copy: &Object) -> Response {
+    let root = Element::new(root)
+        .optional("LastModified", copy.info.modified_ms.map(iso_time))
+        .field("ETag", copy.quoted_etag());
+    Response::xml(&with_checksum(root, copy.meta.checksum.as_ref()))
+        .with_optional("x-amz-copy-source-version-id", source.object.meta.version_id.as_ref())
+        .with_optional(headers::VERSION_ID, copy.meta.version_id.as_ref())
+}
+
+pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response> {
+    let request = &call.request;
+    let replaces = |header| match request.header(header) {
+        None | Some("COPY") => Ok(false),
+        Some("REPLACE") => Ok(true),
+        Some(_) => Err(Code::InvalidArgument.because(format!("{header} must be COPY or REPLACE"))),
+    };
+    let algorithm = request.header("x-amz-checksum-algorithm").map(Algorithm::parse).transpose()?;
+    let (mut copy, (mut source, source_name)) =
+        (headers::new_object(request, &target.bucket)?, open(call, (..).into()).await?);
+    let Object { info, meta } = source.object.clone();
+    if !replaces("x-amz-metadata-directive")? {
+        let changes = source_name.as_ref() != Some(&target.name)
+            || algorithm.is_some()
+            || request.header("x-amz-storage-class").is_some();
+        ensure!(changes, InvalidRequest, "a copy of an object to itself must replace its metadata");
+        (copy.info.attributes, copy.meta.headers) = (info.attributes, meta.headers);
+    }
+    if !replaces("x-amz-tagging-directive")? {
+        copy.meta.labels.tags = meta.labels.tags;
+    }
+    copy.info.encoding = info.encoding;
+    copy.check_size()?;
+    let algorithm = algorithm.or(meta.checksum.map(|checksum| checksum.algorithm));
+    let (early, call, name) = (put::announce(target, &mut copy), Rc::clone(call), target.name.clone());
+    let work = async move {
+        let received = transfer(&call, &mut source, &name, algorithm, &mut copy).await?;
+        call.store().put(&name, &received.staged, &mut copy, Preconditions::of(&call.request)).await?;
+        Ok(result("CopyObjectResult", &source, &copy))
+    };
+    early.keep_alive_during(work).await
+}
+
+pub(super) async fn part(call: &Rc<Call>, target: &Target) -> Result<Response> {
+    let (upload, number) = multipart::upload_and_number(call, target).await?;
+    let parse = |text| {
+        parse_closed_range(text)
+            .ok_or_else(|| Code::InvalidArgument.because("the source's range must be bytes=FIRST-LAST"))
+    };
+    let range = call.request.header("x-amz-copy-source-range").map(parse).transpose()?;
+    let (mut source, _) = open(call, range.map_or((..).into(), |(first, last)| (first..=last).into())).await?;
+    let size = source.object.info.size;
+    ensure!(range.is_none_or(|(_, last)| last < size), InvalidRange, "the range is outside the source's {size} bytes");
+    let (call, name, mut part) = (Rc::clone(call), target.name.clone(), Object::default());
+    let work = async move {
+        let received =
+            transfer(&call, &mut source, &name, upload.checksum.map(|(algorithm, _)| algorithm), &mut part).await?;
+        call.store().put_part(&name, (&upload, number), &received.staged, &mut part).await?;
+        Ok(result("CopyPartResult", &source, &part))
+    };
+    Response::default().keep_alive_during(work).await
+}

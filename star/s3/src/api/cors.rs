@@ -1,0 +1,105 @@
+//! Cross-origin resource sharing: which web pages may send requests to a bucket.
+
+use hyper::HeaderMap;
+
+use super::Call;
+use crate::{
+    error::{Code, Result, ensure},
+    http::{Request, Response, xml::Element},
+    store::{Bucket, Store},
+};
+
+const RULES_MAX: usize = 100;
+
+fn texts<'a>(rule: &'a Element, name: &'static str) -> impl Iterator<Item = &'a str> {
+    rule.all(name).map(|child| child.text.trim())
+}
+
+pub(crate) fn validate(configuration: &Element) -> Result<()> {
+    configuration.allow_only(&[], &["CORSRule"])?;
+    ensure!(
+        (1..=RULES_MAX).contains(&configuration.children.len()),
+        MalformedXML,
+        "there must be 1 to {RULES_MAX} rules"
+    );
+    for rule in &configuration.children {
+        rule.allow_only(
+            &["ID", "MaxAgeSeconds"],
+            &["AllowedOrigin", "AllowedMethod", "AllowedHeader", "ExposeHeader"],
+        )?;
+        rule.required("AllowedOrigin").and(rule.required("AllowedMethod")).and(rule.parsed::<u32>("MaxAgeSeconds"))?;
+        for method in texts(rule, "AllowedMethod") {
+            ensure!(
+                ["GET", "HEAD", "PUT", "POST", "DELETE"].contains(&method),
+                InvalidRequest,
+                "a rule cannot allow the method {method:?}"
+            );
+        }
+        for pattern in texts(rule, "AllowedOrigin").chain(texts(rule, "AllowedHeader")) {
+            ensure!(pattern.matches('*').count() <= 1, InvalidRequest, "{pattern:?} has more than one wildcard");
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn get(bucket: &Bucket) -> Result<Response> {
+    bucket
+        .cors
+        .as_ref()
+        .map(Response::xml)
+        .ok_or_else(|| Code::NoSuchCORSConfiguration.because("the bucket has no CORS rules"))
+}
+
+pub(super) async fn set(call: &Call, body: Element) -> Result<Response> {
+    let configuration = Element::new("CORSConfiguration").with_all(body.children);
+    validate(&configuration)?;
+    call.configure(|bucket| bucket.cors = Some(configuration.clone())).await.map(|()| Response::default())
+}
+
+fn matches(pattern: &str, text: &str) -> bool {
+    let (pattern, text) = (pattern.to_ascii_lowercase(), text.to_ascii_lowercase());
+    pattern
+        .split_once('*')
+        .map_or(pattern == text, |(start, end)| text.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)))
+}
+
+/// Returns the headers of the first rule that allows a request.
+fn allow(bucket: &Bucket, origin: &str, method: &str, headers: &str) -> Option<Response> {
+    let rule = bucket.cors.as_ref()?.children.iter().find(|rule| {
+        let allows = |name, text: &str| texts(rule, name).any(|pattern| matches(pattern, text));
+        let mut headers = headers.split(',').map(str::trim).filter(|header| !header.is_empty());
+        allows("AllowedOrigin", origin)
+            && allows("AllowedMethod", method)
+            && headers.all(|header| allows("AllowedHeader", header))
+    })?;
+    let list = |name| Some(texts(rule, name).collect::<Vec<_>>().join(", ")).filter(|list| !list.is_empty());
+    let is_for_all = texts(rule, "AllowedOrigin").find(|pattern| matches(pattern, origin)) == Some("*");
+    let response = Response::default()
+        .with("access-control-allow-origin", if is_for_all { "*" } else { origin })
+        .with_optional("access-control-allow-credentials", (!is_for_all).then_some("true"))
+        .with_optional("access-control-allow-methods", list("AllowedMethod"))
+        .with_optional("access-control-allow-headers", (!headers.is_empty()).then_some(headers))
+        .with_optional("access-control-expose-headers", list("ExposeHeader"))
+        .with_optional("access-control-max-age", list("MaxAgeSeconds"));
+    Some(response.with("vary", "Origin, Access-Control-Request-Headers, Access-Control-Request-Method"))
+}
+
+pub(super) async fn preflight(store: &Store, request: &Request) -> Result<Response> {
+    let asked = request.header("origin").zip(request.header("access-control-request-method"));
+    let (origin, method) =
+        asked.ok_or_else(|| Code::InvalidRequest.because("OPTIONS needs Origin and Access-Control-Request-Method"))?;
+    let headers = request.joined("access-control-request-headers");
+    // The request is not signed, so the error does not say whether the bucket exists.
+    let response =
+        store.find_bucket(&request.bucket).await?.and_then(|bucket| allow(&bucket, origin, method, &headers));
+    response.ok_or_else(|| Code::AccessDenied.because("no CORS rule of the bucket allows this request"))
+}
+
+/// Returns the headers to add to any other response.
+pub(super) async fn headers(store: &Store, request: &Request) -> HeaderMap {
+    let bucket = store.find_bucket(&request.bucket).await.ok().flatten();
+    let response = bucket
+        .zip(request.header("origin"))
+        .and_then(|(bucket, origin)| allow(&bucket, origin, request.method.as_str(), ""));
+    response.unwrap_or_default().headers
+}

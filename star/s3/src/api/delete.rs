@@ -1,0 +1,89 @@
+//! `DeleteObject` and `DeleteObjects`.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt, stream};
+
+use super::{
+    Call,
+    call::{Right, Target},
+    headers::VERSION_ID,
+};
+use crate::{
+    error::{Code, Result, ensure},
+    http::{
+        Response,
+        text::{parse_http_time, parse_iso_time},
+        xml::Element,
+    },
+    store::{Delete, Deleted},
+};
+
+const KEYS_MAX: usize = 1000;
+const KEYS_IN_FLIGHT: usize = 64;
+
+fn time(text: Option<&str>) -> Result<Option<u64>> {
+    let parse = |text| parse_http_time(text).or_else(|| parse_iso_time(text));
+    text.map(|text| parse(text).ok_or_else(|| Code::InvalidArgument.because("the time in the condition is not valid")))
+        .transpose()
+}
+
+pub(super) async fn object(call: &Call, Target { bucket, name }: &Target) -> Result<Response> {
+    let request = &call.request;
+    let delete = Delete {
+        version_id: request.version_id()?,
+        bypasses_governance: call.bypasses_governance(),
+        etag: request.header("if-match"),
+        size: request.number_header("x-amz-if-match-size")?,
+        modified_ms: time(request.header("x-amz-if-match-last-modified-time"))?,
+    };
+    let Deleted { version_id, is_marker } = call.store().delete(bucket, name, delete).await?;
+    Ok(Response::no_content()
+        .with_optional(VERSION_ID, version_id)
+        .with_optional("x-amz-delete-marker", is_marker.then_some("true")))
+}
+
+pub(super) async fn many(call: &Call, list: &Element) -> Result<Response> {
+    ensure!(
+        (1..=KEYS_MAX).contains(&list.all("Object").count()),
+        MalformedXML,
+        "a request deletes 1 to {KEYS_MAX} objects"
+    );
+    // The versions of one key are deleted in turn, because they would conflict.
+    let mut by_key = BTreeMap::<&str, Vec<_>>::new();
+    for (index, object) in list.all("Object").enumerate() {
+        let delete = Delete {
+            version_id: object.text_of("VersionId").filter(|id| !id.is_empty()),
+            bypasses_governance: call.bypasses_governance(),
+            etag: object.text_of("ETag"),
+            size: object.parsed("Size")?,
+            modified_ms: time(object.text_of("LastModifiedTime"))?,
+        };
+        by_key.entry(object.required("Key")?).or_default().push((index, delete));
+    }
+    let of_key = |(key, deletes)| {
+        stream::iter(deletes)
+            .then(move |(index, delete)| async move { (index, one(call, key, delete).await) })
+            .collect::<Vec<_>>()
+    };
+    let mut results = stream::iter(by_key).map(of_key).buffer_unordered(KEYS_IN_FLIGHT).concat().await;
+    results.sort_by_key(|(index, _)| *index);
+    let is_quiet = list.text_of("Quiet").is_some_and(|text| text.trim().eq_ignore_ascii_case("true"));
+    let shown = results.into_iter().map(|(_, result)| result).filter(|result| !is_quiet || result.name == "Error");
+    Ok(Response::xml(&Element::new("DeleteResult").with_all(shown)))
+}
+
+async fn one(call: &Call, key: &str, delete: Delete<'_>) -> Element {
+    let deleted = async {
+        let Target { bucket, name } = call.target(Right::Write, &call.request.bucket, key).await?;
+        call.store().delete(&bucket, &name, delete).await
+    };
+    let result = |name| Element::new(name).field("Key", key).optional("VersionId", delete.version_id);
+    match Box::pin(deleted).await {
+        Ok(Deleted { version_id, is_marker: true }) => {
+            result("Deleted").field("DeleteMarker", true).optional("DeleteMarkerVersionId", version_id)
+        }
+        Ok(_) => result("Deleted"),
+        Err(error) => result("Error").field("Code", format!("{:?}", error.code)).field("Message", error.message),
+    }
+}

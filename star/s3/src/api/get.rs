@@ -1,0 +1,118 @@
+//! `GetObject` and `HeadObject`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use hyper::{Method, StatusCode};
+use star_client::{ByteRange, ObjectReader};
+use tracing::warn;
+
+use super::{Call, call::Target, headers, lifecycle};
+use crate::{
+    error::{Code, Result, ensure},
+    http::{
+        Body, Request, Response,
+        conditions::{is_modified, parse_range},
+    },
+    server::Reservation,
+    store::{Backoff, Found, Object},
+};
+
+pub(super) async fn object(call: &Call, target: &Target) -> Result<Response> {
+    let (request, Target { bucket, name }) = (&call.request, target);
+    let (part, asked) = (request.number_parameter("partNumber")?, request.header("range").and_then(parse_range));
+    ensure!(part.and(asked).is_none(), InvalidRequest, "a request has a Range or a partNumber, not both");
+
+    // The range can depend on the object, so the first reader may be for the wrong one.
+    let (mut range, mut backoff) = (asked, Backoff::default());
+    let Found { object, reader, .. } = loop {
+        backoff.wait().await?;
+        let read = (request.method == Method::GET).then(|| range.unwrap_or((..).into()));
+        let found = call.store().find(bucket, name, request.version_id()?, read).await?;
+        if std::mem::replace(&mut range, select_range(request, &found.object, part, asked)?) == range {
+            break found;
+        }
+    };
+    let mut response = headers::describe(headers::identify(bucket, &object), request, &object);
+    response = response.with_optional("vary", bucket.cors.as_ref().map(|_| "Origin"));
+    if !is_modified(request, "", &object.meta.etag, object.info.modified_ms)? {
+        return Ok(Response { status: StatusCode::NOT_MODIFIED, ..response });
+    }
+    let size = object.info.size;
+    let offsets = range.map_or(0..size, |range| range.within(size));
+    if range.is_some() && !offsets.is_empty() {
+        response.status = StatusCode::PARTIAL_CONTENT;
+        response.set("content-range", format!("bytes {}-{}/{size}", offsets.start, offsets.end - 1));
+    } else if range.is_some() && part.is_none() {
+        let error = Code::InvalidRange.because(format!("the range is outside the object's {size} bytes"));
+        return Err(error.with_header("content-range", format!("bytes */{size}")));
+    }
+    let part = part.filter(|_| !object.meta.parts.is_empty());
+    if let Some(checksum) = object.meta.checksum.as_ref().filter(|_| request.header("x-amz-checksum-mode").is_some()) {
+        let whole = (offsets == (0..size)).then_some(&checksum.value);
+        if let Some(value) = part.map_or(whole, |number| object.meta.part_checksums.get(number as usize - 1)) {
+            response = headers::add_checksum(response, Some(checksum)).with(checksum.algorithm.header(), value);
+        }
+    }
+    if let Some(reader) = reader {
+        response.body = body(call, reader).await?;
+    }
+    Ok(lifecycle::add_header(response, call, target, &object)
+        .with_optional("x-amz-mp-parts-count", part.map(|_| object.parts().len().to_string()))
+        .with("content-length", (offsets.end - offsets.start).to_string()))
+}
+
+/// Returns the range to send; `None` for the whole object.
+fn select_range(
+    request: &Request,
+    object: &Object,
+    part: Option<u64>,
+    asked: Option<ByteRange>,
+) -> Result<Option<ByteRange>> {
+    let Some(number) = part else {
+        // A date cannot tell two writes in one second apart.
+        return Ok(
+            asked.filter(|_| request.header("if-range").is_none_or(|validator| validator == object.quoted_etag()))
+        );
+    };
+    let parts = object.parts();
+    let count = parts.len().max(1) as u64;
+    ensure!((1..=count).contains(&number), InvalidPart, "the object's parts are 1 to {count}");
+    Ok(Some(parts.get(number as usize - 1).cloned().unwrap_or(0..object.info.size).into()))
+}
+
+/// Bytes that count against the gateway's budgets until they are sent.
+struct Reserved {
+    bytes: Bytes,
+    _reservation: Arc<Reservation>,
+}
+
+impl AsRef<[u8]> for Reserved {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+async fn body(call: &Call, mut reader: ObjectReader) -> Result<Body> {
+    let (shared, length) = (&call.worker.shared, reader.range().end - reader.range().start);
+    // A range pins its whole value or chunk.
+    let reservation = Arc::new(match call.worker.pins.try_reserve(reader.info().size) {
+        Some(pinned) => pinned,
+        None => {
+            reader.unpin();
+            shared.downloads.reserve(length).await?
+        }
+    });
+    let reserved = move |bytes| Bytes::from_owner(Reserved { bytes, _reservation: Arc::clone(&reservation) });
+    // An error of the first read can still become the response's status.
+    let first = reserved(reader.next_bytes().await?.unwrap_or_default());
+    let rest = (length > first.len() as u64).then(|| {
+        let next = async |mut reader: ObjectReader| {
+            let bytes = reader.next_bytes().await.inspect_err(|error| warn!(%error, "a download was cut off"))?;
+            Ok(bytes.map(|bytes| (bytes, reader)))
+        };
+        stream::try_unfold(reader, next).map(move |bytes| bytes.map(&reserved)).boxed_local()
+    });
+    Ok(Body { first, rest })
+}

@@ -1,0 +1,83 @@
+//! Converts between headers and the description of an object.
+
+use hyper::header::HeaderName;
+
+use super::{lock, tagging};
+use crate::{
+    body::checksum::Checksum,
+    error::{Result, ensure},
+    http::{Request, Response, text::http_time},
+    store::{Bucket, Object},
+};
+
+/// The standard headers that are stored beside the content type.
+pub(super) const STORED: [&str; 5] =
+    ["cache-control", "content-disposition", "content-encoding", "content-language", "expires"];
+pub(super) const VERSION_ID: &str = "x-amz-version-id";
+const METADATA_PREFIX: &str = "x-amz-meta-";
+const METADATA_BYTES_MAX: usize = 2 << 10;
+
+/// Returns the description that a request gives its new object.
+pub(super) fn new_object(request: &Request, bucket: &Bucket) -> Result<Object> {
+    let mut object = Object::default();
+    let attributes = &mut object.info.attributes;
+    for (header, name) in
+        request.header_names().filter_map(|header| Some((header, header.strip_prefix(METADATA_PREFIX)?)))
+    {
+        ensure!(!name.is_empty(), InvalidArgument, "a name in the metadata is empty");
+        attributes.metadata.insert(name.to_owned(), request.joined(header));
+    }
+    ensure!(
+        attributes.bytes() <= METADATA_BYTES_MAX,
+        MetadataTooLarge,
+        "the user metadata exceeds {METADATA_BYTES_MAX} bytes"
+    );
+    attributes.content_type = request.header("content-type").filter(|text| !text.is_empty()).map(str::to_owned);
+    for name in STORED {
+        let items = request.values(name).flat_map(|value| value.split(',')).filter(|item| item.trim() != "aws-chunked");
+        let value = items.collect::<Vec<_>>().join(",");
+        if !value.is_empty() {
+            object.meta.headers.insert(name.to_owned(), value.trim().to_owned());
+        }
+    }
+    object.meta.labels = lock::from_headers(request, bucket)?;
+    object.meta.labels.tags = tagging::from_header(request)?;
+    object.check_size().map(|()| object)
+}
+
+/// Returns the headers that identify a version.
+pub(super) fn identify(bucket: &Bucket, object: &Object) -> Response {
+    Response::default()
+        .with("etag", object.quoted_etag())
+        .with("last-modified", http_time(object.modified_ms(bucket)))
+        .with_optional(VERSION_ID, object.meta.version_id.as_ref())
+}
+
+/// Adds the stored headers, unless the request overrides them.
+pub(super) fn describe(mut response: Response, request: &Request, Object { info, meta }: &Object) -> Response {
+    let overridden = |name| {
+        request.query.iter().find(|(found, _)| found.strip_prefix("response-") == Some(name)).map(|(_, value)| value)
+    };
+    let content_type = overridden("content-type").or(info.attributes.content_type.as_ref());
+    response.set("content-type", content_type.map_or("binary/octet-stream", String::as_str));
+    for name in STORED {
+        response = response.with_optional(name, overridden(name).or(meta.headers.get(name)));
+    }
+    let mut missing = 0;
+    for (name, value) in &info.attributes.metadata {
+        match HeaderName::try_from([METADATA_PREFIX, name].concat()) {
+            Ok(header) => response.set(header, value),
+            Err(_) => missing += 1,
+        }
+    }
+    let count = |count: usize| (count > 0).then(|| count.to_string());
+    lock::add_headers(response, &meta.labels)
+        .with("accept-ranges", "bytes")
+        .with_optional("x-amz-missing-meta", count(missing))
+        .with_optional("x-amz-tagging-count", count(meta.labels.tags.len()))
+}
+
+pub(super) fn add_checksum(response: Response, checksum: Option<&Checksum>) -> Response {
+    let Some(checksum) = checksum else { return response };
+    response.with(checksum.algorithm.header(), &checksum.value).with("x-amz-checksum-type", checksum.kind())
+}

@@ -1,0 +1,76 @@
+//! S3's operations. [`respond`] authenticates a request, `routes` authorizes it, and one module for each subject carries it out.
+
+mod acl;
+mod attributes;
+mod buckets;
+mod call;
+mod complete;
+mod copy;
+pub(crate) mod cors;
+mod delete;
+mod get;
+mod headers;
+mod lifecycle;
+mod list;
+mod lock;
+mod multipart;
+mod post;
+mod put;
+mod routes;
+mod tagging;
+mod unsupported;
+
+use std::rc::Rc;
+
+use hyper::{Method, body::Incoming};
+use star_core::{Clock, session::random_number};
+use tracing::{debug, warn};
+
+use self::call::Call;
+pub(crate) use self::routes::SUBRESOURCES;
+use crate::{
+    auth,
+    body::Source,
+    error::{Code, Result},
+    http::{Request, Response},
+    server::Worker,
+};
+
+pub(crate) async fn respond(worker: Rc<Worker>, request: hyper::Request<Incoming>) -> Response {
+    let ((head, incoming), settings) = (request.into_parts(), &worker.shared.settings);
+    let mut source = Source::new(incoming, &head.headers, settings.idle_timeout);
+    let (id, method, uri) = (format!("{:016X}", random_number()), head.method.clone(), head.uri.clone());
+    let mut cors_headers = hyper::HeaderMap::new();
+    let handle = async {
+        let request = Request::new(head, &settings.domains)?;
+        if request.method == Method::OPTIONS {
+            return Box::pin(cors::preflight(&worker.store, &request)).await;
+        }
+        if request.header("origin").is_some() {
+            cors_headers = Box::pin(cors::headers(&worker.store, &request)).await;
+        }
+        authenticate_and_route(&worker, request, &mut source).await
+    };
+    // The query is never logged, because it may contain a signature.
+    let mut response = handle.await.unwrap_or_else(|error| {
+        if [Code::InternalError, Code::SlowDown].contains(&error.code) && worker.may_warn() {
+            warn!(id, %method, path = uri.path(), %error, "a request failed");
+        }
+        Response::error(&error, &id)
+    });
+    debug!(id, %method, path = uri.path(), status = response.status.as_u16(), "responded");
+    response.headers.extend(cors_headers);
+    response.with("x-amz-request-id", id).with_optional("connection", (!source.finish()).then_some("close"))
+}
+
+async fn authenticate_and_route(worker: &Rc<Worker>, mut request: Request, source: &mut Source) -> Result<Response> {
+    if request.method == Method::POST
+        && !request.bucket.is_empty()
+        && request.key.is_empty()
+        && request.query.is_empty()
+    {
+        return Box::pin(post::upload(worker, request, source)).await;
+    }
+    let identity = auth::authenticate(&mut request, &worker.shared.keys, Clock.unix_ms())?;
+    routes::route(&Rc::new(Call { worker: Rc::clone(worker), request, identity }), source).await
+}

@@ -1,0 +1,84 @@
+//! Multipart uploads, up to their completion.
+
+use super::{Call, acl::owner, attributes::with_checksum, call::Target, headers, put};
+use crate::{
+    body::{
+        Source,
+        checksum::{Algorithm, kind},
+    },
+    error::{Code, Result, ensure},
+    http::{Response, text::iso_time, xml::Element},
+    store::{Object, Part, Upload},
+};
+
+pub(super) const PARTS_PER_PAGE: u64 = 1000;
+
+pub(super) fn upload_id(call: &Call) -> &str {
+    call.request.parameter("uploadId").unwrap_or_default()
+}
+
+pub(super) async fn create(call: &Call, Target { bucket, name }: &Target) -> Result<Response> {
+    let algorithm = call.request.header("x-amz-checksum-algorithm").map(Algorithm::parse).transpose()?;
+    let checksum = match (algorithm, call.request.header("x-amz-checksum-type")) {
+        (None, None) => None,
+        (Some(algorithm), None) => Some((algorithm, algorithm == Algorithm::Crc64Nvme)),
+        (Some(algorithm), Some("FULL_OBJECT")) if algorithm.crc().is_some() => Some((algorithm, true)),
+        (Some(algorithm), Some("COMPOSITE")) if algorithm != Algorithm::Crc64Nvme => Some((algorithm, false)),
+        _ => return Err(Code::InvalidRequest.because("the checksum's type does not suit its algorithm")),
+    };
+    let id = call.store().create_upload(name, headers::new_object(&call.request, bucket)?, checksum).await?;
+    let result = Element::new("InitiateMultipartUploadResult").field("Bucket", name.bucket()).field("Key", name.key());
+    Ok(Response::xml(&result.field("UploadId", id))
+        .with_optional("x-amz-checksum-algorithm", algorithm.map(Algorithm::name))
+        .with_optional("x-amz-checksum-type", checksum.map(|(_, is_full)| kind(is_full))))
+}
+
+pub(super) async fn upload_and_number(call: &Call, target: &Target) -> Result<(Upload, u64)> {
+    let number = call.request.number_parameter("partNumber")?.unwrap_or(0);
+    ensure!((1..=Part::NUMBER_MAX).contains(&number), InvalidArgument, "partNumber must be 1 to {}", Part::NUMBER_MAX);
+    Ok((call.store().unfinished_upload(&target.name, upload_id(call)).await?, number))
+}
+
+pub(super) async fn put_part(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
+    let ((upload, number), mut part) = (upload_and_number(call, target).await?, Object::default());
+    let received =
+        put::receive(call, &target.name, source, upload.checksum.map(|(algorithm, _)| algorithm), &mut part).await?;
+    call.store().put_part(&target.name, (&upload, number), &received.staged, &mut part).await?;
+    Ok(put::written(&part))
+}
+
+pub(super) async fn abort(call: &Call, target: &Target) -> Result<Response> {
+    call.store().abort_upload(&target.name, upload_id(call)).await.map(|()| Response::no_content())
+}
+
+pub(super) async fn list_parts(call: &Call, Target { bucket, name }: &Target) -> Result<Response> {
+    let after = call.request.number_parameter("part-number-marker")?.unwrap_or(0);
+    let limit = call.request.number_parameter("max-parts")?.unwrap_or(PARTS_PER_PAGE).min(PARTS_PER_PAGE) as usize;
+    let upload = call.store().unfinished_upload(name, upload_id(call)).await?;
+    let mut parts = call.store().parts(name, &upload).await?;
+    parts.retain(|part| part.number > after);
+    let is_truncated = limit > 0 && parts.len() > limit;
+    parts.truncate(limit);
+    let describe = |Part { number, object, .. }: &Part| {
+        let part = Element::new("Part")
+            .field("PartNumber", number)
+            .field("LastModified", iso_time(object.modified_ms(bucket)));
+        with_checksum(
+            part.field("ETag", object.quoted_etag()).field("Size", object.info.size),
+            object.meta.checksum.as_ref(),
+        )
+    };
+    let result = Element::new("ListPartsResult")
+        .field("Bucket", name.bucket())
+        .field("Key", name.key())
+        .field("UploadId", &upload.id)
+        .with_all([owner("Initiator"), owner("Owner")])
+        .field("StorageClass", "STANDARD")
+        .optional("ChecksumAlgorithm", upload.checksum.map(|(algorithm, _)| algorithm.name()))
+        .optional("ChecksumType", upload.checksum.map(|(_, is_full)| kind(is_full)))
+        .field("PartNumberMarker", after)
+        .field("NextPartNumberMarker", parts.last().map_or(0, |part| part.number))
+        .field("MaxParts", limit)
+        .field("IsTruncated", is_truncated);
+    Ok(Response::xml(&result.with_all(parts.iter().map(describe))))
+}

@@ -1,0 +1,111 @@
+//! Uploads from HTML forms.
+
+use std::rc::Rc;
+
+use hyper::StatusCode;
+use star_core::Clock;
+
+use super::{
+    Call,
+    call::Right,
+    headers,
+    put::{self, BODY_BYTES_MAX, Sink},
+    tagging, unsupported,
+};
+use crate::{
+    auth::post_policy::{self, Fields},
+    body::{
+        Digests, Source,
+        form::{Decoder, malformed},
+    },
+    error::{Code, Result, ensure},
+    http::{
+        Request, Response,
+        conditions::Preconditions,
+        text::{encode, encode_path},
+        xml::Element,
+    },
+    server::Worker,
+    store::{Name, Object},
+};
+
+pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &mut Source) -> Result<Response> {
+    let (mut form, length) = (Decoder::new(request.header("content-type").unwrap_or_default())?, source.remaining());
+    let read_fields = async {
+        while !form.read_fields()? {
+            form.push(&source.next().await?.ok_or_else(|| malformed("it ends before its file"))?);
+        }
+        Ok(std::mem::take(&mut form.fields))
+    };
+    // Nobody is authenticated yet, so single bytes must not keep the connection open.
+    let fields = tokio::time::timeout(worker.shared.settings.idle_timeout, read_fields).await;
+    let mut fields = fields.unwrap_or_else(|_| Err(Code::RequestTimeout.because("the form's fields took too long")))?;
+    let key = fields
+        .get("key")
+        .ok_or_else(|| Code::InvalidArgument.because("the form needs a field named key before its file"))?;
+    let key = key.replacen("${filename}", &form.file_name, 4);
+    fields.extend([("key".to_owned(), key.clone()), ("bucket".to_owned(), request.bucket.clone())]);
+    let (identity, sizes) = post_policy::verify(&fields, &worker.shared.keys, Clock.unix_ms())?;
+
+    let location = format!("{}/{}", worker.url(&request).trim_end_matches('/'), encode_path(&key));
+    // Only the fields are signed.
+    request.headers.clear();
+    for (name, value) in &fields {
+        if name == "acl" {
+            request.set_header("x-amz-acl", value)?;
+        } else if name.starts_with("x-amz-") || name.starts_with("content-") || headers::STORED.contains(&name.as_str())
+        {
+            request.set_header(name, value)?;
+        }
+    }
+    unsupported::check(&request)?;
+    let call = Call { worker: Rc::clone(worker), request, identity };
+    let target = call.target(Right::Write, &call.request.bucket, &key).await?;
+    let mut object = headers::new_object(&call.request, &target.bucket)?;
+    if let Some(document) = fields.get("tagging") {
+        object.meta.labels.tags = tagging::from_xml(&Element::parse(document.as_bytes())?, tagging::ON_OBJECT_MAX)?;
+        object.check_size()?;
+    }
+
+    let digests = Digests::of_request(&call.request, !call.settings().fast_etags, None)?;
+    // The length includes the fields.
+    let length =
+        length.map(|length| if length <= BODY_BYTES_MAX + (1 << 20) { length.min(BODY_BYTES_MAX) } else { length });
+    let mut sink = Sink::new(&call, &target.name, length, digests).await?;
+    loop {
+        let bytes = sink.write(&form.read_file()).await?;
+        ensure!(bytes <= *sizes.end(), EntityTooLarge, "the form's policy allows at most {} bytes", sizes.end());
+        if form.is_complete() {
+            ensure!(
+                bytes >= *sizes.start(),
+                EntityTooSmall,
+                "the form's policy demands at least {} bytes",
+                sizes.start()
+            );
+            break;
+        }
+        form.push(&source.next().await?.ok_or_else(|| malformed("it ends inside its file"))?);
+    }
+    let received = sink.finish(&[], &mut object).await?;
+    call.store().put(&target.name, &received.staged, &mut object, Preconditions::default()).await?;
+    Ok(success(&fields, &target.name, &object, &location))
+}
+
+fn success(fields: &Fields, name: &Name, object: &Object, location: &str) -> Response {
+    let (response, etag) = (put::written(object).with("location", location), object.quoted_etag());
+    let redirect = fields.get("success_action_redirect").or(fields.get("redirect"));
+    if let Some(url) = redirect.filter(|url| url.starts_with("http://") || url.starts_with("https://")) {
+        let separator = if url.contains('?') { '&' } else { '?' };
+        let url = format!("{url}{separator}bucket={}&key={}&etag={}", name.bucket(), encode(name.key()), encode(&etag));
+        return Response { status: StatusCode::SEE_OTHER, ..response.with("location", url) };
+    }
+    match fields.get("success_action_status").map(String::as_str) {
+        Some("200") => response,
+        Some("201") => {
+            let result = Element::new("PostResponse").field("Location", location).field("Bucket", name.bucket());
+            let body = Response::xml(&result.field("Key", name.key()).field("ETag", etag)).body;
+            Response { status: StatusCode::CREATED, body, ..response.with("content-type", "application/xml") }
+        }
+        _ => Response { status: StatusCode::NO_CONTENT, ..response },
+    }
+}

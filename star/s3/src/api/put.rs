@@ -1,0 +1,107 @@
+//! `PutObject`, and the way of any stream into the store.
+
+use star_client::{ObjectWriter, Staged, WriteOptions};
+
+use super::{Call, call::Target, headers, lifecycle};
+use crate::{
+    body::{Digests, Payload, Source, checksum::Algorithm},
+    error::{Result, ensure},
+    http::{Response, conditions::Preconditions},
+    server::Reservation,
+    store::{Name, Object},
+};
+
+/// The limit of one request's object or part.
+pub(super) const BODY_BYTES_MAX: u64 = 5 << 30;
+
+/// Hashes a stream and sends it to the servers. No key changes.
+pub(super) struct Sink {
+    writer: ObjectWriter,
+    digests: Digests,
+    bytes: u64,
+    memory: Reservation,
+}
+
+/// A complete and verified stream.
+pub(super) struct Received {
+    pub(super) staged: Staged,
+    _memory: Reservation,
+}
+
+fn check_length(bytes: u64) -> Result<()> {
+    ensure!(bytes <= BODY_BYTES_MAX, EntityTooLarge, "one request may write at most 5 GiB. Use a multipart upload");
+    Ok(())
+}
+
+impl Sink {
+    /// Waits until the gateway has memory for a stream of at most `length` bytes.
+    pub(super) async fn new(call: &Call, name: &Name, length: Option<u64>, digests: Digests) -> Result<Self> {
+        check_length(length.unwrap_or(0))?;
+        let memory = call.worker.shared.uploads.reserve(length.unwrap_or(u64::MAX)).await?;
+        let mut writer = call.store().client.writer(name.as_str(), WriteOptions::default());
+        writer.reserve(length.unwrap_or(0));
+        Ok(Self { writer, digests, bytes: 0, memory })
+    }
+
+    /// Returns the number of bytes so far.
+    pub(super) async fn write(&mut self, bytes: &[u8]) -> Result<u64> {
+        self.bytes += bytes.len() as u64;
+        check_length(self.bytes)?;
+        self.digests.update(bytes);
+        self.writer.append(bytes).await?;
+        if bytes.len() >= 64 << 10 {
+            // Hashing takes long, and other connections share this thread.
+            tokio::task::yield_now().await;
+        }
+        Ok(self.bytes)
+    }
+
+    /// Verifies the digests, and records them in `object`.
+    pub(super) async fn finish(self, trailer: &[(String, String)], object: &mut Object) -> Result<Received> {
+        (object.meta.etag, object.meta.checksum) = self.digests.finish(trailer)?;
+        Ok(Received { staged: self.writer.stage().await?, _memory: self.memory })
+    }
+}
+
+/// Receives the request's body as the bytes of `object`.
+pub(super) async fn receive(
+    call: &Call,
+    name: &Name,
+    source: &mut Source,
+    algorithm: Option<Algorithm>,
+    object: &mut Object,
+) -> Result<Received> {
+    let request = &call.request;
+    let has_body = request.header("content-length").or(request.header("transfer-encoding")).is_some();
+    ensure!(has_body, MissingContentLength, "the request needs a Content-Length");
+    let mut payload = Payload::new(request, &call.identity, source)?;
+    let digests = Digests::of_request(request, !call.settings().fast_etags, algorithm)?;
+    let mut sink = Sink::new(call, name, payload.length, digests).await?;
+    while let Some(bytes) = payload.next().await? {
+        sink.write(&bytes).await?;
+    }
+    sink.finish(&payload.finish()?, object).await
+}
+
+pub(super) async fn object(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
+    ensure!(call.request.version_id()?.is_none(), InvalidArgument, "a write cannot name a version");
+    let mut object = headers::new_object(&call.request, &target.bucket)?;
+    let received = receive(call, &target.name, source, None, &mut object).await?;
+    call.store().put(&target.name, &received.staged, &mut object, Preconditions::of(&call.request)).await?;
+    Ok(lifecycle::add_header(written(&object), call, target, &object))
+}
+
+/// Returns the response to the write of an object or a part.
+pub(super) fn written(object: &Object) -> Response {
+    let response = Response::default().with("etag", object.quoted_etag());
+    headers::add_checksum(
+        response.with_optional(headers::VERSION_ID, object.meta.version_id.as_ref()),
+        object.meta.checksum.as_ref(),
+    )
+}
+
+/// Proposes a version id, and returns a response that names it, for an operation whose headers may have to precede its result.
+pub(super) fn announce(target: &Target, object: &mut Object) -> Response {
+    object.meta.version_id = Some(target.bucket.new_version_id()).filter(|id| id != crate::store::NULL_VERSION);
+    Response::default().with_optional(headers::VERSION_ID, object.meta.version_id.as_ref())
+}

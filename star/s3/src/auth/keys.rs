@@ -1,0 +1,98 @@
+//! The keys that may sign requests.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use parking_lot::{Mutex, RwLock};
+use ring::hmac;
+use star_core::{
+    Clock, Time,
+    security::{Rights, Secret},
+};
+
+use crate::error::{Code, Result, ensure};
+
+/// A key with its rights, which apply to names of the form `bucket/key`.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct AccessKey {
+    pub(crate) id: String,
+    pub(super) secret: Secret,
+    pub(crate) rights: Rights,
+    /// The last scope of a version 4 signature, and the key that was derived for it.
+    derived: Mutex<Option<(String, hmac::Key)>>,
+}
+
+impl AccessKey {
+    /// Creates a key.
+    pub fn new(id: String, secret: Secret, rights: Rights) -> Self {
+        Self { id, secret, rights, derived: Mutex::default() }
+    }
+
+    /// Returns the signing key for `date/region/s3/aws4_request`.
+    pub(super) fn signing_key(&self, scope: &str) -> hmac::Key {
+        let mut derived = self.derived.lock();
+        derived.take_if(|(cached, _)| cached != scope);
+        let derive = || {
+            let new = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
+            let first = new(format!("AWS4{}", self.secret.expose()).as_bytes());
+            (
+                scope.to_owned(),
+                scope.split('/').fold(first, |key, part| new(hmac::sign(&key, part.as_bytes()).as_ref())),
+            )
+        };
+        derived.get_or_insert_with(derive).1.clone()
+    }
+}
+
+/// A gateway's keys. Clones share them.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Keys(Arc<RwLock<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    fixed: BTreeMap<String, Arc<AccessKey>>,
+    of_cluster: BTreeMap<String, Arc<AccessKey>>,
+    confirmed_until: Option<Time>,
+}
+
+fn by_id(keys: Vec<AccessKey>) -> BTreeMap<String, Arc<AccessKey>> {
+    keys.into_iter().map(|key| (key.id.clone(), Arc::new(key))).collect()
+}
+
+impl Keys {
+    /// Returns keys that stay valid.
+    pub fn fixed(keys: Vec<AccessKey>) -> Self {
+        Self(Arc::new(RwLock::new(State { fixed: by_id(keys), ..State::default() })))
+    }
+
+    /// Sets the cluster's keys. Each removes a fixed key with its id, which would otherwise outlast its revocation.
+    pub fn replace(&self, keys: Vec<AccessKey>) {
+        let (keys, mut state) = (by_id(keys), self.0.write());
+        state.fixed.retain(|id, _| !keys.contains_key(id));
+        state.of_cluster = keys;
+    }
+
+    /// Lets the cluster's keys be used until this time. Later requests get status 503, because their key may be revoked.
+    pub fn confirm(&self, until: Time) {
+        self.0.write().confirmed_until = Some(until);
+    }
+
+    pub(crate) fn find(&self, id: &str) -> Result<Arc<AccessKey>> {
+        let state = self.0.read();
+        if let Some(key) = state.fixed.get(id) {
+            return Ok(Arc::clone(key));
+        }
+        let is_current = state.confirmed_until.map_or(state.of_cluster.is_empty(), |until| Clock.now() < until);
+        ensure!(
+            is_current,
+            SlowDown,
+            "the gateway cannot confirm the cluster's keys, because it does not reach the control plane"
+        );
+        state
+            .of_cluster
+            .get(id)
+            .cloned()
+            .ok_or_else(|| Code::InvalidAccessKeyId.because("the access key is unknown or revoked"))
+    }
+}

@@ -1,0 +1,88 @@
+//! Authentication: signatures in headers, URLs and forms.
+
+mod keys;
+pub(crate) mod post_policy;
+mod v2;
+pub(crate) mod v4;
+
+use std::sync::Arc;
+
+use subtle::ConstantTimeEq;
+
+pub use self::keys::{AccessKey, Keys};
+use crate::{
+    error::{Code, Result, ensure},
+    http::{
+        Request,
+        text::{DAY_MS, iso_time},
+    },
+};
+
+/// How far a request's time may be from the gateway's.
+const SKEW_MS_MAX: u64 = 15 * 60_000;
+/// How long a presigned URL may be valid.
+const URL_LIFETIME_MS_MAX: u64 = 7 * DAY_MS;
+
+/// Who has signed a request.
+#[derive(Debug)]
+pub(crate) struct Identity {
+    pub(crate) key: Arc<AccessKey>,
+    /// Verifies the signatures of the body's chunks, in version 4.
+    pub(crate) chain: Option<v4::Chain>,
+}
+
+/// Verifies a request's signature, and turns the `x-amz-` parameters of a presigned URL into headers.
+pub(crate) fn authenticate(request: &mut Request, keys: &Keys, now_ms: u64) -> Result<Identity> {
+    let in_url = ["X-Amz-Signature", "Signature"].map(|name| request.parameter(name).is_some());
+    match (request.header("authorization").map(|value| value.starts_with("AWS ")), in_url) {
+        (Some(false), [false, false]) => v4::verify_header(request, keys, now_ms),
+        (Some(true), [false, false]) => v2::verify_header(request, keys, now_ms),
+        (None, [true, false]) => {
+            let identity = v4::verify_url(request, keys, now_ms)?;
+            move_parameters(request).map(|()| identity)
+        }
+        // Version 2 signs these parameters as headers.
+        (None, [false, true]) => move_parameters(request).and_then(|()| v2::verify_url(request, keys, now_ms)),
+        (None, [false, false]) => {
+            Err(Code::AccessDenied.because("the request is not signed, and Star has no anonymous access"))
+        }
+        _ => Err(Code::InvalidArgument.because("the request has more than one signature")),
+    }
+}
+
+fn move_parameters(request: &mut Request) -> Result<()> {
+    for (name, value) in request.query.clone() {
+        let name = name.to_ascii_lowercase();
+        // The JavaScript SDK signs the checksum of an empty body into its URLs.
+        let is_ignored =
+            name.contains("-checksum-") && request.method == "PUT" && request.parameter("Signature").is_none();
+        if name.starts_with("x-amz-meta-") || name.starts_with("x-amz-") && !is_ignored {
+            request.set_header(&name, &value)?;
+        }
+    }
+    Ok(())
+}
+
+/// Compares signatures in constant time.
+fn check_signature(expected: &str, given: &str) -> Result<()> {
+    let is_equal = expected.as_bytes().ct_eq(given.as_bytes()).into();
+    ensure!(
+        is_equal,
+        SignatureDoesNotMatch,
+        "the signature is wrong. Check the secret key, and that no proxy changes the request"
+    );
+    Ok(())
+}
+
+fn check_skew(signed_ms: Option<u64>, now_ms: u64) -> Result<()> {
+    let signed_ms =
+        signed_ms.ok_or_else(|| Code::AccessDenied.because("the request needs a valid x-amz-date or Date header"))?;
+    let is_close = signed_ms.abs_diff(now_ms) <= SKEW_MS_MAX;
+    ensure!(
+        is_close,
+        RequestTimeTooSkewed,
+        "the request's time is over 15 minutes from the gateway's, {}",
+        iso_time(now_ms)
+    );
+    Ok(())
+}

@@ -1,0 +1,197 @@
+//! Signature version 4.
+
+use std::sync::Arc;
+
+use chrono::{DateTime, NaiveDateTime};
+use ring::{
+    digest::{Digest, SHA256, digest},
+    hmac,
+};
+use star_core::{
+    Clock,
+    security::{Rights, Secret},
+};
+
+use super::{AccessKey, Identity, Keys, SKEW_MS_MAX, URL_LIFETIME_MS_MAX, check_signature, check_skew};
+use crate::{
+    error::{Code, Result, ensure},
+    http::{
+        Request,
+        text::{decode, encode, encode_path, hex, parse_http_time},
+    },
+};
+
+pub(super) const ALGORITHM: &str = "AWS4-HMAC-SHA256";
+pub(crate) const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
+pub(crate) const PAYLOAD_HEADER: &str = "x-amz-content-sha256";
+const EMPTY_HASH: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
+
+/// The `x-amz-` headers that need no signature, because they only describe the body's encoding.
+const MAY_BE_UNSIGNED: [&str; 3] = [PAYLOAD_HEADER, "x-amz-decoded-content-length", "x-amz-trailer"];
+
+/// The signatures of a request, of its body's chunks and of its trailer. Each covers the one before.
+#[derive(Clone, Debug)]
+pub(crate) struct Chain {
+    key: hmac::Key,
+    /// The time and the scope, in two lines.
+    context: String,
+    previous: String,
+}
+
+impl Chain {
+    pub(crate) fn new(key: &AccessKey, time: &str, scope: &str, signature: &str) -> Self {
+        Self { key: key.signing_key(scope), context: [time, scope].join("\n"), previous: signature.to_owned() }
+    }
+
+    fn sign(&self, kind: &str, lines: &[&str]) -> String {
+        hex(hmac::sign(&self.key, [ALGORITHM, kind, "\n", &self.context, "\n", &lines.join("\n")].concat().as_bytes()))
+    }
+
+    fn sign_request(&self, canonical: &str) -> String {
+        self.sign("", &[&hex(digest(&SHA256, canonical.as_bytes()))])
+    }
+
+    pub(crate) fn verify_chunk(&mut self, hash: Digest, signature: &str) -> Result<()> {
+        self.previous = self.sign("-PAYLOAD", &[&self.previous, EMPTY_HASH, &hex(hash)]);
+        check_signature(&self.previous, signature)
+    }
+
+    pub(crate) fn verify_trailer(&self, lines: &str, signature: &str) -> Result<()> {
+        check_signature(&self.sign("-TRAILER", &[&self.previous, &hex(digest(&SHA256, lines.as_bytes()))]), signature)
+    }
+}
+
+/// Returns the key and the scope of `id/date/region/s3/aws4_request`. Any region is accepted.
+pub(super) fn parse_credential<'a>(credential: &'a str, time: &str, keys: &Keys) -> Result<(Arc<AccessKey>, &'a str)> {
+    let split = credential.rmatch_indices('/').nth(3).map(|(at, _)| (&credential[..at], &credential[at + 1..]));
+    let (id, scope) = split.unwrap_or_default();
+    let is_valid = scope.ends_with("/s3/aws4_request") && scope.split('/').next() == time.get(..8);
+    ensure!(
+        is_valid,
+        AuthorizationHeaderMalformed,
+        "the credential must be KEY/DATE/REGION/s3/aws4_request, with the request's date"
+    );
+    Ok((keys.find(id)?, scope))
+}
+
+fn parse_time(text: &str) -> Option<u64> {
+    NaiveDateTime::parse_from_str(text, TIME_FORMAT).ok()?.and_utc().timestamp_millis().try_into().ok()
+}
+
+fn format_time(ms: u64) -> String {
+    DateTime::from_timestamp_millis(ms as i64).unwrap_or_default().format(TIME_FORMAT).to_string()
+}
+
+pub(super) fn verify_header(request: &mut Request, keys: &Keys, now_ms: u64) -> Result<Identity> {
+    let list = request.header("authorization").and_then(|value| value.strip_prefix(ALGORITHM)).unwrap_or_default();
+    let field = |name| list.split(',').find_map(|field| field.trim().strip_prefix(name));
+    let [Some(credential), Some(signed), Some(signature)] = ["Credential=", "SignedHeaders=", "Signature="].map(field)
+    else {
+        let why = format!("Authorization must be {ALGORITHM} with Credential, SignedHeaders and Signature");
+        return Err(Code::AuthorizationHeaderMalformed.because(why));
+    };
+    let date = || request.header("date").map(|date| parse_http_time(date).map_or_else(|| date.to_owned(), format_time));
+    let time = request.header("x-amz-date").map(str::to_owned).or_else(date).unwrap_or_default();
+    check_skew(parse_time(&time), now_ms)?;
+    let payload = request.header(PAYLOAD_HEADER);
+    let has_body = request.header("content-length").is_some_and(|length| length != "0");
+    ensure!(
+        payload.is_some() || !has_body,
+        InvalidRequest,
+        "a body needs the header {PAYLOAD_HEADER}: its hash, or {UNSIGNED_PAYLOAD}"
+    );
+    let identity = verify(request, keys, [credential, signed, signature, &time], payload.unwrap_or(EMPTY_HASH))?;
+    if payload.is_none() {
+        request.set_header(PAYLOAD_HEADER, EMPTY_HASH)?;
+    }
+    Ok(identity)
+}
+
+pub(super) fn verify_url(request: &Request, keys: &Keys, now_ms: u64) -> Result<Identity> {
+    let field = |name| request.parameter(name).unwrap_or_default();
+    let (ALGORITHM, Some(signed_ms), Ok(seconds)) =
+        (field("X-Amz-Algorithm"), parse_time(field("X-Amz-Date")), field("X-Amz-Expires").parse::<i64>())
+    else {
+        return Err(Code::AuthorizationQueryParametersError
+            .because("X-Amz-Algorithm, X-Amz-Date or X-Amz-Expires is not valid"));
+    };
+    let lifetime_ms = u64::try_from(seconds).unwrap_or(0).saturating_mul(1000);
+    ensure!(
+        lifetime_ms <= URL_LIFETIME_MS_MAX,
+        AuthorizationQueryParametersError,
+        "a URL may be valid for at most 7 days"
+    );
+    ensure!(signed_ms <= now_ms + SKEW_MS_MAX, AccessDenied, "the URL is not valid yet");
+    ensure!(now_ms < signed_ms + lifetime_ms, AccessDenied, "the URL has expired");
+    let fields = ["X-Amz-Credential", "X-Amz-SignedHeaders", "X-Amz-Signature", "X-Amz-Date"].map(field);
+    let in_header = request.header(PAYLOAD_HEADER).filter(|_| fields[1].contains(PAYLOAD_HEADER));
+    verify(request, keys, fields, request.parameter("X-Amz-Content-Sha256").or(in_header).unwrap_or(UNSIGNED_PAYLOAD))
+}
+
+fn verify(
+    request: &Request,
+    keys: &Keys,
+    [credential, signed, signature, time]: [&str; 4],
+    payload: &str,
+) -> Result<Identity> {
+    let (key, scope) = parse_credential(credential, time, keys)?;
+    let mut names: Vec<_> = signed.split(';').collect();
+    names.sort_unstable();
+    // Repeated names would multiply the size of the canonical request.
+    let is_canonical = names.is_sorted_by(|one, next| one < next) && !signed.contains(char::is_uppercase);
+    ensure!(is_canonical, AuthorizationHeaderMalformed, "the signed headers must be distinct, and in lower case");
+    let special = request.header_names().filter(|name| name.starts_with("x-amz-") && !MAY_BE_UNSIGNED.contains(name));
+    for name in special.chain(["host"]) {
+        ensure!(names.binary_search(&name).is_ok(), AccessDenied, "the header {name} is not signed");
+    }
+    let chain = Chain::new(&key, time, scope, signature);
+    let check =
+        |path: &str| check_signature(&chain.sign_request(&canonical(request, path, signed, payload)), signature);
+    // Some clients and proxies encode fewer characters than were signed.
+    check(request.uri.path()).or_else(|_| check(&encode_path(&decode(request.uri.path())?)))?;
+    Ok(Identity { key, chain: Some(chain) })
+}
+
+fn canonical(request: &Request, path: &str, signed: &str, payload: &str) -> String {
+    let parameters = request.query.iter().filter(|(name, _)| name != "X-Amz-Signature");
+    let mut query: Vec<_> = parameters.map(|(name, value)| (encode(name), encode(value))).collect();
+    query.sort();
+    let mut text = String::with_capacity(512);
+    text.extend([request.method.as_str(), "\n", path, "\n"]);
+    for (index, (name, value)) in query.iter().enumerate() {
+        text.extend([if index == 0 { "" } else { "&" }, name, "=", value]);
+    }
+    for name in signed.split(';') {
+        text.extend(["\n", name, ":"]);
+        for (index, value) in request.values(name).enumerate() {
+            text.push_str(if index == 0 { "" } else { "," });
+            value
+                .split_ascii_whitespace()
+                .enumerate()
+                .for_each(|(index, word)| text.extend([if index == 0 { "" } else { " " }, word]));
+        }
+    }
+    text.extend(["\n\n", signed, "\n", payload]);
+    text
+}
+
+/// Adds a signature for one hour to a percent-encoded path and query, for tests. It covers no header but `host`.
+#[doc(hidden)]
+pub fn presign(method: &str, host: &str, path_and_query: &str, id: &str, secret: &str) -> String {
+    let time = format_time(Clock.unix_ms());
+    let scope = format!("{}/us-east-1/s3/aws4_request", &time[..8]);
+    let target = format!(
+        "{path_and_query}{}X-Amz-Algorithm={ALGORITHM}&X-Amz-Credential={}&X-Amz-Date={time}&X-Amz-Expires=3600&X-Amz-SignedHeaders=host",
+        if path_and_query.contains('?') { '&' } else { '?' },
+        encode(&format!("{id}/{scope}")),
+    );
+    let head =
+        hyper::Request::builder().method(method).uri(&target).header("host", host).body(()).expect("a valid request");
+    let request = Request::new(head.into_parts().0, &[]).expect("a valid request");
+    let chain = Chain::new(&AccessKey::new(id.to_owned(), Secret::new(secret), Rights::default()), &time, &scope, "");
+    format!(
+        "{target}&X-Amz-Signature={}",
+        chain.sign_request(&canonical(&request, request.uri.path(), "host", UNSIGNED_PAYLOAD))
+    )
+}

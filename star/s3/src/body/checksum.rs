@@ -1,0 +1,134 @@
+//! The checksums of S3's `x-amz-checksum-` headers.
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use crc_fast::CrcAlgorithm;
+use ring::digest;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Result, S3Error};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Algorithm {
+    Crc32,
+    Crc32c,
+    Crc64Nvme,
+    Sha1,
+    Sha256,
+    Sha512,
+}
+
+impl Algorithm {
+    pub(crate) fn parse(name: &str) -> Result<Self> {
+        let all = [Self::Crc32, Self::Crc32c, Self::Crc64Nvme, Self::Sha1, Self::Sha256, Self::Sha512];
+        let found = all.into_iter().find(|algorithm| algorithm.name().eq_ignore_ascii_case(name));
+        found.ok_or_else(|| S3Error::unsupported(format_args!("the checksum algorithm {name:?}")))
+    }
+
+    fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Crc32 => ("ChecksumCRC32", "x-amz-checksum-crc32"),
+            Self::Crc32c => ("ChecksumCRC32C", "x-amz-checksum-crc32c"),
+            Self::Crc64Nvme => ("ChecksumCRC64NVME", "x-amz-checksum-crc64nvme"),
+            Self::Sha1 => ("ChecksumSHA1", "x-amz-checksum-sha1"),
+            Self::Sha256 => ("ChecksumSHA256", "x-amz-checksum-sha256"),
+            Self::Sha512 => ("ChecksumSHA512", "x-amz-checksum-sha512"),
+        }
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        self.element().trim_start_matches("Checksum")
+    }
+
+    pub(crate) fn element(self) -> &'static str {
+        self.names().0
+    }
+
+    pub(crate) fn header(self) -> &'static str {
+        self.names().1
+    }
+
+    pub(crate) fn crc(self) -> Option<CrcAlgorithm> {
+        match self {
+            Self::Crc32 => Some(CrcAlgorithm::Crc32IsoHdlc),
+            Self::Crc32c => Some(CrcAlgorithm::Crc32Iscsi),
+            Self::Crc64Nvme => Some(CrcAlgorithm::Crc64Nvme),
+            Self::Sha1 | Self::Sha256 | Self::Sha512 => None,
+        }
+    }
+
+    fn encode_crc(self, crc: u64) -> String {
+        STANDARD.encode(&crc.to_be_bytes()[if self == Self::Crc64Nvme { 0 } else { 4 }..])
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Checksum {
+    pub(crate) algorithm: Algorithm,
+    /// In base64. A checksum of the checksums of parts ends with a hyphen and their number.
+    pub(crate) value: String,
+}
+
+impl Checksum {
+    pub(crate) fn kind(&self) -> &'static str {
+        kind(!self.value.contains('-'))
+    }
+
+    /// Returns the checksum of an object from the checksums and sizes of its parts.
+    pub(crate) fn of_parts(algorithm: Algorithm, is_full: bool, parts: &[(&str, u64)]) -> Self {
+        let decoded = parts.iter().map(|(value, size)| (STANDARD.decode(value).unwrap_or_default(), *size));
+        let value = if let Some(crc) = algorithm.crc().filter(|_| is_full) {
+            let number = |bytes: Vec<u8>| bytes.into_iter().fold(0, |number, byte| number << 8 | u64::from(byte));
+            algorithm.encode_crc(
+                decoded.fold(0, |sum, (bytes, size)| crc_fast::checksum_combine(crc, sum, number(bytes), size)),
+            )
+        } else {
+            let mut hasher = Hasher::new(algorithm);
+            decoded.for_each(|(bytes, _)| hasher.update(&bytes));
+            format!("{}-{}", hasher.finish().value, parts.len())
+        };
+        Self { algorithm, value }
+    }
+}
+
+/// Returns S3's name for a checksum of all bytes, or for one of the parts' checksums.
+pub(crate) fn kind(is_full: bool) -> &'static str {
+    if is_full { "FULL_OBJECT" } else { "COMPOSITE" }
+}
+
+pub(crate) struct Hasher {
+    algorithm: Algorithm,
+    state: State,
+}
+
+enum State {
+    Crc(Box<crc_fast::Digest>),
+    Sha(Box<digest::Context>),
+}
+
+impl Hasher {
+    pub(crate) fn new(algorithm: Algorithm) -> Self {
+        let sha = |algorithm| State::Sha(digest::Context::new(algorithm).into());
+        let state = match (algorithm.crc(), algorithm) {
+            (Some(crc), _) => State::Crc(crc_fast::Digest::new(crc).into()),
+            (None, Algorithm::Sha1) => sha(&digest::SHA1_FOR_LEGACY_USE_ONLY),
+            (None, Algorithm::Sha512) => sha(&digest::SHA512),
+            (None, _) => sha(&digest::SHA256),
+        };
+        Self { algorithm, state }
+    }
+
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
+        match &mut self.state {
+            State::Crc(state) => state.update(bytes),
+            State::Sha(state) => state.update(bytes),
+        }
+    }
+
+    pub(crate) fn finish(self) -> Checksum {
+        let value = match self.state {
+            State::Crc(state) => self.algorithm.encode_crc(state.finalize()),
+            State::Sha(state) => STANDARD.encode(state.finish()),
+        };
+        Checksum { algorithm: self.algorithm, value }
+    }
+}

@@ -1,0 +1,105 @@
+//! Entry points for the fuzzer. Each parses any input, panics if a property is violated, and returns whether the input was valid.
+
+use bytes::Bytes;
+use star_client::ObjectInfo;
+use star_core::security::{Rights, Secret};
+
+use crate::{
+    AccessKey, Keys,
+    api::cors,
+    auth::{self, post_policy, v4::Chain},
+    body::{Digests, chunked, form},
+    http::{
+        Request,
+        conditions::{is_modified, parse_range},
+        xml::Element,
+    },
+    lifecycle::rules,
+    store::Object,
+};
+
+/// 2026-01-01 at midnight.
+const NOW_MS: u64 = 1_767_225_600_000;
+
+fn key() -> AccessKey {
+    AccessKey::new("id".to_owned(), Secret::new("secret"), Rights::default())
+}
+
+/// An XML document, which must survive being written again, and the configurations in it.
+pub fn xml(input: &[u8]) -> bool {
+    let Ok(root) = Element::parse(input) else { return false };
+    assert_eq!(Element::parse(root.to_document().as_bytes()).ok().as_ref(), Some(&root));
+    cors::validate(&root).ok();
+    let mut object = Object::default();
+    object.info.modified_ms = Some(NOW_MS);
+    for rule in rules::parse(&root).unwrap_or_default() {
+        rule.deadline_ms("key", &object, crate::http::text::DAY_MS);
+    }
+    true
+}
+
+/// An `aws-chunked` body. The result must not depend on how it arrives, and no input is correctly signed.
+pub fn chunks(input: &[u8]) -> bool {
+    let decode = |step: usize, chain| {
+        let (mut decoder, mut data) = (chunked::Decoder::new(chain), Vec::new());
+        for mut piece in input.chunks(step).map(Bytes::copy_from_slice) {
+            while let Some(bytes) = decoder.decode(&mut piece).ok()? {
+                data.extend(bytes);
+            }
+        }
+        Some((data, decoder.finish().ok()?))
+    };
+    assert!(decode(7, Some(Chain::new(&key(), "time", "scope", "seed"))).is_none());
+    let whole = decode(usize::MAX, None);
+    assert_eq!(decode(3, None), whole);
+    whole.is_some()
+}
+
+/// A form with the boundary `b`, whose field `json` is a policy. The result must not depend on how it arrives.
+pub fn form(input: &[u8]) -> bool {
+    form::Decoder::new(&String::from_utf8_lossy(input)).ok();
+    let decode = |step: usize| {
+        let (mut decoder, mut file) = (form::Decoder::new("multipart/form-data; boundary=b").ok()?, Vec::new());
+        for piece in input.chunks(step) {
+            decoder.push(piece);
+            if decoder.read_fields().ok()? {
+                file.extend(decoder.read_file());
+            }
+            if decoder.is_complete() {
+                return Some((decoder.fields, decoder.file_name, file));
+            }
+        }
+        None
+    };
+    let whole = decode(usize::MAX);
+    assert_eq!(decode(3), whole);
+    let Some((mut fields, ..)) = whole else { return false };
+    assert!(post_policy::verify(&fields, &Keys::fixed(vec![key()]), NOW_MS).is_err());
+    fields.remove("json").is_some_and(|policy| post_policy::check(policy.as_bytes(), &fields, NOW_MS).is_ok())
+}
+
+/// A line with a path and query, and then a line for each header. No input is correctly signed.
+pub fn request(input: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(input);
+    let head = hyper::Request::get(text.lines().next().unwrap_or_default());
+    let headers = text.lines().skip(1).filter_map(|line| line.split_once(": "));
+    let head = headers.fold(head, |head, (name, value)| head.header(name, value)).body(());
+    let Ok(Ok(mut request)) = head.map(|head| Request::new(head.into_parts().0, &["localhost".to_owned()])) else {
+        return false;
+    };
+    assert!(auth::authenticate(&mut request, &Keys::fixed(vec![key()]), NOW_MS).is_err());
+    assert!(request.header("range").and_then(parse_range).is_none_or(|range| range.within(10).end <= 10));
+    is_modified(&request, "", "etag", Some(NOW_MS)).ok();
+    Digests::of_request(&request, false, None).and_then(|digests| digests.finish(&[])).ok();
+    true
+}
+
+/// The attribute that describes an S3 object. A native client can write any.
+pub fn attribute(input: &[u8]) -> bool {
+    let mut info = ObjectInfo::default();
+    info.attributes.metadata.insert("s3:".to_owned(), String::from_utf8_lossy(input).into_owned());
+    let object = Object::new("key", info);
+    assert!(object.parts().iter().all(|part| part.start <= part.end));
+    assert_eq!(object.options().attributes.metadata.len(), 1);
+    !object.meta.is_native
+}

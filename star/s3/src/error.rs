@@ -1,0 +1,155 @@
+//! The errors that a client sees.
+
+use hyper::StatusCode;
+use star_client::{ClientError, ErrorCode};
+
+pub(crate) type Result<T, E = S3Error> = std::result::Result<T, E>;
+
+/// S3's error codes. A variant's name is the code's text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Code {
+    AccessDenied,
+    AuthorizationHeaderMalformed,
+    AuthorizationQueryParametersError,
+    BadDigest,
+    BucketAlreadyOwnedByYou,
+    BucketNotEmpty,
+    EntityTooLarge,
+    EntityTooSmall,
+    IncompleteBody,
+    InternalError,
+    InvalidAccessKeyId,
+    InvalidArgument,
+    InvalidBucketName,
+    InvalidBucketState,
+    InvalidDigest,
+    InvalidPart,
+    InvalidPartOrder,
+    InvalidPolicyDocument,
+    InvalidRange,
+    InvalidRequest,
+    InvalidRetentionPeriod,
+    InvalidTag,
+    InvalidURI,
+    KeyTooLongError,
+    MalformedPOSTRequest,
+    MalformedXML,
+    MaxMessageLengthExceeded,
+    MaxPostPreDataLengthExceededError,
+    MetadataTooLarge,
+    MethodNotAllowed,
+    MissingContentLength,
+    NoSuchBucket,
+    NoSuchBucketPolicy,
+    NoSuchCORSConfiguration,
+    NoSuchKey,
+    NoSuchLifecycleConfiguration,
+    NoSuchObjectLockConfiguration,
+    NoSuchTagSet,
+    NoSuchUpload,
+    NoSuchVersion,
+    NotImplemented,
+    ObjectLockConfigurationNotFoundError,
+    OperationAborted,
+    PreconditionFailed,
+    RequestHeaderSectionTooLarge,
+    RequestTimeTooSkewed,
+    RequestTimeout,
+    ServerSideEncryptionConfigurationNotFoundError,
+    SignatureDoesNotMatch,
+    SlowDown,
+    XAmzContentSHA256Mismatch,
+}
+
+impl Code {
+    pub(crate) fn status(self) -> StatusCode {
+        match self {
+            Self::AccessDenied
+            | Self::InvalidAccessKeyId
+            | Self::RequestTimeTooSkewed
+            | Self::SignatureDoesNotMatch => StatusCode::FORBIDDEN,
+            Self::NoSuchBucket
+            | Self::NoSuchBucketPolicy
+            | Self::NoSuchCORSConfiguration
+            | Self::NoSuchKey
+            | Self::NoSuchLifecycleConfiguration
+            | Self::NoSuchObjectLockConfiguration
+            | Self::NoSuchTagSet
+            | Self::NoSuchUpload
+            | Self::NoSuchVersion
+            | Self::ObjectLockConfigurationNotFoundError
+            | Self::ServerSideEncryptionConfigurationNotFoundError => StatusCode::NOT_FOUND,
+            Self::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
+            Self::BucketAlreadyOwnedByYou
+            | Self::BucketNotEmpty
+            | Self::InvalidBucketState
+            | Self::OperationAborted => StatusCode::CONFLICT,
+            Self::MissingContentLength => StatusCode::LENGTH_REQUIRED,
+            Self::PreconditionFailed => StatusCode::PRECONDITION_FAILED,
+            Self::InvalidRange => StatusCode::RANGE_NOT_SATISFIABLE,
+            Self::InternalError => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::NotImplemented => StatusCode::NOT_IMPLEMENTED,
+            Self::SlowDown => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::BAD_REQUEST,
+        }
+    }
+
+    pub(crate) fn because(self, message: impl Into<String>) -> S3Error {
+        S3Error { code: self, message: message.into(), headers: Vec::new() }
+    }
+}
+
+/// Returns the error with this [`Code`] and formatted message, unless the condition holds.
+macro_rules! ensure {
+    ($holds:expr, $code:ident, $($message:tt)+) => {
+        let holds: bool = $holds;
+        if !holds {
+            return Err($crate::error::Code::$code.because(format!($($message)+)));
+        }
+    };
+}
+pub(crate) use ensure;
+
+/// Why an S3 operation failed.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{code:?}: {message}")]
+#[non_exhaustive]
+pub struct S3Error {
+    pub(crate) code: Code,
+    pub(crate) message: String,
+    /// Further headers of the response.
+    pub(crate) headers: Vec<(&'static str, String)>,
+}
+
+impl S3Error {
+    pub(crate) fn unsupported(feature: impl std::fmt::Display) -> Self {
+        Code::NotImplemented.because(format!("Star does not support {feature}"))
+    }
+
+    /// Returns an error whose status does not claim that nothing has changed.
+    pub(crate) fn into_server_error(self) -> Self {
+        if self.code.status().is_server_error() { self } else { Self { code: Code::InternalError, ..self } }
+    }
+
+    pub(crate) fn with_header(mut self, name: &'static str, value: impl Into<String>) -> Self {
+        self.headers.push((name, value.into()));
+        self
+    }
+}
+
+impl From<ClientError> for S3Error {
+    fn from(error: ClientError) -> Self {
+        let is_transient = error.retry() || error.has_code(ErrorCode::NoSpace) || is_replaced(&error);
+        let code = match error {
+            _ if is_transient => Code::SlowDown,
+            _ if error.has_code(ErrorCode::TooLarge) => Code::InvalidRequest,
+            _ => Code::InternalError,
+        };
+        code.because(error.to_string())
+    }
+}
+
+/// Returns whether a copy failed because its source has changed, or its fence has ended.
+pub(crate) fn is_replaced(error: &ClientError) -> bool {
+    error.has_code(ErrorCode::Replaced) || error.has_code(ErrorCode::Incomplete)
+}

@@ -1,0 +1,141 @@
+//! Builds responses.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use futures_util::{
+    StreamExt,
+    stream::{self, LocalBoxStream},
+};
+use hyper::{
+    HeaderMap, StatusCode,
+    body::{Frame, SizeHint},
+    header::{HeaderValue, IntoHeaderName},
+};
+use tokio::time::timeout;
+
+use super::xml::{DECLARATION, Element};
+use crate::error::{Code, Result, S3Error};
+
+/// Clients give up on a silent connection after 30 to 60 s.
+const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(20);
+
+/// Some bytes, and then those of a stream. An error closes the connection, so that the client cannot take the body for complete.
+#[derive(Default)]
+pub(crate) struct Body {
+    pub(crate) first: Bytes,
+    pub(crate) rest: Option<LocalBoxStream<'static, Result<Bytes>>>,
+}
+
+impl hyper::body::Body for Body {
+    type Data = Bytes;
+    type Error = S3Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>>>> {
+        if !self.first.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.first)))));
+        }
+        self.rest.as_mut().map_or(Poll::Ready(None), |rest| rest.poll_next_unpin(context).map_ok(Frame::data))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.first.is_empty() && self.rest.is_none()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        if self.rest.is_some() { SizeHint::new() } else { SizeHint::with_exact(self.first.len() as u64) }
+    }
+}
+
+/// A response. The default is an empty one with status 200.
+#[derive(Default)]
+pub(crate) struct Response {
+    pub(crate) status: StatusCode,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Body,
+}
+
+impl Response {
+    pub(crate) fn no_content() -> Self {
+        Self { status: StatusCode::NO_CONTENT, ..Self::default() }
+    }
+
+    pub(crate) fn xml(root: &Element) -> Self {
+        let body = Body { first: root.to_document().into(), rest: None };
+        Self { body, ..Self::default() }.with("content-type", "application/xml")
+    }
+
+    pub(crate) fn error(error: &S3Error, request_id: &str) -> Self {
+        let root = Element::new("Error").field("Code", format!("{:?}", error.code)).field("Message", &error.message);
+        let mut response = Self { status: error.code.status(), ..Self::xml(&root.field("RequestId", request_id)) };
+        error.headers.iter().for_each(|(name, value)| response.set(*name, value));
+        response
+    }
+
+    /// Sets a header. A value with control characters is encoded as in RFC 2047.
+    pub(crate) fn set(&mut self, name: impl IntoHeaderName, value: impl AsRef<str>) {
+        let encoded = |_| HeaderValue::try_from(format!("=?UTF-8?B?{}?=", STANDARD.encode(value.as_ref())));
+        self.headers
+            .insert(name, HeaderValue::from_str(value.as_ref()).or_else(encoded).expect("base64 is visible ASCII"));
+    }
+
+    pub(crate) fn with(mut self, name: &'static str, value: impl AsRef<str>) -> Self {
+        self.set(name, value);
+        self
+    }
+
+    pub(crate) fn with_optional(mut self, name: &'static str, value: Option<impl AsRef<str>>) -> Self {
+        value.into_iter().for_each(|value| self.set(name, value));
+        self
+    }
+
+    /// Returns the XML response of `work`. If that takes long, this one begins instead, with spaces until the result or error follows.
+    pub(crate) async fn keep_alive_during(self, work: impl Future<Output = Result<Self>> + 'static) -> Result<Self> {
+        let task = tokio::task::spawn_local(work);
+        let mut task = Box::pin(async { task.await.map_err(|error| Code::InternalError.because(error.to_string()))? });
+        if let Ok(response) = timeout(KEEP_ALIVE_EVERY, &mut task).await {
+            return response;
+        }
+        let rest = stream::unfold(Some(task), async |mut task| {
+            let Ok(result) = timeout(KEEP_ALIVE_EVERY, task.as_mut()?).await else {
+                return Some((Ok(" ".into()), task));
+            };
+            let document = result.unwrap_or_else(|error| Self::error(&error, "")).body.first;
+            Some((Ok(document.slice(DECLARATION.len()..)), None))
+        });
+        let body = Body { first: DECLARATION.into(), rest: Some(rest.boxed_local()) };
+        Ok(Self { body, ..self }.with("content-type", "application/xml"))
+    }
+}
+
+impl From<Response> for hyper::Response<Body> {
+    fn from(Response { status, headers, body }: Response) -> Self {
+        let mut response = Self::new(body);
+        (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_error_follows_spaces_in_one_valid_document() {
+        let work = async {
+            tokio::time::sleep(KEEP_ALIVE_EVERY * 7 / 2).await;
+            Err(Code::SlowDown.because("late"))
+        };
+        let read = async { Response::default().keep_alive_during(work).await.unwrap().body.collect().await.unwrap() };
+        let document = tokio::task::LocalSet::new().run_until(read).await.to_bytes();
+        assert!(document.starts_with(format!("{DECLARATION}  <Error>").as_bytes()));
+        assert_eq!(Element::parse(&document).unwrap().text_of("Code"), Some("SlowDown"));
+    }
+}

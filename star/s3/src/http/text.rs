@@ -1,0 +1,66 @@
+//! Percent-encoding, hexadecimal digits and times.
+
+use std::{
+    borrow::Cow,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use chrono::{DateTime, SecondsFormat};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use star_client::Expiry;
+use star_core::session::random_number;
+
+use crate::error::{Code, Result};
+
+pub(crate) const DAY_MS: u64 = 86_400_000;
+
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const RESERVED_IN_PATH: &AsciiSet = &RESERVED.remove(b'/');
+
+pub(crate) fn encode(text: &str) -> Cow<'_, str> {
+    utf8_percent_encode(text, RESERVED).into()
+}
+
+pub(crate) fn encode_path(text: &str) -> Cow<'_, str> {
+    utf8_percent_encode(text, RESERVED_IN_PATH).into()
+}
+
+pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>> {
+    percent_decode_str(text).decode_utf8().map_err(|_| Code::InvalidURI.because("the URL is not percent-encoded UTF-8"))
+}
+
+/// Decodes `name=value&name`.
+pub(crate) fn parse_query(text: &str) -> Result<Vec<(String, String)>> {
+    let field = |text: &str| decode(&text.replace('+', " ")).map(Cow::into_owned);
+    let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs.map(|(name, value)| Ok((field(name)?, field(value)?))).collect()
+}
+
+pub(crate) fn hex(bytes: impl AsRef<[u8]>) -> String {
+    let digits = bytes.as_ref().iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
+}
+
+/// Returns 32 random hexadecimal digits.
+pub(crate) fn random_id() -> String {
+    format!("{:016x}{:016x}", random_number(), random_number())
+}
+
+/// Formats milliseconds since 1970 for XML.
+pub(crate) fn iso_time(ms: u64) -> String {
+    DateTime::from_timestamp_millis(ms as i64).unwrap_or_default().to_rfc3339_opts(SecondsFormat::Millis, true)
+}
+
+/// Formats milliseconds since 1970 for a header.
+pub(crate) fn http_time(ms: u64) -> String {
+    httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(ms.min(Expiry::TIME_MS_MAX)))
+}
+
+pub(crate) fn parse_iso_time(text: &str) -> Option<u64> {
+    let time = DateTime::parse_from_rfc3339(text.trim()).ok().filter(|_| text.contains('T'))?;
+    time.timestamp_millis().try_into().ok()
+}
+
+pub(crate) fn parse_http_time(text: &str) -> Option<u64> {
+    DateTime::parse_from_rfc2822(&text.replace("UTC", "GMT")).ok()?.timestamp_millis().try_into().ok()
+}

@@ -1,0 +1,163 @@
+//! XML documents as trees of elements, without attributes and namespaces.
+
+use std::{
+    borrow::Cow,
+    fmt::{Display, Write},
+    str::FromStr,
+};
+
+use quick_xml::{Reader, escape::resolve_xml_entity, events::Event};
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Code, Result, S3Error, ensure};
+
+pub(crate) const DECLARATION: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
+
+const DEPTH_MAX: usize = 16;
+/// Enough for 10,000 parts with all their fields.
+const ELEMENTS_MAX: usize = 100_000;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Element {
+    pub(crate) name: Cow<'static, str>,
+    /// Empty if there are children.
+    pub(crate) text: String,
+    pub(crate) children: Vec<Element>,
+}
+
+fn malformed(why: impl Display) -> S3Error {
+    Code::MalformedXML.because(format!("the XML is not valid: {why}"))
+}
+
+impl Element {
+    pub(crate) fn new(name: impl Into<Cow<'static, str>>) -> Self {
+        Self { name: name.into(), ..Self::default() }
+    }
+
+    pub(crate) fn with(self, child: Self) -> Self {
+        self.with_all([child])
+    }
+
+    pub(crate) fn with_all(mut self, children: impl IntoIterator<Item = Self>) -> Self {
+        self.children.extend(children);
+        self
+    }
+
+    /// Adds a child that has only text.
+    pub(crate) fn field(self, name: &'static str, text: impl Display) -> Self {
+        self.optional(name, Some(text))
+    }
+
+    pub(crate) fn optional(self, name: &'static str, text: Option<impl Display>) -> Self {
+        self.with_all(text.map(|text| Self { text: text.to_string(), ..Self::new(name) }))
+    }
+
+    pub(crate) fn to_document(&self) -> String {
+        let mut out = DECLARATION.to_owned();
+        // SDKs do not recognize an error that has a namespace.
+        self.write(
+            if self.name == "Error" { "" } else { r#" xmlns="http://s3.amazonaws.com/doc/2006-03-01/""# },
+            &mut out,
+        );
+        out
+    }
+
+    fn write(&self, attributes: &str, out: &mut String) {
+        out.extend(["<", &self.name, attributes, ">"]);
+        for character in self.text.chars() {
+            match character {
+                '<' => out.push_str("&lt;"),
+                '>' => out.push_str("&gt;"),
+                '&' => out.push_str("&amp;"),
+                '"' => out.push_str("&quot;"),
+                ..' ' => write!(out, "&#x{:x};", u32::from(character)).expect("a string can be written"),
+                _ => out.push(character),
+            }
+        }
+        for child in &self.children {
+            let user = r#" xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser""#;
+            child.write(if child.name == "Grantee" { user } else { "" }, out);
+        }
+        out.extend(["</", &self.name, ">"]);
+    }
+
+    /// Parses a document. It must not have a DTD, so no entity can expand.
+    pub(crate) fn parse(document: &[u8]) -> Result<Self> {
+        let mut reader = Reader::from_str(str::from_utf8(document).map_err(malformed)?);
+        reader.config_mut().expand_empty_elements = true;
+        let (mut current, mut parents, mut count) = (Self::default(), Vec::new(), 0);
+        loop {
+            match reader.read_event().map_err(malformed)? {
+                Event::Start(tag) => {
+                    count += 1;
+                    ensure!(count <= ELEMENTS_MAX, MalformedXML, "the XML has more than {ELEMENTS_MAX} elements");
+                    ensure!(parents.len() < DEPTH_MAX, MalformedXML, "the XML has more than {DEPTH_MAX} levels");
+                    let name = tag.local_name().into_inner();
+                    let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric());
+                    ensure!(is_name, MalformedXML, "the names of XML elements must be letters and digits");
+                    parents.push(std::mem::replace(&mut current, Self::new(name.to_owned())));
+                }
+                Event::End(_) => {
+                    if !current.children.is_empty() {
+                        current.text.clear();
+                    }
+                    current = parents.pop().ok_or_else(|| malformed("an end tag has no start"))?.with(current);
+                }
+                // Line ends stay as they are: a key with a carriage return must not turn into another key.
+                Event::Text(text) => current.text.push_str(&text),
+                Event::CData(text) => current.text.push_str(&text),
+                Event::GeneralRef(name) => match name.resolve_char_ref().map_err(malformed)? {
+                    Some(character) => current.text.push(character),
+                    None => current
+                        .text
+                        .push_str(resolve_xml_entity(&name).ok_or_else(|| malformed("an entity is unknown"))?),
+                },
+                Event::DocType(_) => return Err(malformed("a DTD is not allowed")),
+                Event::Eof if parents.is_empty() && current.children.len() == 1 => {
+                    return Ok(current.children.remove(0));
+                }
+                Event::Eof => return Err(malformed("it must have exactly one complete root element")),
+                _ => {}
+            }
+        }
+    }
+
+    pub(crate) fn all(&self, name: &'static str) -> impl Iterator<Item = &Self> {
+        self.children.iter().filter(move |child| child.name == name)
+    }
+
+    pub(crate) fn child(&self, name: &'static str) -> Option<&Self> {
+        self.all(name).next()
+    }
+
+    pub(crate) fn text_of(&self, name: &'static str) -> Option<&str> {
+        self.child(name).map(|child| child.text.as_str())
+    }
+
+    pub(crate) fn required(&self, name: &'static str) -> Result<&str> {
+        self.text_of(name).ok_or_else(|| malformed(format!("{} lacks {name}", self.name)))
+    }
+
+    pub(crate) fn parsed<T: FromStr>(&self, name: &'static str) -> Result<Option<T>> {
+        self.text_of(name)
+            .map(|text| text.trim().parse().map_err(|_| malformed(format!("{name} has an invalid value"))))
+            .transpose()
+    }
+
+    /// Refuses children other than `once` and `repeated`. Ignoring a misspelled filter could delete the wrong objects.
+    pub(crate) fn allow_only(&self, once: &[&'static str], repeated: &[&str]) -> Result<()> {
+        ensure!(self.text.trim().is_empty(), MalformedXML, "{} must not contain text", self.name);
+        for Self { name, .. } in &self.children {
+            ensure!(
+                once.contains(&&**name) || repeated.contains(&&**name),
+                MalformedXML,
+                "{} cannot contain {name}",
+                self.name
+            );
+        }
+        for name in once {
+            ensure!(self.all(name).count() <= 1, MalformedXML, "{} contains {name} twice", self.name);
+        }
+        Ok(())
+    }
+}

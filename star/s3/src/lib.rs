@@ -1,0 +1,79 @@
+//! An S3 gateway for Star. The S3 object `key` in `bucket` is Star's object `bucket/key`.
+//!
+//! `star s3` runs it. A program can also embed it:
+//!
+//! ```no_run
+//! use star_core::security::{Rights, Secret};
+//! use star_s3::{AccessKey, Gateway, Keys, Settings};
+//!
+//! let mut rights = Rights::default();
+//! rights.write.push("photos/".to_owned());
+//! let key = AccessKey::new("app".to_owned(), Secret::new(std::env::var("APP_SECRET")?), rights);
+//! let (listener, servers) = (std::net::TcpListener::bind("127.0.0.1:9000")?, ["127.0.0.1:7000".to_owned()]);
+//! let gateway = Gateway::start(listener, &servers, &Default::default(), Keys::fixed(vec![key]), Settings::default())?;
+//! gateway.stop();
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+mod api;
+mod auth;
+mod body;
+#[doc(hidden)]
+pub mod decoders;
+mod error;
+mod http;
+mod lifecycle;
+mod server;
+mod store;
+
+use std::{path::PathBuf, time::Duration};
+
+use star_client::StarClient;
+
+#[doc(hidden)]
+pub use self::auth::v4::presign;
+pub use self::{
+    auth::{AccessKey, Keys},
+    error::S3Error,
+    server::{Gateway, StartError},
+    store::check_bucket_name,
+};
+
+/// The settings of a [`Gateway`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Settings {
+    /// The region of buckets that were created without one. Signatures may name any region.
+    pub region: String,
+    /// The gateway's own host names. A request to `BUCKET.DOMAIN` is about that bucket.
+    pub domains: Vec<String>,
+    /// The PEM files of the certificate chain and its key, for HTTPS. They may be replaced while the gateway runs.
+    pub tls: Option<(PathBuf, PathBuf)>,
+    /// The number of threads that serve requests; 0 for one per core, up to 8.
+    pub threads: usize,
+    /// Whether entity tags are random instead of MD5 hashes.
+    pub fast_etags: bool,
+    /// How long a client may neither send nor receive.
+    pub idle_timeout: Duration,
+    /// The length of a day in lifecycle rules. Only tests shorten it.
+    pub lifecycle_day: Duration,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            region: "us-east-1".to_owned(),
+            domains: vec!["localhost".to_owned()],
+            tls: None,
+            threads: 0,
+            fast_etags: false,
+            idle_timeout: Duration::from_secs(60),
+            lifecycle_day: Duration::from_millis(http::text::DAY_MS),
+        }
+    }
+}
+
+/// Creates a bucket, unless it exists. Objects whose keys begin with its name and a slash then belong to it.
+pub async fn create_bucket(client: &StarClient, name: &str) -> Result<(), S3Error> {
+    store::Store::new(client.clone()).create_bucket(name, None, false).await.map(drop)
+}

@@ -1,0 +1,4 @@
+//! Lifecycle rules, and the scans that apply them.
+
+pub(crate) mod rules;
+pub(crate) mod scan;

@@ -1,0 +1,177 @@
+//! Parses and evaluates a bucket's lifecycle configuration.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    error::{Code, Result, S3Error, ensure},
+    http::{
+        text::{DAY_MS, parse_iso_time},
+        xml::Element,
+    },
+    store::{Entry, Object, Tags},
+};
+
+const RULES_MAX: usize = 1000;
+const CONDITIONS: [&str; 3] = ["Prefix", "ObjectSizeGreaterThan", "ObjectSizeLessThan"];
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Rule {
+    pub(crate) id: String,
+    pub(super) prefix: String,
+    tags: Vec<(String, String)>,
+    larger_than: Option<u64>,
+    smaller_than: Option<u64>,
+    days: Option<u64>,
+    date_ms: Option<u64>,
+    removes_markers: bool,
+    noncurrent_days: Option<u64>,
+    /// How many noncurrent versions stay at any age.
+    newer_versions: u64,
+    pub(super) upload_days: Option<u64>,
+}
+
+/// Returns the first midnight that is at least `days` after a time.
+pub(super) fn after_days(since_ms: u64, days: u64, day_ms: u64) -> u64 {
+    since_ms.div_ceil(day_ms).saturating_add(days).saturating_mul(day_ms)
+}
+
+/// Validates a configuration, and returns its enabled rules.
+pub(crate) fn parse(configuration: &Element) -> Result<Vec<Rule>> {
+    configuration.allow_only(&[], &["Rule"])?;
+    ensure!(
+        (1..=RULES_MAX).contains(&configuration.children.len()),
+        MalformedXML,
+        "there must be 1 to {RULES_MAX} rules"
+    );
+    let (mut ids, mut rules) = (BTreeSet::new(), Vec::new());
+    for element in &configuration.children {
+        let (rule, status) = (Rule::parse(element)?, element.required("Status")?);
+        ensure!(["Enabled", "Disabled"].contains(&status), MalformedXML, "Status must be Enabled or Disabled");
+        ensure!(
+            rule.id.len() <= 255 && ids.insert(rule.id.clone()),
+            InvalidArgument,
+            "a rule's ID must be unique, with at most 255 bytes"
+        );
+        rules.extend((status == "Enabled").then_some(rule));
+    }
+    Ok(rules)
+}
+
+fn positive(element: &Element, name: &'static str) -> Result<Option<u64>> {
+    let number = element.parsed::<i32>(name)?;
+    ensure!(number.is_none_or(i32::is_positive), InvalidArgument, "{name} must be at least 1");
+    Ok(number.map(|number| number as u64))
+}
+
+impl Rule {
+    fn parse(element: &Element) -> Result<Self> {
+        if element.child("Transition").or(element.child("NoncurrentVersionTransition")).is_some() {
+            return Err(S3Error::unsupported("transitions to other storage classes"));
+        }
+        let actions = ["Expiration", "NoncurrentVersionExpiration", "AbortIncompleteMultipartUpload"];
+        element.allow_only(&[&["ID", "Status", "Prefix", "Filter"], &actions[..]].concat(), &[])?;
+        let mut rule = Self { id: element.text_of("ID").unwrap_or_default().to_owned(), ..Self::default() };
+        rule.add_conditions(element)?;
+        if let Some(filter) = element.child("Filter") {
+            filter.allow_only(&[&CONDITIONS[..], &["And"]].concat(), &["Tag"])?;
+            rule.add_conditions(filter)?;
+            filter
+                .all("And")
+                .try_for_each(|all| all.allow_only(&CONDITIONS, &["Tag"]).and_then(|()| rule.add_conditions(all)))?;
+        }
+        let [current, noncurrent, uploads] = actions.map(|name| element.child(name));
+        ensure!(current.or(noncurrent).or(uploads).is_some(), InvalidRequest, "a rule needs an action");
+        if let Some(action) = current {
+            action.allow_only(&["Days", "Date", "ExpiredObjectDeleteMarker"], &[])?;
+            let midnight = |text| parse_iso_time(text).filter(|ms| ms.is_multiple_of(DAY_MS));
+            let date = action.text_of("Date").map(|text| {
+                midnight(text).ok_or_else(|| Code::InvalidArgument.because("Date must be a midnight in UTC"))
+            });
+            (rule.days, rule.date_ms) = (positive(action, "Days")?, date.transpose()?);
+            ensure!(rule.days.and(rule.date_ms).is_none(), MalformedXML, "Expiration has Days or a Date, not both");
+            rule.removes_markers = action.parsed("ExpiredObjectDeleteMarker")?.unwrap_or(false);
+        }
+        if let Some(action) = noncurrent {
+            action
+                .allow_only(&["NoncurrentDays", "NewerNoncurrentVersions"], &[])
+                .and(action.required("NoncurrentDays"))?;
+            rule.noncurrent_days = positive(action, "NoncurrentDays")?;
+            rule.newer_versions = action.parsed("NewerNoncurrentVersions")?.unwrap_or(0);
+        }
+        if let Some(action) = uploads {
+            action.required("DaysAfterInitiation")?;
+            rule.upload_days = positive(action, "DaysAfterInitiation")?;
+            let has_only_prefix = rule.tags.is_empty() && rule.larger_than.or(rule.smaller_than).is_none();
+            ensure!(has_only_prefix, InvalidRequest, "a rule that aborts uploads can filter only by prefix");
+        }
+        Ok(rule)
+    }
+
+    fn add_conditions(&mut self, element: &Element) -> Result<()> {
+        if let Some(prefix) = element.child("Prefix").filter(|prefix| **prefix != Element::new("Prefix")) {
+            ensure!(
+                self.prefix.is_empty() && prefix.children.is_empty(),
+                MalformedXML,
+                "a rule has one prefix, which is text"
+            );
+            ensure!(prefix.text.len() <= 1024, InvalidArgument, "a prefix has at most 1024 bytes");
+            self.prefix.clone_from(&prefix.text);
+        }
+        for tag in element.all("Tag") {
+            self.tags.push((tag.required("Key")?.to_owned(), tag.text_of("Value").unwrap_or_default().to_owned()));
+        }
+        self.larger_than = self.larger_than.max(element.parsed("ObjectSizeGreaterThan")?);
+        self.smaller_than = self.smaller_than.into_iter().chain(element.parsed("ObjectSizeLessThan")?).min();
+        Ok(())
+    }
+
+    fn covers(&self, key: &str, size: u64, tags: &Tags) -> bool {
+        key.starts_with(&self.prefix)
+            && self.larger_than.is_none_or(|limit| size > limit)
+            && self.smaller_than.is_none_or(|limit| size < limit)
+            && self.tags.iter().all(|(name, value)| tags.get(name) == Some(value))
+    }
+
+    pub(super) fn expires_objects(&self) -> bool {
+        self.days.or(self.date_ms).is_some()
+    }
+
+    pub(super) fn expires_versions(&self) -> bool {
+        self.expires_objects() || self.removes_markers || self.noncurrent_days.is_some()
+    }
+
+    fn deadline_after(&self, written_ms: Option<u64>, day_ms: u64) -> Option<u64> {
+        self.date_ms.or_else(|| Some(after_days(written_ms?, self.days?, day_ms)))
+    }
+
+    /// Returns when a key's current object expires.
+    pub(crate) fn deadline_ms(&self, key: &str, object: &Object, day_ms: u64) -> Option<u64> {
+        self.deadline_after(object.written_ms(), day_ms)
+            .filter(|_| self.covers(key, object.info.size, &object.meta.labels.tags))
+    }
+
+    /// Removes the noncurrent versions that have expired, and then a delete marker that is alone.
+    pub(super) fn prune(&self, key: &str, versions: &mut Vec<Entry>, (now_ms, day_ms): (u64, u64)) {
+        let covers = |entry: &Entry| {
+            self.covers(key, entry.content.as_ref().map_or(0, |content| content.size), &entry.labels.tags)
+        };
+        let (mut replaced_ms, mut newer) = (versions.last().map_or(0, |newest| newest.added_ms), 0);
+        for index in (0..versions.len().saturating_sub(1)).rev() {
+            let entry = &versions[index];
+            let is_old = self.noncurrent_days.is_some_and(|days| after_days(replaced_ms, days, day_ms) <= now_ms);
+            let is_expired =
+                is_old && newer >= self.newer_versions && covers(entry) && entry.check_unlocked(false).is_ok();
+            (replaced_ms, newer) = (entry.added_ms, newer + u64::from(entry.content.is_some()));
+            if is_expired {
+                versions.remove(index);
+            }
+        }
+        if let [marker @ Entry { content: None, .. }] = &versions[..]
+            && covers(marker)
+            && (self.removes_markers
+                || self.deadline_after(Some(marker.added_ms), day_ms).is_some_and(|deadline| deadline <= now_ms))
+        {
+            versions.clear();
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Starts and stops a gateway's threads.
+
+mod accept;
+mod budget;
+mod tls;
+mod worker;
+
+use std::{
+    io,
+    net::TcpListener,
+    num::NonZero,
+    rc::Rc,
+    sync::Arc,
+    thread::{self, JoinHandle},
+};
+
+use star_client::{ClientError, Options};
+use tokio::{
+    runtime::Builder,
+    sync::{mpsc, watch},
+    task::{LocalSet, spawn_local},
+};
+use tracing::error;
+
+use self::{budget::Budget, tls::Certificate};
+pub(crate) use self::{budget::Reservation, worker::Worker};
+use crate::{Keys, Settings, lifecycle};
+
+const AUTOMATIC_THREADS_MAX: usize = 8;
+/// The memory for uploads, and again for downloads.
+const BUDGET_BYTES: u64 = 1 << 30;
+
+/// Why a gateway did not start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    /// The files of [`Settings::tls`] are not usable.
+    #[error("{0}")]
+    Certificate(String),
+    /// The cluster is not reachable.
+    #[error(transparent)]
+    Cluster(#[from] ClientError),
+    /// The system refused a thread or a socket.
+    #[error("cannot start the S3 gateway: {0}")]
+    Io(#[from] io::Error),
+}
+
+/// What the threads share.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) settings: Settings,
+    pub(crate) keys: Keys,
+    pub(crate) uploads: Budget,
+    pub(crate) downloads: Budget,
+    certificate: Option<Certificate>,
+    is_stopping: watch::Sender<bool>,
+}
+
+impl Shared {
+    async fn stopping(&self) {
+        self.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await.ok();
+    }
+}
+
+/// A running gateway. It keeps no state, so any number of them can serve one cluster. Dropping it stops it.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Gateway {
+    shared: Arc<Shared>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Gateway {
+    /// Connects to the cluster at `addrs`, and then serves `listener` on threads of its own. The credentials in `options` need all rights.
+    pub fn start(
+        listener: TcpListener,
+        addrs: &[String],
+        options: &Options,
+        keys: Keys,
+        mut settings: Settings,
+    ) -> Result<Self, StartError> {
+        if settings.threads == 0 {
+            settings.threads = thread::available_parallelism().map_or(1, NonZero::get).min(AUTOMATIC_THREADS_MAX);
+        }
+        settings.domains.iter_mut().for_each(|domain| domain.make_ascii_lowercase());
+        let certificate = settings.tls.clone().map(Certificate::load).transpose().map_err(StartError::Certificate)?;
+        let (uploads, downloads) = (Budget::new(BUDGET_BYTES), Budget::new(BUDGET_BYTES));
+        let shared = Arc::new(Shared {
+            settings,
+            keys,
+            uploads,
+            downloads,
+            certificate,
+            is_stopping: watch::Sender::new(false),
+        });
+        let mut gateway = Self { shared: Arc::clone(&shared), threads: Vec::new() };
+
+        // Workers end when these are dropped, which after an error happens before `gateway` waits for them.
+        let mut workers = Vec::new();
+        let (report, reports) = std::sync::mpsc::channel();
+        for index in 0..shared.settings.threads {
+            let (sender, accepted) = mpsc::unbounded_channel();
+            workers.push(sender);
+            let (shared, addrs, options, report) =
+                (Arc::clone(&shared), addrs.to_vec(), options.clone(), report.clone());
+            gateway.spawn(format!("s3-{index}"), async move || {
+                let worker = Worker::connect(shared, &addrs, options).await;
+                report.send(worker.as_ref().err().cloned()).ok();
+                drop(report);
+                let Ok(worker) = worker else { return };
+                if index == 0 {
+                    let worker = Rc::clone(&worker);
+                    spawn_local(async move {
+                        Box::pin(lifecycle::scan::run(&worker.store, worker.shared.settings.lifecycle_day)).await;
+                    });
+                }
+                worker.run(accepted).await;
+            })?;
+        }
+        drop(report);
+        if let Some(error) = reports.iter().flatten().next() {
+            return Err(error.into());
+        }
+        listener.set_nonblocking(true)?;
+        gateway.spawn("s3-accept".to_owned(), async move || match tokio::net::TcpListener::from_std(listener) {
+            Ok(listener) => tokio::select! {
+                () = accept::run(listener, workers) => {}
+                () = shared.stopping() => {}
+            },
+            Err(error) => error!(%error, "the gateway cannot listen"),
+        })?;
+        Ok(gateway)
+    }
+
+    fn spawn(&mut self, name: String, work: impl AsyncFnOnce() + Send + 'static) -> io::Result<()> {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        self.threads.push(thread::Builder::new().name(name).spawn(move || LocalSet::new().block_on(&runtime, work()))?);
+        Ok(())
+    }
+
+    /// Closes the port, and waits up to 10 s for the requests in flight.
+    pub fn stop(self) {
+        drop(self);
+    }
+}
+
+impl Drop for Gateway {
+    fn drop(&mut self) {
+        self.shared.is_stopping.send_replace(true);
+        for thread in self.threads.drain(..) {
+            thread.join().unwrap_or_else(|_| error!("a thread of the gateway panicked"));
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! A thread that serves connections. It has its own client, so no request changes threads.
+
+use std::{cell::Cell, convert::Infallible, io, pin::pin, rc::Rc, sync::Arc, time::Duration};
+
+use hyper::{server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use star_client::{ClientError, Options, StarClient};
+use star_core::{Clock, Time};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    sync::mpsc,
+    task::JoinSet,
+    time::timeout,
+};
+use tokio_io_timeout::TimeoutWriter;
+use tracing::debug;
+
+use super::{Shared, accept::Accepted, budget::Budget};
+use crate::{api, http::Request, store::Store};
+
+/// The limit of a connection's buffer.
+const BUFFER_BYTES_MAX: usize = 256 << 10;
+const HEADERS_MAX: usize = 256;
+/// How long requests may continue when the gateway stops.
+const STOP_WITHIN: Duration = Duration::from_secs(10);
+/// The most that downloads keep pinned in a mapped store, and at most an eighth of it.
+const PINNED_BYTES_MAX: u64 = 512 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Worker {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) store: Store,
+    /// This thread's share of the pinned bytes.
+    pub(crate) pins: Budget,
+    next_warning: Cell<Time>,
+}
+
+impl Worker {
+    pub(super) async fn connect(
+        shared: Arc<Shared>,
+        addrs: &[String],
+        options: Options,
+    ) -> Result<Rc<Self>, ClientError> {
+        let client = StarClient::connect(addrs, options).await?;
+        let pinned = (client.capacity().await.unwrap_or_default().capacity_bytes / 8).min(PINNED_BYTES_MAX);
+        let pins = Budget::new(pinned / shared.settings.threads as u64);
+        Ok(Rc::new(Self { shared, store: Store::new(client), pins, next_warning: Cell::new(Time::ZERO) }))
+    }
+
+    /// Returns a request's URL, without its query.
+    pub(crate) fn url(&self, request: &Request) -> String {
+        let scheme = if self.shared.certificate.is_some() { "https" } else { "http" };
+        format!("{scheme}://{}{}", request.header("host").unwrap_or_default(), request.uri.path())
+    }
+
+    /// Returns `true` at most once a second, so that an outage does not flood the log.
+    pub(crate) fn may_warn(&self) -> bool {
+        let now = Clock.now();
+        let is_due = now >= self.next_warning.get();
+        if is_due {
+            self.next_warning.set(now + Duration::from_secs(1));
+        }
+        is_due
+    }
+
+    /// Serves connections until no more can come.
+    pub(super) async fn run(self: Rc<Self>, mut accepted: mpsc::UnboundedReceiver<Accepted>) {
+        let mut connections = JoinSet::new();
+        while let Some(Accepted { socket, slot }) = accepted.recv().await {
+            while connections.try_join_next().is_some() {}
+            let worker = Rc::clone(&self);
+            connections.spawn_local(async move {
+                worker.serve_socket(socket).await.unwrap_or_else(|error| debug!(%error, "a connection failed"));
+                drop(slot);
+            });
+        }
+        timeout(STOP_WITHIN, async { while connections.join_next().await.is_some() {} }).await.ok();
+    }
+
+    async fn serve_socket(self: &Rc<Self>, socket: std::net::TcpStream) -> io::Result<()> {
+        socket.set_nodelay(true)?;
+        let (mut socket, idle_timeout) =
+            (TimeoutWriter::new(TcpStream::from_std(socket)?), self.shared.settings.idle_timeout);
+        socket.set_timeout(Some(idle_timeout));
+        let socket = Box::pin(socket);
+        match &self.shared.certificate {
+            Some(certificate) => {
+                self.serve_http(timeout(idle_timeout, certificate.acceptor().accept(socket)).await??).await
+            }
+            None => self.serve_http(socket).await,
+        }
+    }
+
+    async fn serve_http(self: &Rc<Self>, stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+        let service = service_fn(|request| async {
+            Ok::<_, Infallible>(hyper::Response::from(api::respond(Rc::clone(self), request).await))
+        });
+        let mut builder = http1::Builder::new();
+        builder.timer(TokioTimer::new()).header_read_timeout(self.shared.settings.idle_timeout);
+        // With `half_close`, a client that disconnects does not cancel an operation between two of its writes.
+        builder.half_close(true).max_buf_size(BUFFER_BYTES_MAX).max_headers(HEADERS_MAX);
+        let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
+        tokio::select! {
+            biased;
+            ended = &mut connection => return ended.map_err(io::Error::other),
+            () = self.shared.stopping() => connection.as_mut().graceful_shutdown(),
+        }
+        connection.await.map_err(io::Error::other)
+    }
+}

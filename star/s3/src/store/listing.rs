@@ -1,0 +1,154 @@
+//! Lists the objects and versions that a key may read.
+
+use std::collections::BTreeMap;
+
+use star_client::{ListEntry, ObjectInfo};
+use star_core::security::Rights;
+
+use super::{Bucket, Entry, NULL_VERSION, Name, Object, Records, Store};
+use crate::error::Result;
+
+pub(super) const PAGE_ENTRIES: u32 = 1000;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Query<'a> {
+    pub(crate) bucket: &'a Bucket,
+    pub(crate) rights: &'a Rights,
+    pub(crate) prefix: &'a str,
+    /// Empty for none.
+    pub(crate) delimiter: &'a str,
+    /// The last key or common prefix of the previous page.
+    pub(crate) after: &'a str,
+    /// Fewer rows mean that no more follow.
+    pub(crate) limit: usize,
+}
+
+impl Query<'_> {
+    pub(super) fn common_prefix<'k>(&self, key: &'k str) -> Option<&'k str> {
+        let rest = key.strip_prefix(self.prefix).filter(|_| !self.delimiter.is_empty())?;
+        Some(&key[..self.prefix.len() + rest.find(self.delimiter)? + self.delimiter.len()])
+    }
+
+    pub(super) fn shows(&self, key: &str) -> bool {
+        key.starts_with(self.prefix) && self.rights.may_read(Name::listed(&self.bucket.name, key).as_str())
+    }
+}
+
+/// A key with its item, or a common prefix with none.
+pub(crate) type Listed<T> = (String, Option<T>);
+
+#[derive(Debug)]
+pub(crate) struct VersionRow {
+    pub(crate) entry: Entry,
+    pub(crate) is_latest: bool,
+}
+
+impl Store {
+    pub(super) async fn scan_all(&self, prefix: &str, delimiter: &str) -> Result<Vec<ListEntry>> {
+        let mut entries: Vec<ListEntry> = Vec::new();
+        loop {
+            let page =
+                self.client.scan(prefix, delimiter, entries.last().map(|last| last.key.as_str()), PAGE_ENTRIES).await?;
+            entries.extend(page.entries);
+            if !page.more {
+                return Ok(entries);
+            }
+        }
+    }
+
+    /// Lists the keys that follow `root` in the keys of Star.
+    async fn scan(&self, root: &str, query: Query<'_>) -> Result<Vec<Listed<ObjectInfo>>> {
+        let (mut rows, wanted) = (Vec::<Listed<ObjectInfo>>::new(), Name::listed(&query.bucket.name, query.prefix));
+        for part in query.rights.readable_under(wanted.as_str()) {
+            let part = &part[query.bucket.name.len() + 1..];
+            let (prefix, mut after) = ([root, part].concat(), [root, query.after].concat());
+            while rows.len() < query.limit {
+                let count = PAGE_ENTRIES.min((query.limit - rows.len()) as u32);
+                let page = self.client.scan(&prefix, query.delimiter, Some(&after), count).await?;
+                for entry in page.entries {
+                    after = entry.key;
+                    // A readable part may lie inside a common prefix.
+                    let key = &after[root.len()..];
+                    let (key, info) = query.common_prefix(key).map_or((key, entry.object), |common| (common, None));
+                    if key > rows.last().map_or(query.after, |(last, _)| last) {
+                        rows.push((key.to_owned(), info));
+                    }
+                }
+                if !page.more || query.common_prefix(part).is_some() {
+                    break;
+                }
+            }
+        }
+        Ok(rows)
+    }
+
+    pub(crate) async fn list_objects(&self, query: Query<'_>) -> Result<Vec<Listed<Object>>> {
+        let root = format!("{}/", query.bucket.name);
+        let describe = |(key, info): Listed<ObjectInfo>| {
+            let object = info.map(|info| Object::new(&[root.as_str(), &key].concat(), info));
+            (key, object)
+        };
+        Ok(self.scan(&root, query).await?.into_iter().map(describe).collect())
+    }
+
+    /// Lists the keys that have a history.
+    pub(crate) async fn list_histories(&self, query: Query<'_>) -> Result<Vec<Listed<ObjectInfo>>> {
+        self.scan(&Records::Histories.key(&query.bucket.name, ""), query).await
+    }
+
+    /// Lists versions, the newest of each key first. With `after_version`, it begins inside the key `query.after`.
+    pub(crate) async fn list_versions(
+        &self,
+        query: Query<'_>,
+        after_version: Option<&str>,
+    ) -> Result<Vec<Listed<VersionRow>>> {
+        let row = |key: &str, entry, is_latest| (key.to_owned(), Some(VersionRow { entry, is_latest }));
+        if !query.bucket.is_versioned() {
+            let only =
+                |object| VersionRow { entry: Entry::of(NULL_VERSION.to_owned(), None, &object), is_latest: true };
+            return Ok(self
+                .list_objects(query)
+                .await?
+                .into_iter()
+                .map(|(key, object)| (key, object.map(only)))
+                .collect());
+        }
+        let rows_of = async |key: &str, after: Option<&str>| -> Result<Vec<_>> {
+            let mut versions = self.history(&Name::listed(&query.bucket.name, key)).await?.versions;
+            let count = versions.len();
+            // If that version was deleted, repeating newer ones is better than skipping older ones.
+            versions.truncate(versions.iter().position(|entry| Some(entry.id.as_str()) == after).unwrap_or(count));
+            Ok(versions
+                .into_iter()
+                .enumerate()
+                .rev()
+                .map(|(index, entry)| row(key, entry, index + 1 == count))
+                .collect())
+        };
+        let continues =
+            after_version.is_some() && query.shows(query.after) && query.common_prefix(query.after).is_none();
+        let mut rows = if continues { rows_of(query.after, after_version).await? } else { Vec::new() };
+        let mut after = query.after.to_owned();
+        while rows.len() < query.limit {
+            let next = Query { after: &after, ..query };
+            // In this order, because a key gets a history before it loses its object.
+            let mut keys: BTreeMap<_, _> =
+                self.scan(&format!("{}/", query.bucket.name), next).await?.into_iter().collect();
+            keys.extend(self.list_histories(next).await?);
+            let is_last = keys.len() < query.limit;
+            for (key, info) in keys.into_iter().take(query.limit) {
+                match info {
+                    _ if rows.len() >= query.limit => break,
+                    Some(_) => rows.extend(rows_of(&key, None).await?),
+                    None => rows.push((key.clone(), None)),
+                }
+                after = key;
+            }
+            if is_last {
+                break;
+            }
+        }
+        rows.truncate(query.limit);
+        Ok(rows)
+    }
+}

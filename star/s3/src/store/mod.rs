@@ -1,0 +1,94 @@
+//! Buckets, objects, versions and uploads as objects of Star. `DESIGN/s3.md` describes the layout, and why it is consistent.
+
+mod buckets;
+mod history;
+mod listing;
+mod names;
+mod object;
+mod read;
+mod retention;
+#[cfg(test)]
+mod tests;
+mod uploads;
+mod versions;
+mod write;
+
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
+
+use serde::{Serialize, de::DeserializeOwned};
+use star_client::{CasOutcome, Condition, StarClient, Version, WriteOptions};
+use star_core::session::random_number;
+
+pub use self::names::check_bucket_name;
+pub(crate) use self::{
+    buckets::{Bucket, Versioning},
+    listing::{Listed, Query, VersionRow},
+    names::{Name, Records},
+    object::{Labels, Object, Tags},
+    read::Found,
+    retention::{DefaultRetention, Mode, Retention},
+    uploads::{Completed, Part, Upload, UploadState},
+    versions::{Entry, NULL_VERSION},
+    write::{Delete, Deleted},
+};
+use crate::error::{Code, Result, ensure};
+
+/// One thread's access to the cluster.
+#[derive(Debug)]
+pub(crate) struct Store {
+    pub(crate) client: StarClient,
+    /// Decoded records. Each use checks the version.
+    buckets: RefCell<BTreeMap<String, Rc<Bucket>>>,
+}
+
+impl Store {
+    pub(crate) fn new(client: StarClient) -> Self {
+        Self { client, buckets: RefCell::default() }
+    }
+
+    async fn read_record<T: DeserializeOwned>(&self, key: &str) -> Result<Option<(Version, T)>> {
+        self.client.get(key).await?.map(|found| Ok((found.version, decode(key, &found.value)?))).transpose()
+    }
+
+    /// Returns the new version, or `None` if the record does not have the `expected` one.
+    async fn write_record(&self, key: &str, record: &impl Serialize, expected: Version) -> Result<Option<Version>> {
+        // Unlike a plain SET, this is refused while an older server would list the record as an object.
+        let options = WriteOptions::default().content_type("application/json");
+        Ok(written(self.client.put(key, encode(record), options, Condition::IfVersion(expected)).await?))
+    }
+
+    /// Returns whether the key had this version, and is deleted now.
+    async fn delete_version(&self, key: &str, version: Version) -> Result<bool> {
+        Ok(self.client.delete(key, Condition::IfVersion(version)).await?.and_then(written).is_some())
+    }
+}
+
+fn encode(record: &impl Serialize) -> String {
+    serde_json::to_string(record).expect("records are valid JSON")
+}
+
+fn decode<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<T> {
+    serde_json::from_slice(bytes).map_err(|error| {
+        Code::InternalError.because(format!("the record {key:?} is of a newer release, or damaged: {error}"))
+    })
+}
+
+fn written(outcome: CasOutcome) -> Option<Version> {
+    if let CasOutcome::Written(version) = outcome { Some(version) } else { None }
+}
+
+/// The attempts of an operation that conflicts with others.
+#[derive(Default)]
+pub(crate) struct Backoff(u64);
+
+impl Backoff {
+    /// Waits before an attempt, for a random time that grows. Fails after about 20 s of waiting.
+    pub(crate) async fn wait(&mut self) -> Result<()> {
+        self.0 += 1;
+        ensure!(self.0 <= 200, SlowDown, "too many requests change the same key at once");
+        if self.0 > 2 {
+            tokio::time::sleep(Duration::from_millis(random_number() % (2 * self.0))).await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,111 @@
+//! The keys of objects, and of the gateway's records.
+
+use std::net::Ipv4Addr;
+
+use star_core::object::SYSTEM_PREFIX;
+
+use crate::error::{Result, S3Error, ensure};
+
+const KEY_BYTES_MAX: usize = 1024;
+
+/// Checks a bucket's name by the rules of Amazon S3, except that it may be shorter than three characters.
+pub fn check_bucket_name(name: &str) -> Result<(), S3Error> {
+    let is_label = |label: &str| {
+        let has_valid_ends = !label.is_empty() && !label.starts_with('-') && !label.ends_with('-');
+        has_valid_ends && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+    };
+    let is_valid = name.len() <= 63 && name.split('.').all(is_label) && name.parse::<Ipv4Addr>().is_err();
+    ensure!(
+        is_valid,
+        InvalidBucketName,
+        "{name:?} is not a bucket name: use up to 63 lower-case letters and digits, with dots or hyphens between them"
+    );
+    Ok(())
+}
+
+/// The kinds of a bucket's records.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Records {
+    Bucket,
+    Expiry,
+    Histories,
+    Parts,
+    Uploads,
+    Versions,
+}
+
+impl Records {
+    /// Returns what the keys of all records of a bucket begin with.
+    pub(super) fn root(bucket: &str) -> String {
+        [SYSTEM_PREFIX, bucket, "/#"].concat()
+    }
+
+    /// Returns the key of such a record, or a prefix of such keys.
+    pub(crate) fn key(self, bucket: &str, rest: &str) -> String {
+        let kind = match self {
+            Self::Bucket => "bucket",
+            Self::Expiry => "expiry",
+            Self::Histories => "history/",
+            Self::Parts => "part/",
+            Self::Uploads => "upload/",
+            Self::Versions => "version/",
+        };
+        Self::root(bucket) + kind + rest
+    }
+}
+
+/// An object's name: `bucket/key`, which is also its key in Star.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Name {
+    full: String,
+    slash: usize,
+}
+
+impl Name {
+    pub(crate) fn new(bucket: &str, key: &str) -> Result<Self> {
+        check_bucket_name(bucket)?;
+        ensure!(!key.is_empty(), InvalidArgument, "the key is empty");
+        ensure!(
+            key.len() <= KEY_BYTES_MAX,
+            KeyTooLongError,
+            "the key has {} bytes; the limit is {KEY_BYTES_MAX}",
+            key.len()
+        );
+        Ok(Self::listed(bucket, key))
+    }
+
+    /// Returns the name of an existing object. A native client may have chosen one that S3 does not allow.
+    pub(crate) fn listed(bucket: &str, key: &str) -> Self {
+        Self { full: [bucket, "/", key].concat(), slash: bucket.len() }
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        &self.full
+    }
+
+    pub(crate) fn bucket(&self) -> &str {
+        &self.full[..self.slash]
+    }
+
+    pub(crate) fn key(&self) -> &str {
+        &self.full[self.slash + 1..]
+    }
+
+    pub(super) fn history(&self) -> String {
+        Records::Histories.key(self.bucket(), self.key())
+    }
+
+    /// Returns the key of a version's content.
+    pub(super) fn content(&self, id: &str) -> String {
+        Records::Versions.key(self.bucket(), &[self.key(), "/", id].concat())
+    }
+
+    /// The separator sorts a key's uploads before those of longer keys.
+    pub(super) fn upload(&self, id: &str) -> String {
+        Records::Uploads.key(self.bucket(), &[self.key(), "\0", id].concat())
+    }
+
+    pub(super) fn parts(&self, upload_id: &str) -> String {
+        Records::Parts.key(self.bucket(), upload_id) + "/"
+    }
+}

@@ -1,0 +1,136 @@
+//! What S3 knows about an object, and how that is kept in its attributes.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use serde::{Deserialize, Serialize};
+use star_client::{Attributes, Expiry, ObjectInfo, WriteOptions};
+
+use super::{Bucket, Retention, encode};
+use crate::{
+    body::checksum::Checksum,
+    error::{Result, ensure},
+    http::text::hex,
+};
+
+/// The name of [`Meta`] in the metadata. No header's name has a colon.
+const ATTRIBUTE: &str = "s3:";
+/// The space for what is added after [`Object::check_size`]: digests, ids and a retention.
+const RESERVED_BYTES: usize = 512;
+
+pub(crate) type Tags = BTreeMap<String, String>;
+
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// The properties of a version that can change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Labels {
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) tags: Tags,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) retention: Option<Retention>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) legal_hold: Option<bool>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Meta {
+    /// The size and time of the object that this describes. A native client may have copied the attribute to another.
+    of: (u64, u64),
+    pub(crate) etag: String,
+    /// Whether a native client wrote the bytes. The time may then be that of a file, or none.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) is_native: bool,
+    /// Standard headers such as `cache-control`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) headers: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) checksum: Option<Checksum>,
+    /// The sizes of the parts, each with the number of consecutive parts that have it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) parts: Vec<(u64, u16)>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) part_checksums: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) labels: Labels,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) version_id: Option<String>,
+    /// The version's content that this object is a copy of.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) content_id: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Object {
+    /// Its metadata is only the user's.
+    pub(crate) info: ObjectInfo,
+    pub(crate) meta: Meta,
+}
+
+impl Object {
+    /// Describes the object of a key in Star.
+    pub(crate) fn new(key: &str, mut info: ObjectInfo) -> Self {
+        let stored =
+            info.attributes.metadata.remove(ATTRIBUTE).and_then(|text| serde_json::from_str::<Meta>(&text).ok());
+        let of = (info.size, info.modified_ms.unwrap_or(0));
+        let meta = stored.filter(|meta| meta.of == of).unwrap_or_else(|| {
+            // Clients do not compare the entity tag of a multipart object with its bytes.
+            let etag = hex(fast_md5::digest(format!("{key} {} {} {}", info.version.0, of.0, of.1).as_bytes())) + "-1";
+            Meta { of, etag, is_native: true, ..Meta::default() }
+        });
+        Self { info, meta }
+    }
+
+    /// Checks that the attributes will fit.
+    pub(crate) fn check_size(&self) -> Result<()> {
+        let required = encode(&(&self.meta.headers, &self.meta.labels.tags)).len() + self.info.attributes.bytes();
+        let limit = Attributes::BYTES_MAX - RESERVED_BYTES;
+        ensure!(
+            required <= limit,
+            MetadataTooLarge,
+            "the object's headers, metadata and tags exceed {limit} bytes together"
+        );
+        Ok(())
+    }
+
+    /// Returns the options that store this description. The details of parts are left out if they do not fit.
+    pub(crate) fn options(&self) -> WriteOptions {
+        let (Self { info, mut meta }, mut options) = (self.clone(), WriteOptions::default());
+        meta.of = (info.size, info.modified_ms.unwrap_or(0));
+        let space = Attributes::BYTES_MAX.saturating_sub(info.attributes.bytes() + ATTRIBUTE.len());
+        let mut text = encode(&meta);
+        while text.len() > space && !meta.parts.is_empty() {
+            if std::mem::take(&mut meta.part_checksums).is_empty() {
+                meta.parts.clear();
+            }
+            text = encode(&meta);
+        }
+        (options.encoding, options.attributes, options.modified_ms) = (info.encoding, info.attributes, Some(meta.of.1));
+        options.expiry = info.expires_ms.map_or(Expiry::Never, Expiry::AtMs);
+        options.metadata(ATTRIBUTE, text)
+    }
+
+    pub(crate) fn quoted_etag(&self) -> String {
+        ["\"", &self.meta.etag, "\""].concat()
+    }
+
+    /// Returns the time that clients see.
+    pub(crate) fn modified_ms(&self, bucket: &Bucket) -> u64 {
+        self.info.modified_ms.unwrap_or(bucket.created_ms)
+    }
+
+    /// Returns the time of the write, if that is known.
+    pub(crate) fn written_ms(&self) -> Option<u64> {
+        self.info.modified_ms.filter(|_| !self.meta.is_native)
+    }
+
+    /// Returns the offsets of its parts; none unless it is known to have parts.
+    pub(crate) fn parts(&self) -> Vec<Range<u64>> {
+        let sizes = self.meta.parts.iter().flat_map(|(size, count)| std::iter::repeat_n(*size, usize::from(*count)));
+        let ranges = sizes.scan(0_u64, |end, size| Some(std::mem::replace(end, end.checked_add(size)?)..*end));
+        ranges.take(super::Part::NUMBER_MAX as usize).collect()
+    }
+}

@@ -1,0 +1,199 @@
+//! Multipart uploads. A part is an object in the star of its future object, which then shares the part's chunks.
+
+use serde::{Deserialize, Serialize};
+use star_client::{Condition, Expiry, Staged, Version, WriteOptions};
+use star_core::Clock;
+
+use super::{Backoff, Listed, Name, Object, Query, Records, Store, encode, listing::PAGE_ENTRIES, written};
+use crate::{
+    body::checksum::{Algorithm, Checksum},
+    error::{Code, Result, S3Error, ensure},
+    http::text::{DAY_MS, random_id},
+};
+
+/// After this time, the servers delete an unfinished upload.
+const LIFETIME_MS: u64 = 7 * DAY_MS;
+/// How long a repeated completion gets the result of the first.
+const RESULT_LIFETIME_MS: u64 = 3_600_000;
+/// After this time, an upload can be aborted although a gateway has begun to complete it.
+const COMPLETION_MS_MAX: u64 = 120_000;
+/// The content type of a completed upload's record, by which listings skip it.
+const COMPLETED: &str = "completed";
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) enum UploadState {
+    #[default]
+    Open,
+    Completing {
+        since_ms: u64,
+    },
+    Completed(Completed),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Completed {
+    pub(crate) etag: String,
+    pub(crate) checksum: Option<Checksum>,
+    pub(crate) version_id: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Upload {
+    pub(crate) id: String,
+    #[serde(skip)]
+    version: Version,
+    began_ms: u64,
+    /// The future object's headers, metadata and labels.
+    pub(crate) object: Object,
+    /// The algorithm, and whether the object's checksum covers all bytes instead of the parts' checksums.
+    pub(crate) checksum: Option<(Algorithm, bool)>,
+    pub(crate) state: UploadState,
+}
+
+impl Upload {
+    pub(crate) fn missing() -> S3Error {
+        Code::NoSuchUpload.because("the upload does not exist: it was completed or aborted, or is older than 7 days")
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Part {
+    pub(crate) number: u64,
+    /// Its key in Star.
+    pub(crate) key: String,
+    pub(crate) object: Object,
+}
+
+impl Part {
+    pub(crate) const NUMBER_MAX: u64 = 10_000;
+}
+
+impl Store {
+    /// Returns the new upload's id. Ids sort by time.
+    pub(crate) async fn create_upload(
+        &self,
+        name: &Name,
+        object: Object,
+        checksum: Option<(Algorithm, bool)>,
+    ) -> Result<String> {
+        let began_ms = Clock.unix_ms();
+        let mut upload =
+            Upload { id: format!("{began_ms:012x}{}", random_id()), began_ms, object, checksum, ..Upload::default() };
+        self.set_upload_state(name, &mut upload, UploadState::Open).await?;
+        Ok(upload.id)
+    }
+
+    /// Returns an upload, also a completed one.
+    pub(crate) async fn upload(&self, name: &Name, id: &str) -> Result<Upload> {
+        let is_id = id.len() == 44 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let found = if is_id { self.read_record(&name.upload(id)).await? } else { None };
+        found.map(|(version, upload)| Upload { version, ..upload }).ok_or_else(Upload::missing)
+    }
+
+    pub(crate) async fn unfinished_upload(&self, name: &Name, id: &str) -> Result<Upload> {
+        Some(self.upload(name, id).await?)
+            .filter(|upload| !matches!(upload.state, UploadState::Completed(_)))
+            .ok_or_else(Upload::missing)
+    }
+
+    /// Returns `false` if the record has changed since it was read. A completion is recorded in any case, and deletes the parts.
+    pub(crate) async fn set_upload_state(&self, name: &Name, upload: &mut Upload, state: UploadState) -> Result<bool> {
+        let (mut options, mut condition) = (WriteOptions::default(), Condition::IfVersion(upload.version));
+        (options.modified_ms, options.expiry) = (Some(upload.began_ms), Expiry::AtMs(upload.began_ms + LIFETIME_MS));
+        let is_completed = matches!(state, UploadState::Completed(_));
+        if is_completed {
+            (options.expiry, condition) = (Expiry::AtMs(Clock.unix_ms() + RESULT_LIFETIME_MS), Condition::Always);
+            options = options.content_type(COMPLETED);
+        }
+        upload.state = state;
+        let version = written(self.client.put(&name.upload(&upload.id), encode(upload), options, condition).await?);
+        upload.version = version.unwrap_or(upload.version);
+        if is_completed {
+            self.client.delete_prefix(&name.parts(&upload.id)).await?;
+        }
+        Ok(version.is_some())
+    }
+
+    pub(crate) async fn abort_upload(&self, name: &Name, id: &str) -> Result<()> {
+        let mut backoff = Backoff::default();
+        loop {
+            backoff.wait().await?;
+            let upload = self.unfinished_upload(name, id).await?;
+            if let UploadState::Completing { since_ms } = upload.state {
+                ensure!(
+                    Clock.unix_ms() > since_ms + COMPLETION_MS_MAX,
+                    OperationAborted,
+                    "the upload is being completed"
+                );
+            }
+            if self.delete_version(&name.upload(id), upload.version).await? {
+                return Ok(self.client.delete_prefix(&name.parts(id)).await.map(drop)?);
+            }
+        }
+    }
+
+    /// Stores a part, and sets its size and time.
+    pub(crate) async fn put_part(
+        &self,
+        name: &Name,
+        (upload, number): (&Upload, u64),
+        staged: &Staged,
+        part: &mut Object,
+    ) -> Result<()> {
+        (part.info.size, part.info.modified_ms) = (staged.size(), Some(Clock.unix_ms()));
+        part.info.expires_ms = Some(upload.began_ms + LIFETIME_MS);
+        let key = self.client.colocated_key(format!("{}{number:05}", name.parts(&upload.id)), name.as_str())?;
+        staged.commit(&key, part.options(), Condition::Always).await?;
+        let still_open = self.unfinished_upload(name, &upload.id).await;
+        if still_open.as_ref().is_err_and(|error| error.code == Code::NoSuchUpload) {
+            self.client.delete(&key, Condition::Always).await?;
+        }
+        still_open.map(drop)
+    }
+
+    /// Returns an upload's parts in ascending order.
+    pub(crate) async fn parts(&self, name: &Name, upload: &Upload) -> Result<Vec<Part>> {
+        let prefix = name.parts(&upload.id);
+        let entries = self.scan_all(&prefix, "").await?.into_iter();
+        let mut parts: Vec<_> = entries
+            .filter_map(|entry| {
+                let number = entry.key[prefix.len()..].split('.').next()?.parse().ok()?;
+                Some(Part { number, object: Object::new(&entry.key, entry.object?), key: entry.key })
+            })
+            .collect();
+        // After a restore into other stars, a part that is sent again gets another key.
+        parts.sort_by_key(|part| (part.number, std::cmp::Reverse(part.object.info.modified_ms)));
+        parts.dedup_by_key(|part| part.number);
+        Ok(parts)
+    }
+
+    /// Lists unfinished uploads with their ids and start times. With `after_id`, it begins inside the key `query.after`.
+    pub(crate) async fn list_uploads(
+        &self,
+        query: Query<'_>,
+        after_id: Option<&str>,
+    ) -> Result<Vec<Listed<(String, u64)>>> {
+        let (root, mut rows) = (Records::Uploads.key(&query.bucket.name, ""), Vec::<Listed<_>>::new());
+        let mut after = Name::listed(&query.bucket.name, query.after).upload(after_id.unwrap_or("~"));
+        loop {
+            let page = self.client.scan(&[&root, query.prefix].concat(), "", Some(&after), PAGE_ENTRIES).await?;
+            for entry in page.entries {
+                after = entry.key;
+                let (Some((key, id)), Some(info)) = (after[root.len()..].rsplit_once('\0'), entry.object) else {
+                    continue;
+                };
+                match query.common_prefix(key) {
+                    _ if info.attributes.content_type.as_deref() == Some(COMPLETED) || !query.shows(key) => {}
+                    Some(common) if common <= rows.last().map_or(query.after, |(last, _)| last) => {}
+                    Some(common) => rows.push((common.to_owned(), None)),
+                    None => rows.push((key.to_owned(), Some((id.to_owned(), info.modified_ms.unwrap_or(0))))),
+                }
+            }
+            if !page.more || rows.len() >= query.limit {
+                rows.truncate(query.limit);
+                return Ok(rows);
+            }
+        }
+    }
+}
