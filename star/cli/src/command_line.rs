@@ -20,6 +20,7 @@ use crate::{
         ls::LsArgs,
         model::ModelArgs,
         restore::RestoreArgs,
+        s3::S3Args,
         serve::ServeArgs,
         server::ServerArgs,
         set::SetArgs,
@@ -42,6 +43,7 @@ Examples:
   star ls photos/ --json                 list the keys that start with photos/
   star cp -r photos star://photos        copy a directory; swap the arguments to copy it back
   star sync site star://site --delete    copy only what changed, and delete what is gone
+  star s3 --single                       serve the S3 API from one process, without a cluster
   star watch photos/                     print changes as they happen
   star backup objects.bak                back up all objects; `star restore` restores them
   star model push mlp mlp.onnx           store a model; `star model load mlp` loads it into Triton
@@ -79,6 +81,8 @@ pub(crate) enum Command {
     Up(UpArgs),
     /// Run one server in the foreground
     Serve(ServeArgs),
+    /// Serve the S3 API, beside a cluster or as a single process
+    S3(S3Args),
     /// List, add, drain and remove servers of a running cluster
     Server(ServerArgs),
     /// Turn on TLS and client keys, and manage them

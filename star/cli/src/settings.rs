@@ -48,7 +48,8 @@ fn overrides(args: &GlobalArgs) -> impl Iterator<Item = (String, String)> {
         .chain(args.key_file.iter().map(move |path| ("client.key_file".to_owned(), quoted(path))))
 }
 
-fn variables() -> impl Iterator<Item = (String, String)> {
+/// Returns the environment.
+pub(crate) fn variables() -> impl Iterator<Item = (String, String)> {
     // What is not UTF-8 is no business of ours, or a wrong value that the check will name.
     std::env::vars_os().filter_map(|(name, value)| {
         let name = name.into_string().ok()?;

@@ -13,6 +13,7 @@ pub(crate) mod keys;
 pub(crate) mod ls;
 pub(crate) mod model;
 pub(crate) mod restore;
+pub(crate) mod s3;
 pub(crate) mod serve;
 pub(crate) mod server;
 pub(crate) mod set;
@@ -38,6 +39,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
     match cli.command {
         Command::Up(args) => up::run(&global, &args),
         Command::Serve(args) => serve::run(&global, &args),
+        Command::S3(args) => s3::run(&global, &args),
         Command::Server(args) => server::run(&global, &args),
         Command::Keys(args) => keys::run(&global, &args),
         Command::Set(args) => set::run(&global, &args),

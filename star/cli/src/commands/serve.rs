@@ -115,7 +115,7 @@ async fn wait(server: &StarServer, mut signals: Signals, until_stdin_closes: boo
 }
 
 /// Waits for the end of stdin on a thread of its own, which nobody waits for when the server ends otherwise.
-async fn stdin_closes() {
+pub(super) async fn stdin_closes() {
     let (closed, is_closed) = oneshot::channel();
     let reader = std::thread::Builder::new().name("stdin".to_owned()).spawn(move || {
         let mut bytes = [0; 256];

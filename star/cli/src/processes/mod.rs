@@ -12,6 +12,7 @@ use child::Child;
 pub use host::Host;
 pub use own::{OwnDirectory, of_runs};
 pub use plan::Plan;
+pub(crate) use plan::place_for_stores;
 pub use program::Program;
 use rustix::process::Signal;
 use star_core::{Clock, Time, cluster::ServerInfo};
@@ -145,11 +146,16 @@ impl Processes {
         self.plan.remove(index);
     }
 
-    /// Runs a command of `star` with the servers' configuration. If it fails, the error has its stderr.
-    pub async fn run(&self, args: &[&str]) -> Result<(), CliError> {
+    /// Returns a command of `star` with the servers' configuration.
+    pub fn command(&self, args: &[&str]) -> Result<tokio::process::Command, CliError> {
         let mut command = tokio::process::Command::new(laboratory::star()?);
         self.plan.configure(command.args(args).kill_on_drop(true));
-        let output = command.output().await?;
+        Ok(command)
+    }
+
+    /// Runs a command of `star` with the servers' configuration. If it fails, the error has its stderr.
+    pub async fn run(&self, args: &[&str]) -> Result<(), CliError> {
+        let output = self.command(args)?.output().await?;
         if output.status.success() {
             return Ok(());
         }

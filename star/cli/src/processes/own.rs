@@ -11,7 +11,7 @@ use crate::output;
 /// How their names begin: `star-<command>-<pid>-<number>`.
 const PREFIX: &str = "star-";
 /// The commands that have such directories.
-const COMMANDS: [&str; 5] = ["up", "demo", "bench", "compare", "chaos"];
+const COMMANDS: [&str; 6] = ["up", "demo", "bench", "compare", "chaos", "s3"];
 /// A file that says that a directory is to stay though its program has ended.
 const STAYS: &str = "stays";
 

@@ -266,7 +266,7 @@ impl Drop for Plan {
 
 /// Where stores that go away with this program are: in the directory of the configuration, or, if that is the default one and
 /// cannot take them, among the temporary files. Containers often have 64 MiB of shared memory, or none.
-fn place_for_stores(config: &Config) -> PathBuf {
+pub(crate) fn place_for_stores(config: &Config) -> PathBuf {
     let (wanted, instead) = (&config.store.directory, std::env::temp_dir());
     let servers = config.cluster.servers.len() as u64;
     let needed = match config.store.capacity_bytes {
@@ -277,6 +277,9 @@ fn place_for_stores(config: &Config) -> PathBuf {
     };
     let why = match free_bytes(wanted) {
         Some(free) if free >= needed => return wanted.clone(),
+        Some(free) if servers == 1 => {
+            format!("has {} free, and the server needs {}", output::bytes(free), output::bytes(needed))
+        }
         Some(free) => format!("has {} free, and {servers} servers need {}", output::bytes(free), output::bytes(needed)),
         None => "is not writable".to_owned(),
     };

@@ -1,0 +1,114 @@
+//! `star s3`: runs the S3 gateway, beside a cluster or with a server of its own.
+
+mod admin_key;
+mod args;
+mod cluster;
+mod cluster_keys;
+mod listen;
+mod report;
+mod single;
+
+use std::net::TcpListener;
+
+use star::{Options, StarClient};
+use star_core::config::Located;
+use star_s3::{Gateway, Keys};
+use tokio::{runtime::Runtime, task::spawn_blocking};
+use tracing::{info, warn};
+
+pub(crate) use self::args::S3Args;
+use self::{admin_key::AdminKey, report::Report};
+use super::serve::stdin_closes;
+use crate::{
+    args::GlobalArgs,
+    connection,
+    error::{CliError, CliResult, Exit},
+    signals::Signals,
+};
+
+pub(crate) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
+    args.check(global)?;
+    if args.single { single::run(global, args) } else { cluster::run(global, args) }
+}
+
+/// The runtime of the main thread, and the events that stop the process.
+struct Process {
+    runtime: Runtime,
+    signals: Signals,
+    until_stdin_closes: bool,
+}
+
+impl Process {
+    /// Sets up the log, the file limit and the signal handlers.
+    fn new(located: &Located, args: &S3Args) -> Result<Self, CliError> {
+        star_core::logger::init(&located.config.log, "s3")?;
+        star_core::logger::log_panics();
+        located.notes.iter().for_each(|note| warn!("{note}"));
+        star_core::server::make_room(0);
+        let runtime = connection::runtime()?;
+        let signals = runtime.block_on(async { Signals::new() })?;
+        Ok(Self { runtime, signals, until_stdin_closes: args.until_stdin_closes })
+    }
+
+    /// Runs the gateway that `start` returns, until the process is asked to stop or `failure` completes.
+    fn serve(
+        mut self,
+        json: bool,
+        start: impl Future<Output = Result<(Gateway, Report), CliError>>,
+        failure: impl Future<Output = CliError>,
+    ) -> CliResult {
+        let result = self.runtime.block_on(async {
+            let mut running = None;
+            let work = async {
+                let (gateway, report) = start.await?;
+                running = Some(gateway);
+                info!(endpoint = %report.endpoint, "serving S3");
+                // Clients that have their key do not depend on a reader of stdout.
+                report.print(json).unwrap_or_else(|error| warn!(%error, "cannot write to stdout"));
+                std::future::pending().await
+            };
+            let result = tokio::select! {
+                () = self.signals.next() => Ok(Exit::Done),
+                () = stdin_closes(), if self.until_stdin_closes => Ok(Exit::Done),
+                error = failure => Err(error),
+                result = work => result,
+            };
+            if let Some(gateway) = running {
+                info!("stopping after the requests in flight");
+                spawn_blocking(|| gateway.stop()).await?;
+            }
+            result
+        });
+        // An interrupted start may still be connecting.
+        self.runtime.shutdown_background();
+        result
+    }
+}
+
+/// A cluster that serves all its stars, and the keys that may use it.
+struct Backend {
+    addrs: Vec<String>,
+    options: Options,
+    keys: Keys,
+}
+
+impl Backend {
+    /// Creates the buckets before the gateway accepts connections, so that the first request finds them.
+    async fn start_gateway(
+        self,
+        listener: TcpListener,
+        args: &S3Args,
+        buckets: &[String],
+    ) -> Result<Gateway, CliError> {
+        let Self { addrs, options, keys } = self;
+        let (options, settings) = (connection::without_frame_limit(options), args.settings());
+        if !buckets.is_empty() {
+            let client = StarClient::connect(&addrs, options.clone()).await?;
+            for name in buckets {
+                let created = star_s3::create_bucket(&client, name).await;
+                created.map_err(|error| CliError::new(format!("cannot create the bucket {name}: {error}")))?;
+            }
+        }
+        Ok(spawn_blocking(move || Gateway::start(listener, &addrs, &options, keys, settings)).await??)
+    }
+}

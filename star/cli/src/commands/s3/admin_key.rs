@@ -1,0 +1,127 @@
+//! The gateway's own S3 key, which has all rights and is not one of the cluster's client keys.
+
+use std::{
+    env::{self, VarError},
+    fs::File,
+    io::{self, Read},
+};
+
+use serde::{Deserialize, Serialize};
+use star_core::{
+    config::expand_home,
+    security::{KeyRecord, Rights, Secret},
+};
+use star_s3::AccessKey;
+use tracing::warn;
+
+use crate::error::CliError;
+
+const ID: &str = "STAR_S3_ACCESS_KEY";
+const SECRET: &str = "STAR_S3_SECRET_KEY";
+const SECRET_FILE: &str = "STAR_S3_SECRET_KEY_FILE";
+const AWS_ID: &str = "AWS_ACCESS_KEY_ID";
+const AWS_SECRET: &str = "AWS_SECRET_ACCESS_KEY";
+const ID_BYTES_MAX: usize = 128;
+const SECRET_BYTES_MAX: usize = 1024;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct AdminKey {
+    pub(super) id: String,
+    pub(super) secret: Secret,
+    /// The variable that gave the secret; `None` if it was generated.
+    #[serde(skip)]
+    pub(super) variable: Option<&'static str>,
+}
+
+impl AdminKey {
+    /// Returns the key of the `STAR_S3_` variables, if they are set.
+    pub(super) fn explicit() -> Result<Option<Self>, CliError> {
+        let secret = match (variable(SECRET)?, variable(SECRET_FILE)?) {
+            (Some(_), Some(_)) => {
+                return Err(CliError::usage(format!("both {SECRET} and {SECRET_FILE} are set")).hint("unset one"));
+            }
+            (None, Some(path)) => (SECRET_FILE, Some(read_secret(path)?)),
+            (secret, None) => (SECRET, secret),
+        };
+        Self::from_pair((ID, variable(ID)?), secret)
+    }
+
+    /// Returns the explicit key, or else that of the `AWS_` variables.
+    pub(super) fn from_environment() -> Result<Option<Self>, CliError> {
+        if let Some(key) = Self::explicit()? {
+            return Ok(Some(key));
+        }
+        let (id, secret) = (variable(AWS_ID)?, variable(AWS_SECRET)?);
+        if id.as_deref().is_some_and(is_client_key) {
+            // It may be limited to some prefixes, or revoked.
+            warn!("{AWS_ID} is a key of `star keys add`, so it does not become the admin key; {ID} sets that");
+            return Ok(None);
+        }
+        // AWS clients treat empty variables as unset too.
+        if id.iter().chain(&secret).all(String::is_empty) {
+            return Ok(None);
+        }
+        Self::from_pair((AWS_ID, id), (AWS_SECRET, secret))
+    }
+
+    /// Returns a random key whose id differs in form from those of client keys.
+    pub(super) fn generate() -> Result<Self, CliError> {
+        let KeyRecord { id, secret, .. } = KeyRecord::generate("s3", all_rights())?;
+        Ok(Self { id: id.replacen("STAR", "STS3", 1), secret, variable: None })
+    }
+
+    pub(super) fn access_key(&self) -> AccessKey {
+        AccessKey::new(self.id.clone(), self.secret.clone(), all_rights())
+    }
+
+    fn from_pair(
+        (id_name, id): (&str, Option<String>),
+        (secret_name, secret): (&'static str, Option<String>),
+    ) -> Result<Option<Self>, CliError> {
+        // These characters separate the fields of a signature.
+        let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"/,:=".contains(&byte);
+        let problem = match (id, secret) {
+            (None, None) => return Ok(None),
+            (Some(_), None) => format!("{id_name} is set, but {secret_name} is not"),
+            (None, Some(_)) => format!("{secret_name} is set, but {id_name} is not"),
+            (Some(id), _) if !(1..=ID_BYTES_MAX).contains(&id.len()) || !id.bytes().all(is_allowed) => {
+                format!("{id_name} must be 1 to {ID_BYTES_MAX} ASCII characters, without spaces, '/', ',', ':' and '='")
+            }
+            (_, Some(secret)) if secret.trim().is_empty() => format!("the secret of {secret_name} is empty"),
+            (_, Some(secret)) if secret.len() > SECRET_BYTES_MAX || secret.contains(char::is_control) => {
+                format!("the secret of {secret_name} must be one line of at most {SECRET_BYTES_MAX} bytes")
+            }
+            (Some(id), Some(secret)) => {
+                return Ok(Some(Self { id, secret: Secret::new(secret), variable: Some(secret_name) }));
+            }
+        };
+        Err(CliError::usage(problem).hint(format!("give a key in {id_name} and {secret_name}, or unset both")))
+    }
+}
+
+pub(super) fn all_rights() -> Rights {
+    let mut rights = Rights::default();
+    rights.admin = true;
+    rights
+}
+
+/// Returns whether an id has the form that [`KeyRecord::generate`] gives.
+fn is_client_key(id: &str) -> bool {
+    id.strip_prefix("STAR").is_some_and(|rest| rest.len() == 16 && rest.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
+fn variable(name: &str) -> Result<Option<String>, CliError> {
+    match env::var(name) {
+        Ok(value) => Ok(Some(value)),
+        Err(VarError::NotPresent) => Ok(None),
+        Err(VarError::NotUnicode(_)) => Err(CliError::usage(format!("{name} is not valid UTF-8"))),
+    }
+}
+
+/// The error omits the path, which may be the secret itself by mistake.
+fn read_secret(path: String) -> Result<String, CliError> {
+    let text = File::open(expand_home(path.into()))
+        .and_then(|file| io::read_to_string(file.take(2 * SECRET_BYTES_MAX as u64)))
+        .map_err(|error| CliError::usage(format!("cannot read the file that {SECRET_FILE} names: {error}")))?;
+    Ok(text.trim_start_matches('\u{feff}').trim().to_owned())
+}

@@ -1,0 +1,123 @@
+//! The flags of `star s3`.
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::{Args, ValueEnum, builder::BoolishValueParser};
+use star_s3::Settings;
+
+use super::listen;
+use crate::{args::GlobalArgs, error::CliError};
+
+const EXAMPLES: &str = "\
+Examples:
+  star s3 --single                            a temporary store, with a generated key and the bucket `star`
+  star s3 --single --data ./s3 --bucket m     a durable store: every write is synced
+  star s3                                     a gateway to the configured cluster
+  star s3 --listen :443 --tls-cert chain.pem --tls-key key.pem --domain s3.example.com
+The admin key is the first of:
+  1. STAR_S3_ACCESS_KEY, with STAR_S3_SECRET_KEY or STAR_S3_SECRET_KEY_FILE
+  2. AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY
+  3. a generated key, which is printed
+Beside a cluster whose key folder is readable, only 1 applies. There, and with --single, the keys of `star keys add` sign requests too.
+The log goes to stderr. Ctrl-C or SIGTERM stops the gateway gracefully.";
+
+const DURATION_MAX: Duration = Duration::from_hours(365 * 24);
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct S3Args {
+    /// Run a server in this process, without a cluster or a configuration file
+    #[arg(long, env = "STAR_S3_SINGLE", value_parser = BoolishValueParser::new())]
+    pub(super) single: bool,
+    /// With --single: keep the objects and keys in this directory [default: delete them at exit]
+    #[arg(long, env = "STAR_S3_DATA", value_name = "DIR")]
+    pub(super) data: Option<PathBuf>,
+    /// Address to bind: HOST:PORT, HOST, PORT (loopback) or :PORT (all interfaces). Port 0 picks a free port
+    #[arg(long, env = "STAR_S3_LISTEN", value_name = "ADDRESS", default_value = "127.0.0.1:9000", value_parser = listen::parse)]
+    pub(super) listen: String,
+    /// Create this bucket at the start; can be repeated [default for a new store of --single: star]
+    #[arg(long = "bucket", env = "STAR_S3_BUCKET", value_name = "NAME", value_delimiter = ',', value_parser = parse_bucket)]
+    pub(super) buckets: Vec<String>,
+    /// The region that the gateway reports
+    #[arg(long, env = "STAR_S3_REGION", value_name = "NAME", default_value = "us-east-1", value_parser = parse_name)]
+    pub(super) region: String,
+    /// Serve buckets at BUCKET.DOMAIN, as well as at BUCKET.localhost; can be repeated
+    #[arg(long = "domain", env = "STAR_S3_DOMAIN", value_name = "DOMAIN", value_delimiter = ',', value_parser = parse_name)]
+    domains: Vec<String>,
+    /// Serve HTTPS with this certificate chain, in PEM. The file is reloaded when it changes
+    #[arg(long, env = "STAR_S3_TLS_CERT", value_name = "FILE", requires = "tls_key")]
+    pub(super) tls_cert: Option<PathBuf>,
+    /// The certificate's private key, in PEM
+    #[arg(long, env = "STAR_S3_TLS_KEY", hide_env_values = true, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// The number of gateway threads; 0 is automatic
+    #[arg(long, env = "STAR_S3_THREADS", value_name = "COUNT", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=256))]
+    threads: u16,
+    /// How to compute the entity tags of new objects
+    #[arg(long, env = "STAR_S3_ETAG", value_name = "KIND", default_value = "md5")]
+    etag: EtagArg,
+    /// Close a connection that makes no progress for this long
+    #[arg(long, env = "STAR_S3_IDLE_TIMEOUT", value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
+    idle_timeout: Duration,
+    /// The length of a day in lifecycle rules, for tests
+    #[arg(long, env = "STAR_S3_LIFECYCLE_DAY", value_name = "TIME", default_value = "24h", value_parser = parse_duration)]
+    lifecycle_day: Duration,
+    /// Stop when stdin is closed: for parent processes that must not leave gateways running
+    #[arg(long, hide = true)]
+    pub(super) until_stdin_closes: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum EtagArg {
+    /// The MD5 of the body, which tools such as rclone compare
+    Md5,
+    /// An opaque value that takes less CPU time
+    Fast,
+}
+
+impl S3Args {
+    /// Rejects flags that the chosen mode would ignore.
+    pub(super) fn check(&self, global: &GlobalArgs) -> Result<(), CliError> {
+        if self.single {
+            global.refuse_connect("s3 --single", "runs its own server")?;
+            if global.config.is_some() || global.key_file.is_some() {
+                let error = CliError::usage("`star s3 --single` takes neither --config nor --key-file");
+                return Err(error.hint("change settings with --set, or omit --single to use a cluster"));
+            }
+        } else if self.data.is_some() {
+            return Err(CliError::usage("--data needs --single, because a gateway to a cluster stores nothing")
+                .hint("add --single, or omit --data"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn settings(&self) -> Settings {
+        let mut settings = Settings::default();
+        settings.region.clone_from(&self.region);
+        settings.domains.extend(self.domains.iter().map(|domain| domain.trim_matches('.').to_ascii_lowercase()));
+        settings.tls = self.tls_cert.clone().zip(self.tls_key.clone());
+        settings.threads = self.threads.into();
+        settings.fast_etags = self.etag == EtagArg::Fast;
+        settings.idle_timeout = self.idle_timeout;
+        settings.lifecycle_day = self.lifecycle_day;
+        settings
+    }
+}
+
+fn parse_bucket(text: &str) -> Result<String, String> {
+    let name = text.trim();
+    star_s3::check_bucket_name(name).map(|()| name.to_owned()).map_err(|error| error.to_string())
+}
+
+fn parse_name(text: &str) -> Result<String, &'static str> {
+    let name = text.trim();
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    let is_valid = !name.trim_matches('.').is_empty() && name.bytes().all(is_allowed);
+    is_valid.then(|| name.to_owned()).ok_or("expected only letters, digits, '-', '_' and '.'")
+}
+
+fn parse_duration(text: &str) -> Result<Duration, String> {
+    let duration = star_core::config::units::parse_duration(text)?;
+    let is_valid = (Duration::from_millis(1)..=DURATION_MAX).contains(&duration);
+    is_valid.then_some(duration).ok_or_else(|| "expected 1ms to 365d".to_owned())
+}

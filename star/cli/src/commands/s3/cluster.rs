@@ -1,0 +1,107 @@
+//! Runs the gateway beside a cluster.
+
+use std::time::Duration;
+
+use star::{ClientError, Condition, ErrorCode, Options, StarClient};
+use star_core::{Clock, Time, config::Config, object::SYSTEM_PREFIX};
+use star_s3::Keys;
+use tracing::info;
+
+use super::{AdminKey, Backend, Process, Report, S3Args, cluster_keys, listen};
+use crate::{
+    args::GlobalArgs,
+    commands::server::discovery,
+    connection,
+    error::{CliError, CliResult},
+    settings,
+    status::{self, ClusterStatus, UP},
+};
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_EVERY: Duration = Duration::from_millis(100);
+const LOG_EVERY: Duration = Duration::from_secs(10);
+/// How long to wait for servers that are still joining, one of which may have this machine's mapped store.
+const JOIN_WAIT: Duration = Duration::from_secs(2);
+/// A new cluster refuses keys until it has loaded them, so only a refusal that lasts this long is an error.
+const REFUSAL_WAIT: Duration = Duration::from_secs(2);
+const RIGHTS_HINT: &str =
+    "the gateway needs the cluster's key folder, or --key-file with a key of `star keys add --admin`";
+
+pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
+    let located = settings::locate(global, &[])?;
+    let process = Process::new(&located, args)?;
+    let mut config = located.config;
+    let has_folder = config.key_folder().is_readable();
+    let key = if has_folder {
+        // The shell's key file, like its AWS key, may have limited rights.
+        config.client.key_file.clear();
+        AdminKey::explicit()?
+    } else {
+        // A missing or damaged key file would otherwise look like a cluster that has not started.
+        config.client_credentials().addresses()?;
+        Some(AdminKey::from_environment()?.map_or_else(AdminKey::generate, Ok)?)
+    };
+    let (listener, endpoint) = listen::bind(args)?;
+    let start = async {
+        let addrs = wait_until_served(global, &config).await?;
+        let options = Options { network: config.client_options(), ..Options::default() };
+        let keys = Keys::fixed(key.iter().map(AdminKey::access_key).collect());
+        if has_folder {
+            cluster_keys::follow(discovery::configuration(global, config).await?, keys.clone()).await?;
+        } else if !config.client.key_file.as_os_str().is_empty() {
+            check_admin(&StarClient::connect(&addrs, options.clone()).await?).await?;
+        }
+        let (region, buckets) = (args.region.clone(), args.buckets.clone());
+        let gateway = Backend { addrs, options, keys }.start_gateway(listener, args, &buckets).await?;
+        Ok((gateway, Report { endpoint, region, key, buckets, directory: None, is_temporary: false }))
+    };
+    process.serve(global.json, start, std::future::pending())
+}
+
+/// Waits until every star is served, and returns the addresses of the servers, beginning with those that are up.
+async fn wait_until_served(global: &GlobalArgs, config: &Config) -> Result<Vec<String>, CliError> {
+    let (known, credentials) = (connection::servers(&global.connect, config), config.client_credentials());
+    let (mut log_at, mut served_since, mut refused_since) = (Time::ZERO, None, None);
+    loop {
+        let mut cluster = status::gather_with(&known, STATUS_TIMEOUT, &credentials).await;
+        let now = Clock.now();
+        let statuses = || cluster.servers.iter().filter_map(|server| server.own.as_ref());
+        let refusal = cluster.servers.iter().find_map(|server| server.error.as_ref());
+        match refusal.filter(|_| statuses().next().is_none()) {
+            Some(why) if now.since(*refused_since.get_or_insert(now)) >= REFUSAL_WAIT => {
+                return Err(CliError::new(why).hint(RIGHTS_HINT));
+            }
+            Some(_) => {}
+            None => refused_since = None,
+        }
+        if serves_all_stars(&cluster) {
+            let have_joined = cluster.servers.iter().all(|server| server.own.is_none() || server.state == UP);
+            if have_joined || now.since(*served_since.get_or_insert(now)) >= JOIN_WAIT {
+                cluster.servers.sort_by_key(|server| server.state != UP);
+                return Ok(cluster.servers.into_iter().map(|server| server.addr).collect());
+            }
+        } else if now >= log_at {
+            log_at = now + LOG_EVERY;
+            let states: Vec<_> =
+                cluster.servers.iter().map(|server| format!("{} ({})", server.addr, server.state)).collect();
+            info!("waiting for the cluster: {}. `star s3 --single` runs without one", states.join(", "));
+        }
+        tokio::time::sleep(POLL_EVERY).await;
+    }
+}
+
+fn serves_all_stars(cluster: &ClusterStatus) -> bool {
+    let leased = || cluster.servers.iter().filter_map(|server| server.own.as_ref()).filter(|own| own.lease_ms > 0);
+    let is_served = |id| leased().flat_map(|own| &own.stars).any(|star| star.id.0 == id && star.serving);
+    !cluster.stars.is_empty() && cluster.stars.iter().all(|star| is_served(star.id))
+}
+
+/// Deletes a system key that never exists, which only an admin may do.
+async fn check_admin(client: &StarClient) -> Result<(), CliError> {
+    match client.delete(SYSTEM_PREFIX, Condition::Always).await {
+        Err(ClientError::Refused(failure)) if failure.code == ErrorCode::Forbidden => {
+            Err(CliError::new("the key in the key file is not an admin key").hint(RIGHTS_HINT))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,99 @@
+//! Copies the cluster's client keys from the control plane to the gateway.
+//!
+//! The times equal those of a server, so a revoked key stops working at both within the same bound.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use star_control::{ControlPlane, Plane};
+use star_core::{
+    Clock, Time,
+    config::Config,
+    security::{FolderContents, KEYS_DOCUMENT, Keyring},
+};
+use star_s3::{AccessKey, Keys};
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::error::CliError;
+
+const POLL_EVERY: Duration = Duration::from_millis(250);
+const RELOAD_EVERY: Duration = Duration::from_secs(1);
+/// How long a poll confirms the keys, if the lease is shorter.
+const VALID_FOR_MIN: Duration = Duration::from_secs(1);
+
+/// Loads the keys, and spawns the task that keeps them current.
+pub(super) async fn follow(config: Config, keys: Keys) -> Result<(), CliError> {
+    let (folder, plane) = (config.key_folder().read()?, star::control_plane(&config)?);
+    let mut poller = Poller { config, keys, folder, plane, document: None, reload_at: Clock.now() + RELOAD_EVERY };
+    while let Err(error) = poller.poll().await {
+        if !error.is_plane_unreachable() {
+            return Err(error);
+        }
+        info!(error = error.message(), "waiting for the client keys");
+        sleep(RELOAD_EVERY).await;
+    }
+    tokio::spawn(poller.run());
+    Ok(())
+}
+
+struct Poller {
+    config: Config,
+    keys: Keys,
+    folder: FolderContents,
+    plane: Plane,
+    /// The document in use, which is empty if the control plane has none.
+    document: Option<Bytes>,
+    reload_at: Time,
+}
+
+impl Poller {
+    async fn run(mut self) {
+        let mut was_failing = false;
+        loop {
+            let next = Clock.now() + POLL_EVERY;
+            self.reload_folder();
+            let result = self.poll().await;
+            match &result {
+                Err(error) if !was_failing => {
+                    warn!(error = error.message(), "cannot confirm the client keys: requests with them will get 503");
+                }
+                Ok(()) if was_failing => info!("the client keys are confirmed again"),
+                _ => {}
+            }
+            was_failing = result.is_err();
+            sleep(next.since(Clock.now())).await;
+        }
+    }
+
+    /// Reconnects if the folder has changed, because the open connection may rely on a CA that is no longer trusted.
+    fn reload_folder(&mut self) {
+        if Clock.now() < self.reload_at {
+            return;
+        }
+        self.reload_at = Clock.now() + RELOAD_EVERY;
+        // A folder that is being replaced may be unreadable for a moment.
+        if let Ok(folder) = self.config.key_folder().read()
+            && folder != self.folder
+            && let Ok(plane) = star::control_plane(&self.config)
+        {
+            info!("reloaded the key folder");
+            (self.folder, self.plane) = (folder, plane);
+        }
+    }
+
+    async fn poll(&mut self) -> Result<(), CliError> {
+        let began = Clock.now();
+        let document = self.plane.get(KEYS_DOCUMENT).await?.map(|found| found.value).unwrap_or_default();
+        if self.document.as_ref() != Some(&document) {
+            let records =
+                if document.is_empty() { Vec::new() } else { Keyring::decrypt(&document, &self.folder.secret)?.keys };
+            info!(count = records.len(), "loaded the client keys");
+            self.keys.replace(records.into_iter().map(|key| AccessKey::new(key.id, key.secret, key.rights)).collect());
+            self.document = Some(document);
+        }
+        let lease = Duration::from_millis(self.config.control.lease_ttl_ms);
+        self.keys.confirm(began + (lease + POLL_EVERY).max(VALID_FOR_MIN));
+        Ok(())
+    }
+}

@@ -1,0 +1,66 @@
+//! What `star s3` prints when it is ready.
+
+use std::{io, path::PathBuf};
+
+use serde_json::json;
+
+use super::{AdminKey, single};
+use crate::output;
+
+pub(super) struct Report {
+    pub(super) endpoint: String,
+    pub(super) region: String,
+    pub(super) key: Option<AdminKey>,
+    /// The buckets that this start has created, or has found to exist already.
+    pub(super) buckets: Vec<String>,
+    /// The data directory of `--single`.
+    pub(super) directory: Option<PathBuf>,
+    pub(super) is_temporary: bool,
+}
+
+impl Report {
+    pub(super) fn print(&self, json: bool) -> io::Result<()> {
+        if json { output::json_line(&self.json()) } else { output::line(self.shell_lines().join("\n")) }
+    }
+
+    fn json(&self) -> serde_json::Value {
+        let id = self.key.as_ref().map(|key| &key.id);
+        let mut line = json!({"endpoint": self.endpoint, "access_key": id, "buckets": self.buckets});
+        if let Some(AdminKey { secret, variable: None, .. }) = &self.key {
+            line["secret_key"] = secret.expose().into();
+        }
+        if let Some(directory) = &self.directory {
+            line["key_file"] = directory.join(single::KEY_FILE).to_string_lossy().into();
+            line["config"] = directory.join(single::CONFIG_FILE).to_string_lossy().into();
+        }
+        line
+    }
+
+    /// Returns comments and `export` commands, so that a shell can source the whole output.
+    fn shell_lines(&self) -> Vec<String> {
+        let mut lines = vec![format!("# S3 is ready at {}", self.endpoint)];
+        if !self.buckets.is_empty() {
+            lines.push(format!("# Buckets: {}", self.buckets.join(", ")));
+        }
+        if self.is_temporary {
+            lines.push("# The objects are deleted at exit. Add --data DIR to keep them.".to_owned());
+        }
+        let mut variables = vec![("AWS_ENDPOINT_URL", self.endpoint.as_str())];
+        variables.extend(["AWS_REGION", "AWS_DEFAULT_REGION"].map(|name| (name, self.region.as_str())));
+        variables.extend(self.key.iter().map(|key| ("AWS_ACCESS_KEY_ID", key.id.as_str())));
+        match &self.key {
+            Some(AdminKey { secret, variable: None, .. }) => variables.push(("AWS_SECRET_ACCESS_KEY", secret.expose())),
+            Some(AdminKey { variable: Some(name), .. }) => lines.push(format!("# The secret comes from {name}.")),
+            None => lines.push("# Sign requests with the id and secret in a key file of: star keys add".to_owned()),
+        }
+        let key_file = self.directory.as_ref().map(|directory| directory.join(single::KEY_FILE).display().to_string());
+        variables.extend(key_file.iter().map(|path| ("STAR_KEY_FILE", path.as_str())));
+        lines.extend(variables.iter().map(|(name, value)| format!("export {name}={}", shell_quoted(value))));
+        lines
+    }
+}
+
+fn shell_quoted(text: &str) -> String {
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:".contains(&byte));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}

@@ -1,0 +1,51 @@
+//! The key file with which Star's own clients reach the server of `--single`.
+
+use std::time::Duration;
+
+use star_control::{CasOutcome, ControlPlane, Plane, plane::Revision};
+use star_core::{
+    config::Config,
+    security::{ClusterSecret, KEYS_DOCUMENT, KeyRecord, Keyring},
+};
+use tracing::warn;
+
+use super::{DataDirectory, KEY_FILE};
+use crate::{commands::s3::admin_key::all_rights, error::CliError};
+
+/// The key's name in `star keys list`. If it is revoked, the next start adds a new one.
+const NAME: &str = "s3-single";
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// Writes the key file with the server's current address. Returns a revision of the keyring that has the key.
+pub(super) async fn write(config: &Config, data: &DataDirectory) -> Result<Revision, CliError> {
+    let (folder, plane) = (config.key_folder().read()?, star::control_plane(config)?);
+    let (revision, key) = loop {
+        match find_or_add(&plane, &folder.secret).await {
+            Err(error) if error.is_plane_unreachable() => warn!(error = error.message(), "waiting for the server"),
+            result => break result?,
+        }
+        tokio::time::sleep(RETRY_AFTER).await;
+    };
+    let file = folder.key_file(&key, vec![config.cluster.servers[0].addr.clone()])?;
+    data.write(KEY_FILE, &serde_json::to_vec_pretty(&file)?)?;
+    Ok(revision)
+}
+
+async fn find_or_add(plane: &Plane, secret: &ClusterSecret) -> Result<(Revision, KeyRecord), CliError> {
+    loop {
+        let (revision, mut keyring) = match plane.get(KEYS_DOCUMENT).await? {
+            Some(found) => (found.revision, Keyring::decrypt(&found.value, secret)?),
+            None => (Revision::ABSENT, Keyring::default()),
+        };
+        if let Some(key) = keyring.keys.iter().find(|key| key.name == NAME) {
+            return Ok((revision, key.clone()));
+        }
+        let key = KeyRecord::generate(NAME, all_rights())?;
+        keyring.keys.push(key.clone());
+        keyring.is_required = Some(true);
+        let outcome = plane.compare_and_set(KEYS_DOCUMENT, revision, keyring.encrypt(secret).into(), &[]).await?;
+        if let CasOutcome::Done(revision) = outcome {
+            return Ok((revision, key));
+        }
+    }
+}
