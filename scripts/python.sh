@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the Python package and tests it:
 #   python.sh wheel DIRECTORY    builds an optimized wheel, which includes the program `star`, into DIRECTORY
-#   python.sh test STAR          builds a debug wheel that includes the program STAR, installs it into a new environment, and tests it
+#   python.sh test STAR          builds a debug wheel that includes the program STAR, installs it into a new environment, and tests it and the S3 gateway
 #   python.sh into ENVIRONMENT   builds an optimized wheel without the program, and installs it into this virtual environment
 # Exit code 3: Python is missing or too old. 4: pip could not install a package, for example without a network.
 set -euo pipefail
@@ -11,7 +11,7 @@ oldest=11 # Python 3.11 is the first with the buffer protocol in its stable ABI.
 target="${CARGO_TARGET_DIR:-$PWD/target}"
 tools="$target/python-wheel"
 # Libraries that the tests use. The package itself requires none of them.
-libraries=(pytest numpy pandas pyarrow fsspec safetensors ml_dtypes polars duckdb onnx)
+libraries=(pytest numpy pandas pyarrow fsspec safetensors ml_dtypes polars duckdb onnx boto3 awscli)
 
 find_python() {
     local candidate
@@ -84,11 +84,16 @@ case "${1:-}" in
         add_program "$star" store
         install_wheel "$environment"
         # Elsewhere, so that nothing but the installed package can be found.
-        tests="$PWD/star/python/tests"
+        suites=("$PWD/star/python/tests" "$PWD/star/s3/tests")
         examples="$PWD/docs/use/python.md"
         cd "$target/python-test"
-        STAR_PROGRAM="$star" STAR_EXAMPLES="$examples" PYTHONDONTWRITEBYTECODE=1 \
-            "$environment/bin/python" -m pytest -p no:cacheprovider --quiet "$tests"
+        # One run for each suite, because both have modules of the same names. Pytest's own codes 3 and 4 would read as a skip.
+        code=0
+        for suite in "${suites[@]}"; do
+            STAR_PROGRAM="$star" STAR_EXAMPLES="$examples" PYTHONDONTWRITEBYTECODE=1 \
+                "$environment/bin/python" -m pytest -p no:cacheprovider --quiet "$suite" || code=1
+        done
+        exit "$code"
         ;;
     into)
         environment="$(realpath "${2:?an environment}")"

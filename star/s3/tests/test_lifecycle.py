@@ -1,0 +1,112 @@
+"""Tests of lifecycle rules, on a gateway whose day lasts a second."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from buckets import Bucket, Upload
+from checks import from_now, refused, wait_until
+from gateway import S3, single, unique_name
+
+EXPIRE = {"Expiration": {"Days": 1}}
+NONCURRENT = {"NoncurrentVersionExpiration": {"NoncurrentDays": 1}}
+NEVER = 100_000
+
+
+@pytest.fixture(scope="module")
+def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3]:
+    with single(tmp_path_factory.mktemp("lifecycle"), "--lifecycle-day", "1s") as gateway:
+        yield gateway.client()
+
+
+def rule(prefix: str, **fields: object) -> dict[str, object]:
+    return {"ID": unique_name(), "Status": "Enabled", "Filter": {"Prefix": prefix}, **fields}
+
+
+def set_rules(bucket: Bucket, *rules: dict[str, object]) -> None:
+    bucket.put_bucket_lifecycle_configuration(LifecycleConfiguration={"Rules": rules})
+
+
+def apply_rules(bucket: Bucket, *rules: dict[str, object]) -> None:
+    """Sets the rules, and waits until the newest and last key has expired. Then all others were examined."""
+    bucket.put("~")
+    set_rules(bucket, *rules, rule("~", **EXPIRE))
+    wait_until(lambda: not bucket.keys(Prefix="~"))
+
+
+def test_the_configuration_is_stored_and_deleted(bucket: Bucket) -> None:
+    rules = [rule("a/", Expiration={"Days": NEVER}), rule("b/", Status="Disabled", **NONCURRENT)]
+    set_rules(bucket, *rules)
+    for invalid in ([rule("", Expiration={"Days": 0})], [rule("", Status="On", **EXPIRE)], rules * 2):
+        with refused(400):
+            set_rules(bucket, *invalid)
+    assert bucket.get_bucket_lifecycle_configuration()["Rules"] == rules
+    assert f'rule-id="{rules[0]["ID"]}"' in bucket.put("a/k")["Expiration"]
+    bucket.delete_bucket_lifecycle()
+    with refused(404, "NoSuchLifecycleConfiguration"):
+        bucket.get_bucket_lifecycle_configuration()
+
+
+def test_only_matching_objects_expire(bucket: Bucket) -> None:
+    kept = ["disabled", "future", "other", "size/small", "tag/other", "young"]
+    for key in (*kept, "old", "past"):
+        bucket.put(key, Tagging="a=2")
+    bucket.put("tag/match", Tagging="a=1&b=2")
+    bucket.put("size/large", b"data+")
+    apply_rules(
+        bucket,
+        rule("old", **EXPIRE),
+        rule("young", Expiration={"Days": NEVER}),
+        rule("disabled", Status="Disabled", **EXPIRE),
+        rule("past", Expiration={"Date": "2020-01-01T00:00:00Z"}),
+        rule("future", Expiration={"Date": "2200-01-01T00:00:00Z"}),
+        rule("", Filter={"And": {"Prefix": "tag/", "Tags": [{"Key": "a", "Value": "1"}]}}, **EXPIRE),
+        rule("", Filter={"And": {"Prefix": "size/", "ObjectSizeGreaterThan": 4}}, **EXPIRE),
+    )
+    wait_until(lambda: len(bucket.keys()) <= len(kept))
+    assert bucket.keys() == kept
+
+
+def test_versions_and_markers_expire(versioned: Bucket) -> None:
+    bucket = versioned
+    ids = {key: [bucket.put(key)["VersionId"] for _ in range(3)][::-1] for key in ("current", "old", "keep", "marker")}
+    needed = bucket.delete("marker")["VersionId"]
+    bucket.delete("marker-alone")
+    apply_rules(
+        bucket,
+        rule("current", **EXPIRE),
+        rule("old", **NONCURRENT),
+        rule("keep", NoncurrentVersionExpiration={"NoncurrentDays": 1, "NewerNoncurrentVersions": 1}),
+        rule("marker", Expiration={"ExpiredObjectDeleteMarker": True}),
+    )
+    expected = {**ids, "old": ids["old"][:1], "keep": ids["keep"][:2]}
+    wait_until(lambda: {key: bucket.versions(Prefix=key) for key in ids} == expected)
+    wait_until(lambda: bucket.markers(Prefix="marker") == [needed] and bucket.keys() == ["keep", "old"])
+    assert len(bucket.markers(Prefix="current")) == 1
+
+
+def test_unfinished_uploads_expire(bucket: Bucket) -> None:
+    bucket.put("old/object")
+    kept, old = Upload(bucket, "kept"), Upload(bucket, "old/k")
+    part = old.part(1)
+    set_rules(bucket, rule("old/", AbortIncompleteMultipartUpload={"DaysAfterInitiation": 1}))
+    wait_until(lambda: "old/k" not in bucket.uploads())
+    with refused(404, "NoSuchUpload"):
+        old.complete(part)
+    kept.complete(kept.part(1))
+    assert bucket.keys() == ["kept", "old/object"]
+
+
+def test_a_locked_version_never_expires(s3: S3) -> None:
+    bucket, until = Bucket.create(s3, ObjectLockEnabledForBucket=True), from_now(days=1)
+    held = bucket.put("k", ObjectLockLegalHoldStatus="ON")["VersionId"]
+    for mode in ("GOVERNANCE", "COMPLIANCE"):
+        bucket.put("k", ObjectLockMode=mode, ObjectLockRetainUntilDate=until)
+    locked, free = bucket.versions(), bucket.put("k")["VersionId"]
+    set_rules(bucket, rule("", **EXPIRE, **NONCURRENT))
+    wait_until(lambda: free not in bucket.versions())
+    assert bucket.versions() == locked
+    bucket.put_object_legal_hold(Key="k", VersionId=held, LegalHold={"Status": "OFF"})
+    wait_until(lambda: held not in bucket.versions())
+    assert [bucket.read("k", VersionId=version) for version in locked[:2]] == [b"data"] * 2

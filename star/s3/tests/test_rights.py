@@ -1,0 +1,151 @@
+"""Tests of keys with rights by prefix."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+
+import pytest
+from buckets import Bucket, Upload, tag_set
+from checks import outcome, refused, wait_until
+from forms import form, signed_fields
+from gateway import Gateway, unique_name
+from raw_http import fetch, send
+from signer import Signer
+
+KEYS = ["hidden/k", "read/k", "secret", "write/k"]
+
+
+@pytest.fixture
+def shop(gateway: Gateway, bucket: Bucket) -> Bucket:
+    """`bucket` with `KEYS`, through a key that may read `read/` and write `write/`."""
+    for name in KEYS:
+        bucket.put(name)
+    key = gateway.add_key("--read", f"{bucket.name}/read/", "--write", f"{bucket.name}/write/")
+    return Bucket(gateway.client(key), bucket.name)
+
+
+def test_reads(shop: Bucket) -> None:
+    attributes = partial(shop.get_object_attributes, ObjectAttributes=["ETag"])
+    for read in (shop.get_object, shop.head_object, shop.get_object_tagging, attributes):
+        read(Key="read/k")
+        read(Key="write/k")
+        for key in ("secret", "absent", "read"):
+            with refused(403):
+                read(Key=key)
+    with refused(404, "NoSuchKey"):
+        shop.read("read/../secret")
+
+
+def test_writes(shop: Bucket, bucket: Bucket) -> None:
+    tag = partial(shop.put_object_tagging, Tagging=tag_set(a="1"))
+    for write in (shop.put_object, tag, shop.delete_object_tagging, shop.create_multipart_upload, shop.delete_object):
+        write(Key="write/new")
+        for key in ("read/k", "secret", "absent"):
+            with refused(403, "AccessDenied"):
+                write(Key=key)
+    assert bucket.keys() == KEYS and bucket.read("read/k") == b"data"
+
+
+def test_a_copy_needs_rights_on_source_and_target(shop: Bucket, bucket: Bucket, versioned: Bucket) -> None:
+    versioned.put("read/k")
+    upload = Upload(shop, "write/new")
+    for source in (shop.source("secret"), shop.source("secret", VersionId="null"), versioned.source("read/k")):
+        with refused(403, "AccessDenied"):
+            shop.copy_object(Key="write/new", CopySource=source)
+        with refused(403, "AccessDenied"):
+            shop.upload_part_copy(PartNumber=1, CopySource=source, **upload.names)
+    with refused(403, "AccessDenied"):
+        shop.copy_object(Key="read/new", CopySource=shop.source("read/k"))
+    assert bucket.keys() == KEYS
+    shop.copy_object(Key="write/new", CopySource=shop.source("read/k"))
+
+
+def test_delete_objects_checks_each_key(shop: Bucket, bucket: Bucket) -> None:
+    answer = shop.delete_objects(Delete={"Objects": [{"Key": key} for key in KEYS]})
+    assert [entry["Key"] for entry in answer["Deleted"]] == ["write/k"]
+    assert {entry["Key"]: entry["Code"] for entry in answer["Errors"]} == dict.fromkeys(KEYS[:3], "AccessDenied")
+    assert bucket.keys() == KEYS[:3]
+
+
+def test_an_upload_id_gives_no_rights(shop: Bucket, bucket: Bucket) -> None:
+    upload = Upload(bucket, "secret")
+    part = upload.part(1)
+    complete = partial(shop.complete_multipart_upload, MultipartUpload={"Parts": [part]})
+    for call in (shop.list_parts, partial(shop.upload_part, PartNumber=1), complete, shop.abort_multipart_upload):
+        with refused(403, "AccessDenied"):
+            call(**upload.names)
+        with refused(404, "NoSuchUpload"):
+            call(**{**upload.names, "Key": "write/new"})
+    upload.complete(part)
+
+
+def test_forms_and_urls_have_the_rights_of_their_key(gateway: Gateway, shop: Bucket, bucket: Bucket) -> None:
+    assert send(gateway, form(gateway, shop, signed_fields(shop, "read/new"))).error == (403, "AccessDenied")
+    assert send(gateway, form(gateway, shop, signed_fields(shop, "write/new"))).status == 204
+    assert bucket.keys() == [*KEYS, "write/new"]
+    url = shop.s3.generate_presigned_url("get_object", {"Bucket": shop.name, "Key": "secret"})
+    assert fetch(gateway, url).error == (403, "AccessDenied")
+
+
+def test_lists_show_only_what_may_be_read(shop: Bucket, bucket: Bucket, versioned: Bucket) -> None:
+    for key in KEYS:
+        Upload(bucket, key)
+    for method, element in [
+        ("list_objects", "Contents"),
+        ("list_objects_v2", "Contents"),
+        ("list_object_versions", "Versions"),
+        ("list_multipart_uploads", "Uploads"),
+    ]:
+        for size in (1, 1000):
+            paging = {"PaginationConfig": {"PageSize": size}}
+            assert shop.listed(method, element, "Key", **paging) == ["read/k", "write/k"], method
+            assert shop.listed(method, "CommonPrefixes", "Prefix", Delimiter="/", **paging) == ["read/", "write/"]
+            # Markers must not name other keys either.
+            assert not re.search("hidden|secret", str(shop.pages(method, **paging)))
+        with refused(403, "AccessDenied"):
+            Bucket(shop.s3, versioned.name).pages(method)
+    assert [entry["Name"] for entry in shop.s3.list_buckets()["Buckets"]] == [shop.name]
+    shop.head_bucket()
+
+
+def test_bucket_settings_need_write_on_the_whole_bucket(gateway: Gateway, shop: Bucket) -> None:
+    name = unique_name()
+    owner = Bucket.create(gateway.client(gateway.add_key("--write", f"{name}/")), name)
+    reader = Bucket(gateway.client(gateway.add_key("--read", "")), name)
+    rule = {"Status": "Enabled", "Filter": {}, "Expiration": {"Days": 1}}
+    changes: dict[str, dict[str, object]] = {
+        "put_bucket_versioning": {"VersioningConfiguration": {"Status": "Enabled"}},
+        "put_object_lock_configuration": {"ObjectLockConfiguration": {"ObjectLockEnabled": "Enabled"}},
+        "put_bucket_tagging": {"Tagging": tag_set(a="1")},
+        "put_bucket_cors": {"CORSConfiguration": {"CORSRules": [{"AllowedMethods": ["GET"], "AllowedOrigins": ["*"]}]}},
+        "put_bucket_lifecycle_configuration": {"LifecycleConfiguration": {"Rules": [rule]}},
+        "delete_bucket_tagging": {},
+        "delete_bucket_cors": {},
+        "delete_bucket_lifecycle": {},
+        "delete_bucket": {},
+    }
+    for method, arguments in changes.items():
+        for other in (shop, reader):
+            with refused(403, "AccessDenied"):
+                getattr(other, method)(**arguments)
+        getattr(owner, method)(**arguments)
+    with refused(403, "AccessDenied"):
+        Bucket.create(owner.s3, name + "2")
+
+
+def test_a_revoked_key_stops_working_at_every_gateway(gateway: Gateway, bucket: Bucket) -> None:
+    bucket.put("k")
+    with gateway.another() as second:
+        key = gateway.add_key("--read", "", name="revoked")
+        reads = [partial(Bucket(one.client(key), bucket.name).read, "k") for one in (gateway, second)]
+        assert [outcome(read) for read in reads] == ["OK", "OK"]
+        gateway.star("keys", "revoke", "revoked")
+        wait_until(lambda: all(outcome(read) == "InvalidAccessKeyId" for read in reads))
+    assert fetch(gateway, Signer(gateway, key).url("GET", f"/{bucket.name}/k")).status == 403
+
+
+def test_a_new_key_works_at_once(gateway: Gateway) -> None:
+    for _ in range(5):
+        key = gateway.add_key("--read", "")
+        assert send(gateway, Signer(gateway, key).request("GET", "/")).error == (200, "")

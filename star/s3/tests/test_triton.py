@@ -1,0 +1,51 @@
+"""Tests that a real Triton loads its models from a bucket. `scripts/python.sh` sets `STAR_TEST_TRITON`."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+from buckets import Bucket
+from checks import wait_until
+from gateway import TIMEOUT, Gateway
+
+HOME = Path(os.environ.get("STAR_TEST_TRITON", "none"))
+EXAMPLES = Path(__file__).parents[3] / "examples" / "models"
+
+pytestmark = pytest.mark.skipif(not HOME.exists(), reason="Triton is not installed, or its Python is too old")
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+def test_a_bucket_is_a_model_repository(gateway: Gateway, bucket: Bucket, tmp_path: Path) -> None:
+    for name in ("sum/config.pbtxt", "sum/1/model.py"):
+        bucket.put(f"models/{name}", (EXAMPLES / name).read_bytes())
+    key = gateway.add_key("--read", f"{bucket.name}/models/")
+    environment = {**key.environment(), "PATH": f"{HOME}/bin:{os.environ['PATH']}"}
+    port, server, log = free_port(), HOME / "server", tmp_path / "log"
+    options = [f"--model-repository=s3://{gateway.endpoint}/{bucket.name}/models"]
+    options += [f"--backend-directory={server}/backends", "--allow-grpc=false", "--allow-metrics=false"]
+    options += ["--http-address=127.0.0.1", f"--http-port={port}"]
+    with log.open("w") as output:
+        triton = subprocess.Popen(
+            [server / "bin/tritonserver", *options], env=environment, stdout=output, stderr=output
+        )
+    try:
+        wait_until(lambda: triton.poll() is not None or "Started HTTPService" in log.read_text())
+        assert triton.poll() is None, log.read_text()
+        inputs = [{"name": "x", "datatype": "FP32", "shape": [2, 2], "data": [1, 2, 3, 4]}]
+        with closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as connection:
+            connection.request("POST", "/v2/models/sum/infer", json.dumps({"inputs": inputs}))
+            assert json.load(connection.getresponse())["outputs"][0]["data"] == [3, 7]
+    finally:
+        triton.terminate()
+        triton.wait()
