@@ -9,14 +9,11 @@ use crate::{args::GlobalArgs, error::CliError, settings};
 pub(super) const SERVER_NAME: &str = "a";
 
 /// Defaults that the user's variables and `--set` override.
-const DEFAULTS: [(&str, &str); 7] = [
+const DEFAULTS: [(&str, &str); 6] = [
     // Existing data directories depend on this number.
     ("STAR_CLUSTER__STARS", "2"),
     // The gateway reads the mapped store.
     ("STAR_SERVER__READER_IO", "off"),
-    // A first start waits a sixth of the lease, and a start after a crash all of it. An expired lease only delays requests: no other
-    // server takes over, and the gateway retries until the server has acquired it again.
-    ("STAR_CONTROL__LEASE_TTL_MS", "1200 ms"),
     ("STAR_CLIENT__CONNECT_TIMEOUT_MS", "60 s"),
     ("STAR_CLIENT__REQUEST_TIMEOUT_MS", "60 s"),
     ("STAR_LIMITS__PARTIAL_AGE_MS_MAX", "2 min"),
@@ -46,7 +43,10 @@ pub(super) fn load(global: &GlobalArgs, addr: &str, is_temporary: bool) -> Resul
     }
     let owned = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
     let sync = ("STAR_JOURNAL__SYNC", if is_temporary { "soon" } else { "always" });
-    let variables = DEFAULTS.into_iter().chain([sync]).map(owned).chain(settings::variables());
+    // A first start waits a sixth of the lease, and a start after a crash all of it. An expired lease only delays requests: no other
+    // server takes over, and the gateway retries until the server has acquired it again. With --data, that takes a sync.
+    let lease = ("STAR_CONTROL__LEASE_TTL_MS", if is_temporary { "600 ms" } else { "900 ms" });
+    let variables = DEFAULTS.into_iter().chain([sync, lease]).map(owned).chain(settings::variables());
     let overrides: Vec<_> = global.overrides.iter().cloned().chain(fixed.map(owned)).collect();
     let located = Config::locate(None, variables, &overrides)?;
     if !is_temporary && located.config.journal.sync != SyncMode::Always {
