@@ -77,6 +77,13 @@ fn nothing_is_lost_while_most_values_are_only_on_disk() {
 }
 
 #[test]
+fn s3_requests_through_several_gateways_are_linearizable() {
+    let report = chaos(&["--s3", "--failures", "3", "--servers", "3", "--faults", "kill,stop,rolling"]);
+    assert_eq!(report["s3"]["linearizable"], true, "{report:#}");
+    assert_eq!(report["s3"]["gateway_faults"], serde_json::json!({"kill": 1, "pause": 1, "restart": 1}));
+}
+
+#[test]
 fn nothing_is_lost_on_redis() {
     let report = chaos(&["--seconds", "20", "--servers", "4", "--control", "redis", "--faults", "kill,control,stop"]);
     for kind in ["kill -9", "control plane away"] {

@@ -31,6 +31,8 @@ const STORE: [(&str, &str); 2] = [("limits.value_bytes_max", "\"4 MiB\""), ("sto
 /// Room for a part of it.
 const LITTLE_STORE: [(&str, &str); 2] =
     [("limits.value_bytes_max", "\"1 MiB\""), ("store.capacity_bytes", "\"12 MiB\"")];
+/// The versioned bucket of `--s3` keeps all its large objects, so this store grows on demand.
+const S3_STORE: [(&str, &str); 2] = [("limits.value_bytes_max", "\"64 MiB\""), ("store.capacity_bytes", "0")];
 
 /// The disk of the first server's part of the embedded control plane. Says why there is none.
 fn small_disk(config: &Config) -> Option<FullDisk> {
@@ -87,7 +89,13 @@ impl Cluster {
             ControlArg::Redis => Some(Redis::start(power_disk.as_ref().map(PowerDisk::path)).await?),
         };
         let mut own = vec![("faults.allow".to_owned(), "true".to_owned())];
-        let store = if args.little_memory { &LITTLE_STORE[..] } else { &STORE };
+        let store = if args.little_memory {
+            &LITTLE_STORE[..]
+        } else if args.s3 {
+            &S3_STORE
+        } else {
+            &STORE
+        };
         own.extend(store.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())));
         if let Some(redis) = &redis {
             own.push(("control.backend".to_owned(), "\"redis\"".to_owned()));
@@ -118,6 +126,11 @@ impl Cluster {
         let (servers, writers) = (config.cluster.servers.clone(), config.server.writers);
         let disk = if faults.contains(&Kind::Disk) { small_disk(&config) } else { None };
         let syncs_soon = config.journal.sync == SyncMode::Soon;
+        if args.s3 && syncs_soon && power_disk.is_some() {
+            let error =
+                CliError::usage("--s3 allows no lost write, but the fault `power` loses some with sync = \"soon\"");
+            return Err(error.hint("use separate runs"));
+        }
         let (snapshots, processes) = (Snapshots::new(config.journal_directory()), Processes::start(plan)?);
         let directories = [config.store.directory.clone(), config.journal_directory(), config.control_directory()]
             .map(|directory| directory.join(&config.cluster.name));

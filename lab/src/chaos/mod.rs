@@ -14,6 +14,7 @@ mod process_reader;
 mod record;
 mod redis;
 mod report;
+mod s3;
 mod shared;
 mod snapshots;
 mod starts;
@@ -32,6 +33,7 @@ use clients::Clients;
 use cluster::Cluster;
 use faults::{Chaos, Kind};
 use report::ChaosReport;
+use s3::{S3Report, S3Run};
 use serde::Serialize;
 use shared::Shared;
 use star_bench::KEY_PREFIX;
@@ -60,6 +62,7 @@ Examples:
   star chaos --little-memory                  the default faults, with most values evicted to disk
   star chaos --faults busy --busy-seconds 60  does an overloaded server stay in its views?
   star chaos --tls                            the default faults, with TLS and client keys
+  star chaos --s3                             are S3 requests through several gateways linearizable too?
   star chaos --set server.writers=2           the default faults, with two write threads per process
 Clients continuously write, delete, compare-and-set and read on all servers, over TCP and from shared memory.
 Meanwhile servers are killed (one, two or all at once), paused until their lease expires, disconnected and restarted,
@@ -86,6 +89,7 @@ pub(super) enum ControlArg {
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
+#[allow(clippy::struct_excessive_bools, reason = "they are flags")]
 pub(crate) struct ChaosArgs {
     /// How long to inject faults; recovery and checking take a little longer
     #[arg(long, default_value_t = 60, value_parser = star_core::config::units::whole_seconds_in(1..=7 * 86_400))]
@@ -111,6 +115,9 @@ pub(crate) struct ChaosArgs {
     /// Require TLS and keys. The clients get a key that is limited to their prefixes
     #[arg(long)]
     tls: bool,
+    /// Add an S3 gateway for each server, inject faults into the gateways too, and check the history of S3 clients
+    #[arg(long, conflicts_with = "little_memory")]
+    s3: bool,
     /// How long the fault `busy` overloads a server
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = star_core::config::units::whole_seconds_in(1..=3600))]
     busy_seconds: u64,
@@ -205,22 +212,27 @@ async fn break_all(
     for key in &shared.still {
         shared.write_still(key).await?;
     }
+    let mut s3 = if args.s3 { Some(S3Run::start(&cluster.processes, args.time(), seed).await?) } else { None };
     let clients = Clients::start(&shared, args.time());
     let mut chaos =
         Chaos { cluster, shared: &shared, random: Random::new(seed), busy_for: Duration::from_secs(args.busy_seconds) };
-    let healed = break_for(args, &mut chaos).await;
+    let healed = break_for(args, &mut chaos, s3.as_mut()).await;
     if let Err(error) = healed {
         shared.surprise(error.message());
     }
     clients.stop().await;
+    let s3 = match s3 {
+        Some(s3) => Some(s3.finish(cluster.processes.log_directory()).await?),
+        None => None,
+    };
     if let Err(error) = clients::read_everything(&shared, FIRST_LAST_READER).await {
         shared.surprise(format!("in the final check: {}", error.message()));
     }
-    judge(args, seed, cluster, &shared)
+    judge(args, seed, cluster, &shared, s3)
 }
 
 /// Has one fault after another; each kind once before any comes again.
-async fn break_for(args: &ChaosArgs, chaos: &mut Chaos<'_>) -> Result<(), CliError> {
+async fn break_for(args: &ChaosArgs, chaos: &mut Chaos<'_>, mut s3: Option<&mut S3Run>) -> Result<(), CliError> {
     let end = chaos.shared.now() + args.time();
     let mut had = 0;
     let mut bag: Vec<Kind> = Vec::new();
@@ -235,13 +247,22 @@ async fn break_for(args: &ChaosArgs, chaos: &mut Chaos<'_>) -> Result<(), CliErr
             let of = args.failures.map(|count| format!(" {had} of {count}")).unwrap_or_default();
             output::note(format!("{:>7.1} s  {kind:?}{of}", chaos.shared.now().0 as f64 / 1e9));
         }
-        chaos.have(kind).await?;
+        match &mut s3 {
+            Some(s3) => s3.inject(chaos, kind).await?,
+            None => chaos.have(kind).await?,
+        }
         chaos.rest(Some(kind)).await;
     }
     Ok(())
 }
 
-fn judge(args: &ChaosArgs, seed: u64, cluster: &Cluster, shared: &Shared) -> Result<ChaosReport, CliError> {
+fn judge(
+    args: &ChaosArgs,
+    seed: u64,
+    cluster: &Cluster,
+    shared: &Shared,
+    s3: Option<S3Report>,
+) -> Result<ChaosReport, CliError> {
     let record = shared.record.borrow();
     if output::stderr_is_terminal() {
         output::note(format!("checking {} operations", output::count(record.history.operations().len() as u64)));
@@ -251,7 +272,7 @@ fn judge(args: &ChaosArgs, seed: u64, cluster: &Cluster, shared: &Shared) -> Res
     } else {
         Verdict::of(&record.history, &record.power_failures)
     };
-    let is_clean = verdict.is_clean() && record.surprises.is_empty();
+    let is_clean = verdict.is_clean() && record.surprises.is_empty() && s3.as_ref().is_none_or(S3Report::passed);
     let kept = match &args.history {
         Some(path) => Some(path.clone()),
         None if is_clean => None,
@@ -262,7 +283,7 @@ fn judge(args: &ChaosArgs, seed: u64, cluster: &Cluster, shared: &Shared) -> Res
             .map_err(|error| CliError::from(error).context(format!("cannot write {}", path.display())))?;
     }
     let logs = (!is_clean).then(|| cluster.processes.log_directory().clone());
-    Ok(ChaosReport::new(args, seed, &record, cluster.snapshots.count(), verdict, kept, logs))
+    Ok(ChaosReport::new(args, seed, &record, cluster.snapshots.count(), verdict, kept, logs).with_s3(s3))
 }
 
 fn write_history(path: &Path, shared: &Shared) -> std::io::Result<()> {

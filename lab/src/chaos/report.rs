@@ -11,6 +11,7 @@ use super::{
     busy::Busy,
     gaps::{self, Measured, Phase},
     record::{Counts, Record},
+    s3::S3Report,
     verdict::{Faults, Verdict},
 };
 
@@ -41,6 +42,8 @@ pub(super) struct ChaosReport {
     /// What came of saturating servers.
     busy: Busy,
     history: Value,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    s3: Option<S3Report>,
     surprises: Vec<String>,
     history_file: Option<PathBuf>,
     logs: Option<PathBuf>,
@@ -110,12 +113,18 @@ impl ChaosReport {
             phases: measured.iter().map(|(kind, one)| (name(kind), phase(one))).collect(),
             busy: record.busy,
             history: verdict.judgement.as_ref().map_or(Value::Null, star_cli::Judgement::json),
+            s3: None,
             surprises: record.surprises.clone(),
             history_file,
             logs,
             measured,
             verdict,
         }
+    }
+
+    /// Adds the result of `--s3`.
+    pub(super) fn with_s3(self, s3: Option<S3Report>) -> Self {
+        Self { passed: self.passed && s3.as_ref().is_none_or(S3Report::passed), s3, ..self }
     }
 
     /// Whether all holds that must.
@@ -171,6 +180,7 @@ impl ChaosReport {
             )?;
             output::line(format!("{} later writes are missing, as sync = \"soon\" allows", self.lost_within_bound))?;
         }
+        self.s3.iter().try_for_each(S3Report::print)?;
         for surprise in &self.surprises {
             output::line(format!("{BAD}✗{BAD:#} {surprise}"))?;
         }

@@ -1,0 +1,114 @@
+//! `star chaos --s3`: adds a gateway for each server, and clients whose S3 history must be linearizable.
+
+mod body;
+mod check;
+mod gateway;
+mod history;
+mod http;
+mod recorder;
+mod report;
+mod workload;
+
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use star_cli::{error::CliError, names, processes::Processes};
+use star_core::security::{KeyRecord, Rights};
+use star_history::random::Random;
+use tokio::task::{JoinSet, spawn_blocking};
+
+pub(super) use self::report::S3Report;
+use self::{
+    gateway::{Fault, Gateway},
+    http::Http,
+    workload::{CLIENTS, Workload},
+};
+use super::faults::{Chaos, Kind};
+
+/// Longer than a pause, so that the responses of a resumed gateway are checked.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// A new server takes the first free port, which must not be that of a killed gateway.
+const PORTS_SKIPPED: usize = 64;
+
+/// The gateways and their clients. Dropping this ends both.
+pub(super) struct S3Run {
+    gateways: Vec<Gateway>,
+    key: KeyRecord,
+    http: Http,
+    workload: Arc<Workload>,
+    clients: JoinSet<()>,
+    random: Random,
+    faults: BTreeMap<Fault, u64>,
+}
+
+impl S3Run {
+    /// Starts the gateways and the clients, for a run of about this duration.
+    pub(super) async fn start(servers: &Processes, duration: Duration, seed: u64) -> Result<Self, CliError> {
+        let key = KeyRecord::generate("chaos", Rights::default())?;
+        let ports = names::free_ports(PORTS_SKIPPED + servers.addrs().len())?;
+        let hosts: Vec<_> = ports[PORTS_SKIPPED..].iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let start = |index| Gateway::start(servers, index, gateway::command(servers, index, &hosts[index], &key)?);
+        let mut run = Self {
+            gateways: (0..hosts.len()).map(start).collect::<Result<_, _>>()?,
+            http: Http::new(hosts, key.clone(), REQUEST_TIMEOUT),
+            key,
+            workload: Arc::new(Workload::new(duration)),
+            clients: JoinSet::new(),
+            random: Random::new(seed).fork(),
+            faults: BTreeMap::new(),
+        };
+        run.on_thread(Workload::prepare).await?;
+        for client in 0..CLIENTS as usize {
+            let (workload, http, random) = (Arc::clone(&run.workload), run.http.clone(), run.random.fork());
+            run.clients.spawn_blocking(move || workload.run_client(&http, client, random));
+        }
+        Ok(run)
+    }
+
+    /// Injects a fault into the servers, and one of the same kind into a random gateway.
+    ///
+    /// The gateway's fault begins first, while its requests still make progress. The other gateways must outlast their servers.
+    pub(super) async fn inject(&mut self, chaos: &mut Chaos<'_>, kind: Kind) -> Result<(), CliError> {
+        let fault = match kind {
+            Kind::Stop | Kind::Paused | Kind::Link | Kind::Busy => Fault::Pause,
+            Kind::Rolling | Kind::Restart => Fault::Restart,
+            _ => Fault::Kill,
+        };
+        *self.faults.entry(fault).or_default() += 1;
+        let index = self.random.below(self.gateways.len() as u64) as usize;
+        let command = gateway::command(&chaos.cluster.processes, index, &self.http.hosts[index], &self.key)?;
+        let duration = Duration::from_millis(self.random.between(200, 2500));
+        let (gateway, servers) = tokio::join!(self.gateways[index].inject(fault, duration, command), chaos.have(kind));
+        servers.and(gateway)
+    }
+
+    /// Stops the clients, reads every key through every gateway, and checks the history.
+    pub(super) async fn finish(mut self, logs: &Path) -> Result<S3Report, CliError> {
+        self.workload.is_over.store(true, Relaxed);
+        while self.clients.join_next().await.transpose()?.is_some() {}
+        if let Err(error) = self.on_thread(Workload::read_all).await {
+            self.workload.recorder.lock().add_problem(error.message());
+        }
+        let record = self.workload.recorder.lock();
+        Ok(S3Report::new(&record, self.faults.clone(), logs)?)
+    }
+
+    /// Runs blocking requests. A gateway that has exited is reported in place of their error.
+    async fn on_thread(&mut self, work: fn(&Workload, &Http) -> Result<(), String>) -> Result<(), CliError> {
+        let (workload, http) = (Arc::clone(&self.workload), self.http.clone());
+        let result = spawn_blocking(move || work(&workload, &http)).await?;
+        self.gateways.iter_mut().try_for_each(Gateway::check_running)?;
+        result.map_err(CliError::new)
+    }
+}
+
+impl Drop for S3Run {
+    fn drop(&mut self) {
+        self.workload.is_over.store(true, Relaxed);
+        self.workload.is_cancelled.store(true, Relaxed);
+    }
+}
