@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use star_core::{
     Clock, Key, KeyRef,
-    message::{ObjectRequest, ReadPart},
+    message::{Capacity, ObjectRequest, ReadPart},
 };
 use star_objstore::{Chunk, Evicted};
 use tokio::{task::JoinSet, time::sleep};
@@ -19,10 +19,15 @@ const SPARE_DIVISOR: u64 = 16;
 
 /// The reads of a value before it counts as not fitting. A busy server may respond from its cache before it loads the value.
 const READS_MAX: usize = 3;
+/// The same while the store has space for it. The pauses double, and add up to 4 s.
+const READS_WITH_SPACE_MAX: usize = 11;
 const READ_AGAIN_AFTER: Duration = Duration::from_millis(2);
 
 /// How often a waiting client checks that the server still has its lease.
 const LEASE_CHECK_EVERY: Duration = Duration::from_millis(50);
+
+/// How long it waits for a lease that has lapsed, for each MiB of the object: about the time that a copy would take.
+const LAPSE_MS_PER_MIB: u64 = 5;
 
 impl StarClient {
     /// Copies an object that the mapped store could not serve at once. Evicted chunks are loaded, and do not travel over TCP.
@@ -43,7 +48,8 @@ impl StarClient {
         let Some((server, _)) = servers.of_this_machine(Some(key)) else { return false };
         let load = async {
             if let Evicted::Chunks(object) = evicted {
-                let capacity = self.capacity_of(&server).await.map_or(0, |store| store.capacity_bytes);
+                // A server that is busy with the loads of other processes may not respond in time.
+                let capacity = self.capacity_of(&server).await.map_or(u64::MAX, |store| store.capacity_bytes);
                 let fits = object.size <= capacity - capacity / SPARE_DIVISOR;
                 return fits && self.load_chunks(&server, key, &object.chunks).await;
             }
@@ -52,15 +58,29 @@ impl StarClient {
                 .await
         };
         // A paused server loses its lease long before a request times out.
+        let size = if let Evicted::Chunks(object) = evicted { object.size } else { 0 };
         let lease_lost = async {
-            while servers.is_serving_locally(key) {
+            while self.await_lease(key, size).await {
                 sleep(LEASE_CHECK_EVERY).await;
             }
         };
         tokio::select! {
-            is_loaded = load => is_loaded,
+            is_loaded = load => is_loaded && self.await_lease(key, size).await,
             () = lease_lost => false,
         }
+    }
+
+    /// Returns whether the local server has a lease, or gets one before an object of `size` bytes could be copied.
+    async fn await_lease(&self, key: KeyRef<'_>, size: u64) -> bool {
+        let wait = Duration::from_millis(LAPSE_MS_PER_MIB * (size >> 20)).min(self.inner.options.give_up_after);
+        let deadline = Clock.now() + wait;
+        while !self.inner.servers.is_serving_locally(key) {
+            if Clock.now() >= deadline {
+                return false;
+            }
+            sleep(LEASE_CHECK_EVERY).await;
+        }
+        true
     }
 
     async fn load_chunks(&self, server: &Arc<Server>, key: KeyRef<'_>, chunks: &[Chunk]) -> bool {
@@ -82,15 +102,26 @@ impl StarClient {
     /// Sends a read, and returns whether the value of `key` is no longer evicted.
     async fn load_value(&self, server: &Server, request: ObjectRequest, key: &Key) -> bool {
         let (request, deadline) = (request.into(), Clock.now() + self.inner.options.give_up_after);
-        for _ in 0..READS_MAX {
-            if self.try_once(server, &request, deadline).await.is_err() {
+        let is_evicted = || matches!(self.inner.servers.evicted(key.into()), Some(Evicted::Value));
+        let has_space = |store: Capacity| store.used_bytes < store.capacity_bytes / 4 * 3;
+        let mut reads = 0;
+        // Another process may have had it loaded.
+        while is_evicted() {
+            if reads == READS_WITH_SPACE_MAX
+                || reads == READS_MAX && !self.capacity_of(server).await.is_ok_and(has_space)
+            {
                 return false;
             }
-            if !matches!(self.inner.servers.evicted(key.into()), Some(Evicted::Value)) {
-                return true;
+            match self.try_once(server, &request, deadline).await {
+                Ok(_) if !is_evicted() => break,
+                Ok(_) => {
+                    sleep(READ_AGAIN_AFTER * (1 << reads)).await;
+                    reads += 1;
+                }
+                Err(error) if error.retry() && Clock.now() < deadline => sleep(LEASE_CHECK_EVERY).await,
+                Err(_) => return !is_evicted(),
             }
-            sleep(READ_AGAIN_AFTER).await;
         }
-        false
+        true
     }
 }
