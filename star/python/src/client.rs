@@ -104,12 +104,13 @@ impl Client {
     #[pyo3(signature = (addresses, timeout, transport, key_file=None))]
     fn new(
         py: Python<'_>,
-        addresses: Vec<String>,
+        addresses: &Bound<'_, PyAny>,
         timeout: f64,
         transport: &str,
         key_file: Option<PathBuf>,
     ) -> PyResult<Self> {
-        let addresses: Vec<_> = addresses.into_iter().map(|text| parse_address(&text)).collect::<PyResult<_>>()?;
+        let addresses: Vec<_> =
+            strings(addresses)?.into_iter().map(|text| parse_address(&text)).collect::<PyResult<_>>()?;
         let transport = match transport {
             "auto" => Transport::Auto,
             "tcp" => Transport::Tcp,
@@ -239,7 +240,8 @@ impl Client {
     }
 
     /// Returns copies of the objects of `keys` in the same order, with `None` for each missing key.
-    fn get_many(&self, py: Python<'_>, keys: Vec<String>) -> PyResult<Py<PyAny>> {
+    fn get_many(&self, py: Python<'_>, keys: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
+        let keys = strings(keys)?;
         self.run(py, async move |client| {
             let found = client.get_many(&keys.iter().map(String::as_str).collect::<Vec<_>>()).await?;
             Ok(found.into_iter().map(|object| Some(ObjectRef::from(object?).into())).collect::<Vec<Option<Object>>>())
@@ -328,4 +330,12 @@ impl Client {
     fn __delitem__(&self, py: Python<'_>, key: String) -> PyResult<()> {
         if self.delete(py, key.clone(), None)?.is_truthy(py)? { Ok(()) } else { Err(PyKeyError::new_err(key)) }
     }
+}
+
+/// Converts an iterable of strings. Extracting a `Vec` would allocate for its claimed length first, and abort if that fails.
+fn strings(items: &Bound<'_, PyAny>) -> PyResult<Vec<String>> {
+    if items.is_instance_of::<pyo3::types::PyString>() {
+        return Err(pyo3::exceptions::PyTypeError::new_err("expected a list of strings, and not one string"));
+    }
+    items.try_iter()?.map(|item| item?.extract()).collect()
 }

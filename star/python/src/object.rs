@@ -86,8 +86,12 @@ impl Object {
         true
     }
 
-    fn __bytes__<'py>(&self, py: Python<'py>) -> Bound<'py, PyBytes> {
-        PyBytes::new(py, self.object())
+    fn __bytes__<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyBytes>> {
+        if slf.get().object().len() < 1 << 20 {
+            return Ok(PyBytes::new(slf.py(), slf.get().object()));
+        }
+        // `PyBytes::new` panics instead of raising `MemoryError`.
+        Ok(pyo3::types::PyMemoryView::from(slf.as_any())?.call_method0(intern!(slf.py(), "tobytes"))?.cast_into()?)
     }
 
     fn __eq__(&self, other: &Bound<'_, PyAny>) -> bool {
@@ -107,7 +111,7 @@ impl Object {
         let bytes = if protocol >= 5 {
             py.import(intern!(py, "pickle"))?.getattr(intern!(py, "PickleBuffer"))?.call1((slf,))?
         } else {
-            slf.get().__bytes__(py).into_any()
+            Self::__bytes__(slf)?.into_any()
         };
         Ok((slf.get_type().into_any(), (bytes, slf.get().version()).into_pyobject(py)?))
     }

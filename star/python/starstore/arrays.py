@@ -29,7 +29,12 @@ def parts(array: NDArray[Any]) -> list[Buffer]:
 
     if isinstance(array, list | tuple) and any(issubclass(kind, np.ma.MaskedArray) for kind in set(map(type, array))):
         raise TypeError("set_array cannot store the masks of the arrays in this list: use set_object(key, array)")
-    array = np.asanyarray(array)
+    source, array = array, np.asanyarray(array)
+    if _lost_column_types(source, array):
+        raise TypeError(
+            f"set_array would convert the values of this {type(source).__name__} to {array.dtype}: "
+            "use set_object(key, value), or to_numpy() to accept that"
+        )
     if array.dtype.hasobject:
         raise TypeError(
             "set_array cannot store an array of Python objects or of variable-length strings: "
@@ -48,6 +53,14 @@ def parts(array: NDArray[Any]) -> list[Buffer]:
     except ValueError as error:
         raise TypeError(f"set_array cannot store this array, because {error}: use set_object(key, array)") from error
     return [head, array_bytes(array.T if fortran_order else array)]
+
+
+def _lost_column_types(source: object, array: NDArray[Any]) -> bool:
+    """Returns whether a table or column, as of pandas or polars, became floats although it had integers."""
+    if source is array or array.dtype.kind not in "fc" or not hasattr(source, "to_numpy"):
+        return False
+    types = getattr(source, "dtypes", ()) if hasattr(source, "columns") else [getattr(source, "dtype", array.dtype)]
+    return any("int" in str(kind).lower() for kind in types)
 
 
 def write(client: Client, key: str, array: NDArray[Any], **options: Unpack[WriteOptions]) -> int:

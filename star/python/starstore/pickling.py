@@ -52,6 +52,8 @@ def loads(data: memoryview, buffers: list[memoryview], copy_on_write: Callable[[
 
 def reduce_array(array: NDArray[Any]) -> object:
     """Reduces an array. numpy itself would put times and the types of ml_dtypes into the pickle."""
+    if not array.flags.forc and not array.dtype.isnative:
+        array = array.copy()  # numpy's own pickle of it would change the byte order.
     if array.dtype.hasobject or not array.nbytes or not array.flags.forc:
         return array.__reduce_ex__(PROTOCOL)
     order = "C" if array.flags.c_contiguous else "F"
@@ -77,8 +79,12 @@ def reduce_tensor(storages: dict[tuple[int, int], Storage], tensor: torch.Tensor
     import torch
 
     dense = tensor.device.type == "cpu" and tensor.layout == torch.strided and not tensor.is_nested
-    if not dense or tensor.is_quantized or tensor.is_conj() or tensor.is_neg() or vars(tensor) or not tensor.numel():
+    if not dense or tensor.is_quantized or tensor.is_conj() or tensor.is_neg() or vars(tensor):
         return tensor.__reduce_ex__(PROTOCOL)
+    if not tensor.numel():
+        # PyTorch cannot unpickle its own empty tensors of newer types, such as uint16.
+        empty = partial(torch.empty, dtype=tensor.dtype, device="cpu", requires_grad=tensor.requires_grad)
+        return empty, (tuple(tensor.shape),)
     storage = tensor.untyped_storage()
     if any(getattr(tensor, "names", ())) or not storage.nbytes() or not storage.data_ptr():
         return tensor.__reduce_ex__(PROTOCOL)

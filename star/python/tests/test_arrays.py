@@ -237,3 +237,20 @@ def test_an_object_without_a_checksum_is_read(store: starstore.Client) -> None:
     start = b"STARPKL1" + struct.pack("<3Q", 1, len(data), 40) + data
     store["plain/k"] = start.ljust(objects.aligned(len(start)), b"?") + bytes(buffers[0])
     assert store.get_object("plain/k").tolist() == [0, 1, 2, 3, 4]
+
+
+def test_values_keep_their_type_or_are_refused(store: starstore.Client) -> None:
+    pd = pytest.importorskip("pandas")
+    for value in (pd.DataFrame({"a": [2**60 + 1], "b": [0.5]}), pd.Series([1, None], dtype="Int64")):
+        with pytest.raises(TypeError, match="set_object"):
+            store.set_array("converted", value)
+    store.set_array("floats", pd.DataFrame({"a": [0.25], "b": [0.5]}))
+    assert store.get_array("floats").tolist() == [[0.25, 0.5]]
+    store.set_object("swapped", np.arange(4000).astype(">i4")[::2])
+    assert store.get_object("swapped").dtype == np.dtype(">i4")
+
+
+def test_a_huge_sequence_of_other_things_than_keys_is_refused(store: starstore.Client) -> None:
+    for keys in (range(2**40), "key"):
+        with pytest.raises(TypeError):
+            store.get_many(keys)
