@@ -52,7 +52,9 @@ def test_new_bytes_with_copied_metadata_get_a_new_etag(gateway: Gateway, bucket:
 
 
 @pytest.mark.parametrize(
-    "sizes", [[64 * KIB], [9 * MIB], [8 * MIB, 100], [5 * MIB, 5 * MIB, 7], [5 * MIB + 1, 9999]], ids=str
+    "sizes",
+    [[64 * KIB], [MIB], [MIB + 1], [999_999], [9 * MIB], [8 * MIB, 100], [5 * MIB, 5 * MIB, 7], [5 * MIB + 1, 999_999]],
+    ids=str,
 )
 def test_python_reads_in_place(gateway: Gateway, any_bucket: Bucket, sizes: list[int]) -> None:
     parts = [data(size, seed) for seed, size in enumerate(sizes)]

@@ -3,12 +3,19 @@
 use bytes::Bytes;
 use star_core::{
     ErrorCode, Key, Version,
-    message::{Condition, ObjectResponse, ReadPart, WriteOptions},
+    message::{ChunkId, Condition, ObjectResponse, ReadPart, WriteOptions},
     object::{Run, salted},
 };
 
-use super::{PAGE_BYTES_MAX, hold::Hold, replaced};
+use super::{
+    PAGE_BYTES_MAX,
+    hold::{Hold, random_id},
+    replaced,
+};
 use crate::{CasOutcome, ClientError, StarClient};
+
+/// From this size on, a second write costs less than the copies and the encryption on a socket.
+const IN_PLACE_BYTES_MIN: usize = 512 << 10;
 
 /// Bytes that are ready to become an object, from [`ObjectWriter::stage`](super::ObjectWriter::stage) or [`StarClient::concatenate`].
 ///
@@ -16,6 +23,7 @@ use crate::{CasOutcome, ClientError, StarClient};
 #[derive(Debug)]
 pub struct Staged {
     client: StarClient,
+    /// If there are runs too, they have the same bytes, and nothing keeps them.
     value: Bytes,
     runs: Vec<Run>,
     _hold: Option<Hold>,
@@ -26,9 +34,21 @@ impl Staged {
         Self { client, value, runs, _hold: hold }
     }
 
+    /// Stages at most one chunk. On a server's machine, a long one goes through shared memory.
+    pub(super) async fn of_value(client: StarClient, key: Key, value: Bytes) -> Self {
+        let is_local =
+            value.len() >= IN_PLACE_BYTES_MIN && client.inner.servers.of_this_machine(Some((&key).into())).is_some();
+        let runs = if is_local {
+            Box::pin(client.put_run_in_place(key, &value)).await.into_iter().collect()
+        } else {
+            Vec::new()
+        };
+        Self::new(client, value, runs, None)
+    }
+
     /// Returns the number of bytes.
     pub fn size(&self) -> u64 {
-        self.value.len() as u64 + self.runs.iter().map(|run| run.bytes).sum::<u64>()
+        self.runs.iter().map(|run| run.bytes).sum::<u64>().max(self.value.len() as u64)
     }
 
     /// Makes the bytes the object of `key` if `condition` holds.
@@ -42,7 +62,14 @@ impl Staged {
         options: WriteOptions,
         condition: Condition,
     ) -> Result<CasOutcome, ClientError> {
-        self.client.put_head(&Key::new(key), (self.value.clone(), self.runs.clone()), options, condition).await
+        let key = Key::new(key);
+        if !self.runs.is_empty() {
+            match self.client.put_head(&key, (Bytes::new(), self.runs.clone()), options.clone(), condition).await {
+                Err(error) if error.has_code(ErrorCode::Incomplete) && !self.value.is_empty() => {}
+                written => return written,
+            }
+        }
+        self.client.put_head(&key, (self.value.clone(), Vec::new()), options, condition).await
     }
 }
 
@@ -86,6 +113,16 @@ impl StarClient {
             }
         }
         writer.stage_after(shared).await
+    }
+
+    /// Writes a value's whole pages as one chunk through shared memory, and the rest as another over TCP.
+    async fn put_run_in_place(&self, key: Key, value: &Bytes) -> Option<Run> {
+        let whole = value.len() - value.len() % PAGE_BYTES_MAX;
+        let run = Run::new(random_id(), value.len() as u64, whole as u32);
+        let [first, second] = [0, 1].map(|index| ChunkId::new(key.clone(), run.id, index));
+        let rest = async { whole == value.len() || self.call_object(second.put(value.slice(whole..))).await.is_ok() };
+        let (pages, has_rest) = tokio::join!(self.put_chunk_in_place(&first, &value[..whole]), rest);
+        pages.filter(|()| has_rest).map(|()| run)
     }
 
     fn star_count(&self) -> Result<u16, ClientError> {

@@ -115,7 +115,8 @@ impl ObjectWriter {
         let mut upload = match state {
             State::Failed(error) | State::OneValue(error) => return Err(error),
             State::Uploading(upload) => upload,
-            _ if runs.is_empty() || buffer.is_empty() => return Ok(Staged::new(client, buffer.into(), runs, None)),
+            _ if runs.is_empty() => return Ok(Staged::of_value(client, key, buffer.into()).await),
+            _ if buffer.is_empty() => return Ok(Staged::new(client, Bytes::new(), runs, None)),
             _ => Upload::begin(client.clone(), key, chunk_bytes).await?,
         };
         if !buffer.is_empty() {
