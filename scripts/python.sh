@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the Python package and tests it:
 #   python.sh wheel DIRECTORY    builds an optimized wheel, which includes the program `star`, into DIRECTORY
-#   python.sh test STAR          builds a debug wheel that includes the program STAR, installs it into a new environment, and tests it and the S3 gateway
+#   python.sh test STAR          builds a debug wheel that includes the program STAR, and tests it and the S3 gateway in a new environment
 #   python.sh into ENVIRONMENT   builds an optimized wheel without the program, and installs it into this virtual environment
 # Exit code 3: Python is missing or too old. 4: pip could not install a package, for example without a network.
 set -euo pipefail

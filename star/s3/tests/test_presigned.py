@@ -92,8 +92,22 @@ def test_the_payload_header_needs_no_signature(gateway: Gateway, signer: Signer,
     assert fetch(gateway, target, "PUT", b"data", {"x-amz-content-sha256": UNSIGNED}).status == 200
 
 
-def test_a_checksum_in_the_query_is_ignored(gateway: Gateway, signer: Signer, bucket: Bucket) -> None:
+def test_the_checksum_of_an_empty_body_is_ignored(gateway: Gateway, signer: Signer, bucket: Bucket) -> None:
     # The JavaScript SDK signs the CRC32 of an empty body into its URLs.
     query = "x-amz-checksum-crc32=AAAAAA%3D%3D&x-amz-sdk-checksum-algorithm=CRC32&x-id=PutObject"
     assert fetch(gateway, signer.url("PUT", f"/{bucket.name}/k?{query}"), "PUT", b"data").status == 200
     assert bucket.read("k") == b"data"
+
+
+def test_any_other_checksum_in_the_query_is_verified(gateway: Gateway, signer: Signer, bucket: Bucket) -> None:
+    target = signer.url("PUT", f"/{bucket.name}/k?x-amz-checksum-crc32=NhCmhg%3D%3D")
+    assert fetch(gateway, target, "PUT", b"hello").status == 200
+    assert fetch(gateway, target, "PUT", b"other").status == 400
+    assert bucket.read("k") == b"hello"
+
+
+def test_a_file_name_keeps_its_letters(gateway: Gateway, presigning: Bucket, bucket: Bucket) -> None:
+    bucket.put("k", b"data")
+    disposition = 'attachment; filename="ü b.txt"'
+    response = fetch(gateway, url(presigning, "get_object", ResponseContentDisposition=disposition))
+    assert response.headers["content-disposition"].encode("latin-1").decode() == disposition

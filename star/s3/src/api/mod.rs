@@ -10,6 +10,7 @@ pub(crate) mod cors;
 mod delete;
 mod get;
 mod headers;
+mod health;
 mod lifecycle;
 mod list;
 mod lock;
@@ -46,6 +47,9 @@ pub(crate) async fn respond(worker: Rc<Worker>, request: hyper::Request<Incoming
         if request.method == Method::OPTIONS {
             return Box::pin(cors::preflight(&worker.store, &request)).await;
         }
+        if let Some(probe) = health::Probe::of(&request) {
+            return Box::pin(probe.respond(&worker.store)).await;
+        }
         if request.header("origin").is_some() {
             cors_headers = Box::pin(cors::headers(&worker.store, &request)).await;
         }
@@ -71,6 +75,7 @@ async fn authenticate_and_route(worker: &Rc<Worker>, mut request: Request, sourc
     {
         return Box::pin(post::upload(worker, request, source)).await;
     }
-    let identity = auth::authenticate(&mut request, &worker.shared.keys, Clock.unix_ms())?;
+    let identity =
+        worker.shared.keys.with_current(|keys| auth::authenticate(&mut request, keys, Clock.unix_ms())).await?;
     routes::route(&Rc::new(Call { worker: Rc::clone(worker), request, identity }), source).await
 }

@@ -45,7 +45,8 @@ pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &m
         .ok_or_else(|| Code::InvalidArgument.because("the form needs a field named key before its file"))?;
     let key = key.replacen("${filename}", &form.file_name, 4);
     fields.extend([("key".to_owned(), key.clone()), ("bucket".to_owned(), request.bucket.clone())]);
-    let (identity, sizes) = post_policy::verify(&fields, &worker.shared.keys, Clock.unix_ms())?;
+    let (identity, sizes) =
+        worker.shared.keys.with_current(|keys| post_policy::verify(&fields, keys, Clock.unix_ms())).await?;
 
     let location = format!("{}/{}", worker.url(&request).trim_end_matches('/'), encode_path(&key));
     // Only the fields are signed.

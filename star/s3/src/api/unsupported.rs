@@ -50,7 +50,9 @@ pub(super) fn check(request: &Request) -> Result<()> {
     }
     for (name, rest) in request.header_names().filter_map(|name| Some((name, name.strip_prefix("x-amz-")?))) {
         let feature = match (rest, request.header(name).unwrap_or_default()) {
-            (_, "") | ("acl", "private" | "bucket-owner-full-control" | "bucket-owner-read") | ("storage-class", "STANDARD" | "REDUCED_REDUNDANCY") => continue,
+            (_, "")
+            | ("acl", "private" | "bucket-owner-full-control" | "bucket-owner-read")
+            | ("storage-class", "STANDARD" | "REDUCED_REDUNDANCY") => continue,
             ("acl", _) => "ACLs other than private. Share objects with presigned URLs",
             ("storage-class", _) => "storage classes other than STANDARD",
             ("website-redirect-location", _) => "website hosting",

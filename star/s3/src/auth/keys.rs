@@ -1,6 +1,6 @@
 //! The keys that may sign requests.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, RwLock};
 use ring::hmac;
@@ -54,6 +54,7 @@ struct State {
     fixed: BTreeMap<String, Arc<AccessKey>>,
     of_cluster: BTreeMap<String, Arc<AccessKey>>,
     confirmed_until: Option<Time>,
+    confirmations: u64,
 }
 
 fn by_id(keys: Vec<AccessKey>) -> BTreeMap<String, Arc<AccessKey>> {
@@ -75,7 +76,23 @@ impl Keys {
 
     /// Lets the cluster's keys be used until this time. Later requests get status 503, because their key may be revoked.
     pub fn confirm(&self, until: Time) {
-        self.0.write().confirmed_until = Some(until);
+        let mut state = self.0.write();
+        state.confirmed_until = Some(until);
+        state.confirmations += 1;
+    }
+
+    /// Runs `verify`. If the key is unknown or unconfirmed, runs it again after the next whole poll: the key may just have been added.
+    pub(crate) async fn with_current<T>(&self, mut verify: impl FnMut(&Self) -> Result<T>) -> Result<T> {
+        const WAIT_MAX: Duration = Duration::from_secs(3);
+        let (result, confirmations) = (verify(self), || self.0.read().confirmations);
+        if !result.as_ref().is_err_and(|error| [Code::InvalidAccessKeyId, Code::SlowDown].contains(&error.code)) {
+            return result;
+        }
+        let (before, deadline) = (confirmations(), Clock.now() + WAIT_MAX);
+        while before > 0 && confirmations() < before + 2 && Clock.now() < deadline {
+            tokio::time::sleep(Duration::from_millis(25)).await;
+        }
+        verify(self)
     }
 
     pub(crate) fn find(&self, id: &str) -> Result<Arc<AccessKey>> {

@@ -11,6 +11,7 @@ use subtle::ConstantTimeEq;
 
 pub use self::keys::{AccessKey, Keys};
 use crate::{
+    body::checksum::{Algorithm, Hasher},
     error::{Code, Result, ensure},
     http::{
         Request,
@@ -54,9 +55,9 @@ fn move_parameters(request: &mut Request) -> Result<()> {
     for (name, value) in request.query.clone() {
         let name = name.to_ascii_lowercase();
         // The JavaScript SDK signs the checksum of an empty body into its URLs.
-        let is_ignored =
-            name.contains("-checksum-") && request.method == "PUT" && request.parameter("Signature").is_none();
-        if name.starts_with("x-amz-meta-") || name.starts_with("x-amz-") && !is_ignored {
+        let algorithm = name.strip_prefix("x-amz-checksum-").and_then(|name| Algorithm::parse(name).ok());
+        let is_ignored = algorithm.is_some_and(|algorithm| Hasher::new(algorithm).finish().value == value);
+        if name.starts_with("x-amz-") && (!is_ignored || request.parameter("Signature").is_some()) {
             request.set_header(&name, &value)?;
         }
     }

@@ -48,11 +48,12 @@ impl Request {
         let mut query = parse_query(uri.query().unwrap_or_default())?;
         query.sort();
         query.dedup();
-        ensure!(
-            query.is_sorted_by(|one, next| one.0 < next.0),
-            InvalidArgument,
-            "a query parameter has several values"
-        );
+        if let Some(pair) = query.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+            return Err(crate::S3Error::unsupported(format_args!(
+                "operations that repeat the parameter {:?}",
+                pair[0].0
+            )));
+        }
 
         let host = headers.get("host").and_then(|host| host.to_str().ok()).unwrap_or_default();
         let host = host.rsplit_once(':').map_or(host, |(name, _)| name).to_ascii_lowercase();
@@ -90,7 +91,7 @@ impl Request {
 
     /// Sets a header from a query parameter or a form's field.
     pub(crate) fn set_header(&mut self, name: &str, value: &str) -> Result<()> {
-        let header = HeaderName::from_str(name).ok().zip(HeaderValue::from_str(value).ok());
+        let header = HeaderName::from_str(name).ok().zip(HeaderValue::from_bytes(value.as_bytes()).ok());
         let is_set = header.is_some_and(|(name, value)| self.headers.try_insert(name, value).is_ok());
         ensure!(is_set, InvalidArgument, "{name:?} has characters that a header cannot have");
         Ok(())

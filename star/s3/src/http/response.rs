@@ -80,8 +80,10 @@ impl Response {
     /// Sets a header. A value with control characters is encoded as in RFC 2047.
     pub(crate) fn set(&mut self, name: impl IntoHeaderName, value: impl AsRef<str>) {
         let encoded = |_| HeaderValue::try_from(format!("=?UTF-8?B?{}?=", STANDARD.encode(value.as_ref())));
-        self.headers
-            .insert(name, HeaderValue::from_str(value.as_ref()).or_else(encoded).expect("base64 is visible ASCII"));
+        self.headers.insert(
+            name,
+            HeaderValue::from_bytes(value.as_ref().as_bytes()).or_else(encoded).expect("base64 is visible ASCII"),
+        );
     }
 
     pub(crate) fn with(mut self, name: &'static str, value: impl AsRef<str>) -> Self {

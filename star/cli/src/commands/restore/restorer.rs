@@ -215,7 +215,9 @@ impl<'g> Restorer<'g> {
     fn report_conflict(&mut self, key: &str, version: Version, reason: &str) -> io::Result<()> {
         self.totals.conflicts += 1;
         let line = json!({"status": "CONFLICT", "key": key, "version": version});
-        self.report_skipped(&line, &format!("{key:?} {reason}, version {version}"))
+        let (kind, key) =
+            key.strip_prefix(star_core::object::SYSTEM_PREFIX).map_or(("", key), |name| ("the S3 record ", name));
+        self.report_skipped(&line, &format!("{kind}{key:?} {reason}, version {version}"))
     }
 
     fn report_skipped(&self, line: &serde_json::Value, text: &str) -> io::Result<()> {

@@ -1,6 +1,10 @@
 //! The gateway's listening socket.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::{
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
+    time::Duration,
+};
 
 use tracing::warn;
 
@@ -28,9 +32,21 @@ pub(super) fn parse(text: &str) -> Result<String, &'static str> {
     }
 }
 
+/// Waits up to 5 s for a port that is in use. A killed process keeps it until the kernel has freed its memory.
+#[allow(clippy::disallowed_methods, reason = "nothing else runs on this thread yet")]
+fn bind_when_free(addr: &str) -> io::Result<TcpListener> {
+    for _ in 0..100 {
+        match TcpListener::bind(addr) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => std::thread::sleep(Duration::from_millis(50)),
+            bound => return bound,
+        }
+    }
+    TcpListener::bind(addr)
+}
+
 /// Binds the socket, and returns it with the URL for clients on this machine.
 pub(super) fn bind(args: &S3Args) -> Result<(TcpListener, String), CliError> {
-    let listener = TcpListener::bind(&args.listen).map_err(|error| {
+    let listener = bind_when_free(&args.listen).map_err(|error| {
         CliError::new(format!("cannot listen on {}: {error}", args.listen))
             .hint("choose another address with --listen; `--listen 0` picks a free port")
     })?;

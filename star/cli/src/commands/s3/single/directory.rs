@@ -49,7 +49,7 @@ impl DataDirectory {
         let path = std::path::absolute(path).map_err(failed)?;
         create_private(&path).map_err(failed)?;
         let has = |name: &&str| path.join(name).symlink_metadata().is_ok();
-        let names = [CONFIG_FILE, KEY_FILE, KEY_FOLDER, NEW_KEY_FOLDER, GENERATED_KEY, JOURNAL, CONTROL];
+        let names = [CONFIG_FILE, KEY_FILE, KEY_FOLDER, NEW_KEY_FOLDER, GENERATED_KEY, JOURNAL, CONTROL, ".minio.sys"];
         if let Some(name) = names.into_iter().find(has).filter(|_| !has(&MARKER)) {
             let why = format!("{} exists, and `star s3 --single` did not create it", path.join(name).display());
             return Err(CliError::usage(why).hint("give --data a new or empty directory"));

@@ -1,0 +1,40 @@
+//! Health checks for load balancers. They are not signed, so they hide no bucket of the same name.
+
+use std::time::Duration;
+
+use crate::{
+    error::{Code, Result},
+    http::{Request, Response},
+    store::Store,
+};
+
+const READY_WITHIN: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Probe {
+    Live,
+    Ready,
+}
+
+impl Probe {
+    /// Also knows the paths that existing Compose files and test containers use.
+    pub(super) fn of(request: &Request) -> Option<Self> {
+        let probe = match request.uri.path() {
+            "/livez" | "/minio/health/live" => Self::Live,
+            "/readyz" | "/minio/health/ready" | "/minio/health/cluster" => Self::Ready,
+            _ => return None,
+        };
+        (request.method.is_safe() && request.query.is_empty() && request.header("authorization").is_none())
+            .then_some(probe)
+    }
+
+    pub(super) async fn respond(self, store: &Store) -> Result<Response> {
+        // A listing needs every star.
+        if self == Self::Ready
+            && !matches!(tokio::time::timeout(READY_WITHIN, store.client.list("/", None, 1)).await, Ok(Ok(_)))
+        {
+            return Err(Code::SlowDown.because("the cluster does not serve all keys. `star status` shows why"));
+        }
+        Ok(Response::default())
+    }
+}
