@@ -253,4 +253,4 @@ def test_values_keep_their_type_or_are_refused(store: starstore.Client) -> None:
 def test_a_huge_sequence_of_other_things_than_keys_is_refused(store: starstore.Client) -> None:
     for keys in (range(2**40), "key"):
         with pytest.raises(TypeError):
-            store.get_many(keys)
+            store.get_many(keys)  # type: ignore[arg-type]
