@@ -26,6 +26,11 @@ def free_port() -> int:
         return int(listener.getsockname()[1])
 
 
+def listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
 def test_a_bucket_is_a_model_repository(gateway: Gateway, bucket: Bucket, tmp_path: Path) -> None:
     for name in ("sum/config.pbtxt", "sum/1/model.py"):
         bucket.put(f"models/{name}", (EXAMPLES / name).read_bytes())
@@ -40,7 +45,7 @@ def test_a_bucket_is_a_model_repository(gateway: Gateway, bucket: Bucket, tmp_pa
             [server / "bin/tritonserver", *options], env=environment, stdout=output, stderr=output
         )
     try:
-        wait_until(lambda: triton.poll() is not None or "Started HTTPService" in log.read_text())
+        wait_until(lambda: triton.poll() is not None or listens(port))
         assert triton.poll() is None, log.read_text()
         inputs = [{"name": "x", "datatype": "FP32", "shape": [2, 2], "data": [1, 2, 3, 4]}]
         with closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as connection:
