@@ -106,6 +106,8 @@ impl Element {
                 // Line ends stay as they are: a key with a carriage return must not turn into another key.
                 Event::Text(text) => current.text.push_str(&text),
                 Event::CData(text) => current.text.push_str(&text),
+                // XML forbids it, but a key can contain it, and must be deletable as it was listed.
+                Event::GeneralRef(name) if ["#0", "#x0"].contains(&&*name) => current.text.push('\0'),
                 Event::GeneralRef(name) => match name.resolve_char_ref().map_err(malformed)? {
                     Some(character) => current.text.push(character),
                     None => current
