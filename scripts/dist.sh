@@ -16,7 +16,6 @@ STAR_VERSION="$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml)+dist"
 if commit="$(git describe --always --dirty --exclude '*' 2> /dev/null)"; then
     STAR_VERSION+=".$commit"
 fi
-export STAR_VERSION
 
 # Prints the path of an llvm-profdata that has the compiler's LLVM version, and installs one if there is none.
 find_profdata() {
@@ -25,7 +24,8 @@ find_profdata() {
     of_rustup="$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata"
     command -v "$of_rustup" || command -v "llvm-profdata-$llvm" && return
     rustup component add llvm-tools >&2 && command -v "$of_rustup" && return
-    echo "error: recording a profile needs llvm-profdata of LLVM $llvm, and rustup could not install it" >&2
+    scripts/need.sh "llvm-$llvm" >&2 && command -v "llvm-profdata-$llvm" && return
+    echo "error: recording a profile needs llvm-profdata of LLVM $llvm, and neither rustup nor apt-get could install it" >&2
     echo "hint: put llvm-profdata-$llvm into PATH" >&2
     return 1
 }
@@ -94,7 +94,8 @@ case "${1:-}" in
         profdata="$(find_profdata)"
         compile_instrumented
         [ "$profile" -nt "$instrumented/star" ] && [ "$profile" -nt "$instrumented/star-lab" ] || record
-        compile optimized "-Cprofile-use=$profile" --bins
+        # Only this stage gets the version, so that a new commit does not rebuild unchanged code twice.
+        STAR_VERSION="$STAR_VERSION" compile optimized "-Cprofile-use=$profile" --bins
         install -D --target-directory "$directory" "$work/optimized/$host/dist"/{star,star-lab,service_manager}
         echo "$directory has star, star-lab and service_manager $STAR_VERSION" >&2
         ;;
