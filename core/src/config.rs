@@ -3,6 +3,7 @@
 //! Every key has a default, so that an empty file is a whole configuration. What each key means, with its unit, is
 //! written once, in the fields of the sections; the project's `config.toml` is the sample.
 
+mod admin;
 mod check;
 mod cluster_section;
 mod discovery;
@@ -21,6 +22,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+pub use admin::AdminConfig;
 pub use discovery::{FILE_VARIABLE, chosen_file, system_file};
 pub use home::expand_home;
 use layers::Layers;
@@ -61,6 +63,8 @@ pub struct Config {
     pub control: ControlConfig,
     /// How clients connect.
     pub client: ClientConfig,
+    /// The HTTP port for metrics, health checks and the web console.
+    pub admin: AdminConfig,
     /// What is logged.
     pub log: LogConfig,
     /// How processes are managed.

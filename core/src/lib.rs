@@ -18,6 +18,8 @@ pub mod key;
 pub mod logger;
 pub mod machine;
 pub mod message;
+#[cfg(feature = "server")]
+pub mod metrics;
 pub mod network;
 pub mod note;
 pub mod object;

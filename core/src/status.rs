@@ -86,6 +86,10 @@ pub struct Counters {
     pub not_resumed: u64,
     /// Stars whose damaged logs this server has completed with records of other servers.
     pub logs_repaired: u64,
+    /// Takeovers (view changes) that this server has completed, one for each star.
+    pub takeovers: u64,
+    /// Times at which its lease expired or was lost.
+    pub leases_lost: u64,
     /// Links to this server that were found to be slow.
     pub slow_links_found: u64,
     /// Writes of this server that went another way than they would have, because of slow links.

@@ -211,6 +211,7 @@ fn options(server: &ServerInfo, servers: &[ServerInfo], replicas: Option<usize>,
         plan: PlanConfig { stars: STARS, initial_servers: servers.len(), replicas, follow_alive: true },
         lease: LeaseConfig::default(),
         allows_faults: false,
+        records_metrics: true,
     }
 }
 

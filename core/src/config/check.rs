@@ -24,6 +24,7 @@ impl Config {
         self.check_store()?;
         self.check_control()?;
         self.check_client_and_log()?;
+        self.admin.check()?;
         self.check_triton()
     }
 

@@ -79,6 +79,11 @@ pub enum Local {
         /// The chunk.
         chunk: ChunkId,
     },
+    /// Asks for the server's request metrics, which come as the JSON of a status response. Since release 0.1.2.
+    Metrics {
+        /// The start of the wanted history, in seconds since 1970.
+        history_since_s: u64,
+    },
 }
 
 /// Names one chunk of an upload.

@@ -19,7 +19,7 @@ const WRITE_SYSTEM_KEY: &str = "change the records of the S3 gateway, which need
 pub(super) fn apply(key: &KeyRecord, action: Action<'_>) -> Decision {
     let rights = &key.rights;
     match action {
-        Action::Any | Action::Local(Local::Capacity) => Ok(()),
+        Action::Any | Action::Local(Local::Capacity | Local::Metrics { .. }) => Ok(()),
         Action::Request(request) => check_request(key, &mut request.body),
         Action::Local(Local::Watch { prefix, .. }) => {
             // The response is filtered too.

@@ -1,6 +1,7 @@
 //! The open connections of a server, and what is known of each.
 
 mod expiry;
+mod metrics;
 mod sending;
 
 use std::{rc::Rc, sync::Arc};
@@ -74,6 +75,8 @@ pub(crate) struct Connection {
     pub(crate) greets: bool,
     /// Requests that are not answered.
     pub(crate) under_way: usize,
+    /// The operations and start times of those requests, by id, if metrics are recorded.
+    starts: Map<u64, metrics::Start>,
     /// Whether the client speaks JSON: then it gets its answers in the order of its requests.
     pub(crate) speaks_json: bool,
     /// Frames that came in whole.
@@ -141,6 +144,7 @@ pub(crate) struct Io {
     pub(super) unread_bytes: usize,
     /// The sum of [`Connection::under_way`].
     pub(super) under_way: usize,
+    recorder: metrics::Recorder,
 }
 
 impl Io {
@@ -163,6 +167,7 @@ impl Io {
             partial_bytes: 0,
             unread_bytes: 0,
             under_way: 0,
+            recorder: metrics::Recorder::default(),
         }
     }
 
@@ -206,6 +211,7 @@ impl Io {
             begun: false,
             greets: false,
             under_way: 0,
+            starts: Map::default(),
             speaks_json: false,
             frames: 0,
             partial_bytes: 0,

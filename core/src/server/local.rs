@@ -1,6 +1,6 @@
 //! What a server does for those who ask about its own store, beside its protocol and without the protocol's knowledge.
 
-use super::{Shared, State};
+use super::{Shared, State, operation::Operation};
 use crate::{
     admission::refuse_range,
     error::ErrorCode,
@@ -36,12 +36,16 @@ impl<P: Protocol> Shared<P> {
         let mut state = self.state.borrow_mut();
         let State { protocol, local, io, .. } = &mut *state;
         let now = self.clock.now();
-        let too_long = match &question {
+        io.record_start(token, Operation::of_local(&question), now);
+        let answer = match &question {
+            Local::Metrics { history_since_s } => {
+                serde_json::to_string(&io.metrics(*history_since_s)).ok().map(ResponseBody::Status)
+            }
             Local::Watch { prefix, .. } => refuse_range("prefix", prefix),
             _ => None,
         };
         let outcome = match local {
-            _ if let Some(refusal) = too_long => LocalOutcome::Answer(refusal),
+            _ if let Some(answer) = answer => LocalOutcome::Answer(answer),
             Some(local) => local.ask(now, protocol, token, question),
             None => {
                 let text = "this server has no shared-memory store";

@@ -15,6 +15,7 @@ mod links;
 pub(crate) mod listen;
 mod local;
 mod offload;
+mod operation;
 mod reach;
 mod read_size;
 mod timers;
@@ -37,9 +38,9 @@ pub use files::make_room;
 use io::{ConnectionId, Io};
 pub use listen::{BindError, bind, bind_for};
 pub use local::{LocalOutcome, LocalService};
-pub use offload::{OffloadState, OffloadedConnection, ReaderHandoff};
 #[doc(hidden)]
 pub use offload::{OffloadState as Pass, OffloadedConnection as Moving, ReaderHandoff as ReaderDoor};
+pub use offload::{OffloadState, OffloadedConnection, ReaderHandoff, ReaderMetrics};
 use reach::Reach;
 use tokio::{
     net::TcpListener,
@@ -204,6 +205,7 @@ pub struct Server<P: Protocol> {
     reporter: Option<watch::Sender<BTreeMap<ServerId, Time>>>,
     allows_faults: bool,
     recalls_reads: bool,
+    records_metrics: bool,
     queue: mpsc::UnboundedReceiver<Command<P>>,
     handle: Handle<P>,
 }
@@ -259,6 +261,7 @@ impl<P: Protocol + 'static> Server<P> {
             reporter: None,
             allows_faults: false,
             recalls_reads: false,
+            records_metrics: false,
             queue,
             handle,
         })
@@ -299,6 +302,11 @@ impl<P: Protocol + 'static> Server<P> {
         self.recalls_reads = true;
     }
 
+    /// Counts and times requests; see [`crate::message::Local::Metrics`].
+    pub fn record_metrics(&mut self) {
+        self.records_metrics = true;
+    }
+
     /// Has `observer` look at the protocol after every tick.
     pub fn observe(&mut self, observer: Observer<P>) {
         self.observer = Some(observer);
@@ -322,10 +330,14 @@ impl<P: Protocol + 'static> Server<P> {
     /// Serves until [`Handle::stop`], then gives the protocol back. Clients and the control plane are served at once, other
     /// servers from [`Handle::join`] on. Must run in a `LocalSet`.
     pub async fn run(self, protocol: P) -> P {
+        let mut io = Io::new(self.limits);
+        if self.records_metrics {
+            io.enable_metrics();
+        }
         let state = State {
             protocol,
             local: self.local,
-            io: Io::new(self.limits),
+            io,
             faults: Faults::new(self.allows_faults),
             reach: Reach::default(),
             pressure: CpuPressure::default(),
@@ -380,7 +392,11 @@ impl<P: Protocol> Shared<P> {
     pub(crate) fn step(&self, input: Input<P::Message, P::Control>) {
         let mut state = self.state.borrow_mut();
         let State { protocol, io, .. } = &mut *state;
-        protocol.step(self.clock.now(), input, io);
+        let now = self.clock.now();
+        if let Input::Request { token, request } = &input {
+            io.record_request(*token, request, now);
+        }
+        protocol.step(now, input, io);
         self.turn_due(&mut state);
     }
 
@@ -398,6 +414,9 @@ impl<P: Protocol> Shared<P> {
         let now = self.clock.now();
         let mut stepped = 0;
         for input in inputs.iter_mut() {
+            if let Input::Request { token, request } = input {
+                io.record_request(*token, request, now);
+            }
             protocol.step(now, std::mem::replace(input, Input::Tick), io);
             stepped += 1;
             if io.is_full(from) {

@@ -9,8 +9,12 @@ use std::{
 };
 
 use bytes::BytesMut;
+use parking_lot::Mutex;
 
-use crate::security::{Access, Session};
+use crate::{
+    metrics::OperationMetrics,
+    security::{Access, Session},
+};
 
 /// Bounds on the consecutive reads after which a returned connection is offloaded again.
 const READS_MIN: u32 = 4;
@@ -21,6 +25,9 @@ const READS_WORTH_OFFLOADING: u32 = 1024;
 
 /// A callback that hands a connection to the reader threads.
 pub type ReaderHandoff = Box<dyn Fn(OffloadedConnection)>;
+
+/// The totals of one reader thread. Only that thread and the server's occasional snapshots take the lock.
+pub type ReaderMetrics = Arc<Mutex<OperationMetrics>>;
 
 /// A client connection in transit between the server's thread and a reader thread. Only its owner reads from it or writes to it.
 #[derive(Debug)]
@@ -53,6 +60,13 @@ impl OffloadState {
         self.offloaded.reads.fetch_add(count.into(), Relaxed);
     }
 
+    /// Registers a reader thread's totals with this connection's server. Returns `None` if that records no metrics.
+    pub fn register_reader(&self) -> Option<ReaderMetrics> {
+        let metrics = ReaderMetrics::default();
+        self.offloaded.reader_metrics.lock().as_mut()?.push(Arc::clone(&metrics));
+        Some(metrics)
+    }
+
     #[doc(hidden)]
     pub fn note_reads(&mut self, count: u32) {
         self.count_reads(count);
@@ -74,6 +88,8 @@ impl OffloadState {
 pub(super) struct OffloadShared {
     reads: AtomicU64,
     is_recalled: AtomicBool,
+    /// `None` if the server records no metrics.
+    pub(super) reader_metrics: Mutex<Option<Vec<ReaderMetrics>>>,
 }
 
 impl OffloadShared {

@@ -45,13 +45,14 @@ pub(super) async fn tick<P: Protocol + 'static>(
     }
 }
 
-/// Closes connections with a stalled frame, unread responses or no key. Runs once a second.
+/// Closes connections with a stalled frame, unread responses or no key, and samples the metrics. Runs once a second.
 pub(super) async fn expire_connections<P: Protocol + 'static>(shared: Rc<Shared<P>>) {
     let mut timer = tokio::time::interval(Duration::from_secs(1));
     loop {
         timer.tick().await;
         let age_max_s = shared.limits.partial_age_max.as_secs() as u32;
         shared.with_io(|io| {
+            io.sample_metrics();
             io.look_after_unread();
             io.close_unauthenticated();
             for id in io.ids() {

@@ -256,6 +256,7 @@ impl Replica {
             stamps.iter().for_each(|stamp| self.add_stamp(*stamp));
         }
         self.installed = true;
+        cx.shared.counters.takeovers += 1;
         self.record_install(cx);
         self.recount_promised(cx);
         self.drop_stale(cx);

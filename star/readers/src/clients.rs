@@ -4,7 +4,10 @@
 use std::net::TcpStream;
 
 use bytes::{Buf, BytesMut};
-use star_core::server::{OffloadState, OffloadedConnection};
+use star_core::{
+    Clock, Time,
+    server::{OffloadState, OffloadedConnection, ReaderMetrics},
+};
 
 use crate::{
     ReturnConnection,
@@ -20,6 +23,7 @@ pub(crate) struct Clients {
     free: Vec<usize>,
     /// The slots of clients that have new input or must return to the server's thread.
     due: Vec<usize>,
+    metrics: Option<ReaderMetrics>,
 }
 
 struct Client {
@@ -62,7 +66,7 @@ impl Client {
 
 impl Clients {
     pub(crate) fn new(responder: Responder, return_connection: ReturnConnection) -> Self {
-        Self { responder, return_connection, slots: Vec::new(), free: Vec::new(), due: Vec::new() }
+        Self { responder, return_connection, slots: Vec::new(), free: Vec::new(), due: Vec::new(), metrics: None }
     }
 
     /// Takes over a connection from the server's thread.
@@ -72,6 +76,9 @@ impl Clients {
             self.slots.len() - 1
         });
         let OffloadedConnection { stream, input, output, pass } = connection;
+        if self.metrics.is_none() {
+            self.metrics = pass.register_reader();
+        }
         if let Err(stream) = sockets.add(slot, stream) {
             self.free.push(slot);
             return (self.return_connection)(OffloadedConnection { stream, input, output, pass });
@@ -155,6 +162,16 @@ impl Clients {
                     client.output = Vec::new();
                 }
             }
+        }
+    }
+
+    /// Records the reads that were served since `start`, all with the latency of the last one.
+    pub(crate) fn record_metrics(&mut self, start: Time) {
+        let (reads, bytes) = std::mem::take(&mut self.responder.unrecorded);
+        if let Some(metrics) = self.metrics.as_ref().filter(|_| reads > 0) {
+            let mut metrics = metrics.lock();
+            metrics.latency.record(start, Clock.now(), reads);
+            metrics.sent_bytes += bytes;
         }
     }
 

@@ -28,6 +28,8 @@ pub(crate) struct Responder {
     reads: Arc<ReadStats>,
     key_bytes_max: usize,
     value: Vec<u8>,
+    /// The reads, and the bytes of their values, that are not in the metrics yet.
+    pub(crate) unrecorded: (u64, u64),
 }
 
 /// The outcome of [`Responder::answer`].
@@ -43,7 +45,7 @@ pub(crate) struct Served {
 
 impl Responder {
     pub(crate) fn new(reader: Arc<Reader>, reads: Arc<ReadStats>, key_bytes_max: usize) -> Self {
-        Self { reader, reads, key_bytes_max, value: Vec::new() }
+        Self { reader, reads, key_bytes_max, value: Vec::new(), unrecorded: (0, 0) }
     }
 
     /// Prefetches the first read of each input, so that the cache misses of clients with one request each overlap.
@@ -102,7 +104,7 @@ impl Responder {
         let Self { reader, key_bytes_max, value, .. } = self;
         let before = output.len();
         let answered = reader.batch(|batch| {
-            let mut answered = 0;
+            let (mut answered, mut bytes) = (0, 0);
             for (read, key) in reads.iter().zip(keys) {
                 // Invalid keys are left to the server's thread, which sends the error.
                 if output.len() > OUTPUT_BYTES_MAX || read.key.is_empty() || read.key.len() > *key_bytes_max {
@@ -111,15 +113,17 @@ impl Responder {
                 let Some(body) = look_up(reader, batch, *key, value) else { break };
                 encode_with(FrameKind::Response, read.id, value.len(), output, |out| to_postcard(&body, out));
                 output.extend_from_slice(value);
-                answered += 1;
+                (answered, bytes) = (answered + 1, bytes + value.len());
             }
-            answered
+            (answered, bytes)
         });
-        answered.unwrap_or_else(|| {
+        let Some((answered, bytes)) = answered else {
             // The lease has expired, so these responses may be stale.
             output.truncate(before);
-            0
-        })
+            return 0;
+        };
+        self.unrecorded = (self.unrecorded.0 + answered as u64, self.unrecorded.1 + bytes as u64);
+        answered
     }
 }
 

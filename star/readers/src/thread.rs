@@ -65,5 +65,6 @@ fn run(mut sockets: impl Sockets, mut clients: Clients, arrivals: &mpsc::Receive
             clients.return_stalled();
         }
         clients.serve(&mut sockets);
+        clients.record_metrics(now);
     }
 }

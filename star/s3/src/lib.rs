@@ -26,7 +26,7 @@ mod lifecycle;
 mod server;
 mod store;
 
-use std::{path::PathBuf, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use star_client::StarClient;
 
@@ -35,7 +35,7 @@ pub use self::auth::v4::presign;
 pub use self::{
     auth::{AccessKey, Keys},
     error::S3Error,
-    server::{Gateway, StartError},
+    server::{Gateway, StartError, metrics::Metrics},
     store::check_bucket_name,
 };
 
@@ -57,6 +57,8 @@ pub struct Settings {
     pub idle_timeout: Duration,
     /// The length of a day in lifecycle rules. Only tests shorten it.
     pub lifecycle_day: Duration,
+    /// Where requests are counted and timed, if at all.
+    pub metrics: Option<Arc<Metrics>>,
 }
 
 impl Default for Settings {
@@ -69,6 +71,7 @@ impl Default for Settings {
             fast_etags: false,
             idle_timeout: Duration::from_secs(60),
             lifecycle_day: Duration::from_millis(http::text::DAY_MS),
+            metrics: None,
         }
     }
 }

@@ -148,6 +148,7 @@ impl LocalService<Node> for StoreService {
             Local::Abort { room } => {
                 store.abort_room(room).map_or_else(|error| refuse(&error), |()| ResponseBody::Done)
             }
+            Local::Metrics { .. } => ResponseBody::error(ErrorCode::Internal, "only the server loop has metrics"),
             Local::Capacity => ResponseBody::Capacity(store.capacity()),
             Local::Watch { prefix, after, limit, wait_ms } => {
                 if self.watched_until == Time::ZERO {

@@ -88,6 +88,8 @@ pub struct ServerOptions {
     pub bootstrap_wait: Duration,
     /// Whether any client may inject faults. For tests only.
     pub allows_faults: bool,
+    /// Whether requests are counted and timed.
+    pub records_metrics: bool,
 }
 
 impl ServerOptions {
@@ -163,6 +165,7 @@ impl ServerOptions {
                 drift_margin: Duration::from_millis(config.control.lease_drift_margin_ms),
             },
             allows_faults: config.faults.allow,
+            records_metrics: config.admin.request_metrics,
         })
     }
 }

@@ -19,6 +19,7 @@ pub(super) struct PreparedServer {
     readers: Option<Readers>,
     /// Whether `[server] readers` is 0. The server may then take reads back from its reader threads while it is CPU-starved.
     has_auto_readers: bool,
+    records_metrics: bool,
 }
 
 impl PreparedServer {
@@ -102,12 +103,20 @@ impl PreparedServer {
             allows_faults: options.allows_faults,
             company,
         };
-        Ok(Self { listener, host, node, waker, readers, has_auto_readers: options.readers == 0 })
+        Ok(Self {
+            listener,
+            host,
+            node,
+            waker,
+            readers,
+            has_auto_readers: options.readers == 0,
+            records_metrics: options.records_metrics,
+        })
     }
 
     /// Starts the server. It is listening when this returns, and joins its cluster in the background.
     pub(super) fn start(self) -> Result<Host<Node>, HostError> {
-        let Self { listener, host, node, waker, readers, has_auto_readers } = self;
+        let Self { listener, host, node, waker, readers, has_auto_readers, records_metrics } = self;
         let (plane, retirement) = (host.plane.clone(), Retirement::for_host(&host));
         let companions = move |server: &mut Server<Node>| {
             // This is the only place that sets it, so it cannot fail.
@@ -117,6 +126,9 @@ impl PreparedServer {
             }
             if has_auto_readers {
                 server.recall_reads_when_crowded();
+            }
+            if records_metrics {
+                server.record_metrics();
             }
             companions(server, plane, retirement)
         };

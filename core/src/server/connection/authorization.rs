@@ -11,7 +11,7 @@ use crate::{
         Access, Action, Denial, Refusal,
         login::{self, Login},
     },
-    server::io::JSON_REQUEST,
+    server::{io::JSON_REQUEST, operation::Operation},
 };
 
 impl<P: Protocol + 'static> Connection<'_, P> {
@@ -82,6 +82,13 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     pub(super) fn deny(&self, frame_id: u64, denial: Box<Denial>) -> Next {
         self.answer(frame_id, &ResponseBody::Error(denial.failure));
         if denial.ends_connection { Next::End } else { Next::Read }
+    }
+
+    /// Like [`Self::deny`], and counts the error for a known operation.
+    #[cold]
+    pub(super) fn deny_operation(&self, frame_id: u64, operation: Operation, denial: Box<Denial>) -> Next {
+        self.shared.state.borrow_mut().io.record_start(self.id.token(frame_id), operation, self.shared.clock.now());
+        self.deny(frame_id, denial)
     }
 
     pub(super) fn on_login(&self, login: &Login) -> Next {

@@ -14,7 +14,7 @@ use crate::{
     },
     protocol::{Input, Protocol},
     security::{Action, Refusal, login::Login, tls::HANDSHAKE_BYTE},
-    server::{Hello, State, io::JSON_REQUEST},
+    server::{Hello, State, io::JSON_REQUEST, operation::Operation},
 };
 
 impl<P: Protocol + 'static> Connection<'_, P> {
@@ -79,7 +79,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         match asked {
             Ok(Asked::Request(mut request)) => match self.authorize(Action::Request(&mut request)) {
                 Ok(()) => self.shared.step(Input::Request { token: self.id.token(JSON_REQUEST), request }),
-                Err(denial) => return self.deny(JSON_REQUEST, denial),
+                Err(denial) => return self.deny_operation(JSON_REQUEST, Operation::of(&request.body), denial),
             },
             Ok(Asked::Fault(fault)) => return self.on_fault(JSON_REQUEST, &fault),
             Ok(Asked::Local(question)) => return self.ask_local(JSON_REQUEST, question),
@@ -96,7 +96,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         match Request::decode(header, tail) {
             Ok(mut request) => match self.authorize(Action::Request(&mut request)) {
                 Ok(()) => self.inputs.push(Input::Request { token: self.id.token(frame_id), request }),
-                Err(denial) => return self.deny(frame_id, denial),
+                Err(denial) => return self.deny_operation(frame_id, Operation::of(&request.body), denial),
             },
             Err(why) => self.answer(frame_id, &ResponseBody::error(ErrorCode::BadRequest, why)),
         }
@@ -117,7 +117,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
 
     fn ask_local(&self, frame_id: u64, mut question: Local) -> Next {
         if let Err(denial) = self.authorize(Action::Local(&mut question)) {
-            return self.deny(frame_id, denial);
+            return self.deny_operation(frame_id, Operation::of_local(&question), denial);
         }
         self.shared.ask_local(self.id.token(frame_id), question);
         Next::Read

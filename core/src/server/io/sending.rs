@@ -94,6 +94,7 @@ impl Io {
 
     /// Queues an error response that belongs to no request id.
     pub(crate) fn refuse(&mut self, id: ConnectionId, as_json: bool, body: &ResponseBody) {
+        self.record_refusal(body);
         if let Some(connection) = self.get(id) {
             if as_json {
                 json::response(body, &[], connection.outbox.open());
@@ -111,6 +112,7 @@ impl Io {
             self.flush_one(id);
             self.count_unread(id);
         }
+        self.record_turn();
         std::mem::take(&mut self.blocked)
     }
 
@@ -233,6 +235,7 @@ impl Io {
         let id = ConnectionId::from_token(token);
         let refusal = self.refuse_answer(body, value.len());
         let (body, value) = refusal.as_ref().map_or((body, value), |refusal| (refusal, &[]));
+        self.record_response(token, body, value.len());
         let may_wait = self.batches_responses && matches!(body, ResponseBody::Written { .. });
         let Some(connection) = self.get(id) else { return };
         let under_way = connection.under_way.min(1);

@@ -23,6 +23,7 @@ mod unsupported;
 
 use std::rc::Rc;
 
+use futures_util::{StreamExt, TryStreamExt};
 use hyper::{Method, body::Incoming};
 use star_core::{Clock, session::random_number};
 use tracing::{debug, warn};
@@ -34,7 +35,7 @@ use crate::{
     body::Source,
     error::{Code, Result},
     http::{Request, Response},
-    server::Worker,
+    server::{Worker, metrics},
 };
 
 pub(crate) async fn respond(worker: Rc<Worker>, request: hyper::Request<Incoming>) -> Response {
@@ -42,6 +43,7 @@ pub(crate) async fn respond(worker: Rc<Worker>, request: hyper::Request<Incoming
     let mut source = Source::new(incoming, &head.headers, settings.idle_timeout);
     let (id, method, uri) = (format!("{:016X}", random_number()), head.method.clone(), head.uri.clone());
     let mut cors_headers = hyper::HeaderMap::new();
+    let (start, mut operation, mut code) = (Clock.now(), metrics::OTHER, None);
     let handle = async {
         let request = Request::new(head, &settings.domains)?;
         if request.method == Method::OPTIONS {
@@ -50,6 +52,7 @@ pub(crate) async fn respond(worker: Rc<Worker>, request: hyper::Request<Incoming
         if let Some(probe) = health::Probe::of(&request) {
             return Box::pin(probe.respond(&worker.store)).await;
         }
+        operation = metrics::operation(&request);
         if request.header("origin").is_some() {
             cors_headers = Box::pin(cors::headers(&worker.store, &request)).await;
         }
@@ -60,7 +63,22 @@ pub(crate) async fn respond(worker: Rc<Worker>, request: hyper::Request<Incoming
         if [Code::InternalError, Code::SlowDown].contains(&error.code) && worker.may_warn() {
             warn!(id, %method, path = uri.path(), %error, "a request failed");
         }
+        code = Some(error.code);
         Response::error(&error, &id)
+    });
+    worker.record(|metrics| {
+        let totals = metrics.operations.entry(operation).or_default();
+        totals.latency.record(start, Clock.now(), 1);
+        totals.received_bytes += source.received_bytes;
+        match code {
+            Some(code) => totals.count_errors(&format!("{code:?}"), 1),
+            None => totals.sent_bytes += response.body.first.len() as u64,
+        }
+    });
+    response.body.rest = response.body.rest.map(|rest| {
+        let count =
+            move |bytes| worker.record(|metrics| metrics.operations.entry(operation).or_default().sent_bytes += bytes);
+        rest.inspect_ok(move |bytes| count(bytes.len() as u64)).boxed_local()
     });
     debug!(id, %method, path = uri.path(), status = response.status.as_u16(), "responded");
     response.headers.extend(cors_headers);

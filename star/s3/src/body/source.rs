@@ -24,13 +24,22 @@ pub(crate) struct Source {
     awaits_continue: bool,
     has_ended: bool,
     has_failed: bool,
+    /// The bytes read so far.
+    pub(crate) received_bytes: u64,
 }
 
 impl Source {
     pub(crate) fn new(incoming: Incoming, headers: &HeaderMap, idle_timeout: Duration) -> Self {
         let awaits_continue =
             headers.get("expect").is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
-        Self { has_ended: incoming.is_end_stream(), incoming, idle_timeout, awaits_continue, has_failed: false }
+        Self {
+            has_ended: incoming.is_end_stream(),
+            incoming,
+            idle_timeout,
+            awaits_continue,
+            has_failed: false,
+            received_bytes: 0,
+        }
     }
 
     /// Returns the number of unread bytes, if the client has declared a length.
@@ -50,7 +59,8 @@ impl Source {
         })?;
         let frame = frame.transpose().map_err(|_| Code::IncompleteBody.because("the body was cut off"))?;
         (self.has_ended, self.has_failed) = (frame.is_none() || self.incoming.is_end_stream(), false);
-        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+        let bytes = frame.map(|frame| frame.into_data().unwrap_or_default());
+        Ok(bytes.inspect(|bytes| self.received_bytes += bytes.len() as u64))
     }
 
     /// Discards what is unread, in the background. Returns whether the connection can take another request.

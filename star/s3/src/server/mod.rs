@@ -2,6 +2,7 @@
 
 mod accept;
 mod budget;
+pub(crate) mod metrics;
 mod tls;
 mod worker;
 
@@ -109,6 +110,9 @@ impl Gateway {
                 drop(report);
                 let Ok(worker) = worker else { return };
                 if index == 0 {
+                    if let Some(metrics) = worker.shared.settings.metrics.clone() {
+                        spawn_local(metrics.keep_history());
+                    }
                     let worker = Rc::clone(&worker);
                     spawn_local(async move {
                         Box::pin(lifecycle::scan::run(&worker.store, worker.shared.settings.lifecycle_day)).await;

@@ -4,6 +4,7 @@ use std::{cell::Cell, convert::Infallible, io, pin::pin, rc::Rc, sync::Arc, time
 
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use star_client::{ClientError, Options, StarClient};
 use star_core::{Clock, Time};
 use tokio::{
@@ -16,7 +17,7 @@ use tokio::{
 use tokio_io_timeout::TimeoutWriter;
 use tracing::debug;
 
-use super::{Shared, accept::Accepted, budget::Budget};
+use super::{Shared, accept::Accepted, budget::Budget, metrics::ThreadMetrics};
 use crate::{api, http::Request, store::Store};
 
 /// The limit of a connection's buffer.
@@ -33,6 +34,7 @@ pub(crate) struct Worker {
     pub(crate) store: Store,
     /// This thread's share of the pinned bytes.
     pub(crate) pins: Budget,
+    metrics: Option<Arc<Mutex<ThreadMetrics>>>,
     next_warning: Cell<Time>,
 }
 
@@ -45,7 +47,15 @@ impl Worker {
         let client = StarClient::connect(addrs, options).await?;
         let pinned = (client.capacity().await.unwrap_or_default().capacity_bytes / 8).min(PINNED_BYTES_MAX);
         let pins = Budget::new(pinned / shared.settings.threads as u64);
-        Ok(Rc::new(Self { shared, store: Store::new(client), pins, next_warning: Cell::new(Time::ZERO) }))
+        let metrics = shared.settings.metrics.as_ref().map(|metrics| metrics.add_thread());
+        Ok(Rc::new(Self { shared, store: Store::new(client), pins, metrics, next_warning: Cell::new(Time::ZERO) }))
+    }
+
+    /// Updates this thread's metrics, if the gateway records any.
+    pub(crate) fn record(&self, update: impl FnOnce(&mut ThreadMetrics)) {
+        if let Some(metrics) = &self.metrics {
+            update(&mut metrics.lock());
+        }
     }
 
     /// Returns a request's URL, without its query.
@@ -71,7 +81,9 @@ impl Worker {
             while connections.try_join_next().is_some() {}
             let worker = Rc::clone(&self);
             connections.spawn_local(async move {
+                worker.record(|metrics| metrics.connections += 1);
                 worker.serve_socket(socket).await.unwrap_or_else(|error| debug!(%error, "a connection failed"));
+                worker.record(|metrics| metrics.connections -= 1);
                 drop(slot);
             });
         }
