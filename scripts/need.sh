@@ -15,6 +15,7 @@ package_of() {
         cc) echo build-essential ;;
         # The package redis-server would also start a Redis with the machine. This one has the same program, without a service.
         redis-server) echo redis-tools ;;
+        npx) echo npm ;;
         *) echo "$1" ;;
     esac
 }

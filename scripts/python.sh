@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Builds the Python package and tests it:
-#   python.sh wheel DIRECTORY    builds an optimized wheel, which includes the program `star`, into DIRECTORY
-#   python.sh test STAR          builds a debug wheel that includes the program STAR, and tests it and the S3 gateway in a new environment
-#   python.sh into ENVIRONMENT   builds an optimized wheel without the program, and installs it into this virtual environment
+#   python.sh wheel DIRECTORY [STAR]   builds an optimized wheel into DIRECTORY, which includes the program STAR or a new build of it
+#   python.sh prepare                  installs the libraries of the tests and compiles the debug wheel, ahead of `test`
+#   python.sh test STAR                builds a debug wheel that includes the program STAR, and tests it, the S3 gateway and the admin port
+#   python.sh into ENVIRONMENT         builds an optimized wheel without the program, and installs it into this virtual environment
 # Exit code 3: Python is missing or too old. 4: pip could not install a package, for example without a network.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -11,7 +12,7 @@ oldest=11 # Python 3.11 is the first with the buffer protocol in its stable ABI.
 target="${CARGO_TARGET_DIR:-$PWD/target}"
 tools="$target/python-wheel"
 # Libraries that the tests use. The package itself requires none of them.
-libraries=(pytest numpy pandas pyarrow fsspec safetensors ml_dtypes polars duckdb onnx boto3 awscli)
+libraries=(pytest numpy pandas pyarrow fsspec safetensors ml_dtypes polars duckdb onnx boto3 awscli playwright)
 
 find_python() {
     local candidate
@@ -57,21 +58,30 @@ add_program() {
     wheel="$("$python" scripts/add-program.py "$wheel" "$1" "$2")"
 }
 
+# Creates the environment of the tests, unless it is complete, and builds the debug wheel.
+prepare_tests() {
+    environment="$target/python-test/environment"
+    if ! is_supported "$environment" || [ "$(cat "$environment/installed" 2> /dev/null)" != "${libraries[*]}" ]; then
+        "$python" -m venv --clear "$environment"
+        pip "$environment" "${libraries[@]}"
+        echo "${libraries[*]}" > "$environment/installed"
+    fi
+    build dev "$target/python-test/wheel"
+}
+
 python="$(find_python)" || exit 3
 case "${1:-}" in
     wheel)
         directory="${2:?a directory}"
-        "${CARGO:-cargo}" build --quiet --locked --profile dist --package star-cli --bin star --target-dir "$target"
+        [ $# -gt 2 ] || "${CARGO:-cargo}" build --quiet --locked --profile dist --package star-cli --bin star --target-dir "$target"
         build dist "$directory"
-        add_program "$target/dist/star" deflate
+        add_program "${3:-$target/dist/star}" deflate
         echo "$wheel"
         ;;
+    prepare) prepare_tests ;;
     test)
         star="$(realpath "${2:?the program star}")"
-        environment="$target/python-test/environment"
-        "$python" -m venv --clear "$environment"
-        pip "$environment" "${libraries[@]}"
-        build dev "$target/python-test/wheel"
+        prepare_tests
         # The tests on Triton need the package there, too. `make test` installs Triton.
         triton="${STAR_TEST_TRITON:-$target/triton}"
         if [ -e "$triton/server" ] && is_supported "$triton"; then
@@ -84,10 +94,11 @@ case "${1:-}" in
         add_program "$star" store
         install_wheel "$environment"
         # Elsewhere, so that nothing but the installed package can be found.
-        suites=("$PWD/star/python/tests" "$PWD/star/s3/tests")
+        suites=("$PWD/star/python/tests" "$PWD/star/s3/tests" "$PWD/star/cli/tests/admin")
         examples="$PWD/docs/use/python.md"
+        PATH="$PATH:$(realpath -m "$target/prometheus/usr/bin")"
         cd "$target/python-test"
-        # One run for each suite, because both have modules of the same names. Pytest's own codes 3 and 4 would read as a skip.
+        # One run for each suite, because they have modules of the same names. Pytest's own codes 3 and 4 would read as a skip.
         code=0
         for suite in "${suites[@]}"; do
             STAR_PROGRAM="$star" STAR_EXAMPLES="$examples" PYTHONDONTWRITEBYTECODE=1 \
@@ -102,7 +113,7 @@ case "${1:-}" in
         install_wheel "$environment"
         ;;
     *)
-        sed -n '2,6s/^# *//p' "$0" >&2
+        sed -n '2,7s/^# *//p' "$0" >&2
         exit 2
         ;;
 esac

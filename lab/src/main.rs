@@ -13,7 +13,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use star_cli::{
-    CompletionsArgs,
+    CompletionsArgs, ManArgs,
     args::GlobalArgs,
     error::{CliError, CliResult, Exit},
 };
@@ -43,6 +43,9 @@ enum Command {
     /// Print a shell completion script for `star`
     #[command(hide = true)]
     Completions(CompletionsArgs),
+    /// Write the manual pages of `star`
+    #[command(hide = true)]
+    Man(ManArgs),
     /// Run one of CRAQ's processes, as the program `craq` does; for `bench` and `compare`
     #[command(subcommand, hide = true)]
     Craq(craq::cli::Command),
@@ -65,13 +68,14 @@ fn run(global: &GlobalArgs, command: Command) -> CliResult {
         Command::Chaos(_) => global.refuse_connect("chaos", "starts its own cluster")?,
         Command::Craq(_) => global.refuse_connect("craq", "uses no Star cluster")?,
         Command::Raft(_) => global.refuse_connect("raft", "uses no Star cluster")?,
-        Command::Bench(_) | Command::Completions(_) => {}
+        Command::Bench(_) | Command::Completions(_) | Command::Man(_) => {}
     }
     match command {
         Command::Bench(args) => bench::run(global, &args),
         Command::Compare(args) => compare::run(global, &args),
         Command::Chaos(args) => chaos::run(global, &args),
         Command::Completions(args) => args.print(complete),
+        Command::Man(args) => args.write(complete),
         Command::Craq(process) => other(process.run()),
         Command::Raft(process) => other(process.run()),
     }

@@ -18,6 +18,7 @@ use crate::{
         get::GetArgs,
         keys::KeysArgs,
         ls::LsArgs,
+        man::ManArgs,
         model::ModelArgs,
         restore::RestoreArgs,
         s3::S3Args,
@@ -53,7 +54,7 @@ Examples:
 
 Exit codes:
   0 success   1 error   2 invalid usage or configuration   3 key not found   4 condition not met
-  130 interrupted by Ctrl-C or SIGTERM";
+  5 degraded (star status --check)   130 interrupted by Ctrl-C or SIGTERM";
 
 /// A replicated, linearizable object store. Every server accepts writes and serves reads locally.
 #[derive(Debug, Parser)]
@@ -83,7 +84,7 @@ pub(crate) enum Command {
     Serve(ServeArgs),
     /// Serve the S3 API, beside a cluster or as a single process
     S3(S3Args),
-    /// List, add, drain and remove servers of a running cluster
+    /// List, add, drain and remove servers, or recover a cluster
     Server(ServerArgs),
     /// Turn on TLS and client keys, and manage them
     Keys(KeysArgs),
@@ -138,6 +139,8 @@ pub(crate) enum Command {
     Raft(LabArgs),
     /// Print a shell completion script
     Completions(CompletionsArgs),
+    /// Write the manual pages into a directory
+    Man(ManArgs),
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! them, and the laboratory (`star-lab`) uses it too: [`processes`] (servers as processes of their own), [`connection`]
 //! (clients), [`status`] (what servers say of themselves), [`faults`] (breaking servers on demand), [`output`], [`error`].
 
+mod admin;
 pub mod args;
 mod atomic_file;
 mod backup_file;
@@ -30,7 +31,7 @@ mod value;
 
 use std::process::ExitCode;
 
-pub use commands::completions::CompletionsArgs;
+pub use commands::{completions::CompletionsArgs, man::ManArgs};
 pub use judgement::Judgement;
 pub use star_core::signals;
 

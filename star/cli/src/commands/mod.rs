@@ -11,6 +11,7 @@ pub(crate) mod fault;
 pub(crate) mod get;
 pub(crate) mod keys;
 pub(crate) mod ls;
+pub(crate) mod man;
 pub(crate) mod model;
 pub(crate) mod restore;
 pub(crate) mod s3;
@@ -64,6 +65,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         }
         Command::Config(_) => config::run(&global),
         Command::Completions(args) => completions::run(&args),
+        Command::Man(args) => man::run(&args),
     }
 }
 
@@ -77,6 +79,7 @@ fn without_cluster(command: &Command) -> Option<(&'static str, &'static str)> {
         Command::Check(_) => Some(("check", "reads only local files")),
         Command::Config(_) => Some(("config", "reads only local files")),
         Command::Completions(_) => Some(("completions", "only prints a script")),
+        Command::Man(_) => Some(("man", "only writes local files")),
         _ => None,
     }
 }

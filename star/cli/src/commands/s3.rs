@@ -8,11 +8,11 @@ mod listen;
 mod report;
 mod single;
 
-use std::net::TcpListener;
+use std::{net::TcpListener, sync::Arc};
 
 use star::{Options, StarClient};
-use star_core::config::Located;
-use star_s3::{Gateway, Keys};
+use star_core::config::{Config, Located};
+use star_s3::{Gateway, Keys, Metrics};
 use tokio::{runtime::Runtime, task::spawn_blocking};
 use tracing::{info, warn};
 
@@ -20,6 +20,7 @@ pub(crate) use self::args::S3Args;
 use self::{admin_key::AdminKey, report::Report};
 use super::serve::stdin_closes;
 use crate::{
+    admin::{self, AdminPort, DefaultPort},
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult, Exit},
@@ -29,6 +30,15 @@ use crate::{
 pub(crate) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     args.check(global)?;
     if args.single { single::run(global, args) } else { cluster::run(global, args) }
+}
+
+fn admin_options(global: &GlobalArgs, args: &S3Args, config: &Config, key: Option<&AdminKey>) -> admin::Options {
+    let port = if args.until_stdin_closes { DefaultPort::OptIn } else { DefaultPort::From }(admin::GATEWAY_PORT);
+    admin::Options {
+        s3_metrics: config.admin.request_metrics.then(Arc::default),
+        s3_key: key.map(|key| (key.id.clone(), key.secret.clone())),
+        ..admin::Options::new(global, config, port)
+    }
 }
 
 /// The runtime of the main thread, and the events that stop the process.
@@ -54,6 +64,7 @@ impl Process {
     fn serve(
         mut self,
         json: bool,
+        admin: AdminPort,
         start: impl Future<Output = Result<(Gateway, Report), CliError>>,
         failure: impl Future<Output = CliError>,
     ) -> CliResult {
@@ -62,9 +73,12 @@ impl Process {
             let work = async {
                 let (gateway, report) = start.await?;
                 running = Some(gateway);
+                admin.set_started();
                 info!(endpoint = %report.endpoint, "serving S3");
                 // Clients that have their key do not depend on a reader of stdout.
-                report.print(json).unwrap_or_else(|error| warn!(%error, "cannot write to stdout"));
+                report
+                    .print(json, admin.console_url.as_deref())
+                    .unwrap_or_else(|error| warn!(%error, "cannot write to stdout"));
                 std::future::pending().await
             };
             let result = tokio::select! {
@@ -73,6 +87,7 @@ impl Process {
                 error = failure => Err(error),
                 result = work => result,
             };
+            drop(admin);
             if let Some(gateway) = running {
                 info!("stopping after the requests in flight");
                 spawn_blocking(|| gateway.stop()).await?;
@@ -90,6 +105,7 @@ struct Backend {
     addrs: Vec<String>,
     options: Options,
     keys: Keys,
+    metrics: Option<Arc<Metrics>>,
 }
 
 impl Backend {
@@ -100,8 +116,9 @@ impl Backend {
         args: &S3Args,
         buckets: &[String],
     ) -> Result<Gateway, CliError> {
-        let Self { addrs, options, keys } = self;
-        let (options, settings) = (connection::without_frame_limit(options), args.settings());
+        let Self { addrs, options, keys, metrics } = self;
+        let (options, mut settings) = (connection::without_frame_limit(options), args.settings());
+        settings.metrics = metrics;
         if !buckets.is_empty() {
             let client = StarClient::connect(&addrs, options.clone()).await?;
             for name in buckets {

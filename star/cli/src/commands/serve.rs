@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 use crate::{
+    admin::{self, AdminPort, DefaultPort},
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult, Exit},
@@ -23,6 +24,7 @@ Examples:
   star serve --name a --set log.level=debug
   star serve --name a --listen 0.0.0.0            bind all interfaces; peers still use the configured address
   STAR_CONTROL__BACKEND=redis star serve --name a
+Metrics, health checks and the web console are at http://127.0.0.1:9700; see [admin] listen.
 The log goes to stderr. Ctrl-C or SIGTERM shuts the server down gracefully.";
 
 #[derive(Debug, Args)]
@@ -52,7 +54,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServeArgs) -> CliResult {
     let Located { config, notes } = settings::locate(global, &listen.chain(zone).collect::<Vec<_>>())?;
     let lose_objects = args.lose_objects;
     let run = || {
-        serve(&config, &args.name, args.until_stdin_closes, || {
+        serve(global, &config, &args.name, args.until_stdin_closes, || {
             if let Some(file) = settings::file(global) {
                 info!("read the configuration file {}", std::path::absolute(&file).unwrap_or(file).display());
             } else {
@@ -61,8 +63,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServeArgs) -> CliResult {
                 );
             }
             notes.iter().for_each(|note| warn!("{note}"));
-            let options = ServerOptions { lose_objects, ..ServerOptions::from_config(&config, &args.name)? };
-            StarServer::start_on(options.bind()?, options)
+            Ok(ServerOptions { lose_objects, ..ServerOptions::from_config(&config, &args.name)? })
         })
     };
     let has_given_up = || {
@@ -78,10 +79,11 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServeArgs) -> CliResult {
 
 /// Runs a server until it is asked to end, or must.
 pub(super) fn serve(
+    global: &GlobalArgs,
     config: &Config,
     name: &str,
     until_stdin_closes: bool,
-    start: impl FnOnce() -> Result<StarServer, StartError>,
+    options: impl FnOnce() -> Result<ServerOptions, StartError>,
 ) -> CliResult {
     star_core::logger::init(&config.log, name)?;
     star_core::logger::log_panics();
@@ -91,10 +93,31 @@ pub(super) fn serve(
         let _inside = runtime.enter();
         Signals::new()?
     };
-    let server = start()?;
+    let options = options()?;
+    let listener = options.bind()?;
+    let port =
+        if until_stdin_closes { DefaultPort::OptIn } else { DefaultPort::Fixed }(default_admin_port(config, name));
+    let own_servers = vec![(name.to_owned(), admin::dial_address(listener.local_addr()?).to_string())];
+    // Before the server, so that /livez responds while the journal is replayed.
+    let admin = AdminPort::start(admin::Options { own_servers, ..admin::Options::new(global, config, port) })?;
+    let server = StarServer::start_on(listener, options)?;
+    admin.set_started();
     let outcome = runtime.block_on(wait(&server, signals, until_stdin_closes));
+    drop(admin);
     server.stop();
     outcome
+}
+
+/// Gives the servers of one host consecutive ports, in the order of the configuration.
+fn default_admin_port(config: &Config, name: &str) -> u16 {
+    fn host(addr: &str) -> &str {
+        let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
+        if host.starts_with("127.") || host == "[::1]" { "localhost" } else { host }
+    }
+    let servers = &config.cluster.servers;
+    let own = servers.iter().find(|server| server.name == name).map(|server| host(&server.addr));
+    let earlier = servers.iter().take_while(|server| server.name != name);
+    admin::SERVER_PORT + earlier.filter(|server| Some(host(&server.addr)) == own).count() as u16
 }
 
 /// Waits for whatever ends the server.

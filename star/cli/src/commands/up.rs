@@ -14,6 +14,7 @@ use star_core::{Clock, Time, cluster::ServerInfo, collections::Map, status::Coun
 
 use super::status as status_command;
 use crate::{
+    admin::{self, AdminPort, DefaultPort},
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult, Exit},
@@ -30,6 +31,7 @@ Examples:
   star up --servers 3 --base-port 9000
   star up --data star-data              keep the objects across restarts
   star up --json | head -1              print one line of JSON when all servers are ready
+It prints the address of the web console, which also has /metrics for all servers.
 Ctrl-C or SIGTERM stops all servers. Without --data, objects are kept only in memory and are lost on exit.
 The table counts each write at its star's leader. It does not count reads from shared memory, which bypass the servers.";
 
@@ -72,13 +74,14 @@ pub(crate) fn run(global: &GlobalArgs, args: &UpArgs) -> CliResult {
             .map_err(|error| CliError::from(error).context(format!("cannot use the data directory {}", data.display())))
     });
     let plan = Plan::of_config(global, args.servers(global)?.as_deref(), data.transpose()?.as_deref())?;
+    let admin = start_admin_port(global, &plan)?;
     connection::runtime()?.block_on(async {
         let mut signals = Signals::new()?;
         let mut processes = Processes::start(plan)?;
         let outcome = tokio::select! {
             // Ctrl-C is how this command ends, so it is no failure.
             () = signals.next() => Ok(Exit::Done),
-            failed = run_cluster(global, &mut processes) => failed,
+            failed = run_cluster(global, &mut processes, &admin) => failed,
         };
         if output::stderr_is_terminal() {
             output::note("stopping");
@@ -87,19 +90,36 @@ pub(crate) fn run(global: &GlobalArgs, args: &UpArgs) -> CliResult {
     })
 }
 
+/// Serves the console from this process, so that it outlives any server.
+fn start_admin_port(global: &GlobalArgs, plan: &Plan) -> Result<AdminPort, CliError> {
+    let mut options = admin::Options::new(global, &plan.config(global)?, DefaultPort::From(admin::SERVER_PORT));
+    options.config.admin.clone_from(&plan.admin);
+    options.own_servers =
+        options.config.cluster.servers.iter().map(|one| (one.name.clone(), one.addr.clone())).collect();
+    let port = AdminPort::start(options)?;
+    port.bind_error.iter().for_each(|why| output::note(format!("warning: {why}")));
+    Ok(port)
+}
+
 /// Ends only if something is wrong.
-async fn run_cluster(global: &GlobalArgs, processes: &mut Processes) -> CliResult {
+async fn run_cluster(global: &GlobalArgs, processes: &mut Processes, admin: &AdminPort) -> CliResult {
     let cluster = ready(processes).await?;
+    admin.set_started();
     if global.json {
         output::json_line(&json!({
             "ready": true,
             "servers": cluster.servers,
             "stars": cluster.stars,
             "logs": processes.log_directory(),
+            "console": admin.console_url,
         }))?;
     } else if !is_live() {
         let servers = cluster.servers.iter().map(|server| format!("{} {}", server.name, server.addr));
         output::line(format!("{} servers ready: {}", cluster.servers.len(), servers.collect::<Vec<_>>().join(", ")))?;
+    }
+    if let Some(url) = admin.console_url.as_ref().filter(|_| !global.json) {
+        // Not on stdout, which scripts may close after its one line.
+        output::note(format!("web console: {url}"));
     }
     let mut screen = Screen::new(!global.json && is_live());
     let mut known_dead = 0;

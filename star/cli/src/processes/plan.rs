@@ -45,6 +45,8 @@ pub struct Plan {
     /// The journals, if `records` is on a memory file system.
     journals: Option<OwnDirectory>,
     keeps_logs: bool,
+    /// The user's `[admin]` section.
+    pub(crate) admin: star_core::config::AdminConfig,
     /// Directories that others may use too, and that did not exist before.
     new_directories: Vec<PathBuf>,
 }
@@ -148,6 +150,8 @@ impl Plan {
         // What goes away with this program needs no journal, unless somebody wants one.
         let mut overrides = vec![set("journal.sync", "off")];
         overrides.extend(args.overrides.iter().cloned());
+        // The servers cannot share one admin port. `star up` serves it for all of them.
+        overrides.extend((!base.admin.listen.is_empty()).then(|| set("admin.listen", "off")));
         overrides.push(set("journal.directory", &records.path().join("journal").to_string_lossy()));
         overrides.push(set("control.directory", &records.path().join("control").to_string_lossy()));
         overrides.extend(own(&records));
@@ -185,6 +189,7 @@ impl Plan {
             records,
             journals: None,
             keeps_logs: false,
+            admin: base.admin.clone(),
             new_directories,
         })
     }

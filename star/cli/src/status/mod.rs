@@ -52,6 +52,12 @@ impl ClusterStatus {
         assess_lines(&self.servers)
     }
 
+    /// Returns whether a server with a lease serves this star.
+    pub(crate) fn is_served(&self, star: u16) -> bool {
+        let leased = self.servers.iter().filter_map(|server| server.own.as_ref()).filter(|own| own.lease_ms > 0);
+        leased.flat_map(|own| &own.stars).any(|own| own.id.0 == star && own.serving)
+    }
+
     /// Sorts the servers by name, so that their order does not depend on which were asked first. `s2` comes before `s10`.
     /// Servers that are known only by their address come last.
     pub(crate) fn sort_by_name(&mut self) {

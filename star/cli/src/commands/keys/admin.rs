@@ -6,7 +6,7 @@ use star_control::{CasOutcome, ControlPlane, Plane, plane::Revision};
 use star_core::{
     Clock,
     config::Config,
-    security::{Certificates, FolderContents, KEYS_DOCUMENT, KeyFolder, Keyring, SecurityStatus},
+    security::{Certificates, FolderContents, KEYS_DOCUMENT, KeyFile, KeyFolder, KeyRecord, Keyring, SecurityStatus},
 };
 
 use crate::{
@@ -24,7 +24,7 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 const FILE_BYTES_MAX: u64 = 2 << 20;
 
-pub(super) struct Admin<'a> {
+pub(crate) struct Admin<'a> {
     pub(super) global: &'a GlobalArgs,
     pub(super) config: Config,
     pub(super) folder: KeyFolder,
@@ -35,7 +35,7 @@ pub(super) struct Admin<'a> {
 }
 
 impl<'a> Admin<'a> {
-    pub(super) async fn connect(global: &'a GlobalArgs, config: Config) -> Result<Self, CliError> {
+    pub(crate) async fn connect(global: &'a GlobalArgs, config: Config) -> Result<Self, CliError> {
         let folder = config.key_folder();
         if !folder.exists() {
             let hint = "copy it from a server, or create the cluster's first one with `star keys init`";
@@ -77,12 +77,46 @@ impl<'a> Admin<'a> {
         }
     }
 
-    pub(super) async fn read(&self) -> Result<(Revision, Keyring), CliError> {
+    pub(crate) async fn read(&self) -> Result<(Revision, Keyring), CliError> {
         let (revision, document) = self.document().await?;
         let keyring =
             document.map_or(Ok(Keyring::default()), |bytes| Keyring::decrypt(&bytes, &self.contents.secret))?;
         self.remember(&keyring);
         Ok((revision, keyring))
+    }
+
+    /// Adds a key, unless its name is taken.
+    pub(crate) async fn insert(&self, key: &KeyRecord) -> Result<Keyring, CliError> {
+        let insert = |keyring: &mut Keyring| {
+            check_name(keyring, key)?;
+            keyring.keys.extend((!keyring.keys.contains(key)).then(|| key.clone()));
+            Ok(())
+        };
+        self.update(insert).await
+    }
+
+    pub(crate) async fn remove(&self, id: &str) -> Result<Keyring, CliError> {
+        let remove = |keyring: &mut Keyring| {
+            keyring.keys.retain(|key| key.id != id);
+            Ok(())
+        };
+        self.update(remove).await
+    }
+
+    /// Returns a key's file, with the current addresses of the servers.
+    pub(crate) async fn key_file(&self, key: &KeyRecord) -> Result<KeyFile, CliError> {
+        let servers = self.servers().await;
+        if let Some(server) = servers.iter().find(|server| server.own.is_some() && security(server).is_none()) {
+            output::note(format!(
+                "warning: server {} has no key folder yet. Clients with a key need it on every server",
+                server.name
+            ));
+        }
+        // Clients discover further write threads.
+        let is_thread = |name: &str, addr: &str| name != addr && name.contains('.');
+        let addresses =
+            servers.into_iter().filter(|server| !is_thread(&server.name, &server.addr)).map(|server| server.addr);
+        Ok(self.contents.key_file(key, addresses.collect())?)
     }
 
     /// Changes the keyring, and waits until the servers enforce it. `change` may run several times, also on its own result.
@@ -200,6 +234,16 @@ impl<'a> Admin<'a> {
             tokio::time::sleep(RETRY_AFTER * 4).await;
         }
     }
+}
+
+/// Fails if another key has this key's name.
+pub(super) fn check_name(keyring: &Keyring, KeyRecord { name, id, .. }: &KeyRecord) -> Result<(), CliError> {
+    if keyring.keys.iter().any(|other| other.name == *name && other.id != *id) {
+        return Err(CliError::new(format!("the key {name:?} exists already")).hint(format!(
+            "`star keys file {name}` writes its file again. For other rights, add a new key and revoke this one"
+        )));
+    }
+    Ok(())
 }
 
 pub(super) fn security(server: &ServerLine) -> Option<&SecurityStatus> {

@@ -12,7 +12,7 @@ use star_core::{
 };
 
 use super::{
-    admin::{Admin, read_small, security},
+    admin::{Admin, check_name, read_small, security},
     report,
 };
 use crate::{atomic_file::AtomicFile, error::CliError, output};
@@ -75,22 +75,9 @@ pub(super) async fn add(admin: &Admin<'_>, name: &str, rights: Rights, output: O
         );
     }
     let key = KeyRecord::generate(name, rights).map_err(|error| CliError::usage(error.to_string()))?;
-    let check_name = |keyring: &Keyring| match keyring.keys.iter().find(|other| other.name == name) {
-        Some(other) if other.id != key.id => {
-            Err(CliError::new(format!("the key {name:?} exists already")).hint(format!(
-                "`star keys file {name}` writes its file again. For other rights, add a new key and revoke this one"
-            )))
-        }
-        _ => Ok(()),
-    };
-    check_name(&admin.read().await?.1)?;
+    check_name(&admin.read().await?.1, &key)?;
     let file = PrivateOutput::open(&key_file_path(name, output), |_| false)?;
-    let insert = |keyring: &mut Keyring| {
-        check_name(keyring)?;
-        keyring.keys.extend((!keyring.keys.contains(&key)).then(|| key.clone()));
-        Ok(())
-    };
-    let keyring = admin.update(insert).await?;
+    let keyring = admin.insert(&key).await?;
     let again = format!("the key exists. `star keys file {name}` writes its file");
     write_key_file(admin, &key, file, "added the key, and wrote").await.map_err(|error| error.hint(again))?;
     for prefix in key.rights.read.iter().chain(&key.rights.write) {
@@ -123,18 +110,7 @@ pub(super) async fn write_again(admin: &Admin<'_>, name: &str, output: Option<&P
 }
 
 async fn write_key_file(admin: &Admin<'_>, key: &KeyRecord, file: PrivateOutput, text: &str) -> Result<(), CliError> {
-    let servers = admin.servers().await;
-    if let Some(server) = servers.iter().find(|server| server.own.is_some() && security(server).is_none()) {
-        output::note(format!(
-            "warning: server {} has no key folder yet. Clients with a key need it on every server",
-            server.name
-        ));
-    }
-    // Clients discover further write threads.
-    let is_thread = |name: &str, addr: &str| name != addr && name.contains('.');
-    let addresses =
-        servers.into_iter().filter(|server| !is_thread(&server.name, &server.addr)).map(|server| server.addr);
-    let content = serde_json::to_vec_pretty(&admin.contents.key_file(key, addresses.collect())?)?;
+    let content = serde_json::to_vec_pretty(&admin.key_file(key).await?)?;
     file.finish(admin, &content, json!({"name": key.name, "id": key.id}), text)
 }
 
@@ -170,11 +146,7 @@ fn describe(rights: &Rights) -> String {
 
 pub(super) async fn revoke(admin: &Admin<'_>, name: &str) -> Result<(), CliError> {
     let key = find(&admin.read().await?.1, name)?.clone();
-    let remove = |keyring: &mut Keyring| {
-        keyring.keys.retain(|other| other.id != key.id);
-        Ok(())
-    };
-    if admin.update(remove).await?.is_required != Some(true) {
+    if admin.remove(&key.id).await?.is_required != Some(true) {
         output::note(
             "warning: the cluster is open, so that client can still connect without a key. `star keys require` closes it",
         );

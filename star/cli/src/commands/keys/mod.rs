@@ -1,6 +1,6 @@
 //! `star keys`: the key folder, client keys, and the switch from an open to a closed cluster.
 
-mod admin;
+pub(crate) mod admin;
 mod clients;
 mod require;
 mod rotate;

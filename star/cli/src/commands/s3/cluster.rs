@@ -7,7 +7,7 @@ use star_core::{Clock, Time, config::Config, object::SYSTEM_PREFIX};
 use star_s3::Keys;
 use tracing::info;
 
-use super::{AdminKey, Backend, Process, Report, S3Args, cluster_keys, listen};
+use super::{AdminKey, AdminPort, Backend, Process, Report, S3Args, admin_options, cluster_keys, listen};
 use crate::{
     args::GlobalArgs,
     commands::server::discovery,
@@ -42,6 +42,8 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         Some(AdminKey::from_environment()?.map_or_else(AdminKey::generate, Ok)?)
     };
     let (listener, endpoint) = listen::bind(args)?;
+    let admin = admin_options(global, args, &config, key.as_ref());
+    let (metrics, admin) = (admin.s3_metrics.clone(), AdminPort::start(admin)?);
     let start = async {
         let addrs = wait_until_served(global, &config).await?;
         let options = Options { network: config.client_options(), ..Options::default() };
@@ -52,10 +54,10 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
             check_admin(&StarClient::connect(&addrs, options.clone()).await?).await?;
         }
         let (region, buckets) = (args.region.clone(), args.buckets.clone());
-        let gateway = Backend { addrs, options, keys }.start_gateway(listener, args, &buckets).await?;
+        let gateway = Backend { addrs, options, keys, metrics }.start_gateway(listener, args, &buckets).await?;
         Ok((gateway, Report { endpoint, region, key, buckets, directory: None, is_temporary: false }))
     };
-    process.serve(global.json, start, std::future::pending())
+    process.serve(global.json, admin, start, std::future::pending())
 }
 
 /// Waits until every star is served, and returns the addresses of the servers, beginning with those that are up.
@@ -91,9 +93,7 @@ async fn wait_until_served(global: &GlobalArgs, config: &Config) -> Result<Vec<S
 }
 
 fn serves_all_stars(cluster: &ClusterStatus) -> bool {
-    let leased = || cluster.servers.iter().filter_map(|server| server.own.as_ref()).filter(|own| own.lease_ms > 0);
-    let is_served = |id| leased().flat_map(|own| &own.stars).any(|star| star.id.0 == id && star.serving);
-    !cluster.stars.is_empty() && cluster.stars.iter().all(|star| is_served(star.id))
+    !cluster.stars.is_empty() && cluster.stars.iter().all(|star| cluster.is_served(star.id))
 }
 
 /// Deletes a system key that never exists, which only an admin may do.

@@ -19,11 +19,11 @@ pub(super) struct Report {
 }
 
 impl Report {
-    pub(super) fn print(&self, json: bool) -> io::Result<()> {
-        if json { output::json_line(&self.json()) } else { output::line(self.shell_lines().join("\n")) }
+    pub(super) fn print(&self, json: bool, console: Option<&str>) -> io::Result<()> {
+        if json { output::json_line(&self.json(console)) } else { output::line(self.shell_lines(console).join("\n")) }
     }
 
-    fn json(&self) -> serde_json::Value {
+    fn json(&self, console: Option<&str>) -> serde_json::Value {
         let id = self.key.as_ref().map(|key| &key.id);
         let mut line = json!({"endpoint": self.endpoint, "access_key": id, "buckets": self.buckets});
         if let Some(AdminKey { secret, variable: None, .. }) = &self.key {
@@ -33,12 +33,16 @@ impl Report {
             line["key_file"] = directory.join(single::KEY_FILE).to_string_lossy().into();
             line["config"] = directory.join(single::CONFIG_FILE).to_string_lossy().into();
         }
+        if let Some(url) = console {
+            line["console"] = url.into();
+        }
         line
     }
 
     /// Returns comments and `export` commands, so that a shell can source the whole output.
-    fn shell_lines(&self) -> Vec<String> {
+    fn shell_lines(&self, console: Option<&str>) -> Vec<String> {
         let mut lines = vec![format!("# S3 is ready at {}", self.endpoint)];
+        lines.extend(console.map(|url| format!("# Web console: {url}")));
         if !self.buckets.is_empty() {
             lines.push(format!("# Buckets: {}", self.buckets.join(", ")));
         }

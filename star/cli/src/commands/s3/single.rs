@@ -18,7 +18,7 @@ use tracing::warn;
 
 pub(super) use self::directory::{CONFIG_FILE, KEY_FILE};
 use self::{directory::DataDirectory, temporary::TemporaryDirectory};
-use super::{AdminKey, Backend, Process, Report, S3Args, cluster_keys, listen};
+use super::{AdminKey, AdminPort, Backend, Process, Report, S3Args, admin_options, cluster_keys, listen};
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult},
@@ -53,6 +53,9 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         config.control.directory = store.path().join("control");
     }
     let key = given_key.map_or_else(|| data.generated_key(), Ok)?;
+    let mut admin = admin_options(global, args, &config, Some(&key));
+    admin.own_servers.push((config::SERVER_NAME.to_owned(), addr.clone()));
+    let (metrics, admin) = (admin.s3_metrics.clone(), AdminPort::start(admin)?);
     let server = StarServer::start_on(server_listener, ServerOptions::from_config(&config, config::SERVER_NAME)?)?;
 
     let start = async {
@@ -68,14 +71,15 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
             buckets.push(DEFAULT_BUCKET.to_owned());
         }
         let options = Options { network: config.client_options(), give_up_after: GIVE_UP_AFTER, ..Options::default() };
-        let gateway = Backend { addrs: vec![addr], options, keys }.start_gateway(listener, args, &buckets).await?;
+        let gateway =
+            Backend { addrs: vec![addr], options, keys, metrics }.start_gateway(listener, args, &buckets).await?;
         data.set_initialized()?;
         // The report names the key file, so the server must accept that by then.
         wait_for(&client, |status| status.security.as_ref().is_some_and(|it| it.keys_revision >= revision.0)).await;
         let (region, directory) = (args.region.clone(), Some(data.path().to_owned()));
         Ok((gateway, Report { endpoint, region, key: Some(key), buckets, directory, is_temporary }))
     };
-    process.serve(global.json, start, failure(&server))
+    process.serve(global.json, admin, start, failure(&server))
 }
 
 /// Polls the server's status until it meets a condition.

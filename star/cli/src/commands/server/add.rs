@@ -8,7 +8,7 @@ use std::{
 };
 
 use clap::Args;
-use star::{ControlOptions, ServerOptions, StarServer};
+use star::{ControlOptions, ServerOptions};
 use star_control::{ClusterState, ServerRecord};
 use star_core::{
     cluster::ServerInfo,
@@ -89,7 +89,7 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
     if let ControlOptions::Embedded { directory, .. } = options.control {
         options.control = ControlOptions::embedded(&options.seeds, directory);
     }
-    serve::serve(&config, name, false, || StarServer::start_on(options.bind()?, options))
+    serve::serve(global, &config, name, false, || Ok(options))
 }
 
 /// Returns the new server's address on a machine that has a configuration.

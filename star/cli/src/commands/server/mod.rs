@@ -70,7 +70,7 @@ enum What {
         #[arg(long, value_name = "TIME", default_value = "10min", value_parser = star_core::config::units::parse_duration)]
         timeout: Duration,
     },
-    /// Remove a server that is drained and stopped
+    /// Remove a server that is drained and stopped, or lost
     Remove {
         /// Server name
         name: String,

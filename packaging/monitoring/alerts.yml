@@ -1,0 +1,134 @@
+# Alert rules for Prometheus. Name the scrape job `star`, and give each cluster its own name.
+# Every server reports the whole cluster. The rules take the best report, so that one isolated server does not signal an outage.
+groups:
+  - name: star
+    rules:
+      - alert: StarServerDown
+        expr: max by (cluster, server) (star_cluster_server_up) == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Server {{ $labels.server }} of {{ $labels.cluster }} is down
+          description: Restart it, or run `star server remove {{ $labels.server }}` if it is lost.
+
+      - alert: StarTargetDown
+        expr: up{job="star"} == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Prometheus cannot scrape {{ $labels.instance }}
+          description: Check that the process runs, and its setting [admin] listen.
+
+      - alert: StarAllTargetsDown
+        expr: absent(up{job="star"} == 1)
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Prometheus reaches no process of Star
+          description: Run `star status`. If all is well, check that the scrape job is named star.
+
+      - alert: StarOneFailureFromOutage
+        expr: >-
+          max by (cluster) (star_cluster_servers_may_fail) == 0
+          and max by (cluster) (star_cluster_servers) > 1
+          and min by (cluster) (star_cluster_stars_unserved) == 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: One more failure can stop {{ $labels.cluster }}
+          description: Stop no further server. `star status` says which one to restart or replace.
+
+      - alert: StarNotServed
+        expr: min by (cluster) (star_cluster_stars_unserved) > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: Cluster {{ $labels.cluster }} does not serve {{ $value }} of its stars
+          description: Requests for their keys fail. `star status` names the cause and the next step.
+
+      - alert: StarDegraded
+        expr: min by (cluster) (star_cluster_health{level="degraded"}) == 1
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has been degraded for 30 minutes
+          description: Run `star status`.
+
+      - alert: StarDiskNearlyFull
+        expr: >-
+          max by (cluster, server) (star_disk_available_bytes / star_disk_size_bytes) < 0.1
+          or max by (cluster, server) (star_journal_disk_full) == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The disk of server {{ $labels.server }} of {{ $labels.cluster }} is nearly full
+          description: Delete objects or other files, or enlarge the disk. A server with a full disk stops being a replica.
+
+      - alert: StarDiskSlow
+        expr: max by (cluster, server) (star_journal_disk_slow) == 1 or max by (cluster, server) (star_journal_sync_seconds) > 0.2
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The disk of server {{ $labels.server }} of {{ $labels.cluster }} is slow
+          description: Every write waits for it. Check the kernel log, and what else uses the disk.
+
+      # With a journal a full store is normal, because it evicts values to the disk.
+      - alert: StarStoreNearlyFull
+        expr: >-
+          max by (cluster, server) (star_store_used_bytes / star_store_capacity_bytes unless star_journal_sync_seconds) > 0.9
+          or max by (cluster, server) (rate(star_request_errors_total{code="NO_SPACE"}[5m])) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Server {{ $labels.server }} of {{ $labels.cluster }} is short of space
+          description: Delete objects, or give its store more memory.
+
+      - alert: StarJournalDamaged
+        expr: max by (cluster, server) (star_journal_damaged) > 0
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: Server {{ $labels.server }} of {{ $labels.cluster }} has damage that it could not repair
+          description: Keep all servers running, and run `star status`.
+
+      - alert: StarDiskFailing
+        expr: max by (cluster, server) (increase(star_journal_repairs_total[1h])) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Server {{ $labels.server }} of {{ $labels.cluster }} has repaired damaged data
+          description: Check its disk, and replace it if this repeats.
+
+      - alert: StarLeasesLost
+        expr: max by (cluster, server) (increase(star_leases_lost_total[15m])) > 3
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Server {{ $labels.server }} of {{ $labels.cluster }} keeps losing its lease
+          description: Check its CPU load, the network and the disks of the voters, or raise [control] lease_ttl_ms.
+
+      - alert: StarKeysRefused
+        expr: sum by (cluster, reason) (rate(star_refusals_total[5m])) > 0.1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Cluster {{ $labels.cluster }} keeps refusing clients ({{ $labels.reason }})
+          description: The logs of the servers have their addresses.
+
+      - alert: StarCertificateExpires
+        expr: min by (cluster, server) (star_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: The certificate of server {{ $labels.server }} of {{ $labels.cluster }} expires within 14 days
+          description: Replace it in the key folder. The server reloads it without a restart.
+
+      - alert: StarS3Errors
+        expr: >-
+          sum by (instance) (rate(star_s3_request_errors_total{code=~"InternalError|SlowDown"}[5m]))
+          / sum by (instance) (rate(star_s3_requests_total[5m])) > 0.05
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The S3 gateway {{ $labels.instance }} fails {{ $value | humanizePercentage }} of its requests
+          description: Read its log, and run `star status`.

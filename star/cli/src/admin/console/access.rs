@@ -1,0 +1,65 @@
+//! Who calls the console. Requests for objects go to the servers with the caller's own key, so the servers check its rights.
+
+use std::time::Duration;
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use hyper::StatusCode;
+use star::{Credentials, StarClient, Transport};
+use star_core::security::{KeyError, KeyFile, KeyRecord, Rights, Secret};
+
+use super::{Error, Request, State};
+use crate::connection;
+
+const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
+
+pub(super) enum Caller {
+    /// A user of this machine, where the cluster has no keys.
+    Anonymous,
+    /// The id and secret of a client key. They have not been verified.
+    Key(String, Secret),
+    /// The holder of the gateway's admin key.
+    GatewayAdmin,
+}
+
+impl Caller {
+    pub(super) fn of(state: &State, request: &Request) -> Result<Self, Error> {
+        let (has_folder, s3_key) = (state.options.config.key_folder().exists(), &state.options.s3_key);
+        if !has_folder && s3_key.is_none() {
+            // An admin port that is opened for Prometheus must not bypass the firewall of the servers' ports.
+            let why = "a cluster without keys shows its objects only on its own machine. Use an SSH tunnel, or see `star keys`";
+            return request.peer.is_loopback().then_some(Self::Anonymous).ok_or(Error::new(StatusCode::FORBIDDEN, why));
+        }
+        match presented_key(request) {
+            None => Err(Error::new(StatusCode::UNAUTHORIZED, "this cluster has keys: sign in")),
+            key if key == *s3_key => Ok(Self::GatewayAdmin),
+            Some((id, secret)) if has_folder => Ok(Self::Key(id, secret)),
+            Some(_) => Err(Error::wrong_key()),
+        }
+    }
+
+    pub(super) async fn connect(&self, state: &State) -> Result<StarClient, Error> {
+        // The mapped store knows no rights.
+        let mut options = connection::options(&state.options.config, GIVE_UP_AFTER, Transport::Tcp);
+        options.network.credentials = match self {
+            Self::Anonymous => Credentials::none(),
+            Self::Key(id, secret) => {
+                Credentials::key(key_file(state, id, secret).map_err(|error| Error::unavailable(error.to_string()))?)
+            }
+            Self::GatewayAdmin => state.credentials(),
+        };
+        let addrs: Vec<_> = state.seeds().into_iter().map(|(_, addr)| addr).collect();
+        Ok(Box::pin(StarClient::connect(&addrs, connection::without_frame_limit(options))).await?)
+    }
+}
+
+/// Decodes `ID:SECRET` in base64. It is not in `Authorization`, which a reverse proxy may use for its own login.
+fn presented_key(request: &Request) -> Option<(String, Secret)> {
+    let text = String::from_utf8(STANDARD.decode(request.header("x-star-key")?).ok()?).ok()?;
+    text.split_once(':').map(|(id, secret)| (id.to_owned(), Secret::new(secret)))
+}
+
+fn key_file(state: &State, id: &str, secret: &Secret) -> Result<KeyFile, KeyError> {
+    let mut key = KeyRecord::generate("console", Rights::default())?;
+    (key.id, key.secret) = (id.to_owned(), secret.clone());
+    state.options.config.key_folder().read()?.key_file(&key, Vec::new())
+}

@@ -1,0 +1,105 @@
+// Builds elements. Strings always become text nodes, never markup.
+
+import { printable } from "./format.js";
+
+/** @typedef {Node | string | null | false} Child */
+/** @typedef {Record<string, string | number | (() => unknown)>} Attributes */
+
+/**
+ * Sets attributes, and listeners for names such as `onclick`.
+ * @type {<T extends Element>(element: T, attributes: Attributes, children: Child[]) => T}
+ */
+const build = (element, attributes, children) => {
+  for (const [name, value] of Object.entries(attributes)) {
+    if (typeof value === "function") element.addEventListener(name.slice(2), () => attempt(value));
+    else element.setAttribute(name, String(value));
+  }
+  element.append(...children.map((child) => child || ""));
+  return element;
+};
+
+/** @type {<K extends keyof HTMLElementTagNameMap>(tag: K, attributes?: Attributes, ...children: Child[]) => HTMLElementTagNameMap[K]} */
+export const html = (tag, attributes = {}, ...children) => build(document.createElement(tag), attributes, children);
+
+/** @type {(tag: string, attributes: Attributes, ...children: Child[]) => SVGElement} */
+export const svg = (tag, attributes, ...children) =>
+  build(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
+
+/** @param {string} id */
+export const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
+
+/** @param {string} id */
+export const inputById = (id) => /** @type {HTMLInputElement} */ (byId(id));
+
+/** Shows a user's text, isolated from the writing direction of its neighbours. @param {string} text */
+export const userText = (text) => html("bdi", {}, printable(text));
+
+/** Shows a message, with the commands between its backticks as code. @param {string} text */
+export const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html("code", {}, part) : part));
+
+/** @type {(text: Child, tone?: string) => HTMLElement} */
+export const tag = (text, tone = "") => html("span", { class: `tag ${tone}` }, text);
+
+/** Lists names with their values, except for empty ones. @param {[Child, Child][]} pairs */
+export const facts = (pairs) =>
+  html("dl", {}, ...pairs.filter(([, value]) => value).flatMap(([name, value]) => [html("dt", {}, name), html("dd", {}, value)]));
+
+/**
+ * Replaces an element's children, unless they are equal. That keeps a selection, and a screen reader does not repeat them.
+ * @type {(element: Element, ...children: Child[]) => void}
+ */
+export const update = (element, ...children) => {
+  const next = build(/** @type {Element} */ (element.cloneNode()), {}, children);
+  if (!next.isEqualNode(element)) element.replaceChildren(...next.childNodes);
+};
+
+/** @param {unknown} error */
+export const messageOf = (error) => withCode(error instanceof Error ? error.message : String(error));
+
+/** Runs a user's action, and shows its error. @param {() => unknown} action */
+export async function attempt(action) {
+  update(byId("error"));
+  try {
+    await action();
+  } catch (error) {
+    update(byId("error"), ...messageOf(error));
+  }
+}
+
+/**
+ * Shows a modal dialog, and returns whether the user has confirmed it. If `submit` fails, the dialog stays open with the error.
+ * @param {{title: Child, body: Child[], confirm: string, cancel?: string, isDestructive?: boolean, submit?: () => unknown}} options
+ * @returns {Promise<boolean>}
+ */
+export function dialog({ title, body, confirm, cancel = "Cancel", isDestructive = false, submit = () => {} }) {
+  const element = html("dialog", { class: "card", "aria-label": confirm });
+  const problem = html("p", { class: "error", role: "alert" });
+  const button = html("button", { class: isDestructive ? "primary bad" : "primary" }, confirm);
+  const buttons = html("div", { class: "row buttons" }, html("button", { type: "button", onclick: () => element.close() }, cancel), button);
+  element.append(html("form", {}, html("h2", {}, title), ...body, problem, buttons));
+  return new Promise((resolve) => {
+    element.onclose = () => {
+      element.remove();
+      // A request that is in flight may still succeed.
+      if (!button.disabled) resolve(false);
+    };
+    element.onsubmit = async (event) => {
+      event.preventDefault();
+      button.disabled = true;
+      try {
+        await submit();
+        resolve(true);
+        element.close();
+      } catch (error) {
+        update(element.open ? problem : byId("error"), ...messageOf(error));
+        if (!element.open) resolve(false);
+      }
+      button.disabled = false;
+    };
+    document.body.append(element);
+    element.showModal();
+  });
+}
+
+/** Starts a download. @type {(url: string, name?: string) => void} */
+export const save = (url, name = "") => html("a", { href: url, download: name }).click();

@@ -1,0 +1,131 @@
+// The health banner, and the page with servers, charts and stars.
+
+import { call } from "./api.js";
+import { Chart } from "./chart.js";
+import { byId, facts, html, inputById, tag, update, withCode } from "./dom.js";
+import { bytes, count, duration, rate } from "./format.js";
+
+/**
+ * @typedef {{
+ *   name: string, addr: string, zone: string | null, state: string, is_drained: boolean, version: string | null, note: string | null,
+ *   store: {objects: number, used_bytes: number, capacity_bytes: number} | null, disk_bytes: number | null,
+ *   traffic: {reads: number, writes: number},
+ * }} Server
+ * @typedef {{id: number, epoch: number, leader: string | null} & Record<"members" | "joining" | "leaving" | "learners", string[]>} Star
+ * @typedef {{
+ *   cluster: string, version: string, servers: Server[], stars: Star[], unserved: number[], arriving: string[],
+ *   health: {level: string, summary: string, voters: Record<string, boolean>, problems: {kind: string, cause: string, action: string}[]},
+ *   plane: {backend: string, leader: string | null} | null,
+ *   traffic: import("./chart.js").Point[], s3_traffic: import("./chart.js").Point[] | null,
+ * }} Overview
+ */
+
+const POLL_MS = 2000;
+/** The states and problems that end without an operator. */
+const TRANSIENT = ["starting", "joining"];
+
+/** @type {(title: string, kind: string) => Chart} */
+const latencyChart = (title, kind) =>
+  new Chart(title, duration, [
+    { field: `${kind}_p50`, label: "median", tone: kind === "read" ? "accent" : "second" },
+    { field: `${kind}_p99`, label: "99th percentile", tone: "busy" },
+  ]);
+
+const charts = [
+  new Chart("Requests per second", rate, [
+    { field: "reads", label: "reads", tone: "accent" },
+    { field: "writes", label: "writes", tone: "second" },
+    { field: "errors", label: "errors", tone: "bad" },
+  ]),
+  latencyChart("Read latency", "read"),
+  latencyChart("Write latency", "write"),
+];
+byId("charts").append(...charts.map((chart) => chart.element));
+
+/** @type {(tone: string, sentence: string, details: string[]) => void} */
+function showHealth(tone, sentence, details) {
+  const [verdict] = sentence.split(":");
+  const heading = html("h1", {}, html("b", {}, `${verdict}:`), ...withCode(sentence.slice(verdict.length + 1)));
+  byId("health").className = tone;
+  update(byId("health"), heading, ...details.map((text) => html("p", {}, ...withCode(text))));
+  document.title = `${verdict} · ${byId("cluster").textContent} · Star`;
+}
+
+/** @type {(server: Server, overview: Overview) => HTMLElement} */
+function serverCard({ name, addr, state, is_drained, version, note, store, disk_bytes, traffic }, { health }) {
+  const tone = state === "up" ? "good" : is_drained || TRANSIENT.includes(state) ? "busy" : "bad";
+  const vote = Object.hasOwn(health.voters, name) && (health.voters[name] ? tag("voter") : tag("not voting", "bad"));
+  return html(
+    "article",
+    { class: tone === "bad" ? "card server bad" : "card server" },
+    html("div", { class: "row" }, html("h3", { class: "grow" }, name), vote, is_drained && tag("drained", "busy"), tag(state, tone)),
+    html("p", { class: "muted" }, version ? `${addr} · ${version}` : addr),
+    store && facts([
+      ["Reads/s", rate(traffic.reads)],
+      ["Writes/s", rate(traffic.writes)],
+      ["Objects", count(store.objects)],
+      ["Disk", disk_bytes === null ? "no journal" : bytes(disk_bytes)],
+      ["Memory", `${bytes(store.used_bytes)} of ${bytes(store.capacity_bytes)}`],
+    ]),
+    store && html("progress", { value: store.used_bytes, max: store.capacity_bytes, "aria-label": "Memory in use" }),
+    note && html("p", {}, ...withCode(note)),
+  );
+}
+
+/** @param {Overview} overview */
+function zones(overview) {
+  const names = [...new Set(overview.servers.map((server) => server.zone))].sort();
+  return names.map((name) => {
+    const cards = overview.servers.filter((server) => server.zone === name).map((server) => serverCard(server, overview));
+    const label = names.length > 1 && html("p", { class: "muted" }, "Zone ", html("b", {}, name ?? "unknown"));
+    const zone = html("div", { class: "zone" }, label, html("div", { class: "servers" }, ...cards));
+    zone.style.flex = `${cards.length} 1 ${cards.length * 232 - 12}px`;
+    return zone;
+  });
+}
+
+/** @type {(star: Star, overview: Overview) => HTMLElement} */
+function starCard({ id, epoch, leader, members, joining, leaving, learners }, { servers, unserved }) {
+  const replicas = [...members, ...learners].map((name) => {
+    if (!servers.some((server) => server.name === name && server.store)) return tag(`${name} down`, "bad");
+    const change = Object.entries({ joining, leaving, copying: learners }).find(([, names]) => names.includes(name));
+    if (change) return tag(`${name} ${change[0]}`, "busy");
+    return name === leader ? tag(`★ ${name}`, "accent") : tag(name);
+  });
+  const isServed = !unserved.includes(id);
+  const title = html("b", { class: "grow" }, isServed ? `Star\u00a0${id}` : `Star\u00a0${id}\u00a0is\u00a0not\u00a0served`);
+  return html("div", { class: `card star row ${isServed ? "" : "bad"}`, title: `Epoch ${epoch}` }, title, ...replicas);
+}
+
+/** @param {Overview} overview */
+function show(overview) {
+  const { health, plane } = overview;
+  update(byId("cluster"), overview.cluster);
+  update(byId("version"), `Star ${overview.version}`);
+  const tone = health.level === "ok" ? "good" : health.problems.every(({ kind }) => TRANSIENT.includes(kind)) ? "busy" : "bad";
+  const others = health.problems.slice(1).map(({ cause, action }) => `Also: ${cause}; ${action}.`);
+  showHealth(tone, health.summary, [...others, ...overview.arriving]);
+  update(byId("plane"), plane && `Control plane: ${plane.backend}${plane.leader ? `, led by ${plane.leader}` : ""}`);
+  update(byId("zones"), ...zones(overview));
+  update(byId("stars"), ...overview.stars.map((star) => starCard(star, overview)));
+
+  const source = inputById("source");
+  source.hidden = !overview.s3_traffic;
+  source.onchange = () => draw();
+  const draw = () => {
+    const s3Traffic = source.value === "s3" && overview.s3_traffic;
+    update(byId("traffic-note"), !s3Traffic && "Reads from shared memory bypass the servers, and are not counted.");
+    charts.forEach((chart) => chart.draw(s3Traffic || overview.traffic));
+  };
+  draw();
+}
+
+/** Keeps the banner and the page current. */
+export async function poll() {
+  const overview = await call("GET", "overview", {}, { timeoutMs: 10_000 }).catch(() => null);
+  setTimeout(poll, POLL_MS);
+  byId("overview-page").classList.toggle("stale", !overview);
+  if (overview) return show(overview);
+  const sentence = `No connection: ${location.host} does not respond; restart its process, or open the console of another server.`;
+  showHealth("bad", sentence, ["`star status` shows whether the cluster still serves. This page reconnects by itself."]);
+}

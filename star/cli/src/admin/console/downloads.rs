@@ -1,0 +1,71 @@
+//! Streams objects to the browser. A browser's download cannot carry the key in a header, so it gets a single-use ticket for its URL.
+
+use std::{cell::RefCell, collections::VecDeque, fs::File, io::Read, time::Duration};
+
+use futures_util::{StreamExt, stream};
+use http_body_util::{Either, StreamBody};
+use hyper::{StatusCode, body::Frame, header::HeaderValue};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
+use star_core::{Clock, Time, security::Secret};
+
+use super::{Caller, Error, Request, Response, State, http};
+use crate::error::CliError;
+
+const VALID_FOR: Duration = Duration::from_secs(60);
+const TICKETS_MAX: usize = 256;
+
+/// The unused tickets, the newest first.
+#[derive(Default)]
+pub(super) struct Tickets(RefCell<VecDeque<Ticket>>);
+
+struct Ticket {
+    token: Secret,
+    expires: Time,
+    caller: Caller,
+    key: String,
+}
+
+impl Tickets {
+    fn take(&self, token: &Secret) -> Option<Ticket> {
+        let mut tickets = self.0.borrow_mut();
+        tickets.retain(|ticket| Clock.now() < ticket.expires);
+        let index = tickets.iter().position(|ticket| ticket.token == *token)?;
+        tickets.remove(index)
+    }
+}
+
+pub(super) async fn issue(state: &State, caller: Caller, request: &Request) -> Result<Value, Error> {
+    let (key, mut random) = (request.required("key")?, [0; 16]);
+    caller.connect(state).await?.stat(&key).await?.ok_or_else(deleted)?;
+    File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut random)).map_err(CliError::from)?;
+    let token = format!("{:032x}", u128::from_le_bytes(random));
+    let mut tickets = state.console.tickets.0.borrow_mut();
+    tickets.push_front(Ticket { token: Secret::new(&token), expires: Clock.now() + VALID_FOR, caller, key });
+    tickets.truncate(TICKETS_MAX);
+    Ok(json!({"url": format!("download?ticket={token}")}))
+}
+
+/// Sends the value as an attachment, whatever its type, so that the browser never renders it. An error closes the connection.
+pub(super) async fn send(state: &State, request: &Request) -> Result<Response, Error> {
+    let ticket = state.console.tickets.take(&Secret::new(request.required("ticket")?));
+    let Ticket { caller, key, .. } =
+        ticket.ok_or(Error::new(StatusCode::FORBIDDEN, "this link is used or expired. Start the download again"))?;
+    let reader = caller.connect(state).await?.reader(&key, ..).await?.ok_or_else(deleted)?;
+    let size = reader.info().size;
+    let frames = stream::try_unfold(reader, async |mut reader| {
+        Ok(reader.next_bytes().await?.map(|bytes| (Frame::data(bytes), reader)))
+    });
+    let mut response =
+        http::with_body("application/octet-stream", Either::Right(StreamBody::new(frames.boxed_local())));
+    let name = key.rsplit('/').find(|part| !part.is_empty()).unwrap_or("object");
+    let disposition = format!("attachment; filename*=UTF-8''{}", utf8_percent_encode(name, NON_ALPHANUMERIC));
+    let headers = response.headers_mut();
+    headers.insert("content-disposition", HeaderValue::try_from(disposition).expect("the name is percent-encoded"));
+    headers.insert("content-length", size.into());
+    Ok(response)
+}
+
+fn deleted() -> Error {
+    Error::new(StatusCode::NOT_FOUND, "the object has been deleted")
+}

@@ -1,0 +1,69 @@
+//! Lists, adds and revokes client keys for the holder of an admin key, with the code of `star keys`.
+
+use hyper::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use star_core::security::{KeyRecord, Keyring, Rights};
+
+use super::{Caller, Error, Request, State};
+use crate::commands::keys::admin::Admin;
+
+#[derive(Deserialize)]
+struct NewKey {
+    name: String,
+    rights: Rights,
+}
+
+/// Returns `null` if this process has no key folder.
+pub(super) async fn list(state: &State, caller: &Caller) -> Result<Value, Error> {
+    if !state.options.config.key_folder().exists() {
+        return Ok(Value::Null);
+    }
+    let (_, mut keyring) = authorize(state, caller).await?;
+    keyring.keys.sort_by(|one, other| one.name.cmp(&other.name));
+    let public =
+        |key: &KeyRecord| json!({"name": key.name, "id": key.id, "rights": key.rights, "created_ms": key.created_ms});
+    Ok(
+        json!({"keys": keyring.keys.iter().map(public).collect::<Value>(), "is_required": keyring.is_required == Some(true)}),
+    )
+}
+
+/// Returns the new key's file.
+pub(super) async fn add(state: &State, caller: &Caller, request: &mut Request) -> Result<Value, Error> {
+    // The body comes first, because the caller's key may be revoked while it arrives.
+    let NewKey { name, rights } = request.json().await?;
+    let (admin, _) = authorize(state, caller).await?;
+    if rights == Rights::default() {
+        return Err(Error::bad_request("a key without rights is of no use. Give it at least one prefix"));
+    }
+    let key = KeyRecord::generate(&name, rights).map_err(|error| Error::bad_request(error.to_string()))?;
+    admin.insert(&key).await?;
+    Ok(json!(admin.key_file(&key).await?))
+}
+
+pub(super) async fn revoke(state: &State, caller: &Caller, request: &Request) -> Result<Value, Error> {
+    authorize(state, caller).await?.0.remove(&request.required("id")?).await?;
+    Ok(Value::Null)
+}
+
+async fn authorize<'a>(state: &'a State, caller: &Caller) -> Result<(Admin<'a>, Keyring), Error> {
+    // The servers count and log a wrong key.
+    caller.connect(state).await?;
+    let admin = Box::pin(Admin::connect(&state.options.global, state.options.config.clone())).await?;
+    let (_, keyring) = admin.read().await?;
+    let is_admin = match caller {
+        Caller::Anonymous => false,
+        Caller::Key(id, secret) => {
+            keyring
+                .keys
+                .iter()
+                .find(|key| key.id == *id && key.secret == *secret)
+                .ok_or_else(Error::wrong_key)?
+                .rights
+                .admin
+        }
+        Caller::GatewayAdmin => true,
+    };
+    let why = "only an admin key may see and change the keys. `star keys add NAME --admin` creates one";
+    is_admin.then_some((admin, keyring)).ok_or(Error::new(StatusCode::FORBIDDEN, why))
+}

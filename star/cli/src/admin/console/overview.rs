@@ -1,0 +1,41 @@
+//! The data of the console's first page. It needs no key, so it must name no object and no client.
+
+use serde_json::{Value, json};
+use star_core::view::Standing;
+
+use super::State;
+use crate::status::{self, ServerLine};
+
+pub(super) async fn get(state: &State) -> Value {
+    let (cluster, charts) = (state.cluster().await, &state.console.charts);
+    charts.update(state, &cluster).await;
+    let records = status::newest(&cluster.servers);
+    let server = |line: &ServerLine| {
+        let (own, record) = (line.own.as_ref(), records.and_then(|records| records.server_named(&line.name)));
+        let journal = own.and_then(|own| own.journal);
+        json!({
+            "name": line.name,
+            "addr": record.map_or(&line.addr, |record| &record.addr),
+            "zone": record.map(|record| record.zone_name()),
+            "state": line.state,
+            "is_drained": record.is_some_and(|record| record.standing != Standing::Active),
+            "version": line.version,
+            "note": line.note.as_ref().or(line.error.as_ref()),
+            "store": own.map(|own| own.store),
+            "disk_bytes": journal.map(|journal| journal.log_bytes + journal.snapshot_bytes + journal.value_bytes),
+            "traffic": charts.latest(&line.name),
+        })
+    };
+    json!({
+        "cluster": state.options.config.cluster.name,
+        "version": star_core::VERSION,
+        "health": cluster.assess(),
+        "plane": cluster.plane,
+        "servers": cluster.servers.iter().map(server).collect::<Value>(),
+        "stars": cluster.stars,
+        "unserved": cluster.stars.iter().map(|star| star.id).filter(|id| !cluster.is_served(*id)).collect::<Value>(),
+        "arriving": cluster.arriving.iter().map(ToString::to_string).collect::<Value>(),
+        "traffic": charts.of_servers(),
+        "s3_traffic": state.options.s3_metrics.as_ref().map(|metrics| charts.of_gateway(metrics)),
+    })
+}

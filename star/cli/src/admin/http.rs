@@ -1,0 +1,160 @@
+//! Requests, responses and errors of the admin port.
+
+use std::{net::IpAddr, time::Duration};
+
+use bytes::Bytes;
+use futures_util::stream::LocalBoxStream;
+use http_body_util::{BodyExt, Either, Full, StreamBody};
+use hyper::{
+    StatusCode,
+    body::{Frame, Incoming},
+    header::HeaderValue,
+    http::request::Parts,
+};
+use serde::de::DeserializeOwned;
+use star::{ClientError, ErrorCode};
+use tokio::time::timeout;
+
+use crate::error::CliError;
+
+/// How long a body may make no progress.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the rest of a refused body is read. Browsers report a closed connection instead of the response.
+const DISCARD_FOR: Duration = Duration::from_secs(10);
+const JSON_BYTES_MAX: usize = 256 << 10;
+pub(super) const TEXT: &str = "text/plain; charset=utf-8";
+
+/// The headers of every response. With trusted types, the page's own script cannot turn a string into markup either.
+const SECURITY_HEADERS: [(&str, &str); 6] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
+         form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
+    ),
+    ("cache-control", "no-store"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("referrer-policy", "same-origin"),
+    ("x-content-type-options", "nosniff"),
+];
+
+type Body = Either<Full<Bytes>, StreamBody<LocalBoxStream<'static, Result<Frame<Bytes>, ClientError>>>>;
+pub(super) type Response = hyper::Response<Body>;
+
+pub(super) fn with_body(content_type: &'static str, body: Body) -> Response {
+    let mut response = Response::new(body);
+    for (name, value) in SECURITY_HEADERS.into_iter().chain([("content-type", content_type)]) {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+pub(super) fn content(content_type: &'static str, bytes: impl Into<Bytes>) -> Response {
+    with_body(content_type, Either::Left(Full::new(bytes.into())))
+}
+
+pub(super) fn json(value: &serde_json::Value) -> Response {
+    content("application/json", value.to_string())
+}
+
+pub(super) struct Request {
+    pub(super) head: Parts,
+    pub(super) peer: IpAddr,
+    body: Incoming,
+}
+
+impl Request {
+    pub(super) fn new(request: hyper::Request<Incoming>, peer: IpAddr) -> Self {
+        let (head, body) = request.into_parts();
+        Self { head, peer: peer.to_canonical(), body }
+    }
+
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        self.head.headers.get(name)?.to_str().ok()
+    }
+
+    pub(super) fn parameter(&self, name: &str) -> Option<String> {
+        let mut all = form_urlencoded::parse(self.head.uri.query()?.as_bytes());
+        all.find(|(found, _)| found == name).map(|(_, value)| value.into_owned())
+    }
+
+    pub(super) fn required(&self, name: &str) -> Result<String, Error> {
+        self.parameter(name).ok_or_else(|| Error::bad_request(format!("the parameter {name} is missing")))
+    }
+
+    /// Returns the next bytes of the body, or `None` after the complete body.
+    pub(super) async fn next_bytes(&mut self) -> Result<Option<Bytes>, Error> {
+        match timeout(IDLE_TIMEOUT, self.body.frame()).await.map(Option::transpose) {
+            Ok(Ok(frame)) => Ok(frame.map(|frame| frame.into_data().unwrap_or_default())),
+            _ => Err(Error::bad_request("the request was cut off, so nothing was changed")),
+        }
+    }
+
+    pub(super) async fn json<T: DeserializeOwned>(&mut self) -> Result<T, Error> {
+        let mut text = Vec::new();
+        while let Some(bytes) = self.next_bytes().await? {
+            text.extend_from_slice(&bytes);
+            if text.len() > JSON_BYTES_MAX {
+                return Err(Error::bad_request(format!("the request has more than {JSON_BYTES_MAX} bytes")));
+            }
+        }
+        serde_json::from_slice(&text).map_err(|error| Error::bad_request(error.to_string()))
+    }
+
+    pub(super) fn discard_body(mut self) {
+        tokio::task::spawn_local(timeout(
+            DISCARD_FOR,
+            async move { while let Ok(Some(_)) = self.next_bytes().await {} },
+        ));
+    }
+}
+
+/// An error response. Its body is the message, as plain text.
+pub(super) struct Error {
+    status: StatusCode,
+    message: String,
+}
+
+impl Error {
+    pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
+        Self { status, message: message.into() }
+    }
+
+    pub(super) fn bad_request(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    pub(super) fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    pub(super) fn wrong_key() -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "the key is unknown or revoked, or its secret is wrong")
+    }
+}
+
+impl From<ClientError> for Error {
+    fn from(error: ClientError) -> Self {
+        let ClientError::Refused(failure) = error else { return Self::unavailable(error.to_string()) };
+        match failure.code {
+            ErrorCode::Unauthenticated => Self::wrong_key(),
+            _ if failure.is_access_denied() => Self::new(StatusCode::FORBIDDEN, failure.message),
+            ErrorCode::BadRequest | ErrorCode::TooLarge => Self::bad_request(failure.message),
+            _ => Self::unavailable(failure.message),
+        }
+    }
+}
+
+impl From<CliError> for Error {
+    fn from(error: CliError) -> Self {
+        Self::unavailable(error.message())
+    }
+}
+
+impl From<Error> for Response {
+    fn from(Error { status, message }: Error) -> Self {
+        let mut response = content(TEXT, message + "\n");
+        *response.status_mut() = status;
+        response
+    }
+}

@@ -1,0 +1,110 @@
+//! `/metrics`: the process, its servers, its gateway, and the cluster as the process sees it.
+
+mod exposition;
+mod server;
+
+use std::{collections::BTreeSet, fs};
+
+use futures_util::future::join_all;
+use rustix::time::{ClockId, clock_gettime};
+use star_core::{config::Config, health::Level, metrics::RequestMetrics, view::Standing};
+
+use self::exposition::Exposition;
+use super::{
+    Options, State,
+    http::{self, Response},
+};
+use crate::status::{self, ClusterStatus};
+
+pub(super) async fn respond(state: &State) -> Response {
+    let (Options { config, own_servers, s3_metrics, .. }, mut out) = (&state.options, Exposition::default());
+    out.common.push(("cluster", config.cluster.name.clone()));
+    add_process(&mut out);
+    if let Some(metrics) = s3_metrics {
+        add_requests(&mut out, "star_s3", &metrics.snapshot());
+    }
+    if !own_servers.is_empty() {
+        let cluster = state.cluster().await;
+        add_cluster(&mut out, &cluster, config);
+        let own = cluster.servers.iter().filter(|line| own_servers.iter().any(|(name, _)| name == split(&line.name).0));
+        for (line, requests) in
+            join_all(own.map(async |line| (line, state.request_metrics(line, u64::MAX).await))).await
+        {
+            let (Some(status), (name, writer)) = (&line.own, split(&line.name)) else { continue };
+            out.common.truncate(1);
+            out.common.push(("server", name.to_owned()));
+            if name == line.name {
+                server::add_shared(&mut out, status, config);
+            }
+            out.common.push(("writer", writer.to_owned()));
+            server::add_write_thread(&mut out, status);
+            requests.iter().for_each(|requests| add_requests(&mut out, "star", requests));
+        }
+    }
+    http::content("text/plain; version=0.0.4; charset=utf-8", out.finish())
+}
+
+/// Splits the name of a write thread into its server and its number.
+fn split(name: &str) -> (&str, &str) {
+    name.split_once('.').unwrap_or((name, "0"))
+}
+
+fn add_process(out: &mut Exposition) {
+    out.add_with("star_build_info", "The program's version.", &[("version", star_core::VERSION)], 1);
+    let cpu = clock_gettime(ClockId::ProcessCPUTime);
+    out.add("process_cpu_seconds_total", "User and system CPU time.", cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9);
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let resident = |line: &str| line.strip_prefix("VmRSS:")?.strip_suffix("kB")?.trim().parse::<u64>().ok();
+    if let Some(kib) = status.lines().find_map(resident) {
+        out.add("process_resident_memory_bytes", "Resident memory, including mapped stores.", kib << 10);
+    }
+}
+
+fn add_requests(out: &mut Exposition, prefix: &str, metrics: &RequestMetrics) {
+    let name = |suffix: &str| format!("{prefix}_{suffix}");
+    out.add(&name("connections"), "Open connections.", metrics.connections);
+    for (operation, totals) in &metrics.operations {
+        let op = ("op", operation.as_str());
+        out.add_with(
+            &name("requests_total"),
+            "Answered requests, including failed ones.",
+            &[op],
+            totals.latency.count(),
+        );
+        out.add_histogram(&name("request_duration_seconds"), "The latency of requests.", &[op], &totals.latency);
+        out.add_with(&name("received_bytes_total"), "Payload bytes in requests.", &[op], totals.received_bytes);
+        out.add_with(&name("sent_bytes_total"), "Payload bytes in responses.", &[op], totals.sent_bytes);
+        for (code, count) in &totals.errors {
+            out.add_with(&name("request_errors_total"), "Failed requests.", &[op, ("code", code)], count);
+        }
+    }
+}
+
+fn add_cluster(out: &mut Exposition, cluster: &ClusterStatus, config: &Config) {
+    let health = cluster.assess();
+    for (level, name) in [(Level::Ok, "ok"), (Level::Degraded, "degraded"), (Level::Unavailable, "unavailable")] {
+        let help = "1 for the level that star status reports.";
+        out.add_with("star_cluster_health", help, &[("level", name)], u8::from(health.level == level));
+    }
+    let state = status::newest(&cluster.servers);
+    // A drained server may be down.
+    let is_active =
+        |name| state.and_then(|state| state.server_named(name)).is_none_or(|it| it.standing == Standing::Active);
+    let active = || cluster.servers.iter().filter(|line| is_active(&line.name));
+    let servers: BTreeSet<_> = active().map(|line| split(&line.name).0).collect();
+    for server in &servers {
+        let is_up = active().filter(|line| split(&line.name).0 == *server).all(|line| line.own.is_some());
+        out.add_with("star_cluster_server_up", "Whether a server responds.", &[("server", server)], u8::from(is_up));
+    }
+    let (stars, voters) = (config.cluster.stars, &health.voters);
+    let unserved = (0..stars).filter(|star| !cluster.is_served(*star)).count();
+    out.add("star_cluster_servers", "Servers that are not drained.", servers.len());
+    out.add("star_cluster_servers_may_fail", "How many servers may fail without an outage.", health.servers_may_fail);
+    out.add("star_cluster_stars", "Stars (shards).", stars);
+    out.add("star_cluster_stars_unserved", "Stars that no server serves.", unserved);
+    out.add("star_control_voters", "Voters of the embedded control plane.", voters.len());
+    out.add("star_control_voters_up", "Voters that work.", voters.values().filter(|works| **works).count());
+    if let Some(may_fail) = health.zone_may_fail {
+        out.add("star_cluster_zone_may_fail", "Whether any one zone may fail without an outage.", u8::from(may_fail));
+    }
+}

@@ -1,0 +1,76 @@
+//! Fetches the servers' statuses and request metrics.
+
+use std::{rc::Rc, time::Duration};
+
+use bytes::Bytes;
+use star_core::{
+    Clock, Time,
+    message::{Local, Response, ResponseBody, Wire, frame::FrameKind},
+    metrics::RequestMetrics,
+    network::TcpClient,
+};
+use tokio::sync::Mutex;
+
+use super::State;
+use crate::status::{self, ClusterStatus, ServerLine};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const CACHED_FOR: Duration = Duration::from_millis(250);
+
+/// A result that concurrent requests share, so that many HTTP requests cause few requests to the servers.
+pub(super) struct Cache<T>(Mutex<Option<(Time, Rc<T>)>>);
+
+impl<T> Default for Cache<T> {
+    fn default() -> Self {
+        Self(Mutex::new(None))
+    }
+}
+
+impl<T> Cache<T> {
+    pub(super) async fn get(&self, compute: impl Future<Output = T>) -> Rc<T> {
+        let mut entry = self.0.lock().await;
+        if let Some((_, value)) = entry.as_ref().filter(|(expires, _)| Clock.now() < *expires) {
+            return Rc::clone(value);
+        }
+        let value = Rc::new(compute.await);
+        *entry = Some((Clock.now() + CACHED_FOR, Rc::clone(&value)));
+        value
+    }
+}
+
+impl State {
+    pub(super) fn client(&self, addr: &str) -> TcpClient {
+        status::single_client(addr, REQUEST_TIMEOUT, &self.credentials())
+    }
+
+    /// Returns what `star status` shows.
+    pub(super) async fn cluster(&self) -> Rc<ClusterStatus> {
+        let gather = async {
+            let (mut known, credentials) = (self.seeds(), self.credentials());
+            let mut cluster = status::gather_with(&known, REQUEST_TIMEOUT, &credentials).await;
+            // A server that has not joined knows no others.
+            if status::newest(&cluster.servers).is_none()
+                && let [(own, _)] = &self.options.own_servers[..]
+            {
+                let others = self.options.config.cluster.servers.iter().filter(|server| server.name != *own);
+                known.extend(others.map(|server| (server.name.clone(), server.addr.clone())));
+                cluster = status::gather_with(&known, REQUEST_TIMEOUT, &credentials).await;
+            }
+            cluster.take_out_strangers();
+            cluster.sort_by_name();
+            cluster
+        };
+        self.cluster.get(Box::pin(gather)).await
+    }
+
+    /// Returns `None` if the server does not respond, or is too old to have metrics.
+    pub(super) async fn request_metrics(&self, server: &ServerLine, history_since_s: u64) -> Option<RequestMetrics> {
+        server.version.as_ref()?;
+        let mut header = Vec::new();
+        Local::Metrics { history_since_s }.encode_header(&mut header);
+        let (_, header, tail) =
+            self.client(&server.addr).exchange(FrameKind::Local, &header, Bytes::new()).await.ok()?;
+        let ResponseBody::Status(text) = Response::decode(&header, tail).ok()?.body else { return None };
+        serde_json::from_str(&text).ok()
+    }
+}

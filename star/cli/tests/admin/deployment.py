@@ -1,0 +1,112 @@
+"""Real `star` processes in a directory of their own, and an HTTP client for their admin ports."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, Callable, Sequence
+
+import pytest
+
+STAR = os.environ["STAR_PROGRAM"]
+REPOSITORY = Path(__file__).parents[4]
+PATIENCE_S = 90
+
+
+def program(*names: str) -> str:
+    """Returns the first of these programs that is installed, or skips the test."""
+    return next(filter(None, map(shutil.which, names)), None) or pytest.skip(f"needs {names[0]}")
+
+
+def eventually(observe: Callable[[], object], expected: object = True, patience_s: float = PATIENCE_S) -> None:
+    deadline = time.monotonic() + patience_s
+    while (seen := observe()) != expected:
+        assert time.monotonic() < deadline, f"expected {expected!r}, but the last result was {seen!r}"
+        time.sleep(0.2)
+
+
+def request(
+    addr: str, path: str, method: str = "GET", body: bytes | None = None, headers: dict[str, str] | None = None
+) -> tuple[int, str]:
+    """Returns the status and the body. The status is 0 if nothing listens."""
+    with contextlib.closing(http.client.HTTPConnection(addr, timeout=PATIENCE_S)) as connection:
+        try:
+            connection.request(method, path, body, headers or {})
+        except ConnectionRefusedError:
+            return 0, ""
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def metric(addr: str, name: str, **labels: str) -> float:
+    """Returns the sum of a metric's samples that have these labels."""
+    samples = re.findall(rf"^{name}{{(.*)}} (\S+)$", request(addr, "/metrics")[1], re.MULTILINE)
+    return sum(float(value) for found, value in samples if all(f'{k}="{v}"' in found for k, v in labels.items()))
+
+
+class Deployment(contextlib.ExitStack):
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self.directory = directory
+        self.addrs: dict[str, str] = {}
+        self.admin: dict[str, str] = {}
+        self.servers: dict[str, subprocess.Popen[bytes]] = {}
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith(("STAR_", "AWS_"))}
+        self.environment["STAR_STORE__DIRECTORY"] = self.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
+
+    def reserve(self) -> str:
+        """Returns an address that a server can bind, and that no outgoing connection takes meanwhile."""
+        placeholder = self.enter_context(socket.socket())
+        placeholder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        placeholder.bind(("127.0.0.1", 0))
+        return f"127.0.0.1:{placeholder.getsockname()[1]}"
+
+    def configure(self, names: str, settings: str = "") -> None:
+        self.addrs, self.admin = ({name: self.reserve() for name in names} for _ in range(2))
+        servers = (f'{{ name = "{name}", addr = "{addr}", zone = "rack-{name}" }}' for name, addr in self.addrs.items())
+        (self.directory / "config.toml").write_text(f"[cluster]\nservers = [{', '.join(servers)}]\n{settings}\n")
+
+    def spawn(self, *command: str) -> subprocess.Popen[bytes]:
+        process = subprocess.Popen(command, cwd=self.directory, env=self.environment, stdout=subprocess.PIPE)
+        self.enter_context(process)
+        self.callback(process.kill)
+        return process
+
+    def launch(self, *arguments: str) -> dict[str, Any]:
+        """Starts `star up` or `star s3`, and returns what it prints when it is ready."""
+        process = self.spawn(STAR, *arguments, "--json")
+        self.callback(process.wait, PATIENCE_S)
+        self.callback(process.terminate)
+        assert process.stdout
+        return dict(json.loads(process.stdout.readline()))
+
+    def start(self, names: str, *flags: str, wrapper: Sequence[str] = ()) -> None:
+        for name in names:
+            listen = f"--set=admin.listen={self.admin[name]}"
+            self.servers[name] = self.spawn(*wrapper, STAR, "serve", "--name", name, listen, *flags)
+
+    def kill(self, name: str) -> None:
+        self.servers[name].kill()
+        self.servers[name].wait()
+
+    def await_ready(self, names: str) -> None:
+        eventually(lambda: {request(self.admin[name], "/readyz") for name in names}, {(200, "ready\n")})
+
+    def attempt(self, *arguments: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+        return subprocess.run(
+            [STAR, *arguments], cwd=self.directory, env=self.environment, input=stdin, capture_output=True
+        )
+
+    def run(self, *arguments: str, code: int = 0, stdin: bytes = b"") -> bytes:
+        done = self.attempt(*arguments, stdin=stdin)
+        assert done.returncode == code, done.stderr
+        return done.stdout

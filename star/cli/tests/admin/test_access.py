@@ -1,0 +1,100 @@
+"""Who may read and change what through the console's API."""
+
+from __future__ import annotations
+
+import base64
+import json
+import shutil
+import socket
+import subprocess
+import sys
+
+import pytest
+from deployment import Deployment, eventually, metric, request
+
+NEW_KEY = b'{"name": "new", "rights": {"admin": true}}'
+OBJECT_CALLS = ("GET objects", "GET object", "PUT object", "DELETE object", "POST downloads")
+KEY_CALLS = ("GET keys", "POST keys", "DELETE keys")
+
+
+def call(addr: str, what: str, key: str = "") -> tuple[int, str]:
+    method, path = what.split()
+    headers = {"X-Star-Console": "1", "X-Star-Key": base64.b64encode(key.encode()).decode()}
+    return request(addr, f"/api/{path}", method, NEW_KEY, headers)
+
+
+def key_of(star: Deployment, name: str) -> str:
+    return "{id}:{secret}".format(**json.loads((star.directory / f"{name}.key").read_text()))
+
+
+def test_every_call_needs_a_key_with_the_right(star: Deployment, closed_server: str) -> None:
+    root, shop = key_of(star, "root"), key_of(star, "shop")
+    query = f"?key=payroll&prefix=payroll&version=1&id={root.split(':')[0]}"
+    for mode in ("required", "optional"):
+        for key, status in (("", 401), (root + "x", 401), (shop, 403)):
+            for what in OBJECT_CALLS + KEY_CALLS:
+                response = call(closed_server, what + query, key)
+                assert response[0] == status, (mode, what, response)
+        star.run("keys", "require", "--undo")
+    assert star.run("get", "payroll").strip() == b"value"
+    assert call(closed_server, "PUT object?key=img/new&version=0", shop)[0] == 403
+    assert call(closed_server, "PUT object?key=shop/new&version=0", shop)[0] == 200
+    assert metric(closed_server, "star_refusals_total", reason="wrong_key") > 0
+    assert metric(closed_server, "star_request_errors_total", op="delete", code="FORBIDDEN") == 2
+    status, keys = call(closed_server, "GET keys", root)
+    assert status == 200 and root.split(":")[1] not in keys
+
+
+def test_a_download_link_works_once_and_not_after_a_revocation(star: Deployment, closed_server: str) -> None:
+    issue = (closed_server, "POST downloads?key=img/logo", key_of(star, "shop"))
+    first, second = ("/" + json.loads(call(*issue)[1])["url"] for _ in range(2))
+    assert request(closed_server, first) == (200, "value")
+    assert request(closed_server, first)[0] == 403
+    star.run("keys", "revoke", "shop")
+    assert request(closed_server, second)[0] == 401
+
+
+def test_a_stale_or_cut_off_change_keeps_the_object(star: Deployment, open_server: str) -> None:
+    for value in ("old", "new"):
+        star.run("set", "k", value)
+    for what in ("PUT object?key=k&version=0", "PUT object?key=k&version=1", "DELETE object?key=k&version=1"):
+        assert call(open_server, what)[0] == 409
+    with socket.create_connection(("127.0.0.1", int(open_server.split(":")[1]))) as connection:
+        head = "PUT /api/object?key=k&version=2 HTTP/1.1\r\nHost: localhost\r\nX-Star-Console: 1\r\n"
+        connection.sendall(f"{head}Content-Length: 30000000\r\n\r\n".encode() + bytes(20_000_000))
+        connection.shutdown(socket.SHUT_WR)
+        assert connection.recv(100).startswith(b"HTTP/1.1 400")
+    assert star.run("get", "k").strip() == b"new"
+
+
+def test_the_default_port_is_local_and_an_open_cluster_hides_its_objects_from_others(star: Deployment) -> None:
+    unshare = ("unshare", "--map-root-user", "--net", "sh", "-ec")
+    setup = "ip link set lo up; ip address add 10.9.0.1/32 dev lo"
+    if subprocess.run([*unshare, setup]).returncode:
+        pytest.skip("needs user namespaces with iproute2")
+    holder = star.spawn(*unshare, f"{setup}; echo ready; exec sleep 3600")
+    assert holder.stdout and holder.stdout.readline() == b"ready\n"
+    enter = ("nsenter", f"--target={holder.pid}", "--user", "--net", "--preserve-credentials")
+
+    def status(addr: str, path: str) -> str:
+        script = f"""import http.client
+connection = http.client.HTTPConnection({addr!r})
+connection.request("GET", {path!r}, headers={{"X-Star-Console": "1", "Host": "localhost"}})
+print(connection.getresponse().status, end="")"""
+        return subprocess.run([*enter, sys.executable, "-c", script], capture_output=True, text=True).stdout
+
+    star.configure("ab")
+    star.admin = {"a": "", "b": "0.0.0.0"}
+    star.start("ab", wrapper=enter)
+    eventually(lambda: [status(addr, "/readyz") for addr in ("127.0.0.1:9700", "10.9.0.1:9701")], ["200", "200"])
+    addrs = ("127.0.0.1:9701", "10.9.0.1:9701", "10.9.0.1:9700")
+    assert [status(addr, "/api/objects") for addr in addrs] == ["200", "403", ""]
+
+
+def test_a_server_that_lost_its_control_directory_stays_closed(star: Deployment, closed_server: str) -> None:
+    star.kill("a")
+    shutil.rmtree(star.directory / ".star/control")
+    star.start("a", "--lose-objects")
+    eventually(lambda: star.attempt("set", "k", "v").returncode, 0)
+    assert metric(closed_server, "star_keys_required") == 1
+    star.run("get", "k", "--set=cluster.keys_directory=/nonexistent", code=1)

@@ -1,0 +1,167 @@
+"""The web console in Chromium. With SCREENSHOTS=DIRECTORY, the tests save their pages there."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+import signal
+import sys
+
+from deployment import Deployment, eventually, request
+from playwright.sync_api import Page, expect
+
+FOLDER = '<script>alert(1)</script>"><svg onload=alert(2)>&amp;#?%2F+`ü/'
+NAME = "<img src=x onerror=alert(3)> '{{7*7}}'.html"
+MARKUP = b"<h1 id=injected>x</h1><script>alert(4)</script>"
+
+
+def click(page: Page, name: str, within: str = "body") -> None:
+    page.locator(within).get_by_role("button", name=name, exact=True).click()
+
+
+def upload(page: Page, name: str, content: bytes) -> None:
+    with page.expect_file_chooser() as chooser:
+        click(page, "Upload")
+    chooser.value.set_files({"name": name, "mimeType": "text/html", "buffer": content})
+
+
+def check_layouts(page: Page, name: str) -> None:
+    for scheme, width in itertools.product(("dark", "light"), (360, 1280)):
+        page.emulate_media(color_scheme=scheme)
+        page.set_viewport_size({"width": width, "height": 800})
+        eventually(lambda: page.evaluate("document.documentElement.scrollWidth"), width)
+        if directory := os.environ.get("SCREENSHOTS"):
+            page.screenshot(path=f"{directory}/{name}-{scheme}-{width}.png", full_page=True)
+
+
+def test_an_object_full_of_markup_stays_text(star: Deployment, open_server: str, page: Page) -> None:
+    page.goto(f"http://{open_server}/#objects")
+    page.get_by_label("Prefix").fill(FOLDER)
+    expect(page.locator("#path")).to_contain_text("<svg onload=alert(2)>")
+    upload(page, NAME, b"first")
+    expect(page.locator("#entries td").first).to_have_text(NAME)
+    upload(page, NAME, MARKUP)
+    expect(page.locator("dialog")).to_contain_text(FOLDER + NAME)
+    assert star.run("get", FOLDER + NAME) == b"first"
+    click(page, "Replace")
+    expect(page.locator("#uploads")).to_be_empty()
+    assert star.run("get", FOLDER + NAME) == MARKUP
+
+    page.get_by_role("link", name="All objects").click()
+    for part in FOLDER.split("/")[:-1]:
+        page.get_by_role("link", name=f"{part}/", exact=True).click()
+    page.reload()
+    with page.expect_download() as download:
+        click(page, "Download")
+    assert download.value.path().read_bytes() == MARKUP
+    check_layouts(page, "objects")
+    click(page, NAME)
+    expect(page.locator("dialog pre")).to_have_text(MARKUP.decode())
+    assert page.locator("#injected, [onerror], [onload], body script").count() == 0
+    check_layouts(page, "details")
+    click(page, "Close")
+
+    click(page, "Delete")
+    click(page, "Delete", "dialog")
+    expect(page.locator("#no-objects")).to_be_visible()
+    assert star.run("ls") == b""
+
+
+def test_a_large_file_and_a_long_listing_arrive_whole(star: Deployment, open_server: str, page: Page) -> None:
+    star.run("shell", stdin="".join(f"set k{number:03} v\n" for number in range(250)).encode())
+    file = star.directory / "a größer.bin"
+    file.write_bytes(os.urandom(70_000_000))
+    page.goto(f"http://{open_server}/#objects")
+    page.locator("#files").set_input_files(file)
+    with page.expect_download() as download:
+        click(page, "Download", "tr:has-text('größer')")
+    assert download.value.suggested_filename == file.name
+    assert download.value.path().read_bytes() == file.read_bytes()
+    click(page, "Show more")
+    expect(page.locator("#entries tr")).to_have_count(251)
+
+
+def test_the_page_turns_red_and_names_the_cure_when_a_server_is_killed(star: Deployment, page: Page) -> None:
+    star.configure("abc")
+    ready = star.launch("up", "--set=admin.listen=127.0.0.1:0")
+    page.goto(ready["console"])
+    banner = page.get_by_role("status")
+    expect(banner).to_contain_text("All is well: 3 servers are up")
+    expect(page.locator(".zone > p")).to_have_text([f"Zone rack-{name}" for name in "abc"])
+    expect(page.locator(".star")).to_have_count(8)
+    star.run("set", "k", "v")
+    expect(page.get_by_role("img", name="Write latency").locator(".series")).to_have_count(2)
+    check_layouts(page, "healthy")
+
+    os.kill(ready["servers"][0]["pid"], signal.SIGKILL)
+    expect(banner).to_have_text(re.compile("Degraded: a is down.*restart it, or run star server remove a"))
+    expect(banner).to_have_css("background-color", "rgb(198, 40, 40)")
+    check_layouts(page, "degraded")
+    os.kill(ready["servers"][1]["pid"], signal.SIGKILL)
+    expect(banner).to_have_text(re.compile("Unavailable: .*start a or b"))
+    check_layouts(page, "unavailable")
+
+
+def test_keys_sign_in_and_are_added_and_revoked(star: Deployment, closed_server: str, page: Page) -> None:
+    page.goto(f"http://{closed_server}/#objects")
+    page.get_by_label("Access key ID").fill("unknown")
+    page.get_by_label("Secret").fill("wrong")
+    click(page, "Sign in")
+    expect(page.get_by_role("alert")).to_contain_text("unknown or revoked")
+    check_layouts(page, "sign-in")
+    page.get_by_label("Key file").set_input_files(star.directory / "shop.key")
+    expect(page.locator("#entries a")).to_have_text(["img/", "shop/"])
+    assert "payroll" not in page.content()
+    page.get_by_role("link", name="Keys").click()
+    expect(page.get_by_role("alert")).to_contain_text("only an admin key")
+    click(page, "Sign out")
+    expect(page.locator("#sign-in")).to_be_visible()
+
+    page.get_by_label("Key file").set_input_files(star.directory / "root.key")
+    click(page, "Add a key")
+    page.get_by_label("Name").fill("viewer")
+    page.get_by_label("Prefixes to read").fill(f"img/\n\n{NAME}\n")
+    with page.expect_download() as download:
+        click(page, "Add and download")
+    viewer = f"--key-file={download.value.path()}"
+    assert star.run("ls", viewer) == b"img/logo\n"
+    expect(page.locator("#keys-page")).to_contain_text(NAME)
+    check_layouts(page, "keys")
+    click(page, "Revoke", "tr:has-text('viewer')")
+    click(page, "Revoke", "dialog")
+    expect(page.locator("#keys-page tbody tr")).to_have_count(2)
+    star.run("ls", viewer, code=1)
+
+    star.kill("a")
+    expect(page.get_by_role("status")).to_contain_text("No connection")
+
+
+def test_the_key_of_the_gateway_signs_in(star: Deployment, page: Page) -> None:
+    ready = star.launch("s3", "--single", "--listen=127.0.0.1:0", "--set=admin.listen=127.0.0.1:0")
+    page.goto(ready["console"] + "/#objects?prefix=star/")
+    page.get_by_label("Access key ID").fill(ready["access_key"])
+    page.get_by_label("Secret").fill(ready["secret_key"])
+    click(page, "Sign in")
+    upload(page, "empty", b"")
+    expect(page.locator("#entries")).to_contain_text("0 B")
+    assert star.run("ls", "--config", ready["config"]) == b"star/empty\n"
+
+
+def test_other_pages_cannot_call_the_console(star: Deployment, open_server: str, page: Page) -> None:
+    star.run("set", "k", "v")
+    other = star.reserve()
+    star.spawn(sys.executable, "-m", "http.server", "--bind", *other.split(":"))
+    eventually(lambda: request(other, "/")[0], 200)
+    page.goto(f"http://{other}/")
+    fetch = "([url, options]) => fetch(url, options).then((response) => response.status, () => 'blocked')"
+    delete, path = {"method": "DELETE", "headers": {"X-Star-Console": "1"}}, "/api/object?key=k&version=1"
+    for options in (delete, {}, {"mode": "no-cors"}):
+        assert page.evaluate(fetch, [f"http://{open_server}{path}", options]) == "blocked"
+    # A foreign name that resolves to this machine.
+    for target in ("/", "/metrics", path):
+        assert page.goto(f"http://other.test:{open_server.split(':')[1]}{target}").status == 403
+    assert star.run("ls") == b"k\n"
+    page.goto(f"http://{open_server}/")
+    assert page.evaluate(fetch, [path, delete]) == 200
+    assert star.run("ls") == b""
