@@ -8,8 +8,10 @@ TEST_TRITON := $(or $(CARGO_TARGET_DIR),target)/triton
 DIR ?= .
 # The seeds of `make sim`, the last one not included; a number alone is so many.
 SEEDS ?= 0..10000
-# Where `make dist` puts the programs.
+# Where `make dist` puts the programs and the packages.
 DIST_DIR ?= dist
+# The tests of `make test-dist`, as an expression for `pytest -k`; all if empty.
+DIST_TESTS ?=
 # Where `make python` puts the wheel.
 PYTHON_DIR ?= dist
 # How long each measurement of `make bench` takes, in seconds.
@@ -32,19 +34,26 @@ TARGETS ?=
 .DEFAULT_GOAL := help
 # Cargo builds in parallel by itself, and two targets at once would compete for the package manager and the profile.
 .NOTPARALLEL:
-.PHONY: help build dist run quick test check python fmt redis objstore triton stop status bench profile sim chaos damage fuzz sanitize clean tools built-tools
+.PHONY: help build dist programs test-dist run quick test check python fmt redis objstore triton stop status bench profile sim chaos damage fuzz sanitize clean tools built-tools
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 build: ## Build everything, optimized
 	scripts/need.sh cc
 	$(CARGO) build --release
 	$(CARGO) build --release --package star-sim
 
-dist: ## Build the fastest programs into DIST_DIR=dist, with a profile that it records first; compiles twice
+programs: ## Build the fastest programs into DIST_DIR=dist, with a profile that it records first; compiles twice
 	scripts/need.sh cc
 	scripts/dist.sh build $(DIST_DIR)
+
+dist: programs ## After `make programs`, build the wheel, the archive, the Debian package, the image and the Helm chart
+	scripts/python.sh wheel $(DIST_DIR) $(DIST_DIR)/star || [ $$? -eq 3 ] # Without a recent Python, there is no wheel.
+	packaging/build.sh $(DIST_DIR) $(DIST_DIR)
+
+test-dist: ## Install and run the packages in DIST_DIR=dist, as root; DIST_TESTS="not cargo" compiles nothing
+	packaging/tests/run.sh $(DIST_DIR) -k '$(DIST_TESTS)'
 
 run: ## Run a demo: store the files of DIR=. in five servers, kill and restart them, verify every object, and exit
 	scripts/need.sh cc
@@ -100,7 +109,7 @@ stop: built-tools ## Stop the star servers, Redis and Triton
 status: built-tools ## Show what runs, and whether it is healthy
 	$(TARGET)/service_manager status all
 
-bench: dist ## After `make dist`, measure Star beside CRAQ, Raft, etcd, Redis, NATS and memcached (those whose Debian packages are installed)
+bench: programs ## After `make programs`, measure Star beside CRAQ, Raft, etcd, Redis, NATS and memcached (those whose Debian packages are installed)
 	$(DIST_DIR)/star compare --servers 3,5 --craq-layouts single,ring,mesh --seconds $(SECONDS) --out bench-report
 
 profile: ## Record the profile for `make dist` again

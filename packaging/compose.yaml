@@ -1,0 +1,58 @@
+# Three Star servers and an S3 gateway on one machine. See docs/operate/containers.md.
+name: star
+
+x-environment: &environment
+  STAR_CLUSTER__SERVERS: >-
+    [{ name = "a", addr = "star-a:7000" }, { name = "b", addr = "star-b:7000" }, { name = "c", addr = "star-c:7000" }]
+  STAR_CLUSTER__LISTEN: 0.0.0.0
+  STAR_CLUSTER__KEYS_DIRECTORY: /keys
+  STAR_SERVICE__DIRECTORY: /data
+  STAR_ADMIN__LISTEN: 0.0.0.0:9700
+
+x-container: &container
+  image: ${STAR_IMAGE:-localhost/star:0.1.2}
+  restart: unless-stopped
+  stop_grace_period: 30s
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: [no-new-privileges]
+
+x-server: &server
+  <<: *container
+  environment: *environment
+  # The most that a server keeps in memory. It takes only what it needs.
+  shm_size: 1gb
+
+services:
+  star-a:
+    <<: *server
+    command: [serve, --name, a]
+    volumes: ["data-a:/data", "keys:/keys"]
+    ports: ["127.0.0.1:9700:9700"]
+  star-b:
+    <<: *server
+    command: [serve, --name, b]
+    volumes: ["data-b:/data", "keys:/keys"]
+    ports: ["127.0.0.1:9701:9700"]
+  star-c:
+    <<: *server
+    command: [serve, --name, c]
+    volumes: ["data-c:/data", "keys:/keys"]
+    ports: ["127.0.0.1:9702:9700"]
+  s3:
+    <<: *container
+    command: [s3, --bucket, star]
+    depends_on: [star-a, star-b, star-c]
+    environment:
+      <<: *environment
+      # From your environment, or from the file .env.
+      STAR_S3_ACCESS_KEY:
+      STAR_S3_SECRET_KEY:
+    volumes: ["keys:/keys:ro"]
+    ports: ["127.0.0.1:9000:9000"]
+
+volumes:
+  data-a:
+  data-b:
+  data-c:
+  keys:

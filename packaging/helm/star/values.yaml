@@ -1,0 +1,84 @@
+image:
+  # Push the image of `make dist` to your registry, and name it here.
+  repository: localhost/star
+  # "" means the chart's version.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# The number of servers. Before you lower it, drain the servers with the highest numbers.
+servers: 3
+
+# Sections of config.toml. The chart sets the servers, the addresses and the directories.
+config:
+  cluster:
+    # The name and the number of stars (shards) cannot change later.
+    name: star
+    stars: 8
+    replicas: 3
+
+keys:
+  # With false, every pod that reaches a server can read and change all objects.
+  enabled: true
+  # An existing Secret with the files of `star keys init`.
+  secretName: star-keys
+  # Pods start only if the Secret has all of these. With your own CA, list server.crt and server.key instead of ca.key.
+  files: [cluster.secret, server-name, ca.crt, ca.key]
+
+zones:
+  # The label by which the servers are spread. A server's zone is the value of this label on its pod.
+  label: topology.kubernetes.io/zone
+  # Whether a pod waits if the spread would be uneven. Nodes without the label then get no server.
+  required: false
+
+# Set it to false only for tests, on fewer nodes than servers.
+oneServerPerNode: true
+
+# Each server's volume. Kubernetes rejects later changes of these values.
+storage:
+  size: 20Gi
+  # "" means the default class.
+  className: ""
+
+# The size of /dev/shm, which holds a server's store. It counts towards the memory limit.
+sharedMemory: 1Gi
+
+# There is no CPU limit, because a throttled server can lose its lease.
+resources:
+  requests: {cpu: 500m, memory: 2Gi}
+  limits: {memory: 3Gi}
+
+s3:
+  enabled: false
+  replicas: 2
+  # An existing Secret with an admin key, as `accessKey` and `secretKey`. Required if keys.enabled is false.
+  secretName: ""
+  # An existing Secret of the type kubernetes.io/tls, for HTTPS.
+  tlsSecretName: ""
+  # Further flags of `star s3`, such as [--bucket, models].
+  args: []
+  serviceType: ClusterIP
+  resources:
+    requests: {cpu: 250m, memory: 256Mi}
+
+# Needs the Prometheus Operator.
+podMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
+
+clusterDomain: cluster.local
+# The address that pods bind. Use "::" if they have only IPv6.
+listen: 0.0.0.0
+
+# These apply to servers and gateways.
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}

@@ -1,0 +1,148 @@
+"""The Helm chart. Podman runs its pods, with their rendered commands, variables, files, names and probes."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from typing import Any
+
+import pytest
+import yaml  # type: ignore[import-untyped]
+from engine import DIST, CommandError, Engine, eventually, package, run
+
+
+def render(values: str) -> dict[str, Any]:
+    """Returns the objects by KIND/NAME."""
+    text = run("helm", "template", "star", package("*-chart.tgz"), "--namespace=test", "--set", values)
+    return {f"{one['kind']}/{one['metadata']['name']}": one for one in yaml.safe_load_all(text)}
+
+
+@pytest.mark.parametrize(
+    "values", ["servers=3", "keys.enabled=false", "s3.enabled=true,s3.tlsSecretName=tls,podMonitor.enabled=true"]
+)
+def test_lint(values: str) -> None:
+    run("helm", "lint", "--strict", package("*-chart.tgz"), "--set", values)
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ("servers=65", "servers"),
+        ("replicas=3", "replicas"),
+        ("keys.secretName=", "secretName"),
+        ("keys.enabled=false,s3.enabled=true", "s3.secretName"),
+        ("config.journal.directory=/dev/shm", "the chart sets it"),
+    ],
+)
+def test_invalid_values_are_rejected(values: str, message: str) -> None:
+    with pytest.raises(CommandError, match=f"(?s)Error: .*{message}"):
+        render(values)
+
+
+class Pods:
+    """Stands in for the kubelet. Each start of a pod gets a new IP address."""
+
+    def __init__(self, podman: Engine, values: str) -> None:
+        self.podman, self.objects, self.starts = podman, render(values), 0
+        self.probes: dict[str, list[str]] = {}
+        self.secret = podman.directory / "secret"
+        run(DIST / "star", "keys", "init", "--set", f"cluster.keys_directory={self.secret}", cwd=podman.directory)
+        podman("network", "create", "--internal", "--subnet=10.89.7.0/24", "pods")
+
+    def start(self, name: str, zone: str = "", workload: str = "StatefulSet/star") -> str:
+        """Starts or replaces a pod, and returns its address."""
+        self.podman("rm", "--force", "--ignore", name)
+        self.starts += 1
+        address = f"10.89.7.{self.starts + 1}"
+        spec = self.objects[workload]["spec"]
+        pod = spec["template"]["spec"]
+        (container,) = pod["containers"]
+        flags = [f"--name={name}", "--network=pods", f"--ip={address}", "--no-hosts", "--cap-drop=all", "--read-only"]
+        flags += ["--read-only-tmpfs=false", "--user={runAsUser}:{runAsGroup}".format(**pod["securityContext"])]
+        if "serviceName" in spec:
+            assert self.objects[f"Service/{spec['serviceName']}"]["spec"]["publishNotReadyAddresses"]
+            flags.append(f"--network-alias={name}.{spec['serviceName']}.test.svc.cluster.local")
+        flags += [self.mount(name, pod, mount) for mount in container["volumeMounts"]]
+        fields = {"metadata.name": name, "metadata.labels['topology.kubernetes.io/zone']": zone}
+        arguments = container["args"]
+        for variable in container["env"]:
+            value = variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+            flags.append(f"--env={variable['name']}={value}")
+            arguments = [argument.replace(f"$({variable['name']})", value) for argument in arguments]
+        self.podman("run", "--detach", *flags, container["image"], *arguments)
+        ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+        probes = [container[probe]["httpGet"] for probe in ("livenessProbe", "readinessProbe")]
+        self.probes[name] = [f"http://{address}:{ports[probe['port']]}{probe['path']}" for probe in probes]
+        eventually(lambda: self.podman.http(self.probes[name][0]))
+        return address
+
+    def mount(self, name: str, pod: dict[str, Any], mount: dict[str, Any]) -> str:
+        """Prepares a volume, and returns the flag that mounts it."""
+        volume = {volume["name"]: volume for volume in pod["volumes"]}.get(mount["name"], {})
+        if "emptyDir" in volume:
+            return f"--tmpfs={mount['mountPath']}:mode=1777,size={volume['emptyDir']['sizeLimit'].rstrip('i')}"
+        path = self.podman.directory / name / mount["name"]
+        group = pod["securityContext"]["fsGroup"]
+        run("install", "--directory", "--mode=2775", "--group", group, path)
+        if "configMap" in volume:
+            for file, text in self.objects[f"ConfigMap/{volume['configMap']['name']}"]["data"].items():
+                (path / file).write_text(text)
+        for item in volume.get("secret", {}).get("items", []):
+            shutil.copyfile(self.secret / item["key"], path / item["path"])
+            (path / item["path"]).chmod(volume["secret"]["defaultMode"])
+        return f"--volume={path}:{mount['mountPath']}:{'ro' if mount.get('readOnly') else 'rw'}"
+
+    def wait_until_ready(self, name: str) -> None:
+        eventually(lambda: self.podman.http(self.probes[name][1]))
+
+    def star(self, command: str) -> str:
+        return self.podman("exec", "star-0", "star", *command.split())
+
+    def wait_until_well(self, servers: int) -> str:
+        return eventually(lambda: self.star("status"), f"All is well: {servers} servers")
+
+
+@pytest.mark.usefixtures("image")
+def test_pods_survive_new_addresses_a_lost_volume_and_scaling(podman: Engine) -> None:
+    pods = Pods(podman, "s3.enabled=true,s3.args={--bucket,models}")
+    zones = {"star-0": "east", "star-1": "2", "star-2": ""}
+
+    def rolling_update() -> None:
+        for name in reversed(zones):
+            pods.start(name, zones[name])
+            pods.wait_until_ready(name)
+
+    # The first pods start while the other names do not resolve.
+    url = f"http://{pods.start('s3', workload='Deployment/star-s3')}:9000/models/greeting"
+    for name, zone in zones.items():
+        time.sleep(3)
+        pods.start(name, zone)
+    assert "keys: required" in pods.wait_until_well(3)
+    assert "east" in pods.star("server list")
+    pods.wait_until_ready("s3")
+    key = pods.star("keys add app --write models/ --output -")
+    eventually(lambda: podman.s3(url, "-XPUT", "--data", "hello", key_file=key))
+
+    podman("kill", *zones)
+    for name, zone in zones.items():
+        pods.start(name, zone)
+    pods.wait_until_well(3)
+
+    podman("kill", "star-0")
+    shutil.rmtree(podman.directory / "star-0")
+    pods.start("star-0", "east")
+    pods.wait_until_well(3)
+
+    pods.objects = render("servers=4")
+    pods.start("star-3")
+    pods.wait_until_ready("star-3")
+    rolling_update()
+    pods.wait_until_well(4)
+
+    pods.star("server drain star-3")
+    pods.objects = render("servers=3")
+    podman("stop", "star-3")
+    rolling_update()
+    pods.star("server remove star-3")
+    pods.wait_until_well(3)
+    assert eventually(lambda: podman.s3(url, key_file=key)) == "hello"

@@ -1,0 +1,58 @@
+"""The image and the Compose file, in Podman."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+from engine import S3_KEY, Engine, eventually, package, run
+
+S3 = "http://127.0.0.1:9000"
+KEY = [f"{name}={value}" for name, value in S3_KEY.items()]
+
+
+@pytest.mark.parametrize("flags", ["", "--read-only --read-only-tmpfs=false --cap-drop=all"])
+def test_image_keeps_an_object_larger_than_its_shared_memory(podman: Engine, image: str, flags: str) -> None:
+    def start() -> None:
+        options = ["--shm-size=64m", *flags.split(), *(f"--env={variable}" for variable in KEY)]
+        podman("run", "-d", "--name=star", "-p", "127.0.0.1:9000:9000", "-v", "star:/data", *options, image)
+        eventually(lambda: podman.http(f"{S3}/readyz"))
+
+    sent, received = podman.directory / "sent", podman.directory / "received"
+    sent.write_bytes(os.urandom(100 << 20))
+    start()
+    assert podman("top", "star", "user,pid").split()[2:] == ["star", "1"]
+    podman.s3(f"{S3}/star/large", "--upload-file", sent)
+    assert podman("exec", "star", "star", "ls") == "star/large"
+    podman("stop", "star")
+    assert podman("wait", "star") == "0"
+    podman("rm", "star")
+    start()
+    podman.s3(f"{S3}/star/large", "--output", received)
+    run("cmp", sent, received)
+
+
+@pytest.mark.usefixtures("image")
+@pytest.mark.parametrize("has_keys", [False, True])
+def test_compose(podman: Engine, has_keys: bool) -> None:
+    def compose(command: str) -> str:
+        variables = [f"DOCKER_HOST={podman.url}", *([] if has_keys else KEY)]
+        return podman.host("env", *variables, "docker-compose", "--file", package("compose.yaml"), *command.split())
+
+    def up() -> str:
+        compose("up -d")
+        eventually(lambda: podman.http(f"{S3}/readyz"))
+        return eventually(lambda: compose("exec -T star-a star status"), "All is well: 3 servers")
+
+    compose("config")
+    if has_keys:
+        compose("run --rm star-a keys init")
+    assert ("keys: required" in up()) == has_keys
+    key = compose("exec -T star-a star keys add app --admin --output -") if has_keys else ""
+    for port in (9700, 9701, 9702):
+        podman.http("--retry", 10, f"http://127.0.0.1:{port}/readyz")
+    compose("kill star-a")
+    eventually(lambda: podman.s3(f"{S3}/star/greeting", "-XPUT", "--data", "hello", key_file=key))
+    compose("down")
+    up()
+    assert eventually(lambda: podman.s3(f"{S3}/star/greeting", key_file=key)) == "hello"
