@@ -41,12 +41,12 @@ mapfile -d '' files < <(git grep --files-with-matches --null '' -- '*.py' '*.pyi
 failed=
 "$python" -m ruff check --no-cache --quiet "${files[@]}" || failed=yes
 "$python" -m ruff format --no-cache --quiet --check "${files[@]}" || failed=yes
-# mypy treats files with the same name as one module, so each batch has at most one file of each name.
+# mypy treats files with the same name as one module, so it checks one directory at a time.
 while [ ${#files[@]} -gt 0 ]; do
-    declare -A batch=()
+    batch=()
     later=()
     for file in "${files[@]}"; do
-        if [ -z "${batch[${file##*/}]:-}" ]; then batch[${file##*/}]="$file"; else later+=("$file"); fi
+        if [ "${file%/*}" = "${files[0]%/*}" ]; then batch+=("$file"); else later+=("$file"); fi
     done
     "$python" -m mypy --cache-dir "$directory/mypy" --no-error-summary "${batch[@]}" || failed=yes
     files=("${later[@]}")

@@ -53,8 +53,8 @@ Examples:
   star chaos --seconds 60                inject faults into a temporary cluster and check that no write is lost
 
 Exit codes:
-  0 success   1 error   2 invalid usage or configuration   3 key not found   4 condition not met
-  5 degraded (star status --check)   130 interrupted by Ctrl-C or SIGTERM";
+  0 success   1 error   2 invalid usage or configuration   3 key not found
+  4 condition not met   5 degraded (star status --check)   130 interrupted by Ctrl-C or SIGTERM";
 
 /// A replicated, linearizable object store. Every server accepts writes and serves reads locally.
 #[derive(Debug, Parser)]

@@ -80,3 +80,8 @@ impl Default for Settings {
 pub async fn create_bucket(client: &StarClient, name: &str) -> Result<(), S3Error> {
     store::Store::new(client.clone()).create_bucket(name, None, false).await.map(drop)
 }
+
+/// Returns the names of all buckets.
+pub async fn bucket_names(client: &StarClient) -> Result<Vec<String>, S3Error> {
+    store::Store::new(client.clone()).bucket_names().await
+}

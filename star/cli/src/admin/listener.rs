@@ -43,11 +43,8 @@ impl Listener {
         let addr = config.address(port)?;
         let mut others = (port + 1..port + count).filter_map(|port| TcpListener::bind(config.address(port)?).ok());
         let listener = Self { socket: TcpListener::bind(&addr).or_else(|error| others.next().ok_or(error)), addr };
-        match listener.bound() {
-            Ok(_) => {}
-            // Several clusters on one machine are normal, and nobody has asked for this port.
-            Err(why) if is_default => info!("{why}"),
-            Err(why) => warn!("{why}"),
+        if let Err(why) = listener.bound() {
+            warn!("{why}");
         }
         Some(listener)
     }

@@ -8,7 +8,7 @@ use std::{
 use clap::{Args, Command, CommandFactory};
 use clap_mangen::{
     Man,
-    roff::{Roff, roman},
+    roff::{Roff, bold, roman},
 };
 
 use crate::{
@@ -48,18 +48,38 @@ impl ManArgs {
 }
 
 fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
-    let man = Man::new(command.clone().after_help(None::<&str>)).source(format!("Star {}", star_core::VERSION));
-    let mut page = Vec::new();
-    man.render(&mut page)?;
-    // The library would fill the examples into one paragraph.
+    let (man, mut page) = (Man::new(command.clone()).source(format!("Star {}", star_core::VERSION)), Vec::new());
+    man.render_title(&mut page)?;
+    man.render_name_section(&mut page)?;
+    // The library's own synopsis omits the values of options, and it fills the examples into one paragraph.
+    section("SYNOPSIS", command.clone().render_usage().to_string().trim_start_matches("Usage:"))
+        .to_writer(&mut page)?;
+    man.render_description_section(&mut page)?;
+    man.render_options_section(&mut page)?;
+    if command.has_subcommands() {
+        man.render_subcommands_section(&mut page)?;
+    }
     if let Some(notes) = command.get_after_help() {
-        Roff::new()
-            .control("SH", ["NOTES"])
-            .control("nf", [])
-            .text([roman(notes.to_string())])
-            .control("fi", [])
-            .to_writer(&mut page)?;
+        section("USAGE", &notes.to_string()).to_writer(&mut page)?;
     }
     fs::write(directory.join(man.get_filename()), page)?;
     command.get_subcommands().filter(|sub| !sub.is_hide_set()).try_for_each(|sub| write_pages(sub, directory))
+}
+
+/// Converts help text. An indented line is an example or a term, and two spaces separate it from its explanation.
+fn section(title: &str, text: &str) -> Roff {
+    let (mut roff, mut is_in_list) = (Roff::new(), false);
+    roff.control("SH", [title]).control("na", []).control("nh", []);
+    for line in text.lines().filter(|line| !line.is_empty()) {
+        let was_in_list = std::mem::replace(&mut is_in_list, line.starts_with(' '));
+        match line.trim().split_once("  ") {
+            Some((term, meaning)) if is_in_list && !meaning.trim().contains("  ") => {
+                roff.control("TP", []).text([bold(term)]).text([roman(meaning.trim())])
+            }
+            _ if is_in_list => roff.control("PP", []).text([bold(line.trim())]),
+            _ if was_in_list => roff.control("PP", []).text([roman(line)]),
+            _ => roff.text([roman(line)]),
+        };
+    }
+    roff
 }

@@ -112,6 +112,9 @@ def test_keys_sign_in_and_are_added_and_revoked(star: Deployment, closed_server:
     check_layouts(page, "sign-in")
     page.get_by_label("Key file").set_input_files(star.directory / "shop.key")
     expect(page.locator("#entries a")).to_have_text(["img/", "shop/"])
+    expect(page.locator("#folders a")).to_have_text(["shop/"])
+    upload(page, "outside", b"")
+    expect(page.locator("#uploads")).to_contain_text("may not write")
     assert "payroll" not in page.content()
     page.get_by_role("link", name="Keys").click()
     expect(page.get_by_role("alert")).to_contain_text("only an admin key")
@@ -135,14 +138,20 @@ def test_keys_sign_in_and_are_added_and_revoked(star: Deployment, closed_server:
 
     star.kill("a")
     expect(page.get_by_role("status")).to_contain_text("No connection")
+    page.get_by_role("link", name="Objects").click()
+    expect(page.locator("#no-objects")).to_contain_text("could not be listed")
+    star.start("a")
+    expect(page.locator("#entries tr")).to_have_count(3)
 
 
 def test_the_key_of_the_gateway_signs_in(star: Deployment, page: Page) -> None:
     ready = star.launch("s3", "--single", "--listen=127.0.0.1:0", "--set=admin.listen=127.0.0.1:0")
-    page.goto(ready["console"] + "/#objects?prefix=star/")
+    page.goto(ready["console"] + "/#objects")
     page.get_by_label("Access key ID").fill(ready["access_key"])
     page.get_by_label("Secret").fill(ready["secret_key"])
     click(page, "Sign in")
+    page.get_by_role("link", name="star/").click()
+    expect(page.get_by_label("Prefix")).to_have_value("star/")
     upload(page, "empty", b"")
     expect(page.locator("#entries")).to_contain_text("0 B")
     assert star.run("ls", "--config", ready["config"]) == b"star/empty\n"

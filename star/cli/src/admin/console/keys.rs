@@ -49,8 +49,7 @@ pub(super) async fn revoke(state: &State, caller: &Caller, request: &Request) ->
 async fn authorize<'a>(state: &'a State, caller: &Caller) -> Result<(Admin<'a>, Keyring), Error> {
     // The servers count and log a wrong key.
     caller.connect(state).await?;
-    let admin = Box::pin(Admin::connect(&state.options.global, state.options.config.clone())).await?;
-    let (_, keyring) = admin.read().await?;
+    let (admin, keyring) = open(state).await?;
     let is_admin = match caller {
         Caller::Anonymous => false,
         Caller::Key(id, secret) => {
@@ -66,4 +65,11 @@ async fn authorize<'a>(state: &'a State, caller: &Caller) -> Result<(Admin<'a>, 
     };
     let why = "only an admin key may see and change the keys. `star keys add NAME --admin` creates one";
     is_admin.then_some((admin, keyring)).ok_or(Error::new(StatusCode::FORBIDDEN, why))
+}
+
+/// Reads the keys with the process's own rights.
+pub(super) async fn open(state: &State) -> Result<(Admin<'_>, Keyring), Error> {
+    let admin = Box::pin(Admin::connect(&state.options.global, state.options.config.clone())).await?;
+    let (_, keyring) = admin.read().await?;
+    Ok((admin, keyring))
 }

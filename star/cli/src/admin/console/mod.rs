@@ -3,6 +3,7 @@
 mod access;
 mod charts;
 mod downloads;
+mod folders;
 mod keys;
 mod objects;
 mod overview;
@@ -49,6 +50,7 @@ pub(super) async fn route(state: &State, request: &mut Request) -> Result<Respon
         }
         ("GET", "/download") => return downloads::send(state, request).await,
         ("GET", "/api/overview") => return Ok(http::json(&*state.console.overview.get(overview::get(state)).await)),
+        ("GET", "/api/folders") => folders::get(state, &caller?).await,
         ("GET", "/api/objects") => objects::list(&caller?.connect(state).await?, request).await,
         ("GET", "/api/object") => objects::describe(&caller?.connect(state).await?, request).await,
         ("PUT", "/api/object") => objects::upload(&caller?.connect(state).await?, request).await,

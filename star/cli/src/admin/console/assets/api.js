@@ -4,6 +4,8 @@ const STORED_KEY = "star-key";
 const TIMEOUT_MS = 30_000;
 
 export class SignInNeeded extends Error {}
+export class Forbidden extends Error {}
+export class Unavailable extends Error {}
 
 export const isSignedIn = () => sessionStorage.getItem(STORED_KEY) !== null;
 
@@ -32,9 +34,9 @@ export function call(method, path, query = {}, { body, timeoutMs = TIMEOUT_MS, s
     request.upload.onprogress = (event) => onProgress?.(event.loaded);
     request.onloadend = () => {
       const { status, responseText } = request;
+      const Failure = { 0: Unavailable, 401: SignInNeeded, 403: Forbidden, 503: Unavailable }[status] ?? Error;
       if (status === 200) resolve(responseText);
-      else if (status === 401) reject(new SignInNeeded(responseText));
-      else reject(new Error(responseText || `the connection to ${location.host} failed`));
+      else reject(new Failure(responseText || `the connection to ${location.host} failed`));
     };
     signal?.addEventListener("abort", () => request.abort());
     request.send(body);

@@ -72,11 +72,12 @@ export async function attempt(action) {
  * @returns {Promise<boolean>}
  */
 export function dialog({ title, body, confirm, cancel = "Cancel", isDestructive = false, submit = () => {} }) {
-  const element = html("dialog", { class: "card", "aria-label": confirm });
+  const heading = html("h2", {}, title);
+  const element = html("dialog", { class: "card", "aria-label": heading.textContent });
   const problem = html("p", { class: "error", role: "alert" });
   const button = html("button", { class: isDestructive ? "primary bad" : "primary" }, confirm);
   const buttons = html("div", { class: "row buttons" }, html("button", { type: "button", onclick: () => element.close() }, cancel), button);
-  element.append(html("form", {}, html("h2", {}, title), ...body, problem, buttons));
+  element.append(html("form", {}, heading, ...body, problem, buttons));
   return new Promise((resolve) => {
     element.onclose = () => {
       element.remove();

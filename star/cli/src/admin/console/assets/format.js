@@ -26,4 +26,4 @@ export const time = (unixMs) => (unixMs ? new Date(unixMs).toLocaleString([], { 
 
 /** Escapes the characters that are invisible or reorder text, so that one name cannot pass for another. @param {string} text */
 export const printable = (text) =>
-  text.replace(/[\p{Cc}\p{Bidi_Control}\u200b\ufeff]/gu, (character) => `\\u{${character.charCodeAt(0).toString(16)}}`);
+  text.replace(/[\p{Cc}\p{Bidi_Control}\u200b\ufeff]|^ | $/gu, (character) => `\\u{${character.charCodeAt(0).toString(16)}}`);

@@ -1,6 +1,6 @@
 // The object browser. It shows the parts of a key between slashes as folders.
 
-import { call } from "./api.js";
+import { Forbidden, Unavailable, call, isSignedIn } from "./api.js";
 import { attempt, byId, dialog, facts, html, inputById, messageOf, save, update, userText } from "./dom.js";
 import { bytes, count, time } from "./format.js";
 
@@ -78,7 +78,13 @@ function row({ key, object }) {
 async function list(after) {
   const number = ++listing;
   /** @type {{entries: Entry[], more: boolean}} */
-  const { entries, more } = await call("GET", "objects", after ? { prefix, after } : { prefix });
+  const { entries, more } = await call("GET", "objects", after ? { prefix, after } : { prefix }).catch((error) => {
+    if (number !== listing) return {};
+    update(byId("no-objects"), "The objects could not be listed.");
+    const retry = () => number === listing && !byId("objects-page").hidden && attempt(list);
+    if (error instanceof Unavailable) document.addEventListener("served", retry, { once: true });
+    throw error;
+  });
   if (number !== listing) return;
   byId("entries")[after ? "append" : "replaceChildren"](...entries.map(row));
   byId("more").hidden = !more;
@@ -91,17 +97,34 @@ async function list(after) {
 export function clear() {
   listing++;
   update(byId("entries"));
-  byId("more").hidden = byId("no-objects").hidden = true;
+  update(byId("folders"));
+  update(byId("no-objects"), "Loading…");
+  byId("no-objects").hidden = false;
+  byId("more").hidden = true;
+}
+
+/** Links to the folders that exist without any object. */
+async function showFolders() {
+  /** @type {{buckets: string[], writable: string[]}} */
+  const { buckets, writable } = await call("GET", "folders");
+  /** @type {(label: string, prefixes: string[]) => import("./dom.js").Child[]} */
+  const links = (label, prefixes) => [
+    prefixes.length > 0 && label,
+    ...prefixes.map((prefix) => html("a", { class: "tag accent", href: link(prefix) }, userText(prefix || "everything"))),
+  ];
+  const s3 = links("S3 clients see only the objects in a bucket:", buckets.map((name) => `${name}/`));
+  if (!prefix) update(byId("folders"), ...s3, ...links("Your key may write:", writable));
 }
 
 /** @param {URLSearchParams} query */
-export function show(query) {
+export async function show(query) {
   prefix = inputById("prefix").value = query.get("prefix") ?? "";
   const parts = prefix.split("/").slice(0, -1);
   const folders = parts.flatMap((part, index) => [" / ", html("a", { href: link(`${parts.slice(0, index + 1).join("/")}/`) }, userText(part))]);
   update(byId("path"), html("a", { href: link("") }, "All objects"), ...folders);
   clear();
-  return list();
+  await list();
+  if (!prefix) await showFolders();
 }
 
 /** Queues an upload into the current folder. @param {File} file */
@@ -123,11 +146,13 @@ function upload(file) {
   };
   const send = async () => {
     /** @type {Info | null} */
-    const old = await call("GET", "object", { key }, { signal: abort.signal });
+    const old = await call("GET", "object", { key }, { signal: abort.signal }).catch((error) => {
+      throw error instanceof Forbidden && isSignedIn() ? new Error("your key may not write here") : error;
+    });
     const body = [old && html("p", {}, userText(key), ` exists, with ${bytes(old.size)}. The new file has ${bytes(file.size)}.`)];
     if (!old || (await dialog({ title: "Replace this object?", body, confirm: "Replace", cancel: "Skip", isDestructive: true }))) {
-      await call("PUT", "object", { key, version: old?.version ?? "0" }, { body: file, timeoutMs: 0, signal: abort.signal, onProgress });
-      await attempt(list);
+      const options = { body: file, timeoutMs: 0, signal: abort.signal, onProgress };
+      await call("PUT", "object", { key, version: old?.version ?? "0" }, options).finally(() => attempt(list));
     }
     card.remove();
   };

@@ -105,6 +105,7 @@ function show(overview) {
   const tone = health.level === "ok" ? "good" : health.problems.every(({ kind }) => TRANSIENT.includes(kind)) ? "busy" : "bad";
   const others = health.problems.slice(1).map(({ cause, action }) => `Also: ${cause}; ${action}.`);
   showHealth(tone, health.summary, [...others, ...overview.arriving]);
+  if (health.level !== "unavailable") document.dispatchEvent(new Event("served"));
   update(byId("plane"), plane && `Control plane: ${plane.backend}${plane.leader ? `, led by ${plane.leader}` : ""}`);
   update(byId("zones"), ...zones(overview));
   update(byId("stars"), ...overview.stars.map((star) => starCard(star, overview)));
