@@ -61,9 +61,10 @@ class Engine:
         self._podman = ["env", f"CONTAINERS_CONF={directory}/containers.conf", "podman", "--storage-driver=vfs"]
         self._podman += [f"--root={directory}/root", f"--runroot={directory}/run"]
         self.url = f"unix://{directory}/api"
-        self._service = subprocess.Popen(
-            ["unshare", "--net", "--mount", *self._podman, "system", "service", "--time=0", self.url]
-        )
+        # Podman keeps its DNS records and its locks at fixed paths.
+        mounts = 'mount --mkdir -t tmpfs run /run/containers && mount -t tmpfs shm /dev/shm && exec "$@"'
+        isolated = ["unshare", "--net", "--mount", "sh", "-c", mounts, "-"]
+        self._service = subprocess.Popen([*isolated, *self._podman, "system", "service", "--time=0", self.url])
         eventually(lambda: run("test", "-S", directory / "api"))
         self.host("ip", "link", "set", "lo", "up")
 
