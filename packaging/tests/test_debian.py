@@ -45,6 +45,7 @@ def test_install_serve_upgrade_and_purge(podman: Engine) -> None:
 
     # Other users can run their own cluster, and read the store if they are in the group.
     shell("useradd --groups star reader; runuser -u reader -- star demo --seconds 1 /usr/share/starstore")
+    assert "3 servers ready" in shell("runuser -u reader -- timeout 15 star up --servers 3 --base-port 7100 || true")
     shell("""printf '[store]\ngroup = "read"\n' >> /etc/star/config.toml; systemctl restart star@a""")
     pid = wait_for_server()
     assert shell("runuser -u reader -- star get greeting --transport shm") == "hello"

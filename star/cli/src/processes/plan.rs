@@ -57,7 +57,11 @@ impl Plan {
     pub fn of_config(args: &GlobalArgs, servers: Option<&[ServerInfo]>, data: Option<&Path>) -> Result<Self, CliError> {
         let own: Vec<_> = servers.into_iter().flat_map(servers_override).collect();
         let base = settings::load_with(args, &own)?;
-        Self::new(args, "up", &base, &base.service.directory, data, |_| own)
+        // The machine's configuration names a directory of the server's user. Only temporary files would go there.
+        let existing = base.service.directory.ancestors().find(|path| path.exists());
+        let is_writable = existing.is_none_or(|path| rustix::fs::access(path, rustix::fs::Access::WRITE_OK).is_ok());
+        let records = if is_writable { base.service.directory.clone() } else { std::env::temp_dir() };
+        Self::new(args, "up", &base, &records, data, |_| own)
     }
 
     /// A cluster that nobody else knows of: `count` servers on free ports, with the embedded control plane. `what` names it;
