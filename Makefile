@@ -34,7 +34,7 @@ TARGETS ?=
 .DEFAULT_GOAL := help
 # Cargo builds in parallel by itself, and two targets at once would compete for the package manager and the profile.
 .NOTPARALLEL:
-.PHONY: help build dist programs test-dist run quick test check python fmt redis objstore triton stop status bench profile sim chaos damage fuzz sanitize clean tools built-tools
+.PHONY: help build dist programs test-dist run quick test lint check python fmt redis objstore triton stop status bench profile sim chaos damage fuzz sanitize clean tools built-tools
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -64,21 +64,25 @@ quick: ## Run the tests that take little time; about five minutes once they are 
 	scripts/need.sh cc
 	scripts/test.sh --quick
 
-test: ## Run all tests; installs what they need (redis-server, python3, valgrind, Triton) where it is missing
+test: ## Run all tests; installs what they need (redis-server, python3, valgrind, Chromium, Prometheus, Triton) where it is missing
 	scripts/need.sh cc
 	scripts/need.sh --or-go-on redis-server python3
 	-scripts/need.sh --or-go-on valgrind # Not every system has it.
+	-scripts/need.sh --or-go-on chromium-headless-shell
+	-scripts/prometheus.sh $(or $(CARGO_TARGET_DIR),target)/prometheus
 	-scripts/triton.sh $(TEST_TRITON) # Not every system can run it.
 	scripts/test.sh
 
-check: ## Run what CI runs: format check, lints, API docs, all tests
+check: lint test ## Run what CI runs: format check, lints, API docs, all tests
+
+lint: ## Check the format, lints, types and API docs
 	$(CARGO) fmt --all --check
 	scripts/check-python.sh
+	scripts/check-console.sh
 	scripts/need.sh cc
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --lib
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --bins
-	$(MAKE) test
 
 python: ## Build the Python package, a wheel, into PYTHON_DIR=dist
 	scripts/need.sh cc

@@ -61,7 +61,7 @@ if [ "$(id -u)" -ne 0 ]; then
 fi
 
 echo "installing ${packages[*]}" >&2
-apt_get() { "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -q "$@" < /dev/null; }
+apt_get() { "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -q -o DPkg::Lock::Timeout=600 "$@" < /dev/null; }
 # The lists of packages may be there and current, or not there at all.
 apt_get install --yes --no-install-recommends "${packages[@]}" \
     || { apt_get update && apt_get install --yes --no-install-recommends "${packages[@]}"; } \

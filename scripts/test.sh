@@ -58,10 +58,28 @@ case "${1:-}" in
 esac
 
 output="$(mktemp)"
-trap 'rm -f "$output"' EXIT
+trap 'rm -f "$output" "$output.simulated"' EXIT
 start=$SECONDS
 code=0
-"$cargo" test --workspace --no-fail-fast ${programs[@]+"${programs[@]}"} -- ${options[@]+"${options[@]}"} 2>&1 | tee "$output" || code=$?
+run() { "$cargo" test --workspace --no-fail-fast "$@" -- ${options[@]+"${options[@]}"} 2>&1; }
+run_group() { run --tests --config "target.'cfg(all())'.runner = ['$PWD/scripts/test-group.sh', '$1']"; }
+
+if [ $# -gt 0 ]; then
+    run "${programs[@]}" | tee "$output" || code=$?
+else
+    "$cargo" test --workspace --no-run
+    run --doc | tee "$output" || code=$?
+    # Tests of real servers mostly wait. Work that no clock affects gets the CPU time that they leave, at the lowest priority.
+    # It is part of the pipeline and not a background job, so that Ctrl-C reaches it.
+    {
+        simulated_code=0
+        run_group simulated > "$output.simulated" || simulated_code=$?
+        # `python.sh test` repeats and reports what fails here.
+        chrt --idle 0 scripts/python.sh prepare > /dev/null 2>&1 || true
+        exit "$simulated_code"
+    } | run_group real < /dev/null | tee -a "$output" || code=$?
+    tee -a "$output" < "$output.simulated"
+fi
 
 # The Python package, with the program that was just built.
 python_code=0
@@ -72,6 +90,8 @@ case $python_code in
     4) without+=("packages of PyPI") ;;
     *) code=$python_code ;;
 esac
+
+[ $# -gt 0 ] || packaging/tests/quick.sh "$target/debug/star" || code=$?
 
 printf '\nslowest test programs:\n'
 awk '/^ *(Running|Doc-tests) / { name = $0; sub(/^ *(Running )?/, "", name); sub(/\(.*\//, "(", name); sub(/-[0-9a-f]+\)$/, ")", name) }
