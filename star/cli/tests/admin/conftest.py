@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Iterator
 
 import pytest
-from deployment import PATIENCE_S, Deployment, program
+from deployment import TIMEOUT_S, Deployment, program
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 
@@ -42,7 +42,7 @@ def closed_server(star: Deployment) -> str:
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
     path = program("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
-    expect.set_options(timeout=PATIENCE_S * 1000)
+    expect.set_options(timeout=TIMEOUT_S * 1000)
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=path, args=["--host-resolver-rules=MAP *.test 127.0.0.1"])
 
@@ -52,7 +52,7 @@ def page(browser: Browser) -> Iterator[Page]:
     """A page on which no script may fail, and no `alert` may open."""
     problems: list[object] = []
     with browser.new_context() as context:
-        context.set_default_timeout(PATIENCE_S * 1000)
+        context.set_default_timeout(TIMEOUT_S * 1000)
         page = context.new_page()
         page.on("pageerror", lambda error: problems.append(error))
         page.on("dialog", lambda dialog: problems.append((dialog.message, dialog.dismiss())))

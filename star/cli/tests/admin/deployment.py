@@ -19,7 +19,7 @@ import pytest
 
 STAR = os.environ["STAR_PROGRAM"]
 REPOSITORY = Path(__file__).parents[4]
-PATIENCE_S = 90
+TIMEOUT_S = 90
 
 
 def program(*names: str) -> str:
@@ -27,8 +27,8 @@ def program(*names: str) -> str:
     return next(filter(None, map(shutil.which, names)), None) or pytest.skip(f"needs {names[0]}")
 
 
-def eventually(observe: Callable[[], object], expected: object = True, patience_s: float = PATIENCE_S) -> None:
-    deadline = time.monotonic() + patience_s
+def eventually(observe: Callable[[], object], expected: object = True, timeout_s: float = TIMEOUT_S) -> None:
+    deadline = time.monotonic() + timeout_s
     while (seen := observe()) != expected:
         assert time.monotonic() < deadline, f"expected {expected!r}, but the last result was {seen!r}"
         time.sleep(0.2)
@@ -38,7 +38,7 @@ def request(
     addr: str, path: str, method: str = "GET", body: bytes | None = None, headers: dict[str, str] | None = None
 ) -> tuple[int, str]:
     """Returns the status and the body. The status is 0 if nothing listens."""
-    with contextlib.closing(http.client.HTTPConnection(addr, timeout=PATIENCE_S)) as connection:
+    with contextlib.closing(http.client.HTTPConnection(addr, timeout=TIMEOUT_S)) as connection:
         try:
             connection.request(method, path, body, headers or {})
         except ConnectionRefusedError:
@@ -84,7 +84,7 @@ class Deployment(contextlib.ExitStack):
     def launch(self, *arguments: str) -> dict[str, Any]:
         """Starts `star up` or `star s3`, and returns what it prints when it is ready."""
         process = self.spawn(STAR, *arguments, "--json")
-        self.callback(process.wait, PATIENCE_S)
+        self.callback(process.wait, TIMEOUT_S)
         self.callback(process.terminate)
         assert process.stdout
         return dict(json.loads(process.stdout.readline()))

@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
-from deployment import PATIENCE_S, REPOSITORY, Deployment, eventually, program, request
+from deployment import TIMEOUT_S, REPOSITORY, Deployment, eventually, program, request
 
 MONITORING = REPOSITORY / "packaging/monitoring"
 HAS_REAL_DELAYS = "REAL_DELAYS" in os.environ
@@ -57,7 +57,7 @@ def test_alerts_fire_and_clear(star: Deployment) -> None:
         return {f"{it['alertname']} {it.get('server', '')}".strip() for it in labels if it["alertname"] in WATCHED}
 
     def expect(*alerts: str) -> None:
-        eventually(firing, set(alerts), PATIENCE_S + 300 * HAS_REAL_DELAYS)
+        eventually(firing, set(alerts), TIMEOUT_S + 300 * HAS_REAL_DELAYS)
 
     star.configure("abc")
     start("abc")
