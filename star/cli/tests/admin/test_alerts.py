@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
-from deployment import TIMEOUT_S, REPOSITORY, Deployment, eventually, program, request
+from deployment import REPOSITORY, TIMEOUT_S, Deployment, eventually, program, request
 
 MONITORING = REPOSITORY / "packaging/monitoring"
 HAS_REAL_DELAYS = "REAL_DELAYS" in os.environ
