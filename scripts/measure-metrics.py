@@ -49,7 +49,7 @@ def cluster(star: list[str], has_metrics: str) -> Iterator[str]:
 
 def measure(star: list[str], addresses: dict[str, str], load: str) -> tuple[float, float]:
     """Returns the microseconds per request, without metrics and with them."""
-    command = ["taskset", "-c", LOAD_CORE, *star, "bench", "--seconds=1", "--transport=tcp", *load.split()]
+    command = ["taskset", "-c", LOAD_CORE, *star, "bench", "--seconds=4", "--transport=tcp", *load.split()]
     runs = {
         name: subprocess.Popen([*command, f"--connect={at}"], stdout=subprocess.PIPE) for name, at in addresses.items()
     }
@@ -57,7 +57,7 @@ def measure(star: list[str], addresses: dict[str, str], load: str) -> tuple[floa
     return results["false"], results["true"]
 
 
-def main(program: str, rounds: str = "20") -> None:
+def main(program: str, rounds: str = "10") -> None:
     star = [os.path.abspath(program), "--json", "--config=/dev/null"]
     results: dict[str, list[tuple[float, float]]] = {name: [] for name in LOADS}
     for number in range(int(rounds)):
