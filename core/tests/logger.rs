@@ -32,7 +32,7 @@ fn child() {
 }
 
 fn log(format: &str) -> Vec<String> {
-    let Output { status, stderr, .. } = child_process("child").env(FORMAT, format).output().unwrap();
+    let Output { status, stderr, .. } = child_process("logger::child").env(FORMAT, format).output().unwrap();
     let stderr = String::from_utf8(stderr).unwrap();
     assert!(status.success(), "{stderr}");
     stderr.lines().map(str::to_owned).collect()
@@ -89,7 +89,7 @@ fn child_on_demand() {
 
 /// The process, with its log going there.
 fn on_demand(lines: usize, log: impl Into<Stdio>, file: Option<&Path>) -> Child {
-    let mut command = child_process("child_on_demand");
+    let mut command = child_process("logger::child_on_demand");
     command.env(LINES, lines.to_string());
     command.envs(file.map(|file| (logger::FILE_VARIABLE, file)));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log).spawn().unwrap()

@@ -243,7 +243,7 @@ fn child_server() {
 fn silent_clients_keep_nobody_out_where_few_files_may_be_open() {
     let mut command = Command::new("sh");
     command.args(["-c", "ulimit -Sn 60; ulimit -Hn 100; exec \"$0\" \"$@\""]).arg(std::env::current_exe().unwrap());
-    command.args(child_args("child_server"));
+    command.args(child_args("server::child_server"));
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let addr = lines

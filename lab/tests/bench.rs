@@ -1,10 +1,8 @@
 //! `star bench` and `star check`: what is measured is recorded, and what is recorded is judged.
 
-#[path = "../../star/cli/tests/support/mod.rs"]
-mod support;
-
 use serde_json::Value;
-use support::{Place, Running};
+
+use crate::support::{self, Place, Running};
 
 const SHORT: [&str; 8] = ["--seconds", "0.5", "--clients", "6", "--keys", "40", "--read-share", "0.6"];
 

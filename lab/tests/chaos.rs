@@ -1,8 +1,5 @@
 //! `star chaos`: servers that are killed, stopped, cut off and restarted under load lose nothing, and say nothing old.
 
-#[path = "../../star/cli/tests/support/mod.rs"]
-mod support;
-
 use std::{
     path::{Path, PathBuf},
     process::Command,
@@ -10,7 +7,8 @@ use std::{
 
 use rustix::process::Signal;
 use serde_json::Value;
-use support::{Place, Run, Running, star, wait_until};
+
+use crate::support::{self, Place, Run, Running, star, wait_until};
 
 /// Runs chaos for so long; nothing may be wrong, and nothing may be left.
 fn chaos(args: &[&str]) -> Value {

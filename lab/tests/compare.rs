@@ -1,12 +1,10 @@
 //! `star compare`: the same loads on several systems.
 
-#[path = "../../star/cli/tests/support/mod.rs"]
-mod support;
-
 use std::process::Stdio;
 
 use rustix::process::Signal;
-use support::Place;
+
+use crate::support::{self, Place};
 
 fn compare(place: &Place, more: &[&str]) -> support::Run {
     place

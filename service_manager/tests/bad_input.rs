@@ -1,8 +1,6 @@
 //! What no client should send: each gets an error or a closed connection for itself alone, while the servers go on
 //! serving others in bounded memory.
 
-mod support;
-
 use std::{
     fs,
     io::Write,
@@ -23,8 +21,9 @@ use star_core::{
     network::{ClientOptions, TcpClient},
     store::Encoding,
 };
-use support::{
-    Place, is_running, resident_bytes,
+
+use crate::support::{
+    self, Place, is_running, resident_bytes,
     wire::{Wire, framed},
 };
 

@@ -1,7 +1,5 @@
 //! All servers of the machine end, in order or by SIGKILL, and start again: what was acknowledged is there.
 
-mod support;
-
 use std::{
     collections::BTreeMap,
     fs::File,
@@ -14,7 +12,8 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use support::{Place, Signal, eventually, files, kill, wire::Wire};
+
+use crate::support::{Place, Signal, eventually, files, kill, wire::Wire};
 
 /// Keys of each writer.
 const KEYS: u64 = 40;

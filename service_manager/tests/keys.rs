@@ -1,7 +1,5 @@
 //! The services of a cluster that requires keys, and a managed Redis whose password is in a file.
 
-mod support;
-
 use std::{
     fs,
     io::{Read, Write},
@@ -12,7 +10,8 @@ use std::{
 };
 
 use serde_json::json;
-use support::{Done, Place, files, is_running, server_program, wire::Wire};
+
+use crate::support::{Done, Place, files, is_running, server_program, wire::Wire};
 
 const PASSWORD: &str = "from a \"file\" 4711";
 

@@ -1,7 +1,5 @@
 //! Mistakes at a start or a stop, and what people do then: no store that may be the last one is deleted or emptied.
 
-mod support;
-
 use std::{
     fs,
     net::TcpStream,
@@ -9,7 +7,8 @@ use std::{
 };
 
 use serde_json::json;
-use support::{Place, Signal, eventually, kill, server_program, wire::Wire};
+
+use crate::support::{Place, Signal, eventually, kill, server_program, wire::Wire};
 
 /// A server of a place that no manager watches.
 struct Server(Child);

@@ -1,7 +1,5 @@
 //! The objstore service on real processes: start, status, restart, stop, on both control planes; and what goes wrong.
 
-mod support;
-
 use std::{
     fs,
     io::{BufRead, BufReader},
@@ -11,7 +9,8 @@ use std::{
 
 use serde_json::{Value, json};
 use star_core::logger::FILE_BYTES_MAX;
-use support::{Done, Place, Signal, eventually, files, is_running, kill, wire::Wire};
+
+use crate::support::{Done, Place, Signal, eventually, files, is_running, kill, wire::Wire};
 
 /// Writes through one server and reads through each. Asks again where a server says so: on a busy machine it may be out of a view
 /// for a moment.

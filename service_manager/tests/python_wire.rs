@@ -1,10 +1,8 @@
 //! A client in another language, with no library: it needs a length, a socket and JSON.
 
-mod support;
-
 use std::{path::Path, process::Command};
 
-use support::Place;
+use crate::support::Place;
 
 #[test]
 fn a_few_lines_make_a_client_in_python() {

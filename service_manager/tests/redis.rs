@@ -1,7 +1,5 @@
 //! The redis service on a real Redis server.
 
-mod support;
-
 use std::{
     io::{self, Read, Write},
     net::{TcpListener, TcpStream},
@@ -10,7 +8,8 @@ use std::{
 };
 
 use serde_json::json;
-use support::{Place, Signal, eventually, is_running, kill};
+
+use crate::support::{Place, Signal, eventually, is_running, kill};
 
 /// Says something to Redis, after the password, and returns all that comes back.
 fn redis(place: &Place, commands: &str) -> String {

@@ -1,8 +1,6 @@
 //! A Redis that lost its state, by FLUSHALL or by data of an earlier day, under servers that run: they answer right or
 //! not at all, say what happened and what to do, and that helps.
 
-mod support;
-
 use std::{
     collections::BTreeMap,
     fs,
@@ -15,7 +13,8 @@ use std::{
 use serde_json::{Value, json};
 use star_core::key::Key;
 use star_objstore::{Answer, Reader};
-use support::{Place, Signal, eventually, files, is_running, kill, wire::Wire};
+
+use crate::support::{Place, Signal, eventually, files, is_running, kill, wire::Wire};
 
 /// What every message must name: what happened, and both ways out.
 const SAID: [&str; 3] = ["lost its state", "restore its latest data", "docs/operate/recover.md"];

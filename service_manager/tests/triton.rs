@@ -1,7 +1,5 @@
 //! The triton service on a real Triton, and what is said where there is none.
 
-mod support;
-
 use std::{
     fs,
     io::{Read, Write},
@@ -15,7 +13,8 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use support::{Place, Signal, eventually, is_running, kill};
+
+use crate::support::{Place, Signal, eventually, is_running, kill};
 
 /// A place with ports for Triton that are free.
 fn place() -> (Place, String) {

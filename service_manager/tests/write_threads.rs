@@ -1,10 +1,8 @@
 //! Tests that `service_manager` starts, stops and restarts servers that have several write threads.
 
-mod support;
-
 use std::process::Command;
 
-use support::{Place, Signal, eventually, is_running, kill, server_program};
+use crate::support::{self, Place, Signal, eventually, is_running, kill, server_program};
 
 const KEYS: usize = 40;
 

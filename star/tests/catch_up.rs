@@ -1,8 +1,6 @@
 //! Catch-up ends under any write load. The clients here write as fast as the leader permits, and far faster than the learner can copy.
 
 #[allow(dead_code, reason = "this test needs only a part of the shared helpers")]
-mod support;
-
 use std::{cell::Cell, collections::VecDeque, rc::Rc};
 
 use star::protocol::{Body, Message, NodeConfig, message::Since};
@@ -14,7 +12,8 @@ use star_core::{
     protocol::{Input, TICK_MS},
     store::{Encoding, MemoryStore, Store},
 };
-use support::{Net, Node};
+
+use crate::support::{Net, Node};
 
 const LEARNER: u16 = 2;
 const OBJECTS: u64 = 200;

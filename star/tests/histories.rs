@@ -1,7 +1,5 @@
 //! Histories that once broke the protocol, message by message.
 
-mod support;
-
 use std::collections::VecDeque;
 
 use star::protocol::{Body, Message};
@@ -12,7 +10,8 @@ use star_core::{
     message::ResponseBody,
     protocol::Input,
 };
-use support::{Net, Node, node, node_of_small_parts};
+
+use crate::support::{Net, Node, node, node_of_small_parts};
 
 #[test]
 fn a_learner_misses_no_write_when_a_later_part_comes_from_a_member_that_is_behind() {

@@ -177,7 +177,7 @@ fn full_file_system() {
 
 #[test]
 fn a_full_file_system_causes_eviction_or_else_no_space() {
-    run_on_tmpfs("full_file_system", 64);
+    run_on_tmpfs("memory::full_file_system", 64);
 }
 
 /// Child process: writes more large objects at once than three servers on a tmpfs of 64 MiB have memory for.
@@ -212,5 +212,5 @@ fn parallel_writes() {
 
 #[test]
 fn parallel_writes_that_exceed_the_memory_wait_for_each_other_on_a_small_disk() {
-    run_on_tmpfs("parallel_writes", 64);
+    run_on_tmpfs("memory::parallel_writes", 64);
 }

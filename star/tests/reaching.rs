@@ -76,7 +76,7 @@ impl Processes {
         let config = directory.path().join("config.toml");
         std::fs::write(&config, text).expect("a file");
         let start = |name: &&str| {
-            let mut command = child_process("a_server_in_a_process_of_its_own");
+            let mut command = child_process("reaching::a_server_in_a_process_of_its_own");
             command.env(SERVER, format!("{} {name}", config.display())).stdin(Stdio::piped()).stdout(Stdio::null());
             command.spawn().expect("it starts")
         };

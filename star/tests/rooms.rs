@@ -88,7 +88,7 @@ fn other_process() {
 }
 
 fn spawn(task: &str, cluster: &StarCluster) -> Child {
-    child_process("other_process")
+    child_process("rooms::other_process")
         .envs([("STAR_TEST_TASK", task.to_owned()), ("STAR_TEST_ADDRS", addrs(cluster).join(","))])
         .stdout(Stdio::null())
         .stderr(Stdio::piped())

@@ -1,8 +1,6 @@
 //! Links that are slow, and servers that are, message by message: values go around the one, and not around the other.
 
 #[allow(dead_code, reason = "each test program uses a part of it")]
-mod support;
-
 use std::collections::VecDeque;
 
 use star::protocol::{Body, Message, NodeConfig, PassOn, StarNode};
@@ -12,7 +10,8 @@ use star_core::{
     protocol::Input,
     store::MemoryStore,
 };
-use support::Net;
+
+use crate::support::Net;
 
 /// So many bytes under way that links are sounded.
 const VALUE_BYTES: usize = 64 << 10;

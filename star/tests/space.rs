@@ -1,8 +1,6 @@
 //! Tests how the leader finds out whether all members have space for a write, on a network that the test controls.
 
 #[allow(dead_code, reason = "each test uses its part")]
-mod support;
-
 use star::protocol::{Body, Message};
 use star_control::ServerRecord;
 use star_core::{
@@ -11,7 +9,8 @@ use star_core::{
     protocol::{Hosted, Input},
     store::Store,
 };
-use support::{Net, node};
+
+use crate::support::{Net, node};
 
 /// Three servers, of which each leads one star.
 fn cluster(capacities: [u64; 3]) -> Net {

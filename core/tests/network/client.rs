@@ -11,7 +11,7 @@ use star_core::{
 use star_test_support::block_on;
 use tokio::{task::JoinSet, time::timeout};
 
-use crate::support::{Reaction, TestServer, answer, echo, long_timeouts, serve, set};
+use crate::network::support::{Reaction, TestServer, answer, echo, long_timeouts, serve, set};
 
 /// The deadline of a wait. It is shorter than the timeouts of [`long_timeouts`].
 const DEADLINE: Duration = Duration::from_secs(60);

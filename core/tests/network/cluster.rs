@@ -9,7 +9,7 @@ use star_core::{
     network::NetworkError,
 };
 
-use crate::support::{TestServer, echo, long_timeouts};
+use crate::network::support::{TestServer, echo, long_timeouts};
 
 /// A server that notes its end.
 #[derive(Debug)]

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use star_core::network::{ConnectionStub, NetworkError};
 
-use crate::support::{Reaction, TestServer, echo, long_timeouts, set};
+use crate::network::support::{Reaction, TestServer, echo, long_timeouts, set};
 
 #[tokio::test]
 async fn a_stub_sends_by_name_and_its_links_can_fail() {

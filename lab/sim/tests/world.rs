@@ -1,12 +1,11 @@
 //! The world itself, with a toy protocol: a sound one passes, each unsound one is found, and a seed is a run.
 
-mod toy;
-
 use star_sim::{
     random::Random,
     world::{Failure, Settings, Summary, Trace, World},
 };
-use toy::{Toy, ToyBug};
+
+use crate::toy::{Toy, ToyBug};
 
 fn world(seed: u64, bug: Option<ToyBug>) -> World<Toy> {
     let settings = Settings { steps: 1_500, ..Settings::random(&mut Random::new(seed)) };

@@ -1,7 +1,5 @@
 //! Tests of `star backup` and `star restore`: round trips, pipes, symbolic links, interruptions, restored versions, and bounded reads.
 
-mod support;
-
 use std::{fs, process::Stdio};
 
 use bytes::Bytes;
@@ -9,7 +7,8 @@ use rustix::process::Signal;
 use star::{BlockingClient, Options, Transport};
 use star_core::message::Condition;
 use star_test_support::block_on;
-use support::{Place, run_with_input, signal, star, wait_until};
+
+use crate::support::{self, Place, run_with_input, signal, star, wait_until};
 
 const OBJECTS: usize = 3000;
 

@@ -1,14 +1,13 @@
 //! Tests of backups, restores and `star store` with objects that have chunks, attributes or expiry times.
 
-mod support;
-
 use std::{collections::BTreeMap, fs, io::Read, path::Path, process::Command, time::Duration};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use star::{BlockingClient, Condition, Encoding, Expiry, ObjectInfo, Options, Version, WriteOptions};
 use star_core::Clock;
-use support::{Place, Running, run_with_input, signal, star, wait_until};
+
+use crate::support::{Place, Running, run_with_input, signal, star, wait_until};
 
 const JOURNAL: &str = ".star/journal/test/a";
 

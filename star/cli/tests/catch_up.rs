@@ -1,7 +1,5 @@
 //! A new server joins a cluster of real processes while a client writes as fast as it can.
 
-mod support;
-
 use std::{
     collections::BTreeMap,
     process::Stdio,
@@ -12,7 +10,8 @@ use bytes::Bytes;
 use serde_json::Value;
 use star::{BlockingClient, Options};
 use star_test_support::free_port;
-use support::{Place, Running, star, wait_until};
+
+use crate::support::{Place, Running, star, wait_until};
 
 const OBJECTS: usize = 20_000;
 const BATCH: usize = 200;

@@ -1,11 +1,10 @@
 //! Objects through three real servers: set, get, del, ls, status, shell.
 
-mod support;
-
 use rustix::process::Signal;
 use serde_json::json;
 use star_core::VERSION;
-use support::{Place, Running, run_with_input};
+
+use crate::support::{self, Place, Running, run_with_input};
 
 #[test]
 fn objects_are_stored_read_changed_and_removed_through_any_server() {

@@ -1,8 +1,6 @@
 //! `--connect` before and after a command, and with commands that cannot use it.
 
-mod support;
-
-use support::{Place, Running};
+use crate::support::{Place, Running};
 
 #[test]
 fn connect_chooses_the_cluster_before_and_after_the_command() {

@@ -1,14 +1,13 @@
 //! `star cp` and `star sync` against a real server.
 
-mod support;
-
 use std::{
     fs,
     os::unix::fs::{PermissionsExt, symlink},
 };
 
 use star::{BlockingClient, Options};
-use support::{Place, Run, Running, shell};
+
+use crate::support::{self, Place, Run, Running, shell};
 
 fn cluster() -> (Place, Running) {
     let place = Place::new(1).with("[limits]\nvalue_bytes_max = \"1 MiB\"");

@@ -1,11 +1,10 @@
 //! `star demo` on a small directory: all proofs hold, and nothing is left behind.
 
-mod support;
-
 use std::{fs, path::PathBuf};
 
 use rustix::process::Signal;
-use support::{Place, Running, star, wait_until};
+
+use crate::support::{Place, Running, star, wait_until};
 
 fn fill(place: &Place) {
     fs::create_dir_all(place.path().join("tree/inner")).expect("a directory");

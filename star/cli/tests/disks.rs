@@ -1,7 +1,5 @@
 //! Tests of real servers whose disks are slow, full or damaged, and of reading values that were evicted from memory to disk.
 
-mod support;
-
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -10,7 +8,8 @@ use std::{
 
 use serde_json::Value;
 use star_test_support::child_args;
-use support::{Place, Running, wait_until};
+
+use crate::support::{Place, Running, wait_until};
 
 /// Returns the names of the servers that are full members of every star.
 fn members(place: &Place) -> Vec<String> {
@@ -64,7 +63,8 @@ fn the_cluster_continues_without_a_server_whose_disk_is_slow() {
 fn a_server_that_left_returns_after_deletes_on_a_small_disk() {
     let mut command = Command::new("unshare");
     command.args(["--map-root-user", "--mount"]).arg(std::env::current_exe().expect("this program"));
-    let output = command.args(child_args("fill_and_free_a_small_disk")).output().expect("this test needs unshare");
+    let output =
+        command.args(child_args("disks::fill_and_free_a_small_disk")).output().expect("this test needs unshare");
     assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:#?}");
 }
 

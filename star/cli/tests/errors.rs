@@ -1,10 +1,8 @@
 //! What people see when something is wrong: what, why, and what to do next; with exit codes for scripts.
 
-mod support;
-
 use std::net::TcpListener;
 
-use support::{Place, run};
+use crate::support::{self, Place, run};
 
 #[test]
 fn wrong_flags_are_usage_errors() {

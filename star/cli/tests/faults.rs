@@ -1,14 +1,13 @@
 //! Faults on demand: off unless the configuration allows them; over the command line, the shell, and as JSON.
 
-mod support;
-
 use std::{
     io::{Read, Write},
     net::TcpStream,
 };
 
 use serde_json::{Value, json};
-use support::{Place, Running, run_with_input, wait_until};
+
+use crate::support::{Place, Running, run_with_input, wait_until};
 
 /// Sends one JSON message; `None` if the connection ends without an answer.
 fn ask(addr: &str, message: &Value) -> Option<Value> {

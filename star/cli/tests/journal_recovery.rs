@@ -1,15 +1,13 @@
 //! Tests that real servers recover after a simulated power failure, from intact, damaged, missing and outdated journals (write-ahead logs).
 //! Also tests `--lose-objects`, turning the journal off, and whether `star up` keeps objects.
 
-mod support;
-
 use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
 };
 
-use support::{Place, Running, wait_until};
+use crate::support::{self, Place, Running, wait_until};
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 

@@ -1,7 +1,5 @@
 //! Writers stop at every step of an upload while real leaders are killed. Each object is then old or new, and no other chunk stays.
 
-mod support;
-
 use std::{
     io::{Read, Write},
     net::TcpStream,
@@ -17,7 +15,8 @@ use star_core::{
     network::TcpClient,
 };
 use star_test_support::{block_on, free_port};
-use support::{Place, Running, pause, star, wait_until};
+
+use crate::support::{Place, Running, pause, star, wait_until};
 
 const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS: usize = 4;

@@ -1,13 +1,11 @@
 //! Where a server listens is its own business; others are told the address that the configuration gives it.
 
-mod support;
-
 use std::{
     fs::File,
     process::{Command, Stdio},
 };
 
-use support::{Place, Running, star, wait_until};
+use crate::support::{Place, Running, star, wait_until};
 
 /// Starts a cluster whose servers are configured at one address and listen on all.
 #[test]

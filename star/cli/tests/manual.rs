@@ -2,11 +2,9 @@
 //!
 //! In a `console` block, a line that starts with `$ ` is a command, and the lines below it are its output on stdout and stderr.
 
-mod support;
-
 use std::{fs, path::Path, process::Command};
 
-use support::{Place, Running, is_match, shell};
+use crate::support::{self, Place, Running, is_match, shell};
 
 /// The addresses in the manual that stand for the test's cluster.
 const ADDRESSES: [&str; 2] = ["127.0.0.1:7000", "10.0.0.1:7000"];

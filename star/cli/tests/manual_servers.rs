@@ -2,15 +2,14 @@
 //!
 //! `b$ COMMAND` runs on machine `b`. A command that ends in `&` is that machine's server, and `$SERVER_PID` is its process.
 
-mod support;
-
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
 use serde_json::{Value, json};
 use star::{BlockingClient, Options};
 use star_test_support::free_port;
-use support::{Run, Running, wait_until};
 use tempfile::TempDir;
+
+use crate::support::{self, Run, Running, wait_until};
 
 /// The machines, and the server that runs on each.
 struct Machines {

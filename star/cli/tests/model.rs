@@ -3,8 +3,6 @@
 //! Tests that need Triton have `on_triton` in their names. They take it from the directory that `STAR_TEST_TRITON` names, or
 //! else from `triton` in the build directory, where `make test` installs it.
 
-mod support;
-
 use std::{
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -17,7 +15,8 @@ use serde_json::json;
 use star_core::{Key, message::RequestBody};
 use star_models::{Input, Models};
 use star_test_support::{block_on, free_port};
-use support::{Place, Running, run, star, wait_until};
+
+use crate::support::{Place, Running, run, star, wait_until};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/models");
 

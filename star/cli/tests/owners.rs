@@ -1,7 +1,5 @@
 //! A server of one user, read by another: the right answer over TCP, and the reason why it is not read in place.
 
-mod support;
-
 use std::{
     fs::{self, File},
     os::unix::fs::chown,
@@ -9,7 +7,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use support::{Place, Running, star, wait_until};
+use crate::support::{Place, Running, star, wait_until};
 
 const USER: u32 = 1001;
 

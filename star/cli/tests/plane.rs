@@ -1,8 +1,6 @@
 //! Servers killed without warning while they keep the control plane: whoever leads it, a minority is not missed, and a
 //! majority that comes back goes on.
 
-mod support;
-
 use std::{
     io::{Read, Write},
     net::TcpStream,
@@ -12,7 +10,8 @@ use std::{
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use star_core::Clock;
-use support::{Place, Running, is_running, signal, star, wait_until};
+
+use crate::support::{Place, Running, is_running, signal, star, wait_until};
 
 /// Asks one server; `None` if it does not answer.
 fn ask(addr: &str, message: &Value) -> Option<Value> {

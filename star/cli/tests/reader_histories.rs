@@ -1,8 +1,6 @@
 //! Tests that reads served by reader threads are linearizable while servers are paused, killed and restarted, and others take over their
 //! stars (shards). Both linearizability checkers check the entire history.
 
-mod support;
-
 use std::{
     io::{self, Read, Write},
     net::TcpStream,
@@ -28,7 +26,8 @@ use star_history::{
     Done, History, Op,
     linearizable::{Verdict, versions, wgl},
 };
-use support::{Place, Running, pause, signal, wait_until};
+
+use crate::support::{Place, Running, pause, signal, wait_until};
 
 /// Enough keys for every star to have some.
 const KEYS: usize = 32;

@@ -1,7 +1,5 @@
 //! Tests `star server recover` with real processes, and runs the commands of its page in the manual.
 
-mod support;
-
 use std::{
     collections::BTreeMap,
     fs,
@@ -12,7 +10,8 @@ use std::{
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use star_test_support::free_port_range;
-use support::{Place, Run, is_match, shell, signal, star, wait_until};
+
+use crate::support::{Place, Run, is_match, shell, signal, star, wait_until};
 
 /// Servers that can be killed and started by name.
 struct Cluster {

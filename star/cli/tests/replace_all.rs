@@ -1,8 +1,6 @@
 //! Tests that a cluster outlives all its machines. Under load it grows from one server to five, each server is replaced, it shrinks to
 //! three, and each of those is killed in turn. Only the operator's commands are used, and both checkers check the entire history.
 
-mod support;
-
 use std::{
     fs::{self, File},
     process::Stdio,
@@ -19,8 +17,9 @@ use star_history::{
     linearizable::{Verdict, versions, wgl},
 };
 use star_test_support::{block_on, free_port};
-use support::{Running, pause, run, star, wait_until};
 use tempfile::TempDir;
+
+use crate::support::{Running, pause, run, star, wait_until};
 
 /// The keys that are overwritten all the time. They are enough for every star to have some.
 const HOT_KEYS: usize = 32;

@@ -1,12 +1,11 @@
 //! What a restart keeps and shows: the ports of write threads, and the log lines of the server's peers.
 
-mod support;
-
 use std::{fs, net::TcpListener};
 
 use rustix::process::Signal;
 use star_test_support::free_port_range;
-use support::{Place, Running, wait_until};
+
+use crate::support::{Place, Running, wait_until};
 
 const THREE_WRITERS: &str = "[limits]\nvalue_bytes_max = \"1 MiB\"\n[server]\nwriters = 3";
 

@@ -1,7 +1,5 @@
 //! Tests of `star restore` with the journals of stopped servers: what it restores, and what it reports as missing or stale.
 
-mod support;
-
 use std::{collections::BTreeMap, fs, path::PathBuf, process::Stdio};
 
 use rustix::process::Signal;
@@ -9,7 +7,8 @@ use serde_json::{Value, json};
 use star::{BlockingClient, Options};
 use star_core::Key;
 use star_test_support::free_port;
-use support::{Place, Run, Running, signal, star, wait_until};
+
+use crate::support::{Place, Run, Running, signal, star, wait_until};
 
 type Objects = BTreeMap<String, String>;
 

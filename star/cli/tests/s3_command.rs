@@ -1,7 +1,5 @@
 //! `star s3` as a process: its keys, its data directory, and how it starts and stops.
 
-mod support;
-
 use std::{
     fs::{self, File},
     os::unix::fs::PermissionsExt,
@@ -12,8 +10,9 @@ use std::{
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use support::{Place, Run, Running, signal, star, wait_until};
 use tempfile::NamedTempFile;
+
+use crate::support::{self, Place, Run, Running, signal, star, wait_until};
 
 type Variables<'a> = &'a [(&'a str, &'a str)];
 /// An id and a secret.

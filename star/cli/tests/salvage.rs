@@ -2,15 +2,14 @@
 //! `star store salvage` merges the servers' journals into a backup, `star restore --damaged` repairs objects from a backup, and
 //! `star serve --lose-objects` loses only the damaged write.
 
-mod support;
-
 use std::{collections::BTreeMap, fs, path::PathBuf, process::Command};
 
 use bytes::Bytes;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use star::{BlockingClient, Options};
-use support::{Place, Running, wait_until};
+
+use crate::support::{Place, Running, wait_until};
 
 type Objects = BTreeMap<String, String>;
 

@@ -1,7 +1,5 @@
 //! `star server`: servers come into a running cluster, are drained and forgotten.
 
-mod support;
-
 use std::{
     process::{Child, Command, Stdio},
     time::Duration,
@@ -13,7 +11,8 @@ use serde_json::{Value, json};
 use star::{BlockingClient, Options};
 use star_core::Clock;
 use star_test_support::free_port;
-use support::{Place, Run, Running, signal, star, wait_until};
+
+use crate::support::{Place, Run, Running, signal, star, wait_until};
 
 /// A process that ends with the test.
 struct Guard(Child);

@@ -1,7 +1,5 @@
 //! `star server add` on machines without a configuration, and commands whose configuration lists dead machines.
 
-mod support;
-
 use std::{
     fs,
     net::TcpListener,
@@ -10,8 +8,9 @@ use std::{
 
 use serde_json::Value;
 use star_test_support::free_port;
-use support::{Place, Run, Running, star, wait_until};
 use tempfile::TempDir;
+
+use crate::support::{self, Place, Run, Running, star, wait_until};
 
 fn new_addr() -> String {
     format!("127.0.0.1:{}", free_port())

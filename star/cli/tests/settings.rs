@@ -1,10 +1,8 @@
 //! Which configuration file the program reads, and `~` in its flags and variables.
 
-mod support;
-
 use std::fs;
 
-use support::{Place, Run, Running, star};
+use crate::support::{Place, Run, Running, star};
 
 #[test]
 fn the_file_comes_from_the_flag_the_variable_the_working_directory_or_the_machine() {

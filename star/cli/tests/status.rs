@@ -1,10 +1,9 @@
 //! Tests the first sentence of `star status`, and the exit codes of `--check`, while real servers fail.
 
-mod support;
-
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use support::{Place, Running, signal, wait_until};
+
+use crate::support::{self, Place, Running, signal, wait_until};
 
 /// Waits until `star status --check` begins with this sentence, and returns its exit code.
 #[track_caller]

@@ -1,7 +1,5 @@
 //! A server that stood still longer than its lease: what it says when it goes on must be of now.
 
-mod support;
-
 use std::{
     io::{Read, Write},
     net::TcpStream,
@@ -12,7 +10,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use star_core::{Clock, Key, Version};
 use star_objstore::{Answer, Reader, Reason};
-use support::{Place, Running, pause, signal, wait_until};
+
+use crate::support::{Place, Running, pause, signal, wait_until};
 
 /// The objects that change while the server stands still.
 const KEYS: usize = 16;

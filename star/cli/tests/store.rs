@@ -1,7 +1,5 @@
 //! `star store`: what is in a store's file, whoever runs.
 
-mod support;
-
 use std::{fs, path::Path};
 
 use star_core::{
@@ -10,7 +8,8 @@ use star_core::{
     store::{Encoding, Store},
 };
 use star_objstore::{MappedStore, Options};
-use support::run;
+
+use crate::support::run;
 
 fn store(path: &Path) -> MappedStore {
     let mut store = MappedStore::create(&Options {

@@ -1,7 +1,5 @@
 //! Tests of `star store stat`, `verify` and `dump` on the journals (write-ahead logs and snapshots) of stopped servers.
 
-mod support;
-
 use std::{
     collections::BTreeMap,
     fs,
@@ -9,7 +7,8 @@ use std::{
 };
 
 use rustix::process::Signal;
-use support::{Place, Running, wait_until};
+
+use crate::support::{Place, Running, wait_until};
 
 /// Reads every file of a directory.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {

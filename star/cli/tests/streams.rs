@@ -1,13 +1,12 @@
 //! Single objects of any size on the command line: `set`, `get`, `stat`, `ls -l`, `del --prefix` and the shell.
 
-mod support;
-
 use std::{fs, io::Write, process::Stdio};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rustix::process::Signal;
 use serde_json::json;
-use support::{Place, Running, run_with_input, shell, star, wait_until};
+
+use crate::support::{Place, Running, run_with_input, shell, star, wait_until};
 
 const MIB: usize = 1 << 20;
 

@@ -1,12 +1,11 @@
 //! `star up`: whatever ends it, no process and no file is left behind.
 
-mod support;
-
 use std::path::PathBuf;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use support::{Place, Running, is_running, signal, wait_until};
+
+use crate::support::{self, Place, Running, is_running, signal, wait_until};
 
 fn pids(ready: &Value) -> Vec<u64> {
     let servers = ready["servers"].as_array().expect("servers");

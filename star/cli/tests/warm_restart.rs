@@ -1,13 +1,12 @@
 //! Servers that are killed find their mapped stores again: what is current in them is not copied, the rest is replaced.
 
-mod support;
-
 use bytes::Bytes;
 use rustix::process::Signal;
 use serde_json::Value;
 use star::{BlockingClient, Options, Transport};
 use star_core::message::Condition;
-use support::{Place, Running, star, wait_until};
+
+use crate::support::{self, Place, Running, star, wait_until};
 
 const OBJECTS: usize = 300;
 const CHANGED: usize = 10;

@@ -1,7 +1,5 @@
 //! Large files that are written in place, and `star watch`.
 
-mod support;
-
 use std::{
     collections::BTreeSet,
     io::{BufRead, BufReader},
@@ -11,7 +9,8 @@ use std::{
 
 use serde_json::{Value, json};
 use star::{BlockingClient, Options, Transport};
-use support::{Place, Running, star};
+
+use crate::support::{self, Place, Running, star};
 
 #[test]
 fn changes_are_printed_and_large_files_stored_in_place() {

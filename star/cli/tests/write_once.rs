@@ -1,13 +1,12 @@
 //! Tests that real servers write large values once, to the value log: after writes, catch-up and overwrites, and with damaged files.
 
-mod support;
-
 use std::{fs, ops::Range, path::PathBuf};
 
 use bytes::Bytes;
 use rustix::process::Signal;
 use star::{BlockingClient, Options};
-use support::{Place, Running, wait_until};
+
+use crate::support::{Place, Running, wait_until};
 
 const VALUE_BYTES: usize = 1 << 20;
 

@@ -1,8 +1,6 @@
 //! Regression tests for three ways in which a client could receive wrong data: it reads the shared-memory store of another cluster with the
 //! same name, `star ls` alters keys that it writes to a pipe, or `EAGAIN` from `io_uring` corrupts a response.
 
-mod support;
-
 use std::{
     fs,
     io::{Read, Write},
@@ -10,7 +8,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use support::{Place, Running, wait_until};
+use crate::support::{Place, Running, wait_until};
 
 #[test]
 fn the_store_of_another_cluster_with_the_same_name_is_not_read() {

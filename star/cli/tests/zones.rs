@@ -1,7 +1,5 @@
 //! Tests of where real servers place replicas: over hosts, over named zones, and in a cluster that grows to its number of replicas.
 
-mod support;
-
 use std::{
     collections::BTreeSet,
     fs,
@@ -17,7 +15,8 @@ use serde_json::Value;
 use star::{BlockingClient, Options};
 use star_core::{Clock, Key};
 use star_test_support::free_ports;
-use support::{Place, Running, wait_until};
+
+use crate::support::{self, Place, Running, wait_until};
 
 fn edit_config(place: &Place, old: &str, new: &str) {
     let path = place.path().join("config.toml");

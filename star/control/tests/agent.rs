@@ -1,7 +1,5 @@
 //! Whole agents against real control planes: registration, first views, leases, restarts, and planes that fail.
 
-mod support;
-
 use std::{sync::Arc, time::Duration};
 
 use star_control::{
@@ -9,12 +7,13 @@ use star_control::{
     ReportChannels, Revision, ServerRecord, document::CLUSTER_KEY,
 };
 use star_core::{Clock, Epoch, Incarnation, ServerId, Time};
-use support::{Backend, Host, Local, Redis, TTL_MAX, Tcp, TcpHost, local_plane, settle, tcp_plane};
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinHandle,
     time::timeout,
 };
+
+use crate::support::{Backend, Host, Local, Redis, TTL_MAX, Tcp, TcpHost, local_plane, settle, tcp_plane};
 
 /// Long after anything here should have happened.
 const LATE: Duration = Duration::from_mins(1);

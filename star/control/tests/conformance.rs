@@ -1,16 +1,16 @@
 //! What every control plane must do, run on each: a member in the same process, one behind a socket, Redis.
 
-#[macro_use]
-mod suite;
-mod support;
-
 use std::time::Duration;
 
 use bytes::Bytes;
 use star_control::{CasOutcome, ControlPlane, PlaneError, Revision};
 use star_core::{Clock, Incarnation};
-use support::{Backend, Host, Local, Redis, RedisServer, TTL_MAX, Tcp, TcpHost, redis_plane, tcp_plane};
 use tokio::time::timeout;
+
+use crate::{
+    suite,
+    support::{Backend, Host, Local, Redis, RedisServer, TTL_MAX, Tcp, TcpHost, redis_plane, tcp_plane},
+};
 
 /// Long after anything here should have happened.
 const LATE: Duration = Duration::from_mins(1);

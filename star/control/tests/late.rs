@@ -1,7 +1,5 @@
 //! A control plane that answers late: leases are kept all the same.
 
-mod support;
-
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -11,11 +9,12 @@ use star_control::{
     embedded::{Carried, Carrier, CarryError, ClusterTimes},
 };
 use star_core::{Clock, Incarnation, ServerId};
-use support::{Host, TTL_MAX, local_plane};
 use tokio::{
     sync::{mpsc, oneshot},
     time::{sleep, timeout},
 };
+
+use crate::support::{Host, TTL_MAX, local_plane};
 
 /// Long after anything here should have happened.
 const PATIENCE: Duration = Duration::from_mins(1);

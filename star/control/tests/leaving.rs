@@ -1,7 +1,5 @@
 //! Servers that leave views with their leases in their hands: because they end, or because others cannot be reached.
 
-mod support;
-
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use star_control::{
@@ -9,12 +7,13 @@ use star_control::{
     ReportChannels, ServerRecord, Standing, View, document::CLUSTER_KEY,
 };
 use star_core::{Clock, Epoch, Incarnation, ServerId, StarId, Time};
-use support::{Host, local_plane};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::JoinHandle,
     time::timeout,
 };
+
+use crate::support::{Host, local_plane};
 
 /// Long after anything here should have happened.
 const LATE: Duration = Duration::from_secs(60);

@@ -1,17 +1,16 @@
 //! What a Redis must be, and what happens where it is not so.
 
-mod support;
-
 use std::time::Duration;
 
 use bytes::Bytes;
 use star_control::{Acquired, CasOutcome, ControlPlane, RedisPlane, Renewed, Revision};
 use star_core::Incarnation;
-use support::{RedisServer, TTL_MAX, redis_plane, settle};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::watch,
 };
+
+use crate::support::{RedisServer, TTL_MAX, redis_plane, settle};
 
 const HOLDER: Incarnation = Incarnation(7);
 

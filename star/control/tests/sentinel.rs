@@ -1,13 +1,12 @@
 //! A Redis that sentinels watch: its primary is killed, or asked to step down, and a replica takes its place.
 
-mod support;
-
 use std::time::Duration;
 
 use bytes::Bytes;
 use star_control::{Acquired, CasOutcome, ControlPlane, PlaneError, RedisOptions, RedisPlane, Revision, Versioned};
 use star_core::{Clock, Incarnation};
-use support::{RedisServer, TTL_MAX, redis_plane, settle};
+
+use crate::support::{RedisServer, TTL_MAX, redis_plane, settle};
 
 /// Long after a failover should be over, also where sentinels are starved: they wait half a minute after a stall.
 const LATE: Duration = Duration::from_mins(3);

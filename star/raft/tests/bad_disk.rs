@@ -1,13 +1,12 @@
 //! Members whose disks fail for a moment, whose files are removed, or are damaged.
 
-mod support;
-
 use std::{fs, time::Duration};
 
 use bytes::Bytes;
 use star_raft::{MemberState, RaftHost, RaftTimes, StartError};
-use support::{Cluster, LATE, Transport, patient_times, revision, set_for_sure};
 use tokio::time::timeout;
+
+use crate::support::{self, Cluster, LATE, Transport, patient_times, revision, set_for_sure};
 
 /// What the system says: no space left, an I/O error, a file system that is read-only.
 const ERRORS: [i32; 3] = [28, 5, 30];

@@ -1,11 +1,9 @@
 //! What every control plane must do, on one member, and on three: in one process without a network, and over TCP.
 
-#[macro_use]
-#[path = "../../control/tests/suite/mod.rs"]
-mod suite;
-mod support;
-
-use support::{Cluster, Transport, patient_times};
+use crate::{
+    suite,
+    support::{Cluster, Transport, patient_times},
+};
 
 macro_rules! on {
     ($module:ident, $members:expr, $transport:expr, $($case:ident)*) => {

@@ -1,7 +1,5 @@
 //! Members that are stopped, started again, cut off, or lose their store.
 
-mod support;
-
 use std::{
     collections::BTreeSet,
     sync::{
@@ -18,8 +16,11 @@ use star_control::{
 };
 use star_core::{Clock, Incarnation};
 use star_raft::{MemberState, RaftHost, RaftOptions, RaftTimes, StartError};
-use support::{Cluster, LATE, TTL_MAX, Transport, answered, client_times, patient_times, revision, set_for_sure};
 use tokio::{task::JoinSet, time::timeout};
+
+use crate::support::{
+    Cluster, LATE, TTL_MAX, Transport, answered, client_times, patient_times, revision, set_for_sure,
+};
 
 async fn set(plane: &EmbeddedClient, key: &str, expected: u64) -> Result<CasOutcome, PlaneError> {
     plane.compare_and_set(key, Revision(expected), Bytes::from(expected.to_string()), &[]).await

@@ -1,7 +1,5 @@
 //! Members that join, move, get another lease or lose their disks, and the recovery from a lost majority.
 
-mod support;
-
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,8 +9,11 @@ use star_control::{
 };
 use star_core::{Clock, Incarnation, ServerId};
 use star_raft::{MemberState, RaftTimes, recovery};
-use support::{Cluster, LATE, TTL_MAX, Transport, answered, client_times, patient_times, revision, set_for_sure};
 use tokio::time::{sleep, timeout};
+
+use crate::support::{
+    Cluster, LATE, TTL_MAX, Transport, answered, client_times, patient_times, revision, set_for_sure,
+};
 
 const HOLDER: Incarnation = Incarnation(1);
 

@@ -1,7 +1,5 @@
 //! Members in processes of their own, killed without warning, and a client over TCP.
 
-mod support;
-
 use std::{
     net::SocketAddr,
     path::Path,
@@ -22,8 +20,9 @@ use star_core::{
 };
 use star_raft::{Member, RaftHost, RaftOptions, remote_client};
 use star_test_support::{block_on, child_process, free_port};
-use support::{LATE, TTL_MAX, TcpMember, answered, revision, set_for_sure};
 use tempfile::TempDir;
+
+use crate::support::{LATE, TTL_MAX, TcpMember, answered, revision, set_for_sure};
 
 /// What a process that is a member gets to know: its index, all addresses, its directory.
 const TASK: &str = "STAR_RAFT_TEST_MEMBER";
@@ -71,7 +70,7 @@ impl Processes {
     fn restart(&mut self, index: usize) {
         let own: &Path = self.directory.path();
         let task = format!("{index} {} {}", self.addrs, own.join(index.to_string()).display());
-        let child = child_process("a_member_process")
+        let child = child_process("processes::a_member_process")
             .env(TASK, task)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

@@ -1,7 +1,5 @@
 //! Members whose disks take long for every write: leases are renewed in time, and nobody takes the leader for dead.
 
-mod support;
-
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,12 +9,13 @@ use star_control::{
 };
 use star_core::{Clock, Incarnation, ServerId, Time};
 use star_raft::RaftTimes;
-use support::{Cluster, LATE, TTL_MAX, Transport, revision, set_for_sure};
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinHandle,
     time::timeout,
 };
+
+use crate::support::{Cluster, LATE, TTL_MAX, Transport, revision, set_for_sure};
 
 /// How much longer each write to disk takes.
 const SLOWER: Duration = Duration::from_millis(250);

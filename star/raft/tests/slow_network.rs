@@ -1,13 +1,12 @@
 //! Members whose round trip takes longer than the heartbeat interval.
 
-mod support;
-
 use std::time::Duration;
 
 use bytes::Bytes;
 use star_control::{CasOutcome, Revision, embedded::ClusterTimes};
 use star_raft::RaftTimes;
-use support::{Cluster, Transport, client_times, patient_times, revision, set_for_sure};
+
+use crate::support::{Cluster, Transport, client_times, patient_times, revision, set_for_sure};
 
 #[tokio::test]
 async fn writes_and_reads_succeed_and_a_restarted_member_catches_up() {

@@ -1,13 +1,12 @@
 //! Files that are not what they should be are refused with a clear error, or their sound part is used: never a panic.
 
-mod common;
-
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 
-use common::{STARS, allow, kill_after, mix, options, set, value};
 use star_core::{Key, StarId, config::GroupAccess, store::Store};
 use star_objstore::{Answer, AtPath, MappedStore, OpenError, Options, Reader};
 use star_test_support::child_process;
+
+use crate::common::{STARS, allow, kill_after, mix, options, set, value};
 
 const CAPACITY: u64 = 1 << 20;
 
@@ -187,7 +186,7 @@ fn a_server_killed_while_it_makes_its_store_leaves_nothing() {
     let path = directory.path().join("store");
     for round in 0..30 {
         let delay = Duration::from_micros(mix(round) % 50_000);
-        kill_after(child_process("making_process").env("STAR_TEST_MAKE", &path), delay);
+        kill_after(child_process("bad_files::making_process").env("STAR_TEST_MAKE", &path), delay);
         let files = fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
         // For an instant a new file that takes another one's place has a name of its own, which the next start clears.
         let _ = MappedStore::open(&options(&path, 64 << 20));

@@ -1,16 +1,15 @@
 //! The mapped store does what the store in plain memory does, for any sequence of calls; its readers see the same.
 
-mod common;
-
 use std::collections::BTreeMap;
 
-use common::{STARS, allow, mix, options, set};
 use proptest::prelude::*;
 use star_core::{
     Key, StarId, Time, Version,
     store::{Encoding, Hint, MemoryStore, Place, Store},
 };
 use star_objstore::{Answer, MappedStore, Reader, Reason};
+
+use crate::common::{STARS, allow, mix, options, set};
 
 #[derive(Clone, Copy, Debug)]
 enum Op {

@@ -1,7 +1,5 @@
 //! A server killed at any moment leaves a file that opens again with all that was published, and nothing else.
 
-mod common;
-
 use std::{
     collections::BTreeMap,
     io::{BufRead, BufReader},
@@ -9,13 +7,14 @@ use std::{
     process::Stdio,
 };
 
-use common::{STARS, allow, delete, mix, options, set, value};
 use star_core::{
     Key, StarId,
     store::{Encoding, Store},
 };
 use star_objstore::{Answer, MappedStore, Options, Reader};
 use star_test_support::child_process;
+
+use crate::common::{STARS, allow, delete, mix, options, set, value};
 
 const KEYS: u64 = 300;
 const ROUNDS: u64 = 100;
@@ -83,7 +82,7 @@ fn writer_process() {
 /// Runs the child from `first` on, kills it at a moment that `seed` decides, and returns the last operation that it
 /// said was done.
 fn run_and_kill(path: &Path, first: u64, seed: u64) -> u64 {
-    let mut child = child_process("writer_process")
+    let mut child = child_process("crash::writer_process")
         .env("STAR_TEST_WRITE", path)
         .env("STAR_TEST_FROM", first.to_string())
         .stdout(Stdio::null())

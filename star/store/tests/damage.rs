@@ -1,10 +1,7 @@
 //! Damage costs what it hits: the other objects stay, and what the notes say stays true.
 
-mod common;
-
 use std::{fs, path::Path};
 
-use common::{STARS, options, set, value};
 use star_core::{
     Incarnation, Key, StarId, Version,
     ids::{Epoch, Seq},
@@ -12,6 +9,8 @@ use star_core::{
     store::Store,
 };
 use star_objstore::{MappedStore, Options, StoreFile};
+
+use crate::common::{self, STARS, options, set, value};
 
 const OBJECTS: u64 = 300;
 

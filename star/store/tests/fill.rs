@@ -1,18 +1,17 @@
 //! How full a store gets before it says that it is.
 
-mod common;
-
 use std::{
     path::Path,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use common::{allow, mix, options};
 use star_core::{
     Key,
     store::{Encoding, Store},
 };
 use star_objstore::{Answer, MappedStore, Options, Reader};
+
+use crate::common::{allow, mix, options};
 
 const CAPACITY: u64 = 64 << 20;
 /// How many objects come and go, unless `STAR_TEST_OPERATIONS` says.

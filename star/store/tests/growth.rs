@@ -1,7 +1,5 @@
 //! Tests stores of automatic size: they take memory as they fill, share it, and survive a full file system.
 
-mod common;
-
 use std::{
     fs::{self, File},
     io::Write,
@@ -9,10 +7,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use common::{allow, options, set};
 use star_core::{Key, Time, store::Store};
 use star_objstore::{Answer, MappedStore, Options, Reader, StoreFile};
 use star_test_support::run_on_tmpfs;
+
+use crate::common::{allow, options, set};
 
 const MIB: u64 = 1 << 20;
 const SECOND: u64 = 1_000_000_000;
@@ -131,5 +130,5 @@ fn small_file_system() {
 
 #[test]
 fn stores_share_a_small_file_system_and_refuse_writes_when_it_is_full() {
-    run_on_tmpfs("small_file_system", 64);
+    run_on_tmpfs("growth::small_file_system", 64);
 }

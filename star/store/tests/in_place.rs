@@ -1,14 +1,11 @@
 //! Tests that readers of the mapped file serve objects with trailers and chunks, by copy and in place, and the rules that keep mapped
 //! chunks valid. See `DESIGN/in_place.md`.
 
-mod common;
-
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     thread,
 };
 
-use common::{allow, chunk_keys, delete, options, pattern, set, set_chunks, set_extended, set_head};
 use star_core::{
     Clock, Key, Version,
     object::{ObjectInfo, Run},
@@ -16,6 +13,8 @@ use star_core::{
 };
 use star_objstore::{Answer, Draft, MappedStore, Reader, Reason, Ref};
 use tempfile::TempDir;
+
+use crate::common::{allow, chunk_keys, delete, options, pattern, set, set_chunks, set_extended, set_head};
 
 const CAPACITY: u64 = 8 << 20;
 const CHUNK: usize = 64 << 10;

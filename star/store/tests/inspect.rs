@@ -1,15 +1,14 @@
 //! A store's file is looked at from outside, whether its server runs, has stopped or was killed.
 
-mod common;
-
 use std::{collections::BTreeMap, fs, path::Path};
 
-use common::{STARS, mix, options, set, value};
 use star_core::{
     Key, StarId, Time, Version,
     store::{Encoding, Store},
 };
 use star_objstore::{MappedStore, OpenError, Reader, StoreFile, Verified};
+
+use crate::common::{self, STARS, mix, options, set, value};
 
 const OBJECTS: u64 = 500;
 

@@ -1,12 +1,11 @@
 //! Readers list keys, also while the store is written.
 
-mod common;
-
 use std::{collections::BTreeSet, path::Path};
 
-use common::{allow, mix, options, set};
 use star_core::{Key, StarId, store::Store};
 use star_objstore::{Listing, MappedStore, Options, Reader, Reason};
+
+use crate::common::{self, allow, mix, options, set};
 
 const KEYS: u64 = 6000;
 

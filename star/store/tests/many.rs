@@ -1,10 +1,9 @@
 //! Many keys in one call are read as each would be alone.
 
-mod common;
-
-use common::{allow, mix, options, set};
 use star_core::{Key, StarId, store::Store};
 use star_objstore::{Answer, MappedStore, Options, Reader, Reason};
+
+use crate::common::{allow, mix, options, set};
 
 const KEYS: u64 = 3000;
 

@@ -11,7 +11,7 @@ use star_core::{
 };
 use star_objstore::{MappedStore, Options};
 
-mod common;
+use crate::common;
 
 fn options(path: &Path) -> Options {
     common::options(path, 1 << 20)

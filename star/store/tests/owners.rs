@@ -1,7 +1,5 @@
 //! Stores of several users of one machine: nobody reads what another user could have forged, and no server takes it up.
 
-mod common;
-
 use std::{
     fs::{self, Permissions},
     os::unix::fs::{MetadataExt, PermissionsExt, chown},
@@ -9,11 +7,12 @@ use std::{
     process::Command,
 };
 
-use common::{allow, options, set};
 use star_core::{Key, config::GroupAccess};
 use star_objstore::{Answer, Claim, MappedStore, OpenError, Options, Reader};
 use star_test_support::child_args;
 use tempfile::TempDir;
+
+use crate::common::{allow, options, set};
 
 const ALICE: u32 = 1001;
 const BOB: u32 = 1002;
@@ -96,7 +95,7 @@ impl Machine {
         let output = Command::new("setpriv")
             .args(["--reuid", &user, "--regid", &group, "--clear-groups"])
             .arg(&self.program)
-            .args(child_args("another_user"))
+            .args(child_args("owners::another_user"))
             .envs([("STAR_TEST_PART", part.as_ref()), ("STAR_TEST_STORE", store.as_os_str())])
             .output()
             .unwrap();

@@ -1,15 +1,14 @@
 //! Room that is there, but in pieces: an object that fits is taken, whatever was written and deleted before.
 
-mod common;
-
 use std::collections::BTreeMap;
 
-use common::{allow, delete, mix, options, set};
 use star_core::{
     Key, Version,
     store::{Encoding, Store},
 };
 use star_objstore::{Answer, Claim, MappedStore, Options, Reader, Ref};
+
+use crate::common::{allow, delete, mix, options, set};
 
 const CAPACITY: u64 = 16 << 20;
 /// What may be free beside the room for an object that is refused: a 64th of the area, so that not every write moves objects,

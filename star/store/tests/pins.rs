@@ -1,7 +1,5 @@
 //! Readers that hold objects in place, against a writer that never rests, and against being killed.
 
-mod common;
-
 use std::{
     collections::VecDeque,
     io::{BufRead, BufReader},
@@ -13,10 +11,11 @@ use std::{
     },
 };
 
-use common::{allow, mix, options, set, value};
 use star_core::{Key, store::Store};
 use star_objstore::{MappedStore, Options, Pinned, Reader, Ref};
 use star_test_support::child_process;
+
+use crate::common::{self, allow, mix, options, set, value};
 
 const KEYS: usize = 48;
 const HELD_MAX: usize = 20;
@@ -132,7 +131,7 @@ fn holding_process() {
 }
 
 fn spawn(path: &Path) -> Child {
-    child_process("holding_process")
+    child_process("pins::holding_process")
         .env("STAR_TEST_HOLD", path)
         .stdout(Stdio::null())
         .stderr(Stdio::piped())

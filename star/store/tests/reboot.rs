@@ -2,7 +2,6 @@
 
 use std::{fs, path::Path};
 
-use common::{STARS, options, set};
 use star_core::{
     Incarnation, Key, StarId, Version,
     ids::{Epoch, Seq},
@@ -11,7 +10,7 @@ use star_core::{
 };
 use star_objstore::{MappedStore, Options};
 
-mod common;
+use crate::common::{STARS, options, set};
 
 const OBJECTS: u64 = 100;
 

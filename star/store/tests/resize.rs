@@ -1,10 +1,7 @@
 //! A store that is opened with another size has everything in it, whatever kills the server meanwhile.
 
-mod common;
-
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
-use common::{STARS, kill_after, mix, options, set, value};
 use star_core::{
     Incarnation, Key, StarId, Version,
     config::GroupAccess,
@@ -14,6 +11,8 @@ use star_core::{
 };
 use star_objstore::{Answer, MappedStore, OpenError, Options, Reader, StoreFile};
 use star_test_support::{child_process, run_on_tmpfs};
+
+use crate::common::{self, STARS, kill_after, mix, options, set, value};
 
 const OBJECTS: u64 = 2000;
 const MIB: u64 = 1 << 20;
@@ -148,7 +147,7 @@ fn small_file_system() {
 
 #[test]
 fn a_resize_without_space_for_both_files_keeps_the_old_one_on_a_small_disk() {
-    run_on_tmpfs("small_file_system", 48);
+    run_on_tmpfs("resize::small_file_system", 48);
 }
 
 /// Child process: the server that is killed while its store gets another size.
@@ -172,7 +171,7 @@ fn a_server_killed_at_any_moment_leaves_the_old_store_or_the_new_one() {
     let mut sizes = BTreeMap::new();
     for round in 0..40 {
         let delay = Duration::from_micros(mix(round) % 150_000);
-        kill_after(child_process("resizing_process").env("STAR_TEST_RESIZE", &path), delay);
+        kill_after(child_process("resize::resizing_process").env("STAR_TEST_RESIZE", &path), delay);
         let capacity_bytes = StoreFile::open(&path).unwrap().stat().capacity_bytes;
         *sizes.entry(capacity_bytes / MIB).or_insert(0) += 1;
         let (store, recovered) = MappedStore::open(&options(&path, capacity_bytes)).unwrap();

@@ -1,7 +1,5 @@
 //! Values that producers write in place: what becomes of them, and of producers that end before they have said so.
 
-mod common;
-
 use std::{
     io::{BufRead, BufReader, Write},
     path::Path,
@@ -9,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use common::{allow, mix, options, set};
 use star_core::{
     Clock, Incarnation, Key, StarId, Version,
     message::{Capacity, RoomPlace},
@@ -18,6 +15,8 @@ use star_core::{
 };
 use star_objstore::{Answer, Claim, MappedStore, Options, ROOM_BYTES_MIN, Reader, Room, RoomError};
 use star_test_support::child_process;
+
+use crate::common::{allow, mix, options, set};
 
 const CAPACITY_BYTES: u64 = 8 << 20;
 const KILLS: u64 = 200;
@@ -395,7 +394,7 @@ fn producing_process() {
 }
 
 fn spawn(path: &Path) -> Child {
-    child_process("producing_process")
+    child_process("rooms::producing_process")
         .env("STAR_TEST_PRODUCE", path)
         .stdin(Stdio::piped())
         .stdout(Stdio::null())

@@ -1,13 +1,12 @@
 //! Readers whose clock a time namespace has shifted, as in some containers: they answer while the server's lease runs, and not later.
 
-mod common;
-
 use std::{path::Path, process::Command, time::Duration};
 
-use common::{allow, options, set};
 use star_core::{Clock, Key, Time, store::Store};
 use star_objstore::{Answer, MappedStore, Reader, Reason};
 use star_test_support::child_args;
+
+use crate::common::{allow, options, set};
 
 /// Child process: what a process in a container does.
 #[test]
@@ -23,7 +22,7 @@ fn read(path: &Path, ahead: i64) -> String {
     let output = Command::new("unshare")
         .args(["--time", "--boottime", &ahead.to_string(), "--fork"])
         .arg(std::env::current_exe().unwrap())
-        .args(child_args("a_shifted_reader"))
+        .args(child_args("time_namespace::a_shifted_reader"))
         .env("STAR_TEST_STORE", path)
         .output()
         .expect("this test needs unshare");

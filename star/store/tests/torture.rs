@@ -1,17 +1,16 @@
 //! Readers against a writer that never rests: no torn value, no step back in time, no answer that was already old.
 
-mod common;
-
 use std::{
     io::{BufRead, BufReader, Write},
     process::Stdio,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use common::{allow, delete, mix, options, set, value};
 use star_core::{Key, Version, store::Store};
 use star_objstore::{Answer, MappedStore, Reader};
 use star_test_support::child_process;
+
+use crate::common::{allow, delete, mix, options, set, value};
 
 const KEYS: usize = 64;
 /// Keys from here on are also deleted.
@@ -140,7 +139,7 @@ fn another_process_sees_whole_values_that_never_go_back() {
     (1..=1000).for_each(|number| {
         write(&mut store, &keys, number);
     });
-    let mut child = child_process("reader_process")
+    let mut child = child_process("torture::reader_process")
         .env("STAR_TEST_READ", &path)
         .stdout(Stdio::null())
         .stderr(Stdio::piped())

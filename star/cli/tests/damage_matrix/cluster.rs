@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
-    cell::Cell,
+    damage_matrix::cell::Cell,
     support::{self, Place},
 };
 

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{
+use crate::damage_matrix::{
     cell::{Cell, Extent, Fault, File, When},
     cluster::directory,
     template::{Template, copy_tree, star_of, writes_in},

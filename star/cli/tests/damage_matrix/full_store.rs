@@ -6,8 +6,10 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
-    cell::{Cell, mix},
-    cluster::{Cluster, TIMEOUT, place_for},
+    damage_matrix::{
+        cell::{Cell, mix},
+        cluster::{Cluster, TIMEOUT, place_for},
+    },
     support::wait_until,
 };
 

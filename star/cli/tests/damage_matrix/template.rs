@@ -8,9 +8,11 @@ use serde_json::{Value, json};
 use star_core::{Key, store::REFERENCED_BYTES_MIN};
 
 use crate::{
-    cell::{Cell, When},
-    cluster::{Cluster, STARS, TIMEOUT, directory, log_tails, place_for},
-    damage::numbered_files,
+    damage_matrix::{
+        cell::{Cell, When},
+        cluster::{Cluster, STARS, TIMEOUT, directory, log_tails, place_for},
+        damage::numbered_files,
+    },
     support::{Place, pause, wait_until},
 };
 

@@ -11,11 +11,13 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::{
-    cell::{Cell, Fault, File, When},
-    cluster::{Cluster, LEASE, TIMEOUT, directory, log},
-    damage::{Damage, Loss, numbered_files},
+    damage_matrix::{
+        cell::{Cell, Fault, File, When},
+        cluster::{Cluster, LEASE, TIMEOUT, directory, log},
+        damage::{Damage, Loss, numbered_files},
+        template::{Template, star_of},
+    },
     support::wait_until,
-    template::{Template, star_of},
 };
 
 /// A refusal is watched for this many leases: the planner waits four before it acts without a server.

@@ -6,7 +6,7 @@ use star_core::{
 };
 use star_history::random::Random;
 
-use crate::{
+use crate::keys::{
     certificates::{CLIENT, begin_handshake},
     connection::{Codec, Connection, auth, get},
     server::{ORIGINAL, Port, Server},

@@ -102,7 +102,7 @@ impl Connection {
 
     /// Completes the client's part of the handshake. The server checks the client's certificate only after that.
     pub(crate) fn tls(addr: &str, config: Arc<ClientConfig>) -> Self {
-        let (mut connection, mut tls) = (Self::plain(addr), crate::certificates::begin_handshake(config));
+        let (mut connection, mut tls) = (Self::plain(addr), crate::keys::certificates::begin_handshake(config));
         while tls.is_handshaking() {
             tls.complete_io(&mut connection.socket).expect("a handshake");
         }

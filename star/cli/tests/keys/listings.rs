@@ -6,8 +6,10 @@ use serde_json::{Value, json};
 use star::{BlockingClient, ErrorCode, Event};
 
 use crate::{
-    connection::{CODECS, Codec, Connection, outcome, set},
-    server::Server,
+    keys::{
+        connection::{CODECS, Codec, Connection, outcome, set},
+        server::Server,
+    },
     support::wait_until,
 };
 

@@ -19,7 +19,7 @@ use std::{
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::Cluster,
+    keys::cluster::Cluster,
     support::{Run, wait_until},
 };
 

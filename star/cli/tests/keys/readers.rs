@@ -2,7 +2,7 @@
 
 use star_core::security::Refusal;
 
-use crate::{
+use crate::keys::{
     connection::{Codec, Connection, get, outcome, set},
     refusals::server_frames,
     server::{ORIGINAL, Server},

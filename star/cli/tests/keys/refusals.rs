@@ -7,10 +7,12 @@ use star_core::{
 };
 
 use crate::{
-    certificates::{Authority, CLIENT, CONTROL, PEER, SERVER_NAME},
-    cluster::Cluster,
-    connection::{CODECS, Codec, Connection, auth, control_call, frame_of, get, outcome, set},
-    server::{ORIGINAL, Port, Server},
+    keys::{
+        certificates::{Authority, CLIENT, CONTROL, PEER, SERVER_NAME},
+        cluster::Cluster,
+        connection::{CODECS, Codec, Connection, auth, control_call, frame_of, get, outcome, set},
+        server::{ORIGINAL, Port, Server},
+    },
     support::wait_until,
 };
 

@@ -12,8 +12,10 @@ use star_core::{
 };
 
 use crate::{
-    connection::{CODECS, Codec, Connection, auth, compact, get, outcome, set},
-    server::{ORIGINAL, Server},
+    keys::{
+        connection::{CODECS, Codec, Connection, auth, compact, get, outcome, set},
+        server::{ORIGINAL, Server},
+    },
     support::wait_until,
 };
 

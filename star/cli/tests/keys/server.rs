@@ -6,9 +6,11 @@ use serde_json::{Value, json};
 use star_core::security::{KeyFile, Refusal};
 
 use crate::{
-    certificates::{Authority, CLIENT, Identity},
-    cluster::Cluster,
-    connection::{Codec, Connection, auth, get, outcome, set},
+    keys::{
+        certificates::{Authority, CLIENT, Identity},
+        cluster::Cluster,
+        connection::{Codec, Connection, auth, get, outcome, set},
+    },
     support::wait_until,
 };
 

@@ -16,8 +16,10 @@ use tokio::task::JoinSet;
 
 use self::load::Load;
 use crate::{
-    cluster::Cluster,
-    operations::{assert_fails, assert_says, copy_folder},
+    keys::{
+        cluster::Cluster,
+        operations::{assert_fails, assert_says, copy_folder},
+    },
     support::wait_until,
 };
 

@@ -13,8 +13,8 @@ use star_core::{
 };
 
 use crate::{
+    beyond_memory::server::{Server, Settings, Stopped, VALUE_BYTES, value},
     common::STARS,
-    server::{Server, Settings, Stopped, VALUE_BYTES, value},
 };
 
 const OBJECTS: usize = 800;

@@ -18,8 +18,8 @@ use star_core::{
 use star_objstore::{Answer, Evicted, MappedStore, Reader, Reason};
 
 use crate::{
+    beyond_memory::server::{CAPACITY_BYTES, Server, Settings, Stopped, VALUE_BYTES, value},
     common,
-    server::{CAPACITY_BYTES, Server, Settings, Stopped, VALUE_BYTES, value},
 };
 
 #[test]

@@ -12,7 +12,7 @@ use std::{
 use star_core::store::Store;
 use star_objstore::journal::{Cursor, Job, Journal, JournalOptions};
 
-use crate::server::{Server, Settings, Stopped, TIMEOUT};
+use crate::beyond_memory::server::{Server, Settings, Stopped, TIMEOUT};
 
 const VALUE_BYTES: usize = 100_000;
 

@@ -7,7 +7,7 @@ use star_core::{
     store::{Encoding, REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault},
 };
 
-use crate::server::{Server, Settings, Stopped, value};
+use crate::beyond_memory::server::{Server, Settings, Stopped, value};
 
 const BYTES: usize = 2 * REFERENCED_BYTES_MIN;
 

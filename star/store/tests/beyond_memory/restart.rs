@@ -4,8 +4,8 @@
 use star_core::{Key, store::Store};
 
 use crate::{
+    beyond_memory::server::{Server, Settings, Stopped},
     common::{STARS, mix},
-    server::{Server, Settings, Stopped},
 };
 
 const SMALL: Settings =

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::{assert_closed, assert_fails, assert_reads, assert_says, copy_folder};
 use crate::{
-    cluster::Cluster,
+    keys::cluster::Cluster,
     support::{Run, Running, star, wait_until},
 };
 

@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::{assert_closed, assert_fails, assert_reads, assert_says, authority::Authority, copy_folder, failed_start};
-use crate::{cluster::Cluster, support::wait_until};
+use crate::{keys::cluster::Cluster, support::wait_until};
 
 /// Lets server `a` use its own copy, so that commands keep an intact folder.
 const OWN_FOLDER: [&str; 2] = ["--set", "cluster.keys_directory=keys-a"];

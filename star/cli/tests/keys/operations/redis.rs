@@ -16,7 +16,7 @@ use super::{
     secrets::{assert_hidden, assert_hidden_in_files, secrets},
 };
 use crate::{
-    cluster::{Cluster, WITHOUT_FOLDER},
+    keys::cluster::{Cluster, WITHOUT_FOLDER},
     support::{Running, wait_until},
 };
 

@@ -8,7 +8,7 @@ use std::{
 
 use star_core::security::KeyFile;
 
-use crate::cluster::Cluster;
+use crate::keys::cluster::Cluster;
 
 /// Returns the secrets of the key folder and of this key file.
 pub(super) fn secrets(cluster: &Cluster, key: &Path) -> Vec<String> {

@@ -7,7 +7,7 @@ use star_core::ErrorCode;
 
 use super::{assert_closed, assert_fails, assert_reads, assert_says, failed_start, status_without_key};
 use crate::{
-    cluster::{Cluster, WITHOUT_FOLDER},
+    keys::cluster::{Cluster, WITHOUT_FOLDER},
     support::wait_until,
 };
 

@@ -6,8 +6,6 @@ mod cell;
 mod cluster;
 mod damage;
 mod full_store;
-#[path = "../support/mod.rs"]
-mod support;
 mod template;
 mod verdict;
 

@@ -1,8 +1,5 @@
 //! TLS, client keys and their rights, with real server processes.
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod bad_input;
 mod certificates;
 mod cluster;

@@ -1,8 +1,6 @@
 //! Tests of a store that holds more data than fits in memory, and keeps the rest on disk: eviction, damaged values, full disks, restarts.
 #![allow(clippy::disallowed_methods, reason = "waits for the disk, on a thread of the test")]
 
-#[path = "../common/mod.rs"]
-mod common;
 mod damage;
 mod eviction;
 mod full_disk;

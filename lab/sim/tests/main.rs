@@ -1,0 +1,13 @@
+//! The integration tests of this package, in one program.
+
+mod checkers;
+mod craq;
+mod disaster;
+mod object_rules;
+mod objects;
+mod planted;
+mod reach;
+mod star;
+mod toy;
+mod voters;
+mod world;

@@ -1,0 +1,14 @@
+//! The integration tests of this package, in one program.
+
+#[macro_use]
+mod suite;
+
+mod agent;
+mod conformance;
+mod first_lease;
+mod last_lease;
+mod late;
+mod leaving;
+mod redis;
+mod sentinel;
+mod support;

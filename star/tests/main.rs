@@ -1,0 +1,21 @@
+//! The integration tests of this package, in one program.
+
+mod catch_up;
+mod fewer_replicas;
+mod forgotten_client;
+mod histories;
+mod in_place;
+mod leaving;
+mod local_cluster;
+mod memory;
+mod objects;
+mod plane;
+mod reaching;
+mod readers;
+mod rooms;
+mod slow_links;
+mod slow_socket;
+mod space;
+mod subscribe;
+mod support;
+mod writers;
