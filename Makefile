@@ -1,9 +1,8 @@
 # The entry points for building, running and testing Star. `make` alone lists them.
 
 CARGO ?= cargo
-TARGET := $(or $(CARGO_TARGET_DIR),target)/release
-# The Triton of the tests.
-TEST_TRITON := $(or $(CARGO_TARGET_DIR),target)/triton
+BUILD := $(or $(CARGO_TARGET_DIR),target)
+TARGET := $(BUILD)/release
 # The directory whose files `make run` stores.
 DIR ?= .
 # The seeds of `make sim`, the last one not included; a number alone is so many.
@@ -30,11 +29,13 @@ JOBS ?= 4
 # How long `make fuzz` runs each target, in seconds, and which targets; all if empty.
 FUZZ_SECONDS ?= 30
 TARGETS ?=
+# The parts of `make soak`, such as "sim damage/3"; all if empty. scripts/soak.sh describes SCALE, AGAIN and LIST.
+PARTS ?=
 
 .DEFAULT_GOAL := help
 # Cargo builds in parallel by itself, and two targets at once would compete for the package manager and the profile.
 .NOTPARALLEL:
-.PHONY: help build dist programs test-dist run quick test lint check python fmt redis objstore triton stop status bench profile sim chaos damage fuzz sanitize clean tools built-tools
+.PHONY: help build dist programs test-dist run quick test soak lint check python fmt redis objstore triton stop status bench profile sim chaos damage fuzz sanitize clean tools built-tools
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -57,21 +58,20 @@ test-dist: ## Install and run the packages in DIST_DIR=dist, as root; DIST_TESTS
 
 run: ## Run a demo: store the files of DIR=. in five servers, kill and restart them, verify every object, and exit
 	scripts/need.sh cc
-	$(CARGO) build --release --package star-cli
-	$(TARGET)/star demo $(DIR)
+	$(CARGO) build --profile demo --package star-cli
+	$(BUILD)/demo/star demo $(DIR)
 
-quick: ## Run the tests that take little time; about five minutes once they are built
+quick: ## Run the Rust tests that take little time
 	scripts/need.sh cc
 	scripts/test.sh --quick
 
-test: ## Run all tests; installs what they need (redis-server, python3, valgrind, Chromium, Prometheus, Triton) where it is missing
+test: ## Run the tests; installs what they need (cargo-nextest, Redis, Python packages, valgrind, Chromium, Prometheus, Triton)
 	scripts/need.sh cc
-	scripts/need.sh --or-go-on redis-server python3
-	-scripts/need.sh --or-go-on valgrind # Not every system has it.
-	-scripts/need.sh --or-go-on chromium-headless-shell
-	-scripts/prometheus.sh $(or $(CARGO_TARGET_DIR),target)/prometheus
-	-scripts/triton.sh $(TEST_TRITON) # Not every system can run it.
 	scripts/test.sh
+
+soak: ## Run the long tests, or PARTS="sim chaos damage fuzz sanitize python dist"; resumes an interrupted run
+	scripts/need.sh cc
+	scripts/soak.sh $(PARTS)
 
 check: lint test ## Run what CI runs: format check, lints, API docs, all tests
 
@@ -126,7 +126,7 @@ sim: ## Run the simulator over SEEDS=0..10000 with MODE=churn on all cores; resu
 
 chaos: ## Inject faults under load for MINUTES=5 on each control plane; check that no write is lost and no read is stale
 	scripts/need.sh redis-server
-	$(CARGO) build --release --package star-cli --package star-lab
+	$(CARGO) build --release
 	for control in embedded redis; do \
 		echo "== control plane $$control"; \
 		$(TARGET)/star chaos --seconds $$(($(MINUTES) * 60)) --control $$control || exit 1; \
@@ -134,12 +134,14 @@ chaos: ## Inject faults under load for MINUTES=5 on each control plane; check th
 
 damage: ## Damage the files of real servers in every way of the damage matrix; CELLS=3/snapshot or ONE_IN=20 runs a part
 	scripts/need.sh cc
-	$(CARGO) build --release --package star-cli
+	scripts/cargo-tool.sh cargo-nextest
+	$(CARGO) build --release
 	DAMAGE_CELLS=$(CELLS) DAMAGE_ONE_IN=$(ONE_IN) DAMAGE_SEED=$(SEED) DAMAGE_JOBS=$(JOBS) TEST_STAR_PROGRAM=$(abspath $(TARGET))/star \
-		$(CARGO) test --package star-cli --test damage_matrix -- --ignored --nocapture
+		PATH="$(abspath $(BUILD))/tools/bin:$$PATH" \
+		cargo-nextest nextest run --workspace --test integration --run-ignored only --no-capture every_cell_of_the_matrix
 
-fuzz: ## Fuzz each decoder for FUZZ_SECONDS=30; TARGETS="json journal" runs only those (needs cargo-fuzz and a C++ compiler)
-	scripts/need.sh cc
+fuzz: ## Fuzz each decoder for FUZZ_SECONDS=30; TARGETS="json journal" runs only those
+	scripts/need.sh cc c++
 	scripts/fuzz.sh $(FUZZ_SECONDS) $(TARGETS)
 
 sanitize: ## Run the tests of the mapped store under the address sanitizer (needs a nightly compiler)

@@ -10,17 +10,13 @@ fi
 seconds="$1"
 shift
 
-cargo="${CARGO:-cargo}"
-"$cargo" fuzz --version > /dev/null 2>&1 || {
-    echo "error: cargo-fuzz is not installed" >&2
-    echo "hint: cargo install cargo-fuzz --locked; the build also needs a C++ compiler" >&2
-    exit 1
-}
+scripts/cargo-tool.sh cargo-fuzz
+PATH="$(realpath "${CARGO_TARGET_DIR:-target}")/tools/bin:$PATH"
 
 # The fuzzer must test the dependency versions that the product uses. Cargo adds libFuzzer to the copy.
 [ fuzz/Cargo.lock -nt Cargo.lock ] || cp Cargo.lock fuzz/Cargo.lock
 # Without a sanitizer, the build needs no nightly compiler.
-"$cargo" fuzz build --dev --debug-assertions --sanitizer none --target-dir fuzz/target decoders
+cargo-fuzz fuzz build --dev --debug-assertions --sanitizer none --target-dir fuzz/target decoders
 program="fuzz/target/$(rustc --print host-tuple)/debug/decoders"
 
 # A target that crashes cannot remove its files.

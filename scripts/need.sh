@@ -16,6 +16,10 @@ package_of() {
         # The package redis-server would also start a Redis with the machine. This one has the same program, without a service.
         redis-server) echo redis-tools ;;
         npx) echo npm ;;
+        ip) echo iproute2 ;;
+        mkfs.ext4) echo e2fsprogs ;;
+        systemd-analyze) echo systemd ;;
+        c++) echo g++ ;;
         *) echo "$1" ;;
     esac
 }

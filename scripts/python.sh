@@ -1,18 +1,23 @@
 #!/usr/bin/env bash
 # Builds the Python package and tests it:
 #   python.sh wheel DIRECTORY [STAR]   builds an optimized wheel into DIRECTORY, which includes the program STAR or a new build of it
-#   python.sh prepare                  installs the libraries of the tests and compiles the debug wheel, ahead of `test`
-#   python.sh test STAR                builds a debug wheel that includes the program STAR, and tests it, the S3 gateway and the admin port
+#   python.sh test STAR [ARGUMENT...]  tests a debug wheel with the program STAR, the S3 gateway and the admin port; arguments go to pytest
+#   python.sh install|prepare|run      the three steps of `test`; the last two take its arguments
+#   python.sh soak STAR                runs the tests that need PyTorch, transformers, zarr or dask, which take 6 GB
 #   python.sh into ENVIRONMENT         builds an optimized wheel without the program, and installs it into this virtual environment
 # Exit code 3: Python is missing or too old. 4: pip could not install a package, for example without a network.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 oldest=11 # Python 3.11 is the first with the buffer protocol in its stable ABI.
-target="${CARGO_TARGET_DIR:-$PWD/target}"
+target="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}")"
+triton="${STAR_TEST_TRITON:-$target/triton}"
 tools="$target/python-wheel"
 # Libraries that the tests use. The package itself requires none of them.
-libraries=(pytest numpy pandas pyarrow fsspec safetensors ml_dtypes polars duckdb onnx boto3 awscli playwright)
+libraries=(pytest pytest-timeout numpy pandas pyarrow fsspec safetensors ml_dtypes polars duckdb onnx boto3 awscli playwright)
+environment="$target/python-test/environment"
+suites=(star/python/tests star/s3/tests star/cli/tests/admin)
+selection="not soak"
 
 find_python() {
     local candidate
@@ -38,14 +43,17 @@ pip() {
 is_supported() { "$1/bin/python3" -c "import sys; sys.exit(sys.version_info < (3, $oldest))" 2> /dev/null; }
 
 # Installs the built wheel into the environment $1, replacing any installed version.
-install_wheel() { pip "$1" --no-index --no-deps --force-reinstall "$wheel"; }
+install_wheel() { (pip "$1" --no-index --no-deps --force-reinstall "$wheel") || exit 1; }
+
+install_maturin() {
+    [ ! -x "$tools/bin/maturin" ] || return 0
+    "$python" -m venv --clear "$tools"
+    pip "$tools" 'maturin>=1.9.4,<2'
+}
 
 # Builds the wheel with the cargo profile $1 into the directory $2, and removes older wheels there.
 build() {
-    if [ ! -x "$tools/bin/maturin" ]; then
-        "$python" -m venv --clear "$tools"
-        pip "$tools" 'maturin>=1.9.4,<2'
-    fi
+    install_maturin
     mkdir -p "$2"
     rm -f "$2"/starstore-*.whl
     CARGO_TARGET_DIR="$target" "$tools/bin/maturin" build --quiet --profile "$1" --interpreter "$python" \
@@ -58,15 +66,50 @@ add_program() {
     wheel="$("$python" scripts/add-program.py "$wheel" "$1" "$2")"
 }
 
-# Creates the environment of the tests, unless it is complete, and builds the debug wheel.
-prepare_tests() {
-    environment="$target/python-test/environment"
+# Creates the environment of the tests, unless it is complete.
+install_libraries() {
+    install_maturin
     if ! is_supported "$environment" || [ "$(cat "$environment/installed" 2> /dev/null)" != "${libraries[*]}" ]; then
         "$python" -m venv --clear "$environment"
-        pip "$environment" "${libraries[@]}"
+        # The tests import a small part of these libraries, which Python compiles when it is used.
+        pip "$environment" --no-compile "${libraries[@]}"
         echo "${libraries[*]}" > "$environment/installed"
     fi
+}
+
+has_triton() { [ -e "$triton/server" ] && is_supported "$triton"; }
+
+# Builds the debug wheel with the program $1, and installs it.
+prepare() {
+    install_libraries
     build dev "$target/python-test/wheel"
+    # The tests on Triton need the package there, too. `make test` installs Triton.
+    ! has_triton || install_wheel "$triton"
+    # Compressing a debug program would take many seconds.
+    add_program "${1:?the program star}" store
+    install_wheel "$environment"
+}
+
+# Tests the installed wheel and the program $1. Further arguments go to pytest.
+run_suites() {
+    local root="$PWD" suite code failed=0 has_run=
+    STAR_PROGRAM="$(realpath "${1:?the program star}")"
+    export STAR_PROGRAM STAR_EXAMPLES="$root/docs/use/python.md" PYTHONPYCACHEPREFIX="$target/python-test/cache"
+    unset STAR_TEST_TRITON
+    ! has_triton || export STAR_TEST_TRITON="$triton"
+    PATH="$PATH:$target/prometheus/usr/bin"
+    # Elsewhere, so that nothing but the installed package can be found.
+    cd "$target/python-test"
+    # One run for each suite, because they have modules of the same names.
+    for suite in "${suites[@]}"; do
+        code=0
+        "$environment/bin/python" -m pytest --config-file "$root/pyproject.toml" -m "$selection" "$root/$suite" "${@:2}" || code=$?
+        # Code 5 means that the suite has no such test, which is a failure unless the arguments select tests.
+        [ "$code" -eq 5 ] && [ $# -gt 1 ] && continue
+        has_run=yes
+        [ "$code" -eq 0 ] || failed=1
+    done
+    [ -n "$has_run" ] && [ "$failed" -eq 0 ]
 }
 
 python="$(find_python)" || exit 3
@@ -78,33 +121,20 @@ case "${1:-}" in
         add_program "${3:-$target/dist/star}" deflate
         echo "$wheel"
         ;;
-    prepare) prepare_tests ;;
+    install) install_libraries ;;
+    prepare) prepare "${2:-$target/debug/star}" ;;
+    run) run_suites "${@:2}" ;;
     test)
-        star="$(realpath "${2:?the program star}")"
-        prepare_tests
-        # The tests on Triton need the package there, too. `make test` installs Triton.
-        triton="${STAR_TEST_TRITON:-$target/triton}"
-        if [ -e "$triton/server" ] && is_supported "$triton"; then
-            install_wheel "$triton"
-            export STAR_TEST_TRITON="$triton"
-        else
-            unset STAR_TEST_TRITON
-        fi
-        # Compressing a debug program would take many seconds.
-        add_program "$star" store
-        install_wheel "$environment"
-        # Elsewhere, so that nothing but the installed package can be found.
-        suites=("$PWD/star/python/tests" "$PWD/star/s3/tests" "$PWD/star/cli/tests/admin")
-        examples="$PWD/docs/use/python.md"
-        PATH="$PATH:$(realpath -m "$target/prometheus/usr/bin")"
-        cd "$target/python-test"
-        # One run for each suite, because they have modules of the same names. Pytest's own codes 3 and 4 would read as a skip.
-        code=0
-        for suite in "${suites[@]}"; do
-            STAR_PROGRAM="$star" STAR_EXAMPLES="$examples" PYTHONDONTWRITEBYTECODE=1 \
-                "$environment/bin/python" -m pytest -p no:cacheprovider --quiet "$suite" || code=1
-        done
-        exit "$code"
+        prepare "${2:-}"
+        run_suites "${@:2}"
+        ;;
+    soak)
+        libraries+=(torch transformers zarr 'dask[dataframe]')
+        environment="$target/python-test/soak-environment"
+        suites=(star/python/tests)
+        selection=soak
+        prepare "${2:-}"
+        run_suites "${@:2}"
         ;;
     into)
         environment="$(realpath "${2:?an environment}")"
@@ -113,7 +143,7 @@ case "${1:-}" in
         install_wheel "$environment"
         ;;
     *)
-        sed -n '2,7s/^# *//p' "$0" >&2
+        sed -n '2,8s/^# *//p' "$0" >&2
         exit 2
         ;;
 esac

@@ -1,6 +1,18 @@
 #!/usr/bin/env bash
-# Runs the tests and prints the totals. With --quick, it leaves out the slow test programs, the doc tests and the Python package.
+# Installs what the tests need, builds and runs them, and prints the time of each phase: test.sh [--quick]
+# --quick leaves out the slow tests, the doc tests, the Python suites and the packages.
+# With CI=true, anything that cannot run is a failure. Otherwise the last line names and counts what was skipped.
 set -euo pipefail
+cd "$(dirname "$0")/.."
+
+case "$*" in
+    "") profile=default ;;
+    --quick) profile=quick ;;
+    *)
+        echo "usage: $0 [--quick]" >&2
+        exit 2
+        ;;
+esac
 
 cargo="${CARGO:-cargo}"
 command -v "$cargo" > /dev/null || {
@@ -9,17 +21,17 @@ command -v "$cargo" > /dev/null || {
     exit 1
 }
 
-target="${CARGO_TARGET_DIR:-target}"
+target="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}")"
+logs="$target/test-logs"
+rm -rf "$logs"
+mkdir -p "$logs"
+source scripts/phases.sh
+PATH="$target/tools/bin:$PATH:/usr/sbin:/sbin"
 
 # A test that has a requirement carries a marker in its name, and fails if the requirement is missing. This table skips such tests
 # instead: marker, requirement, and a command that succeeds if it is met.
-options=()
-without=()
-while IFS='|' read -r marker requirement probe; do
-    eval "$probe" < /dev/null > /dev/null 2>&1 && continue
-    options+=(--skip "$marker")
-    without+=("$requirement")
-done << 'END'
+requirements() {
+    cat << 'END'
 on_redis|redis-server|command -v redis-server
 in_python|python3|command -v python3
 on_triton|Triton|[ -e "$target/triton/server" ]
@@ -34,97 +46,92 @@ as_another_user|root|[ "$(id -u)" = 0 ] && setpriv --reuid 1001 --regid 1001 --c
 under_io_uring|io_uring|python3 -c 'import ctypes as c; exit(c.CDLL(None).syscall(425, 1, c.create_string_buffer(120)) < 0)'
 with_schedstat|scheduler statistics|grep -qvx '0 0 0' /proc/thread-self/schedstat
 END
+}
 
-# The integration tests that --quick leaves out, by the name of their file or folder under tests/.
-slow=(
-    bad_input bench beyond_memory chaos compare counts craq damage_matrix disks exhaustive faults fill full_stop journal_recovery
-    keys last_copy leaving model open_loop pieces planted raft reach reader_histories slow_socket star triton up write_threads
+# Runs an installation that not every machine allows. Its failure ends the run only with CI=true.
+optional() { "$@" || [ "${CI:-}" != true ]; }
+
+install() {
+    scripts/cargo-tool.sh cargo-nextest || return
+    [ "$profile" = default ] || return 0
+    local program
+    for program in redis-server python3 valgrind strace ip mkfs.ext4 curl openssl chromium-headless-shell; do
+        optional scripts/need.sh "$program" || return
+    done
+    # Only a machine for CI gets systemd for the sake of one check.
+    [ "${CI:-}" != true ] || scripts/need.sh systemd-analyze || return
+    optional scripts/python.sh install || return
+    optional scripts/prometheus.sh "$target/prometheus" || return
+    optional scripts/triton.sh "$target/triton"
+}
+
+# Every command names the same packages and targets, so that Cargo compiles each crate once.
+targets=(--workspace --tests)
+
+# Prints the skips, and writes the filter of the tests that can run.
+probe() {
+    local marker requirement command tests filter='all()'
+    while IFS='|' read -r marker requirement command; do
+        eval "$command" < /dev/null > /dev/null 2>&1 && continue
+        tests="$(cargo-nextest nextest list "${targets[@]}" --profile "$profile" --cargo-quiet --message-format oneline \
+            --filterset "$filter and test($marker)" < /dev/null)" || return
+        [ -z "$tests" ] || echo "SKIPPED [$(wc -l <<< "$tests")] needs $requirement"
+        filter+=" and not test($marker)"
+    done < <(requirements)
+    echo "$filter" > "$logs/filter"
+}
+
+# nextest FILTER [OPTION...]
+nextest() {
+    cargo-nextest nextest run "${targets[@]}" --profile "$profile" --cargo-quiet --color never \
+        --filterset "$(cat "$logs/filter") and ($1)" "${@:2}"
+}
+
+# Runs a command in the CPU time that others leave.
+at_idle_priority() (
+    chrt --idle --pid 0 "$BASHPID" || true
+    "$@"
 )
-# Both runs build with --workspace, so that they share all compiled code.
-programs=()
-case "${1:-}" in
-    "") ;;
-    --quick)
-        programs=(--lib --bins)
-        for path in {*,*/*}/tests/{*.rs,*/main.rs}; do
-            name="$(basename "${path%/main.rs}" .rs)"
-            [[ -f "$path" && "$path" != */src/* && " ${slow[*]} " != *" $name "* ]] && programs+=(--test "$name")
-        done
-        ;;
-    *)
-        echo "usage: $0 [--quick]" >&2
-        exit 2
-        ;;
-esac
 
-output="$(mktemp)"
-trap 'rm -f "$output" "$output.simulated"' EXIT
-start=$SECONDS
-code=0
-run() { "$cargo" test --workspace --no-fail-fast "$@" -- ${options[@]+"${options[@]}"} 2>&1; }
-run_group() { run --tests --config "target.'cfg(all())'.runner = ['$PWD/scripts/test-group.sh', '$1']"; }
+# Runs a step of python.sh. Its exit codes 3 and 4 mean that this machine cannot run the suites.
+python_step() {
+    local code=0
+    scripts/python.sh "$@" || code=$?
+    case $code in
+        3) echo "SKIPPED [3] a whole suite (Python package, S3, console): needs Python 3.11 or newer" ;;
+        4) echo "SKIPPED [3] a whole suite (Python package, S3, console): pip could not install its packages" ;;
+        *) return "$code" ;;
+    esac
+}
 
-if [ $# -gt 0 ]; then
-    run "${programs[@]}" | tee "$output" || code=$?
-else
-    "$cargo" test --workspace --no-run
-    run --doc | tee "$output" || code=$?
-    # Tests of real servers mostly wait. Work that no clock affects gets the CPU time that they leave, at the lowest priority.
-    # It is part of the pipeline and not a background job, so that Ctrl-C reaches it.
-    {
-        simulated_code=0
-        run_group simulated > "$output.simulated" || simulated_code=$?
-        # `python.sh test` repeats and reports what fails here.
-        chrt --idle 0 scripts/python.sh prepare > /dev/null 2>&1 || true
-        exit "$simulated_code"
-    } | run_group real < /dev/null | tee -a "$output" || code=$?
-    tee -a "$output" < "$output.simulated"
+fail() {
+    echo "error: $1" >&2
+    exit 1
+}
+
+start_phase build "$cargo" test "${targets[@]}" --no-run
+run_phase install install || fail "cannot install what the tests need (see above)"
+tail --lines +1 --follow --pid "${background[build]}" "$logs/build.log" | grep --line-buffered -v '^ *Executable' || true
+await_phase build > /dev/null || fail "the tests do not compile (see above)"
+run_phase requirements probe || fail "cannot list the tests (see above)"
+if [ "${CI:-}" = true ] && grep -q ^SKIPPED "$logs/requirements.log"; then
+    report || exit
 fi
 
-# The Python package, with the program that was just built.
-python_code=0
-[ $# -gt 0 ] || scripts/python.sh test "$target/debug/star" 2>&1 | tee -a "$output" || python_code=$?
-case $python_code in
-    0) ;;
-    3) without+=("Python 3.11 or newer") ;;
-    4) without+=("packages of PyPI") ;;
-    *) code=$python_code ;;
-esac
-
-[ $# -gt 0 ] || packaging/tests/quick.sh "$target/debug/star" || code=$?
-
-printf '\nslowest test programs:\n'
-awk '/^ *(Running|Doc-tests) / { name = $0; sub(/^ *(Running )?/, "", name); sub(/\(.*\//, "(", name); sub(/-[0-9a-f]+\)$/, ")", name) }
-    /^test result: / { printf "%6.0f s  %s\n", $NF, name }' "$output" | sort -rn | sed -n 1,10p
-
-awk -v code="$code" -v seconds="$((SECONDS - start))" -v without="$(IFS=,; echo "${without[*]-}" | sed 's/,/, /g')" '
-    /^test result: / {
-        for (field = 4; field < NF; field++) {
-            if ($(field + 1) ~ /^passed/) passed += $field
-            if ($(field + 1) ~ /^failed/) failed += $field
-            if ($(field + 1) ~ /^ignored/) ignored += $field
-            if ($(field + 1) ~ /^filtered/) skipped += $field
-        }
-        suites++
-    }
-    # The last line of pytest.
-    /^[0-9]+ (passed|failed|skipped).* in [0-9.]+s/ {
-        for (field = 1; field < NF; field++) {
-            if ($(field + 1) ~ /^passed/) passed += $field
-            if ($(field + 1) ~ /^(failed|error)/) failed += $field
-            if ($(field + 1) ~ /^skipped/) skipped += $field
-        }
-        suites++
-    }
-    /^(FAILED|ERROR) .*\.py/ { failures = failures "\n  " $0 }
-    /^test .* \.\.\. FAILED$/ || /^error: test failed/ { failures = failures "\n  " $0 }
-    END {
-        if (failures != "") print "\nfailed:" failures
-        printf "\n%d test programs\n", suites
-        if (without != "") printf "%d tests skipped, because this machine lacks: %s\n", skipped, without
-        result = (code == 0 && failed == 0 && passed > 0) ? "ok" : "FAILED"
-        printf "test result: %s. %d passed; %d failed; %d ignored; 0 measured; %d filtered out; finished in %d.00s\n",
-            result, passed, failed, ignored, skipped, seconds
-        exit result != "ok"
-    }' "$output" || code=1
-exit "$code"
+# Tests of real servers mostly wait. Those that no clock affects get the CPU time that they leave.
+simulated='package(star-sim) or package(star-model) or package(star-fuzz)'
+start_phase simulations at_idle_priority nextest "$simulated" --test-threads num-cpus
+if [ "$profile" = default ]; then
+    run_phase wheel python_step prepare "$target/debug/star" || true
+    if ! grep -q ^SKIPPED "$logs/wheel.log" && grep -q '^0 ' "$logs/wheel.result"; then
+        start_phase python scripts/python.sh run "$target/debug/star"
+    fi
+    run_phase doc-tests "$cargo" test --workspace --doc --no-fail-fast --quiet || true
+    start_phase packages packaging/tests/quick.sh "$target/debug/star"
+fi
+run_phase rust nextest "not ($simulated)" || true
+for name in "${!background[@]}"; do
+    echo "== waiting for $name"
+    await_phase "$name" || true
+done
+report

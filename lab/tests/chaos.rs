@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::support::{self, Place, Run, Running, star, wait_until};
 
-/// Runs chaos for so long; nothing may be wrong, and nothing may be left.
+/// Runs `star chaos`, which injects each kind of fault once before it repeats one. Nothing may be wrong or left behind.
 fn chaos(args: &[&str]) -> Value {
     let place = Place::new(1);
     let report = place.run(&[&["chaos", "--json", "--history", "h.jsonl"], args].concat()).expect(0).json();
@@ -36,7 +36,7 @@ fn had(report: &Value, name: &str) -> u64 {
 
 #[test]
 fn nothing_is_lost_with_the_embedded_control_plane() {
-    let report = chaos(&["--seconds", "40", "--servers", "5", "--faults", "kill,stop,link,rolling,control"]);
+    let report = chaos(&["--failures", "5", "--servers", "5", "--faults", "kill,stop,link,rolling,control"]);
     for kind in ["kill -9", "SIGSTOP", "link cut", "rolling"] {
         assert!(had(&report, kind) > 0, "{kind}: {report:#}");
     }
@@ -46,7 +46,7 @@ fn nothing_is_lost_with_the_embedded_control_plane() {
 #[test]
 fn nothing_is_lost_when_all_servers_are_killed() {
     let report =
-        chaos(&["--seconds", "40", "--servers", "5", "--faults", "all,staggered,paused,restart", "--memory-only"]);
+        chaos(&["--failures", "4", "--servers", "5", "--faults", "all,staggered,paused,restart", "--memory-only"]);
     for kind in ["all servers", "one by one", "SIGSTOP of some", "before it has joined"] {
         assert!(had(&report, kind) > 0, "{kind}: {report:#}");
     }
@@ -54,7 +54,7 @@ fn nothing_is_lost_when_all_servers_are_killed() {
 
 #[test]
 fn nothing_is_lost_when_all_servers_are_killed_again_as_they_register() {
-    let report = chaos(&["--seconds", "15", "--servers", "5", "--faults", "again", "--seed", "7"]);
+    let report = chaos(&["--failures", "3", "--servers", "5", "--faults", "again", "--seed", "7"]);
     assert!(had(&report, "as they register") > 0, "{report:#}");
 }
 
@@ -62,7 +62,7 @@ fn nothing_is_lost_when_all_servers_are_killed_again_as_they_register() {
 fn nothing_is_lost_while_a_server_has_no_time() {
     // Whether anybody is taken out of a view depends on the machine: that is reported, and not asserted.
     let report =
-        chaos(&["--seconds", "8", "--servers", "3", "--faults", "busy,link", "--memory-only", "--busy-seconds", "3"]);
+        chaos(&["--failures", "2", "--servers", "3", "--faults", "busy,link", "--memory-only", "--busy-seconds", "3"]);
     let busy = &report["busy"];
     assert!(had(&report, "saturated") > 0 && busy["requests"].as_u64() > Some(0), "{report:#}");
     assert!(busy["epochs"].as_u64() >= busy["taken_out"].as_u64().map(|members| members.min(1)), "{report:#}");
@@ -70,7 +70,7 @@ fn nothing_is_lost_while_a_server_has_no_time() {
 
 #[test]
 fn nothing_is_lost_while_most_values_are_only_on_disk() {
-    let report = chaos(&["--seconds", "20", "--servers", "3", "--little-memory", "--faults", "kill,stop,all,rolling"]);
+    let report = chaos(&["--failures", "4", "--servers", "3", "--little-memory", "--faults", "kill,stop,all,rolling"]);
     assert!(had(&report, "kill -9") > 0, "{report:#}");
 }
 
@@ -83,7 +83,7 @@ fn s3_requests_through_several_gateways_are_linearizable() {
 
 #[test]
 fn nothing_is_lost_on_redis() {
-    let report = chaos(&["--seconds", "20", "--servers", "4", "--control", "redis", "--faults", "kill,control,stop"]);
+    let report = chaos(&["--failures", "3", "--servers", "4", "--control", "redis", "--faults", "kill,control,stop"]);
     for kind in ["kill -9", "control plane away"] {
         assert!(had(&report, kind) > 0, "{kind}: {report:#}");
     }
@@ -93,7 +93,7 @@ fn nothing_is_lost_on_redis() {
 fn nothing_is_lost_with_two_write_threads_in_each_process() {
     // Each thread has a half of the store, which must hold a value of the greatest length.
     let two = ["--set", "server.writers=2", "--set", "limits.value_bytes_max=\"4 MiB\""];
-    let report = chaos(&[&["--seconds", "20", "--servers", "3", "--faults", "kill,link,all"], &two[..]].concat());
+    let report = chaos(&[&["--failures", "3", "--servers", "3", "--faults", "kill,link,all"], &two[..]].concat());
     for kind in ["kill -9: a server", "link cut", "kill -9: all servers"] {
         assert!(had(&report, kind) > 0, "{kind}: {report:#}");
     }

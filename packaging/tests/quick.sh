@@ -49,12 +49,14 @@ if grep -q '\.deb$' SHA256SUMS; then
     dpkg-deb --raw-extract ./*.deb deb
     grep -q '^Depends: .*libc6 (>= ' deb/DEBIAN/control
     cmp {deb/usr,archive}/bin/star
+else
+    echo "SKIPPED [1] the Debian package: needs Debian or Ubuntu"
 fi
 
 if systemd-analyze --help 2> /dev/null | grep -e --offline > /dev/null; then
     systemd-analyze security --offline=true --threshold=29 archive/lib/systemd/system/star@.service > /dev/null
 else
-    echo "skipped the unit's rating: it needs systemd-analyze 250 or later" >&2
+    echo "SKIPPED [1] the unit's rating: needs systemd-analyze 250 or later"
 fi
 
 tar -xf star-*-image-*.tar.gz -C image
@@ -64,6 +66,5 @@ isolated=(unshare --net --pid --mount-proc --kill-child)
 if "${isolated[@]}" ip link set lo up 2> /dev/null && curl --help all | grep -e --aws-sigv4 > /dev/null; then
     "${isolated[@]}" "$packaging/tests/quick.sh" --serve
 else
-    echo "skipped the image's S3 request: it needs namespaces, ip, and curl 7.75 or later" >&2
+    echo "SKIPPED [1] the image's S3 request: needs namespaces, ip, and curl 7.75 or later"
 fi
-echo "the packages passed the quick tests"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -12,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from ports import free_ports
 
 import starstore
 
@@ -19,22 +19,6 @@ import starstore
 STAR = os.environ.get("STAR_PROGRAM", "star")
 # The tests' servers must not read the configuration of this user or machine.
 os.environ.update(STAR_CONFIG="", TEST_STAR_SYSTEM_CONFIG="")
-
-
-def free_ports(count: int) -> int:
-    """Returns the first of `count` consecutive free ports below the kernel's ephemeral range."""
-    for first in range(20_000 + os.getpid() % 1000 * 10, 32_000, count):
-        sockets = [socket.socket() for _ in range(count)]
-        try:
-            for port, one in enumerate(sockets, first):
-                one.bind(("127.0.0.1", port))
-            return first
-        except OSError:
-            continue
-        finally:
-            for one in sockets:
-                one.close()
-    raise RuntimeError("there are no free ports")
 
 
 class Cluster:

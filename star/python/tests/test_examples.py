@@ -12,6 +12,7 @@ import pytest
 from conftest import Cluster
 
 PAGE = Path(os.environ.get("STAR_EXAMPLES", Path(__file__).parents[3] / "docs" / "use" / "python.md"))
+LARGE_LIBRARIES = {"dask", "torch", "transformers", "zarr"}
 EXAMPLES = [
     (f"{page.stem} {number}", program)
     for page in sorted(PAGE.parent.glob("python*.md"))
@@ -23,9 +24,18 @@ def test_there_are_examples() -> None:
     assert len(EXAMPLES) >= 15
 
 
-@pytest.mark.parametrize(("title", "program"), EXAMPLES, ids=[title for title, _ in EXAMPLES])
-def test_example(cluster: Cluster, tmp_path: Path, title: str, program: str) -> None:
-    for library in re.findall(r"^(?:import|from) (\w+)", program, re.MULTILINE):
+def imports(program: str) -> list[str]:
+    return re.findall(r"^(?:import|from) (\w+)", program, re.MULTILINE)
+
+
+def case(title: str, program: str) -> object:
+    marks = [pytest.mark.soak] if LARGE_LIBRARIES.intersection(imports(program)) else []
+    return pytest.param(program, id=title, marks=marks)
+
+
+@pytest.mark.parametrize("program", [case(title, program) for title, program in EXAMPLES])
+def test_example(cluster: Cluster, tmp_path: Path, program: str) -> None:
+    for library in imports(program):
         pytest.importorskip(library)
     file = tmp_path / "example.py"
     file.write_text(program.replace("127.0.0.1:7000", cluster.addresses[0]))

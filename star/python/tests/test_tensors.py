@@ -53,6 +53,7 @@ def test_tensors_are_read_without_a_copy(store: starstore.Client, model: str) ->
         tensors.get_numpy(store, "model/not")
 
 
+@pytest.mark.soak
 def test_tensors_for_pytorch(store: starstore.Client, model: str) -> None:
     pytest.importorskip("torch")
     found = tensors.get_torch(store, model)
@@ -102,7 +103,7 @@ def test_what_the_format_cannot_hold_is_refused(store: starstore.Client, value: 
     assert "refused/model" not in store
 
 
-@pytest.mark.parametrize("library", ["numpy", "torch"])
+@pytest.mark.parametrize("library", ["numpy", pytest.param("torch", marks=pytest.mark.soak)])
 def test_unaligned_tensors_are_copied_with_one_warning(store: starstore.Client, library: str) -> None:
     pytest.importorskip(library)
     header = {name: {"dtype": "F32", "shape": [1000], "data_offsets": [at, at + 4000]} for name, at in ABUTTING}
@@ -145,6 +146,7 @@ def test_a_file_that_the_last_release_read_gives_a_warning(store: starstore.Clie
         assert tensors.get_numpy(store, "loose")["b"].tolist() == list(range(begin // 4, begin // 4 + count))
 
 
+@pytest.mark.soak
 def test_every_type_of_pytorch_matches_the_library(store: starstore.Client) -> None:
     torch, library = pytest.importorskip("torch"), pytest.importorskip("safetensors.torch")
     types = {kind: getattr(torch, names[1] or "", None) for kind, names in tensors.TYPES.items()}
@@ -158,6 +160,7 @@ def test_every_type_of_pytorch_matches_the_library(store: starstore.Client) -> N
             assert found.dtype == model[kind].dtype and found.view(torch.uint8).equal(model[kind].view(torch.uint8))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("pickled", [False, True])
 def test_a_state_dict_is_shared_and_copy_on_write(store: starstore.Client, pickled: bool) -> None:
     torch = pytest.importorskip("torch")

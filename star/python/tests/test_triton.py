@@ -13,7 +13,8 @@ from pathlib import Path
 import numpy as np
 import onnx
 import pytest
-from conftest import STAR, Cluster, free_ports
+from conftest import STAR, Cluster
+from ports import free_ports
 
 import starstore
 from starstore import models

@@ -14,16 +14,12 @@ import pytest
 from buckets import Bucket
 from checks import wait_until
 from gateway import TIMEOUT, Gateway
+from ports import free_ports
 
 HOME = Path(os.environ.get("STAR_TEST_TRITON", "none"))
 EXAMPLES = Path(__file__).parents[3] / "examples" / "models"
 
 pytestmark = pytest.mark.skipif(not HOME.exists(), reason="Triton is not installed, or its Python is too old")
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
 
 
 def listens(port: int) -> bool:
@@ -36,7 +32,9 @@ def test_a_bucket_is_a_model_repository(gateway: Gateway, bucket: Bucket, tmp_pa
         bucket.put(f"models/{name}", (EXAMPLES / name).read_bytes())
     key = gateway.add_key("--read", f"{bucket.name}/models/")
     environment = {**key.environment(), "PATH": f"{HOME}/bin:{os.environ['PATH']}"}
-    port, server, log = free_port(), HOME / "server", tmp_path / "log"
+    port = free_ports(1)
+    server = HOME / "server"
+    log = tmp_path / "log"
     options = [f"--model-repository=s3://{gateway.endpoint}/{bucket.name}/models"]
     options += [f"--backend-directory={server}/backends", "--allow-grpc=false", "--allow-metrics=false"]
     options += ["--http-address=127.0.0.1", f"--http-port={port}"]

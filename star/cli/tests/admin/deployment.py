@@ -8,7 +8,6 @@ import json
 import os
 import re
 import shutil
-import socket
 import subprocess
 import tempfile
 import time
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Any, Callable, Sequence
 
 import pytest
+from ports import free_ports
 
 STAR = os.environ["STAR_PROGRAM"]
 REPOSITORY = Path(__file__).parents[4]
@@ -64,11 +64,8 @@ class Deployment(contextlib.ExitStack):
         self.environment["STAR_STORE__DIRECTORY"] = self.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
 
     def reserve(self) -> str:
-        """Returns an address that a server can bind, and that no outgoing connection takes meanwhile."""
-        placeholder = self.enter_context(socket.socket())
-        placeholder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        placeholder.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{placeholder.getsockname()[1]}"
+        """Returns an address that only this test uses."""
+        return f"127.0.0.1:{free_ports(1)}"
 
     def configure(self, names: str, settings: str = "") -> None:
         self.addrs, self.admin = ({name: self.reserve() for name in names} for _ in range(2))

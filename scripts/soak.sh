@@ -1,0 +1,124 @@
+#!/usr/bin/env bash
+# Runs the tests that take too long for every commit: soak.sh [PART...]
+# The parts are sim, chaos, damage, fuzz, sanitize, python and dist; all by default. `sim/kills` names some steps of one part.
+# A step that has passed is not repeated until the code changes, so the same command resumes an interrupted run.
+#   SCALE=10   multiplies the numbers of seeds and the durations
+#   AGAIN=1    repeats steps that have passed
+#   LIST=1     lists the steps and their states, and runs nothing
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+scale="${SCALE:-1}"
+[[ $scale =~ ^[1-9][0-9]*$ ]] || {
+    echo "error: SCALE is $scale, but must be a whole number from 1" >&2
+    exit 2
+}
+cargo="${CARGO:-cargo}"
+target="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}")"
+
+# Identifies the code, with uncommitted changes and new files. Pages do not count.
+fingerprint() {
+    { git ls-files -z --cached --others --exclude-standard 2> /dev/null || find . -name target -prune -o -type f -print0; } \
+        | grep -zv '\.md$' | sort -z | { xargs -0 cksum 2> /dev/null || true; } | sha256sum | cut -c 1-12
+}
+logs="$target/soak/$(fingerprint)-x$scale"
+source scripts/phases.sh
+
+# Runs a command of make, whatever variables and options this script's own `make` was given.
+submake() { MAKEFLAGS='' make --no-print-directory CARGO="$cargo" "$@"; }
+
+# simulate SEEDS OPTION...: the build of the tests has debug assertions and overflow checks. The gate's seeds are below 10,000.
+simulate() {
+    "$cargo" build --quiet --workspace --tests || return
+    "$target/debug/sim" --seeds "10000..$((10000 + $1 * scale))" --resume "$logs/$step.json" "${@:2}"
+}
+
+# chaos SECONDS OPTION...
+chaos() {
+    scripts/need.sh redis-server && "$cargo" build --quiet --release || return
+    "$target/release/star" chaos --seconds "$(($1 * scale))" "${@:2}"
+}
+
+python_libraries() { "$cargo" build --quiet --workspace --tests && scripts/python.sh soak "$target/debug/star"; }
+
+# One line for each step: its name, and its command.
+steps() {
+    local mode servers sync when
+    for mode in links turnover churn loss kills slow; do
+        echo "sim/$mode/objects simulate 1000 --mode $mode --objects"
+        echo "sim/$mode/plain simulate 600 --mode $mode"
+        echo "sim/$mode/no-journals simulate 1000 --mode $mode --no-journals"
+    done
+    cat << 'END'
+sim/churn/soon simulate 400 --mode churn --soon --objects
+sim/loss/soon simulate 400 --mode loss --soon --objects
+sim/kills/soon simulate 700 --mode kills --soon --objects
+sim/churn/busy simulate 400 --mode churn --busy --objects
+sim/churn/late simulate 400 --mode churn --late --objects
+sim/churn/backups simulate 400 --mode churn --backups --no-damage
+sim/kills/disaster simulate 400 --mode kills --disaster
+chaos/embedded chaos 120
+chaos/redis chaos 60 --control redis
+chaos/memory-only chaos 60 --memory-only
+chaos/little-memory chaos 45 --servers 3 --little-memory
+chaos/members chaos 60 --tls --faults wipe,replace,resize,all
+chaos/s3 chaos 45 --servers 3 --s3
+chaos/power chaos 60 --faults power
+END
+    for servers in 1 3 5; do
+        for sync in always soon; do
+            for when in running stopped killed; do
+                echo "damage/$servers/$sync/$when submake damage CELLS=$servers/$sync/$when JOBS=${JOBS:-4}"
+            done
+        done
+    done
+    cat << END
+fuzz submake fuzz FUZZ_SECONDS=$((15 * scale))
+sanitize submake sanitize
+python python_libraries
+dist/build submake dist DIST_DIR=${DIST_DIR:-dist}
+dist/test submake test-dist DIST_DIR=${DIST_DIR:-dist}
+END
+}
+
+# Succeeds if the step $1 is in one of the parts that follow, or if none follows.
+is_selected() {
+    local part
+    for part in "${@:2}"; do
+        [[ "$1/" != "$part"/* ]] || return 0
+    done
+    [ $# -eq 1 ]
+}
+
+mapfile -t all_steps < <(steps)
+for part in "$@"; do
+    for line in "${all_steps[@]}"; do
+        ! is_selected "${line%% *}" "$part" || continue 2
+    done
+    echo "error: there is no part $part" >&2
+    echo "hint: the parts are sim, chaos, damage, fuzz, sanitize, python and dist; make soak LIST=1 shows their steps" >&2
+    exit 2
+done
+
+for line in "${all_steps[@]}"; do
+    read -ra words <<< "$line"
+    is_selected "${words[0]}" "$@" || continue
+    step="${words[0]//\//-}"
+    state=pending
+    [ ! -e "$logs/$step.result" ] || state=failed
+    ! grep -qs '^0 ' "$logs/$step.result" || grep -q ^SKIPPED "$logs/$step.log" || state=passed
+    if [ -n "${LIST:-}" ]; then
+        printf '%-28s %s\n' "${words[0]}" "$state"
+    elif [ "$state" = passed ] && [ -z "${AGAIN:-}" ]; then
+        echo "== $step passed earlier"
+        phases+=("$step")
+    else
+        mkdir -p "$logs"
+        rm -f "$logs/$step.result"
+        [ -z "${AGAIN:-}" ] || rm -f "$logs/$step.json"
+        run_phase "$step" "${words[@]:1}" || true
+    fi
+done
+[ -z "${LIST:-}" ] || exit 0
+echo "== the logs are in $logs"
+report
