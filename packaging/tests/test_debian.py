@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
 
-from engine import Engine, eventually, package, run
+from engine import S3_KEY, Engine, eventually, package, run
 
 
 def test_lintian() -> None:
@@ -33,15 +34,39 @@ def test_install_serve_upgrade_and_purge(podman: Engine) -> None:
         eventually(lambda: shell("star status --check || { journalctl -n 20 -u star@a; false; }"))
         return shell("systemctl show --property MainPID --value star@a")
 
+    def s3(user: str, *arguments: str, port: int = 9000) -> str:
+        """Requests the object `files/note` with this machine's curl, in the container's network."""
+        init = podman("inspect", "--format", "{{.State.Pid}}", "debian")
+        curl = ["nsenter", "--target", init, "--net", "curl", "-sS", "--fail-with-body", "--noproxy", "*"]
+        signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--header", "x-amz-content-sha256:UNSIGNED-PAYLOAD"]
+        return run(*curl, *signed, "--user", user, *arguments, f"http://127.0.0.1:{port}/files/note", timeout=120)
+
+    def gateway_pid() -> str:
+        return shell("systemctl show --property MainPID --value star-s3")
+
     eventually(lambda: shell("systemctl is-active multi-user.target"))
     shell("dpkg --install star.deb")
-    assert not shell("systemctl list-units --no-legend 'star@*'")
-    print(shell("systemd-analyze security --offline=true --threshold=29 /lib/systemd/system/star@.service")[-70:])
+    assert not shell("systemctl list-units --no-legend 'star@*' 'star-s3*'")
+    for unit in ["star@.service", "star-s3.service"]:
+        print(shell(f"systemd-analyze security --offline=true --threshold=29 /lib/systemd/system/{unit}")[-70:])
     shell("systemctl enable --now star@a")
     pid = wait_for_server()
     assert shell(f"findmnt --task {pid} --noheadings --output OPTIONS /").startswith("ro,")
     shell("star set greeting hello")
     assert shell("runuser -u star -- star get greeting --transport shm") == "hello"
+
+    # Without a key, the gateway generates one, and does not log it.
+    shell("systemctl enable --now star-s3")
+    assert "SECRET" not in eventually(lambda: shell("journalctl -u star-s3"), "serving S3")
+
+    # Its flags and its key come from a file that only root can read. It reads objects from shared memory.
+    admin = ":".join(S3_KEY.values())
+    variables = " ".join(f"{name}={value}" for name, value in S3_KEY.items())
+    shell(f"umask 077; printf '%s\\n' {variables} STAR_S3_BUCKET=files > /etc/star/s3.env; systemctl restart star-s3")
+    eventually(lambda: s3(admin, "--request", "PUT", "--data", "hello"))
+    assert s3(admin) == shell("star get files/note") == "hello"
+    assert "/dev/shm/star/" in shell(f"cat /proc/{gateway_pid()}/maps")
+    assert shell(f"findmnt --task {gateway_pid()} --noheadings --output OPTIONS --target /var/lib/star")[:3] == "ro,"
 
     # Other users can run their own cluster, and read the store if they are in the group.
     shell("useradd --groups star reader; runuser -u reader -- star demo --seconds 1 /usr/share/starstore")
@@ -53,6 +78,18 @@ def test_install_serve_upgrade_and_purge(podman: Engine) -> None:
     shell("star keys init; chown -R star:star /etc/star/keys")
     eventually(lambda: shell("star keys require"))
 
+    # In a closed cluster, client keys sign requests. The manual's drop-in allows a port below 1024.
+    shell("star keys add reader --read files/")
+    reader = "{id}:{secret}".format(**json.loads(shell("cat reader.key")))
+    drop_in = "[Service] CapabilityBoundingSet=CAP_NET_BIND_SERVICE AmbientCapabilities=CAP_NET_BIND_SERVICE"
+    shell("mkdir /etc/systemd/system/star-s3.service.d; echo STAR_S3_LISTEN=80 > /etc/star/s3.env")
+    shell(f"set -f; printf '%s\\n' {drop_in} > /etc/systemd/system/star-s3.service.d/port.conf")
+    shell("systemctl daemon-reload; systemctl restart star-s3")
+    eventually(lambda: s3(reader, port=80), "hello")
+    shell(f"kill -9 {gateway_pid()}")
+    eventually(lambda: s3(reader, port=80), "hello")
+    shell("rm -r /etc/systemd/system/star-s3.service.d")
+
     # An upgrade keeps the process and the configuration. A crash restarts the process.
     shell("dpkg --install star.deb; grep ^group /etc/star/config.toml")
     assert wait_for_server() == pid
@@ -60,8 +97,8 @@ def test_install_serve_upgrade_and_purge(podman: Engine) -> None:
     assert wait_for_server() != pid
     print(shell("journalctl -u star@a | grep -e WARN -e ERROR -e reader || true"))
 
-    shell(f"dpkg --purge starstore; test ! -e /proc/{wait_for_server()}")
-    assert shell("ls /etc/star; find /etc/systemd -name 'star@*'") == "keys"
+    shell(f"dpkg --purge starstore; test ! -e /proc/{wait_for_server()}; test ! -e /proc/{gateway_pid()}")
+    assert shell("ls /etc/star; find /etc/systemd -name 'star@*' -o -name 'star-s3*'").split() == ["keys", "s3.env"]
     shell("dpkg --install star.deb; systemctl start star@a")
     wait_for_server()
     assert shell("star get greeting") == "hello"

@@ -1,0 +1,15 @@
+#!/usr/bin/env bash
+# Checks the systemd units of an unpacked package: units.sh ROOT PROGRAM
+# ROOT has lib/systemd/system, and PROGRAM is the path at which the package installs star.
+set -euo pipefail
+trap 'echo "error: $0:$LINENO: $BASH_COMMAND" >&2' ERR
+
+cd "${1:?the unpacked package}/lib/systemd/system"
+program="${2:?the installed path of star}"
+grep -q "^ExecStart=$program serve " star@.service
+grep -q "^ExecStart=$program s3 " star-s3.service
+
+# The gateway has the user and every restriction of the server.
+restrictions() { sed -n '/^User=/p; /^CapabilityBoundingSet=/,/^$/{/^#/!p}' "$1"; }
+grep -q '^CapabilityBoundingSet=$' star@.service
+diff <(restrictions star@.service) <(restrictions star-s3.service)
