@@ -38,6 +38,7 @@ sha256sum --check --quiet SHA256SUMS
 tar -xf star-*-linux-*.tar.gz -C archive --strip-components 1
 archive/bin/star --config archive/share/starstore/config.toml config > /dev/null
 [ -s archive/share/man/man1/star-serve.1 ]
+"$packaging/tests/units.sh" archive /usr/local/bin/star
 
 # A new release must also change these files.
 version="$(archive/bin/star --version | sed 's/^star //; s/+.*//')"
@@ -49,14 +50,17 @@ if grep -q '\.deb$' SHA256SUMS; then
     dpkg-deb --raw-extract ./*.deb deb
     grep -q '^Depends: .*libc6 (>= ' deb/DEBIAN/control
     cmp {deb/usr,archive}/bin/star
+    "$packaging/tests/units.sh" deb /usr/bin/star
 else
     echo "SKIPPED [1] the Debian package: needs Debian or Ubuntu"
 fi
 
 if systemd-analyze --help 2> /dev/null | grep -e --offline > /dev/null; then
-    systemd-analyze security --offline=true --threshold=29 archive/lib/systemd/system/star@.service > /dev/null
+    for unit in star@ star-s3; do
+        systemd-analyze security --offline=true --threshold=29 "archive/lib/systemd/system/$unit.service" > /dev/null
+    done
 else
-    echo "SKIPPED [1] the unit's rating: needs systemd-analyze 250 or later"
+    echo "SKIPPED [1] the units' rating: needs systemd-analyze 250 or later"
 fi
 
 tar -xf star-*-image-*.tar.gz -C image

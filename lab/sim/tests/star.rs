@@ -1,4 +1,4 @@
-//! The Star protocol in the world: thousands of seeds, each with its own servers, links, clients and faults.
+//! Simulates the Star protocol over many seeds, each with its own servers, links, clients and faults. `make soak` runs further seeds.
 
 use std::{
     io::Write,
@@ -7,7 +7,7 @@ use std::{
 
 use star_sim::{
     campaign::{Campaign, Mode},
-    world::{Summary, Trace, faults::FaultKind},
+    world::{ObjectCounts, Summary, Trace, faults::FaultKind},
 };
 
 /// Runs the seeds; says how to run the first that fails again.
@@ -24,6 +24,7 @@ fn run_seeds(campaign: Campaign, seeds: std::ops::Range<u64>) -> Summary {
 
 /// Runs the seeds, which must have many faults of each kind that the campaign knows.
 fn run_all(campaign: Campaign, seeds: std::ops::Range<u64>) -> Summary {
+    let many = seeds.end / 20;
     let total = run_seeds(campaign, seeds);
     assert_eq!((total.undecided, total.by_versions_alone), (0, 0), "both checkers judge every key: {total:?}");
     // A world in which nothing breaks proves nothing.
@@ -43,105 +44,112 @@ fn run_all(campaign: Campaign, seeds: std::ops::Range<u64>) -> Summary {
             FaultKind::SlowDisk => campaign.journals,
             _ => true,
         };
-        assert_eq!(count > 50, wanted, "{count} times {kind:?}");
+        assert_eq!(count > many, wanted, "{count} times {kind:?}");
     }
-    assert_eq!(total.founded_again > 50, campaign.mode == Mode::Loss, "{} times", total.founded_again);
+    assert_eq!(total.founded_again > many, campaign.mode == Mode::Loss, "{} times", total.founded_again);
     assert_eq!(total.went_around > 0, campaign.mode == Mode::Slow, "{} times", total.went_around);
     total
 }
 
 #[test]
 fn links_break_and_servers_pause() {
-    let total = run_all(Campaign::default(), 0..1000);
-    assert!(total.faults > 4_000 && total.lost > 40_000 && total.operations > 160_000, "{total:?}");
+    let total = run_all(Campaign::default(), 0..100);
+    assert!(total.faults > 400 && total.lost > 4_000 && total.operations > 16_000, "{total:?}");
 }
 
 #[test]
 fn leaders_change_while_stars_work() {
-    let total = run_all(Campaign { mode: Mode::Turnover, ..Campaign::default() }, 0..800);
-    assert!(total.faults > 2_000 && total.views > 1_500, "{total:?}");
+    let total = run_all(Campaign { mode: Mode::Turnover, ..Campaign::default() }, 0..80);
+    assert!(total.faults > 200 && total.views > 150, "{total:?}");
 }
 
 #[test]
 fn servers_crash_stop_sleep_and_come_back() {
-    let total = run_all(Campaign { mode: Mode::Churn, ..Campaign::default() }, 0..1200);
-    assert!(total.faults > 4_000 && total.views > 10_000, "{total:?}");
+    let total = run_all(Campaign { mode: Mode::Churn, ..Campaign::default() }, 0..120);
+    assert!(total.faults > 400 && total.views > 1_000, "{total:?}");
 }
 
 #[test]
 fn stars_lose_their_last_copies_and_the_control_plane_its_memory() {
-    let total = run_all(Campaign { mode: Mode::Loss, ..Campaign::default() }, 0..900);
-    assert!(total.faults > 2_000 && total.founded_again > 400 && total.resumed > 1_000, "{total:?}");
+    let total = run_all(Campaign { mode: Mode::Loss, ..Campaign::default() }, 0..180);
+    assert!(total.faults > 400 && total.founded_again > 80 && total.resumed > 200, "{total:?}");
 }
 
 #[test]
 fn all_servers_are_killed_while_some_are_paused_and_nothing_is_lost() {
-    let total = run_all(Campaign { mode: Mode::Kills, ..Campaign::default() }, 0..800);
-    assert!(total.faults > 4_000 && total.resumed > 1_000, "{total:?}");
+    let total = run_all(Campaign { mode: Mode::Kills, ..Campaign::default() }, 0..80);
+    assert!(total.faults > 400 && total.resumed > 100, "{total:?}");
 }
 
 #[test]
 fn links_are_slow_and_values_go_around_them() {
-    let total = run_all(Campaign { mode: Mode::Slow, ..Campaign::default() }, 0..800);
-    assert!(total.went_around > 5_000 && total.views > 10_000, "{total:?}");
+    let total = run_all(Campaign { mode: Mode::Slow, ..Campaign::default() }, 0..80);
+    assert!(total.went_around > 500 && total.views > 1_000, "{total:?}");
 }
 
 #[test]
 fn busy_servers_keep_writes_for_their_next_letter() {
     for journals in [false, true] {
-        let total = run_seeds(Campaign { mode: Mode::Churn, busy: true, journals, ..Campaign::default() }, 0..100);
-        assert!(total.lingered > 1_000 && total.faults > 200, "{total:?}");
+        let total = run_seeds(
+            Campaign { mode: Mode::Churn, busy: true, journals, objects: journals, ..Campaign::default() },
+            0..50,
+        );
+        assert!(total.lingered > 500 && total.faults > 100, "{total:?}");
     }
 }
 
 #[test]
 fn messages_arrive_behind_later_ones() {
     for journals in [false, true] {
-        let total = run_seeds(Campaign { mode: Mode::Churn, late: true, journals, ..Campaign::default() }, 0..100);
-        assert!(total.messages > 100_000 && total.faults > 200, "{total:?}");
+        let total = run_seeds(
+            Campaign { mode: Mode::Churn, late: true, journals, objects: journals, ..Campaign::default() },
+            0..50,
+        );
+        assert!(total.messages > 50_000 && total.faults > 100, "{total:?}");
     }
+}
+
+/// Runs seeds as users run Star, with journals and objects, and requires that they met every situation of objects.
+fn run_durable(like: Campaign, seeds: u64) -> Summary {
+    let total = run_seeds(Campaign { journals: true, objects: true, ..like }, 0..seeds);
+    let ObjectCounts { uploads, abandoned, incomplete, assembled, replaced, due, .. } = total.objects;
+    assert!([uploads, abandoned, incomplete, assembled, replaced, due].iter().all(|count| *count > 0), "{total:?}");
+    assert_eq!(total.undecided, 0, "{total:?}");
+    total
 }
 
 #[test]
 fn servers_go_on_from_their_journals_after_power_failures() {
-    let synced_first = [(Mode::Churn, 0..250), (Mode::Loss, 0..200), (Mode::Turnover, 0..100)];
-    let synced_soon = [(Mode::Churn, 0..200), (Mode::Loss, 0..150), (Mode::Kills, 0..400)];
-    let all = synced_first.map(|world| (world, false)).into_iter().chain(synced_soon.map(|world| (world, true)));
-    for ((mode, seeds), soon) in all {
-        let campaign = Campaign { mode, journals: true, soon, ..Campaign::default() };
-        let (mut crashes, mut slow) = (0, 0);
-        for seed in seeds {
-            let summary = campaign.run(seed);
-            let summary =
-                summary.unwrap_or_else(|failure| panic!("{failure}\nrun it again: {}", campaign.replay(seed)));
-            crashes += summary.faults_by_kind[FaultKind::Crash as usize]
-                + summary.faults_by_kind[FaultKind::FullCrash as usize];
-            slow += summary.faults_by_kind[FaultKind::SlowDisk as usize];
-        }
-        assert!(crashes > 200 && slow > 40, "{crashes} crashes, {slow} slow disks");
+    let synced_first = [Mode::Churn, Mode::Loss, Mode::Turnover].map(|mode| (mode, false));
+    let synced_soon = [Mode::Churn, Mode::Loss, Mode::Kills].map(|mode| (mode, true));
+    for (mode, soon) in synced_first.into_iter().chain(synced_soon) {
+        let faults = run_durable(Campaign { mode, soon, ..Campaign::default() }, 100).faults_by_kind;
+        let crashes = faults[FaultKind::Crash as usize] + faults[FaultKind::FullCrash as usize];
+        let slow = faults[FaultKind::SlowDisk as usize];
+        assert!(crashes > 100 && slow > 20, "{mode:?}: {crashes} crashes, {slow} slow disks");
     }
 }
 
-/// Runs seeds as `sim` does by default: with journals, damaged disks and missing mounts.
-fn run_with_damage(mode: Mode, soon: bool, seeds: std::ops::Range<u64>) -> Summary {
-    let total = run_seeds(Campaign { mode, journals: true, damage: true, soon, ..Campaign::default() }, seeds.clone());
-    assert!(total.damaged > seeds.end / 2, "{total:?}");
+/// Runs seeds with damaged disks and missing mounts.
+fn run_with_damage(mode: Mode, soon: bool, seeds: u64) -> Summary {
+    let total = run_durable(Campaign { mode, damage: true, soon, ..Campaign::default() }, seeds);
+    assert!(total.damaged > seeds / 2, "{total:?}");
     total
 }
 
 #[test]
 fn damaged_journals_are_repaired_and_nothing_is_lost() {
-    let totals = [(Mode::Kills, 0..600), (Mode::Churn, 0..500), (Mode::Links, 0..200), (Mode::Slow, 0..100)]
+    let totals = [(Mode::Kills, 300), (Mode::Churn, 250), (Mode::Links, 100), (Mode::Slow, 50)]
         .map(|(mode, seeds)| run_with_damage(mode, false, seeds));
     // Each run has checked that no star with a committed write was reset.
     assert!(totals.iter().all(|total| total.over == 0), "{totals:?}");
-    assert!(totals.iter().map(|total| total.logs_repaired).sum::<u64>() > 20, "{totals:?}");
+    assert!(totals.iter().map(|total| total.logs_repaired).sum::<u64>() > 10, "{totals:?}");
 }
 
 #[test]
 fn journals_are_damaged_while_copies_are_lost_or_synced_soon() {
-    run_with_damage(Mode::Loss, false, 0..300);
-    run_with_damage(Mode::Kills, true, 0..300);
+    run_with_damage(Mode::Loss, false, 100);
+    run_with_damage(Mode::Kills, true, 100);
 }
 
 #[test]
