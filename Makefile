@@ -75,13 +75,13 @@ test: ## Run all tests; installs what they need (redis-server, python3, valgrind
 
 check: lint test ## Run what CI runs: format check, lints, API docs, all tests
 
-lint: ## Check the format, lints, types and API docs
+lint: ## Check the format, lints, types, API docs and API compatibility
 	$(CARGO) fmt --all --check
 	scripts/check-python.sh
 	scripts/check-console.sh
 	scripts/need.sh cc
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --lib
+	CARGO="$(CARGO)" scripts/check-api.sh
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --bins
 
 python: ## Build the Python package, a wheel, into PYTHON_DIR=dist
