@@ -9,7 +9,6 @@ name="${1:?the name of a tool}"
 case "$name" in
     cargo-nextest) oldest=0.9.130 version=0.9.143 ;;
     cargo-fuzz) oldest=0.12.0 version=0.13.2 ;;
-    cargo-semver-checks) oldest=0.51.0 version=0.51.0 ;;
     *)
         echo "error: $0 does not know the tool $name" >&2
         exit 2

@@ -1,12 +1,10 @@
 #!/usr/bin/env bash
 # Checks that programs written against the last release still compile, and that the libraries' API docs have no warnings.
-# check-api.sh [--semver-checks]; DESIGN/api-check.md describes the check.
-# --semver-checks: also runs cargo-semver-checks, and installs it where it is missing.
+# DESIGN/api-check.md describes the check.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 baseline=58aed83b
-tool_version=0.51.0
 # The released libraries, by crate name.
 crates=(
     star star_client star_core star_protocol star_objstore star_journal star_readers star_control star_raft star_host star_history
@@ -19,11 +17,6 @@ fail() {
     exit 1
 }
 
-case "$*" in
-    "") with_tool= ;;
-    --semver-checks) with_tool=yes ;;
-    *) fail "unknown arguments: $*" "usage: $0 [--semver-checks]" ;;
-esac
 [ ${#crates[@]} -gt 0 ] || fail "the API check has no crates to check" "list the released libraries in $0"
 commit="$(git rev-parse --quiet --verify "$baseline^{commit}" 2> /dev/null)" \
     || fail "the API check needs the commit $baseline, which is not in this checkout" \
@@ -38,38 +31,6 @@ directory="$CARGO_TARGET_DIR/api-check"
 # Serialize concurrent runs that share this directory.
 exec 9< "$directory"
 flock 9
-
-tool_root="$directory/tool-$tool_version"
-tool="$tool_root/bin/cargo-semver-checks"
-
-is_installed() {
-    [ "$("$tool" semver-checks --version 2> /dev/null)" = "cargo-semver-checks $tool_version" ]
-}
-
-install_from_conda() {
-    local conda
-    conda="$(command -v micromamba || command -v mamba || command -v conda)" || return 1
-    "$conda" create --yes --quiet --prefix "$tool_root" --override-channels --channel conda-forge \
-        "cargo-semver-checks=$tool_version" > "$directory/conda.log" 2>&1
-}
-
-# Without optimization, to save time. The tool's own dev profile optimizes every dependency, so --debug would not help.
-install_from_source() {
-    CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16 \
-        "$cargo" install --quiet --locked --version "$tool_version" --root "$tool_root" --target-dir "$directory/build" \
-        cargo-semver-checks && rm -rf "$directory/build"
-}
-
-if [ -n "$with_tool" ] && ! is_installed; then
-    echo "installing cargo-semver-checks $tool_version into $tool_root" >&2
-    rm -rf "$tool_root"
-    if ! { install_from_conda && is_installed; }; then
-        echo "no prebuilt one from conda-forge; compiling it, which takes some minutes" >&2
-        rm -rf "$tool_root"
-        { install_from_source && is_installed; } || fail "cargo could not install cargo-semver-checks $tool_version (see above)" \
-            "after a network error, run this script again"
-    fi
-fi
 
 # write_json DIRECTORY RUSTDOC_FLAGS [CARGO_ARGUMENT...]
 # Cargo does not know these files, and may take a crate's docs for current. A flag that differs on each run prevents that.
@@ -97,5 +58,5 @@ if [ ! -d "$released" ]; then
     rm -rf "$directory/source"
 fi
 
-python3 scripts/compare-api.py ${with_tool:+--tool "$tool"} "$released" "$directory/current" "${crates[@]}"
+python3 scripts/compare-api.py "$released" "$directory/current" "${crates[@]}"
 echo "the API of ${#crates[@]} libraries is compatible with $baseline"

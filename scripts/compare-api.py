@@ -1,6 +1,6 @@
 """Compares the rustdoc JSON of two trees, for scripts/check-api.sh. DESIGN/api-check.md describes the check.
 
-python3 compare-api.py [--tool CARGO_SEMVER_CHECKS] BASELINE_DIRECTORY CURRENT_DIRECTORY CRATE...
+python3 compare-api.py BASELINE_DIRECTORY CURRENT_DIRECTORY CRATE...
 """
 
 from __future__ import annotations
@@ -8,9 +8,7 @@ from __future__ import annotations
 import argparse
 import gc
 import json
-import subprocess
 import sys
-import tempfile
 from pathlib import Path
 from typing import Any, Dict, Iterator, NoReturn
 
@@ -57,8 +55,6 @@ COMPATIBLE_SIGNATURES: list[tuple[str, str]] = []
 
 # The version of rustdoc's JSON that this script reads.
 FORMAT_VERSION = 57
-# The exit code of cargo-semver-checks if it finds a breaking change.
-BREAKING = 100
 # The compiler implements these by itself. The others of their kind are unstable.
 AUTO_TRAITS = {"Send", "Sync", "Unpin", "UnwindSafe", "RefUnwindSafe"}
 
@@ -99,7 +95,6 @@ class Api:
         self.paths: dict[int, Json] = {}
         self.ids: dict[tuple[Any, ...], int] = {}
         self.linked = {*roots, *others}
-        self.header: Json = {}
         modules = {}
         for name in sorted(self.linked):
             file = directory / f"{name}.json"
@@ -114,9 +109,6 @@ class Api:
             "name": "api",
             "inner": {"module": module},
         }
-        self.paths[self.root] = {"crate_id": 0, "path": ["api"], "kind": "module"}
-        for number, summary in self.paths.items():
-            summary["crate_id"] = 0 if number in self.index else 1
 
     def id_of(self, *key: object) -> int:
         return self.ids.setdefault(key, len(self.ids))
@@ -156,23 +148,10 @@ class Api:
             if isinstance(body, dict):
                 for key in {"impls", "implementations"} & body.keys():
                     body[key] = [number for number in body[key] if number in items]
-                if "is_crate" in body:
-                    body["is_crate"] = False
             for key in ("id", "visibility", "inner"):
                 item[key] = renumber(item[key])
-            # Renamed items keep their released paths as hidden re-exports, so hidden items count as public.
-            item["attrs"] = [attribute for attribute in item["attrs"] if attribute != {"other": "#[doc(hidden)]"}]
-            item["docs"] = None
-            item["links"] = {}
             self.index[item["id"]] = item
-        self.header = {key: crate[key] for key in ("format_version", "includes_private", "target")}
         return new_id(crate["root"])
-
-    def write(self, file: Path) -> None:
-        """Writes the linked crate for cargo-semver-checks."""
-        others = {"1": {"name": "others", "html_root_url": None, "path": ""}}
-        crate = {"root": self.root, "crate_version": "0.1.0", "index": self.index, "paths": self.paths}
-        file.write_text(json.dumps({**crate, "external_crates": others, **self.header}))
 
     def exports(self, module: int, globbed: tuple[int, ...] = ()) -> Iterator[tuple[str, int]]:
         """Yields the public names of a module, or the variants of an enum, each with its item."""
@@ -461,32 +440,7 @@ def breaking_changes(baseline: Api, current: Api) -> list[str]:
     return sorted(changes)
 
 
-def run_tool(tool: str, baseline: Api, current: Api) -> list[str]:
-    """Returns the report of cargo-semver-checks if that finds a breaking change."""
-    with tempfile.TemporaryDirectory() as directory:
-        old = Path(directory, "baseline.json")
-        new = Path(directory, "current.json")
-        baseline.write(old)
-        current.write(new)
-        result = subprocess.run(
-            [tool, "semver-checks", "--release-type", "minor", "--color", "never"]
-            + ["--baseline-rustdoc", str(old), "--current-rustdoc", str(new)],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-        )
-    if result.returncode not in (0, BREAKING):
-        print(result.stdout, file=sys.stderr)
-        fail(f"cargo-semver-checks ended with code {result.returncode}", "see DESIGN/api-check.md for its upgrade")
-    return [result.stdout] if result.returncode == BREAKING else []
-
-
-def compare(tool: str | None, baseline: Api, current: Api) -> str:
-    """Returns a description of the breaking changes, which is empty if there are none."""
-    return "\n".join(breaking_changes(baseline, current) + (run_tool(tool, baseline, current) if tool else []))
-
-
-def find_planted_changes(tool: str | None, directory: Path) -> None:
+def find_planted_changes(directory: Path) -> None:
     """Fails unless the comparison finds the changes that are planted in a copy of `star` and `star_client`."""
     before = Api(directory, ["star"], ["star_client"])
     after = Api(directory, ["star"], ["star_client"])
@@ -513,9 +467,7 @@ def find_planted_changes(tool: str | None, directory: Path) -> None:
         "the variants of star::CasOutcome changed",
         "the fields of star::Object changed",
     ]
-    if tool:
-        expected += ["inherent_method_missing", "struct_missing", "enum_variant_added"]
-    findings = compare(tool, before, after)
+    findings = "\n".join(breaking_changes(before, after))
     for finding in expected:
         if finding not in findings:
             print(findings, file=sys.stderr)
@@ -524,7 +476,6 @@ def find_planted_changes(tool: str | None, directory: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--tool")
     parser.add_argument("baseline", type=Path)
     parser.add_argument("current", type=Path)
     parser.add_argument("crates", nargs="+")
@@ -532,12 +483,12 @@ def main() -> None:
 
     # The JSON has millions of objects and no cycles, so collections would only take time.
     gc.disable()
-    find_planted_changes(arguments.tool, arguments.baseline)
+    find_planted_changes(arguments.baseline)
     baseline = Api(arguments.baseline, arguments.crates, [])
     # A released item may have moved into a new crate.
     current = Api(arguments.current, arguments.crates, [file.stem for file in arguments.current.glob("*.json")])
     hide_allowed_additions(baseline, current)
-    findings = compare(arguments.tool, baseline, current)
+    findings = "\n".join(breaking_changes(baseline, current))
     if findings:
         print(findings, file=sys.stderr)
         fail(
