@@ -1,41 +1,34 @@
-//! Helpers that the tests of several crates share: run a future, find free TCP ports, and run a test as a child process.
+//! Helpers that the tests of several crates share: free ports, real processes and clusters of them, Redis servers, and waits.
+//!
+//! This crate is a dev-dependency of the product crates, so it depends on none of them.
 
+mod child;
+mod cluster;
+mod place;
 mod ports;
+mod process;
+mod program;
+mod redis;
+mod wait;
+mod wire;
 
-use std::process::Command;
-
+pub use child::{child_args, child_process, run_on_tmpfs};
+pub use cluster::Cluster;
+pub use place::Place;
 pub use ports::{free_port, free_port_range, free_ports};
+pub use process::{Process, is_running, signal};
+pub use program::{Run, is_match, run, run_with_input, shell_command, star, star_program};
+pub use redis::{RedisServer, ask_redis};
+pub use rustix::process::Signal;
+pub use wait::{pause, wait_until};
+pub use wire::{Wire, framed};
 
 /// Runs a future to completion on a new single-threaded runtime.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
 }
 
-/// Returns the arguments that make a test program run only the child-process entry point `name`, a path with its modules.
-///
-/// An entry point is a test with `#[ignore = "child process"]`, so that it does not count as a passed test.
-pub fn child_args(name: &str) -> [&str; 5] {
-    ["--exact", name, "--ignored", "--nocapture", "--test-threads=1"]
-}
-
-/// Returns a command that runs the child-process entry point `name` of the current test program.
-pub fn child_process(name: &str) -> Command {
-    let mut command = Command::new(std::env::current_exe().expect("the path of the test program"));
-    command.args(child_args(name));
-    command
-}
-
-/// Runs the child-process entry point `name` with a tmpfs of its own, whose path is in `STAR_TEST_SMALL`. Panics unless it passes.
-pub fn run_on_tmpfs(name: &str, mebibytes: u32) {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let script = format!(r#"mount -t tmpfs -o size={mebibytes}m none "$STAR_TEST_SMALL" && exec "$0" "$@""#);
-    let output = Command::new("unshare")
-        .args(["--user", "--map-root-user", "--mount", "sh", "-c", &script])
-        .arg(std::env::current_exe().expect("the path of the test program"))
-        .args(child_args(name))
-        .env("STAR_TEST_SMALL", directory.path())
-        .output()
-        .expect("this test needs unshare");
-    let has_passed = output.status.success() && String::from_utf8_lossy(&output.stdout).contains(" 1 passed");
-    assert!(has_passed, "the child failed, or user namespaces are unavailable: {output:?}");
+/// Returns a loopback address whose port is reserved until this process exits.
+pub fn free_addr() -> String {
+    format!("127.0.0.1:{}", free_port())
 }
