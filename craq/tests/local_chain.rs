@@ -14,7 +14,7 @@ use star_core::{
     message::Condition,
     server::{Limits, bind},
 };
-use star_test_support::block_on;
+use star_test_support::{block_on, free_addr};
 
 const CHAINS: u16 = 2;
 
@@ -87,7 +87,7 @@ fn what_is_written_through_the_coordinator_is_read_at_every_node() {
             let directory = tempfile::tempdir().expect("a directory");
             let coordinator = coordinator(directory.path());
             let config = NodeConfig { reads, acks, ..config() };
-            let start = |name| node(coordinator.addr(), directory.path(), name, "127.0.0.1:0", &config);
+            let start = |name| node(coordinator.addr(), directory.path(), name, &free_addr(), &config);
             let nodes: Vec<CraqServer> = ["a", "b", "c"].into_iter().map(start).collect();
             let writer = client(coordinator.addr()).await;
             assert_eq!(writer.set("k", "one").await.expect("a write"), Version(1));
@@ -125,7 +125,7 @@ fn the_chain_goes_on_without_its_head_middle_or_tail_and_takes_them_back_at_its_
         let directory = tempfile::tempdir().expect("a directory");
         let coordinator = coordinator(directory.path());
         let start = |name: &str, addr: &str| node(coordinator.addr(), directory.path(), name, addr, &config());
-        let mut nodes: Vec<CraqServer> = ["a", "b", "c"].into_iter().map(|name| start(name, "127.0.0.1:0")).collect();
+        let mut nodes: Vec<CraqServer> = ["a", "b", "c"].into_iter().map(|name| start(name, &free_addr())).collect();
         let desk = client(coordinator.addr()).await;
         let mut state = wait_for(&desk, "a chain of three", |state| is_whole(state, 3)).await;
         let mut written = 0;

@@ -8,6 +8,7 @@ use star_core::{
     message::{Request, RequestBody, ResponseBody},
     network::NetworkError,
 };
+use star_test_support::free_addr;
 
 use crate::network::support::{TestServer, echo, long_timeouts};
 
@@ -28,15 +29,8 @@ impl Running for Noted {
 }
 
 /// Servers at addresses that are free.
-async fn servers(names: &[&str]) -> Vec<ServerInfo> {
-    let mut infos = Vec::new();
-    let mut held = Vec::new();
-    for name in names {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        infos.push(ServerInfo::new(*name, listener.local_addr().unwrap().to_string()));
-        held.push(listener);
-    }
-    infos
+fn servers(names: &[&str]) -> Vec<ServerInfo> {
+    names.iter().map(|name| ServerInfo::new(*name, free_addr())).collect()
 }
 
 fn manager(topology: Topology) -> ClusterManager<Noted> {
@@ -57,7 +51,7 @@ async fn start(manager: &mut ClusterManager<Noted>, ends: &Rc<RefCell<Vec<String
 
 #[tokio::test]
 async fn servers_start_connect_and_stop_together() {
-    let mut manager = manager(Topology::chain(&servers(&["a", "b", "c"]).await).unwrap());
+    let mut manager = manager(Topology::chain(&servers(&["a", "b", "c"])).unwrap());
     let ends = Rc::default();
     assert_eq!(manager.leader_name(), "a");
     let error = manager.connect_all().await.unwrap_err();
@@ -83,7 +77,7 @@ async fn servers_start_connect_and_stop_together() {
 
 #[tokio::test]
 async fn a_start_that_fails_leaves_no_server_behind() {
-    let mut manager = manager(Topology::full_mesh(&servers(&["a", "broken", "c"]).await).unwrap());
+    let mut manager = manager(Topology::full_mesh(&servers(&["a", "broken", "c"])).unwrap());
     let ends = Rc::default();
     let error = start(&mut manager, &ends).await.unwrap_err();
     assert!(
@@ -96,7 +90,7 @@ async fn a_start_that_fails_leaves_no_server_behind() {
 
 #[tokio::test]
 async fn all_servers_are_stopped_even_if_one_does_not_end_well() {
-    let mut manager = manager(Topology::full_mesh(&servers(&["a", "stubborn", "z"]).await).unwrap());
+    let mut manager = manager(Topology::full_mesh(&servers(&["a", "stubborn", "z"])).unwrap());
     let ends = Rc::default();
     start(&mut manager, &ends).await.unwrap();
     let error = manager.stop().await.unwrap_err();
@@ -106,7 +100,7 @@ async fn all_servers_are_stopped_even_if_one_does_not_end_well() {
 
 #[tokio::test]
 async fn the_leader_is_one_of_the_servers() {
-    let topology = Topology::full_mesh(&servers(&["a", "b"]).await).unwrap();
+    let topology = Topology::full_mesh(&servers(&["a", "b"])).unwrap();
     let error = ClusterManager::<Noted>::new(topology, "c", &long_timeouts()).unwrap_err();
     assert_eq!(error, TopologyError::UnknownLeader { leader: "c".to_owned(), servers: "a, b".to_owned() });
 }

@@ -12,6 +12,7 @@ use star_core::{
     network::ClientOptions,
     store::Encoding,
 };
+use star_test_support::free_addr;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -41,7 +42,7 @@ pub(crate) struct TestServer {
 impl TestServer {
     /// A server at any free port.
     pub(crate) async fn start(script: Script) -> Self {
-        Self::start_at("127.0.0.1:0".parse().unwrap(), script).await
+        Self::start_at(free_addr().parse().unwrap(), script).await
     }
 
     /// A server at this address.

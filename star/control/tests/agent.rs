@@ -7,6 +7,7 @@ use star_control::{
     ReportChannels, Revision, ServerRecord, document::CLUSTER_KEY,
 };
 use star_core::{Clock, Epoch, Incarnation, ServerId, Time};
+use star_test_support::free_addr;
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinHandle,
@@ -239,7 +240,7 @@ on_each! {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_cut_off_loses_its_lease_in_time_and_gets_it_back() {
     let host = Host::new(TTL_MAX);
-    let server = TcpHost::start(host.clone(), "127.0.0.1:0").await;
+    let server = TcpHost::start(host.clone(), &free_addr()).await;
     let addr = server.addr().to_owned();
     let mut one = Running::start(tcp_plane(&addr), record("s1", 1), config(1));
     one.founded().await;
@@ -255,7 +256,7 @@ async fn a_server_cut_off_loses_its_lease_in_time_and_gets_it_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plane_that_comes_back_empty_is_refused_with_the_way_out() {
-    let server = TcpHost::start(Host::new(TTL_MAX), "127.0.0.1:0").await;
+    let server = TcpHost::start(Host::new(TTL_MAX), &free_addr()).await;
     let addr = server.addr().to_owned();
     let mut one = Running::start(tcp_plane(&addr), record("s1", 1), config(1));
     let state = one.founded().await;
@@ -287,7 +288,7 @@ async fn a_plane_that_comes_back_empty_is_refused_with_the_way_out() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_was_replaced_while_cut_off_stops_and_never_counts_on_a_lease_again() {
     let host = Host::new(TTL_MAX);
-    let server = TcpHost::start(host.clone(), "127.0.0.1:0").await;
+    let server = TcpHost::start(host.clone(), &free_addr()).await;
     let addr = server.addr().to_owned();
     let mut old = Running::start(tcp_plane(&addr), record("s1", 1), config(1));
     old.founded().await;
@@ -309,7 +310,7 @@ async fn a_server_that_was_replaced_while_cut_off_stops_and_never_counts_on_a_le
 /// Whatever revision the other cluster has reached: a smaller one than was known, the same, or a greater one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plane_with_another_cluster_is_refused_at_every_revision() {
-    let server = TcpHost::start(Host::new(TTL_MAX), "127.0.0.1:0").await;
+    let server = TcpHost::start(Host::new(TTL_MAX), &free_addr()).await;
     let addr = server.addr().to_owned();
     let mut one = Running::start(tcp_plane(&addr), record("s1", 1), config(1));
     let state = one.founded().await;
@@ -342,7 +343,7 @@ async fn a_plane_with_another_cluster_is_refused_at_every_revision() {
 /// The plane was restored from a time before the first views: nothing in it contradicts what is known, it is just old.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plane_restored_from_an_older_state_is_refused() {
-    let server = TcpHost::start(Host::new(TTL_MAX), "127.0.0.1:0").await;
+    let server = TcpHost::start(Host::new(TTL_MAX), &free_addr()).await;
     let addr = server.addr().to_owned();
     let mut one = Running::start(tcp_plane(&addr), record("s1", 1), config(1));
     let state = one.founded().await;
