@@ -1,12 +1,11 @@
 //! `star bench` and `star check`: what is measured is recorded, and what is recorded is judged.
 
 use serde_json::Value;
-
-use crate::support::{self, Place, Running};
+use star_test_support::{Cluster, Place, Run};
 
 const SHORT: [&str; 8] = ["--seconds", "0.5", "--clients", "6", "--keys", "40", "--read-share", "0.6"];
 
-fn bench(place: &Place, more: &[&str]) -> support::Run {
+fn bench(place: &Place, more: &[&str]) -> Run {
     let mut args = vec!["bench"];
     args.extend(SHORT);
     args.extend(more);
@@ -74,7 +73,7 @@ fn a_load_with_tls_on_a_cluster_of_its_own_is_linearizable() {
 fn a_running_cluster_with_tls_takes_a_load_only_with_the_right_to_write_its_keys() {
     let place = Place::new(1);
     place.run(&["keys", "init"]).expect(0);
-    let _servers = Running::serve(&place);
+    let _servers = Cluster::serve(&place);
     place.run(&["keys", "add", "load", "--write", "key-"]).expect(0);
     place.run(&["keys", "add", "other", "--write", "other/"]).expect(0);
     // The key folder, and a key with values that span several TLS records.
@@ -112,7 +111,7 @@ fn loads_on_craq_and_raft_are_linearizable_too() {
 #[test]
 fn a_load_on_the_running_cluster_takes_what_is_there() {
     let place = Place::new(3);
-    let _servers = Running::serve(&place);
+    let _servers = Cluster::serve(&place);
     place.run(&["set", "key-00000000", "from before"]).expect(0);
     for transport in ["tcp", "shm", "auto"] {
         let history = format!("{transport}.jsonl");
@@ -130,7 +129,7 @@ fn a_load_on_the_running_cluster_takes_what_is_there() {
 #[test]
 fn an_open_loop_asks_for_as_many_as_it_is_told() {
     let place = Place::new(3);
-    let _servers = Running::serve(&place);
+    let _servers = Cluster::serve(&place);
     let number = |value: &Value| value.as_u64().expect("a number");
     for transport in ["tcp", "shm"] {
         let args = ["--rate", "300", "--transport", transport, "--history", "h.jsonl", "--json"];

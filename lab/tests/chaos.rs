@@ -5,10 +5,8 @@ use std::{
     process::Command,
 };
 
-use rustix::process::Signal;
 use serde_json::Value;
-
-use crate::support::{self, Place, Run, Running, star, wait_until};
+use star_test_support::{Place, Process, Run, Signal, pause, star, wait_until};
 
 /// Runs `star chaos`, which injects each kind of fault once before it repeats one. Nothing may be wrong or left behind.
 fn chaos(args: &[&str]) -> Value {
@@ -187,7 +185,7 @@ fn leaves_nothing_after_ctrl_c(args: &[&str]) -> PathBuf {
     let temporary = place.path().join("tmp");
     std::fs::create_dir(&temporary).expect("a directory");
     let mut command = star(place.path(), args);
-    let mut running = Running(vec![command.env("TMPDIR", &temporary).spawn().expect("the program runs")]);
+    let mut running = Process::spawn(command.env("TMPDIR", &temporary));
     let stores = place.path().join("stores");
     let has_stores = || {
         let is_store = |path: &std::path::PathBuf| {
@@ -197,8 +195,8 @@ fn leaves_nothing_after_ctrl_c(args: &[&str]) -> PathBuf {
         place.left_behind().iter().filter(|path| is_store(path)).count() == 3
     };
     wait_until("the servers run", has_stores);
-    support::pause();
-    assert_eq!(running.end_first(Signal::INT), Some(130));
+    pause();
+    assert_eq!(running.stop(Signal::INT), Some(130));
     assert_eq!(place.left_behind(), [temporary], "no store, no log");
     let none: Vec<PathBuf> = Vec::new();
     assert_eq!(std::fs::read_dir(place.path().join("tmp")).expect("a directory").count(), none.len());

@@ -2,11 +2,9 @@
 
 use std::process::Stdio;
 
-use rustix::process::Signal;
+use star_test_support::{Place, Run, Signal, signal, star, wait_until};
 
-use crate::support::{self, Place};
-
-fn compare(place: &Place, more: &[&str]) -> support::Run {
+fn compare(place: &Place, more: &[&str]) -> Run {
     place
         .run(&[&["compare", "--seconds", "0.3", "--rounds", "1", "--out", "report", "--json"], more].concat())
         .expect(0)
@@ -150,9 +148,8 @@ fn each_round_removes_its_network_in_network_namespaces() {
 #[test]
 fn apart_names_what_it_needs() {
     let place = Place::new(1);
-    let run =
-        support::star(place.path(), &["compare", "--systems", "star", "--apart"]).env("PATH", place.path()).output();
-    let run = support::Run::of(&run.expect("the program runs")).expect(1);
+    let run = star(place.path(), &["compare", "--systems", "star", "--apart"]).env("PATH", place.path()).output();
+    let run = Run::of(&run.expect("the program runs")).expect(1);
     assert!(run.stderr.contains("--apart needs root and the package iproute2"), "{run:#?}");
     assert!(place.run(&["compare", "--link-rate", "200mbit"]).expect(2).stderr.contains("--apart"));
 }
@@ -184,14 +181,14 @@ fn what_was_measured_by_then_is_kept_when_it_is_interrupted() {
     let place = Place::new(1);
     let report = place.path().join("report/table.md");
     let args = ["--seconds", "0.2", "--rounds", "99", "--servers", "1", "--systems", "star", "--rows", "SET, 1"];
-    let compare = support::star(place.path(), &[&["compare", "--out", "report"], &args[..]].concat())
+    let compare = star(place.path(), &[&["compare", "--out", "report"], &args[..]].concat())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .expect("the program runs");
-    support::wait_until("figures of the first round", || report.exists());
-    support::signal(compare.id(), Signal::INT);
-    let run = support::Run::of(&compare.wait_with_output().expect("it ends")).expect(130);
+    wait_until("figures of the first round", || report.exists());
+    signal(compare.id(), Signal::INT);
+    let run = Run::of(&compare.wait_with_output().expect("it ends")).expect(130);
     assert!(run.stdout.contains("SET, 16 clients"), "{run:#?}");
     let table = std::fs::read_to_string(&report).expect("a table");
     assert!(table.contains("medians of an incomplete run"), "{table}");
@@ -207,10 +204,10 @@ fn what_is_not_there_is_left_out_and_what_makes_no_sense_is_refused() {
     std::fs::write(place.path().join("file"), "").expect("a file");
     let no_directory = place.run(&["compare", "--out", "file/report"]).expect(1);
     assert!(no_directory.stderr.contains("cannot create file/report"), "{no_directory:#?}");
-    let nowhere = support::star(place.path(), &["compare", "--systems", "nats", "--rows", "SET, 1 client"])
+    let nowhere = star(place.path(), &["compare", "--systems", "nats", "--rows", "SET, 1 client"])
         .env("PATH", place.path())
         .output()
         .expect("the program runs");
-    let nowhere = support::Run::of(&nowhere).expect(0);
+    let nowhere = Run::of(&nowhere).expect(0);
     assert!(nowhere.stderr.contains("skipping nats: cannot start nats-server"), "{nowhere:#?}");
 }

@@ -2,8 +2,9 @@
 
 use std::{
     borrow::Cow,
+    collections::BTreeMap,
     io::{BufRead, BufReader, Write},
-    process::{Child, ChildStdin, ChildStdout, Command, Stdio},
+    process::{ChildStdin, ChildStdout, Command, Stdio},
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
@@ -18,29 +19,19 @@ use star_history::{
     History, Op, Record,
     linearizable::{self, Verdict, wgl},
 };
-use star_test_support::{block_on, free_ports};
-use tempfile::TempDir;
+use star_test_support::{Cluster, Place, block_on};
 
 /// Far longer than anything here takes, even on a machine that has much else to do.
 const PATIENCE: Duration = Duration::from_secs(120);
 const SERVERS: usize = 3;
 
-/// A server's process, with its shell.
-struct Server {
-    process: Child,
+/// The shell of a server, on its stdin and stdout.
+struct Shell {
     input: ChildStdin,
     output: BufReader<ChildStdout>,
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        // As `kill -9` does. It may have ended by itself.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
-impl Server {
+impl Shell {
     /// What the shell answers to a command of one line.
     fn says(&mut self, command: &str) -> String {
         writeln!(self.input, "{command}").expect("it reads");
@@ -54,47 +45,41 @@ impl Server {
     }
 }
 
-struct Group {
-    addrs: Vec<String>,
-    directory: TempDir,
-    running: Vec<Option<Server>>,
+/// The servers of the store, by number, and their shells.
+struct KvServers {
+    cluster: Cluster,
+    shells: BTreeMap<usize, Shell>,
 }
 
-impl Group {
+impl KvServers {
     fn start() -> Self {
-        let addrs = free_ports(SERVERS).iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let directory = tempfile::tempdir().expect("a directory");
-        let mut group = Self { addrs, directory, running: (0..SERVERS).map(|_| None).collect() };
-        (0..SERVERS).for_each(|place| group.restart(place));
-        group
+        let mut servers = Self { cluster: Cluster::new(&Place::new(SERVERS as u16)), shells: BTreeMap::new() };
+        (0..SERVERS).for_each(|place| servers.restart(place));
+        servers
     }
 
     fn restart(&mut self, place: usize) {
-        let mut process = Command::new(env!("CARGO_BIN_EXE_star-lab"))
-            .args(["raft", "server", &(place + 1).to_string(), "--faults", "--servers", &self.addrs.join(",")])
-            .arg("--directory")
-            .arg(self.directory.path())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("the program starts");
-        let (input, output) = (process.stdin.take().expect("piped"), process.stdout.take().expect("piped"));
-        let mut server = Server { process, input, output: BufReader::new(output) };
-        assert_eq!(server.line(), format!("server {} listens on {}", place + 1, self.addrs[place]));
-        self.running[place] = Some(server);
+        let id = (place + 1).to_string();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_star-lab"));
+        command.args(["raft", "server", &id, "--faults", "--servers", &self.cluster.addrs.join(",")]);
+        command.arg("--directory").arg(self.cluster.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let process = self.cluster.spawn(&id, command);
+        let input = process.stdin.take().expect("piped");
+        let mut shell = Shell { input, output: BufReader::new(process.stdout.take().expect("piped")) };
+        assert_eq!(shell.line(), format!("server {id} listens on {}", self.cluster.addrs[place]));
+        self.shells.insert(place, shell);
     }
 
     fn kill(&mut self, place: usize) {
-        self.running[place] = None;
+        self.cluster.kill(&(place + 1).to_string());
     }
 
-    fn server(&mut self, place: usize) -> &mut Server {
-        self.running[place].as_mut().expect("it runs")
+    fn server(&mut self, place: usize) -> &mut Shell {
+        self.shells.get_mut(&place).expect("it runs")
     }
 
     fn client(&self, id: u32, patience: Duration) -> KvClient {
-        KvClient::new(&self.addrs, id, patience)
+        KvClient::new(&self.cluster.addrs, id, patience)
     }
 
     /// The place of the server that leads.
@@ -141,7 +126,7 @@ async fn load(mut client: KvClient, id: u32, stop: Arc<AtomicBool>, history: Arc
 
 #[tokio::test]
 async fn histories_stay_linearizable_when_the_leader_and_followers_are_killed_and_all_start_again_from_disk() {
-    let mut group = Group::start();
+    let mut group = KvServers::start();
     let (stop, history) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(History::new())));
     group.client(1, PATIENCE).put(&Value::from("first"), &Value::from(1)).await.expect("a put");
     let clients: Vec<_> = (1..=4)
@@ -183,13 +168,13 @@ async fn histories_stay_linearizable_when_the_leader_and_followers_are_killed_an
 #[test]
 fn without_a_majority_everything_is_refused_and_says_so_and_goes_on_when_links_are_mended() {
     block_on(async {
-        let mut group = Group::start();
+        let mut group = KvServers::start();
         let (key, value) = (Value::from("k"), serde_json::json!({"a": [1, null]}));
         group.client(1, PATIENCE).put(&key, &value).await.expect("a put");
         let leader = group.leader().await;
         // The leader alone, by number and by port; then the others cannot reach each other either.
         let others = [(leader + 1) % SERVERS, (leader + 2) % SERVERS];
-        let port = group.addrs[others[1]].rsplit(':').next().expect("a port").to_owned();
+        let port = group.cluster.addrs[others[1]].rsplit(':').next().expect("a port").to_owned();
         let broken = group.server(leader).says(&format!("failLink {}", others[0] + 1));
         assert_eq!(broken, format!("the link to {} is broken", others[0] + 1));
         assert!(group.server(leader).says(&format!("failLink {port}")).ends_with("is broken"));
@@ -213,9 +198,9 @@ fn without_a_majority_everything_is_refused_and_says_so_and_goes_on_when_links_a
 
 #[test]
 fn the_shells_show_what_is_there_and_faults_are_off_unless_allowed() {
-    let mut group = Group::start();
+    let mut group = KvServers::start();
     let mut client = Command::new(env!("CARGO_BIN_EXE_star-lab"))
-        .args(["raft", "client", "4", "--timeout", "120", "--servers", &group.addrs.join(",")])
+        .args(["raft", "client", "4", "--timeout", "120", "--servers", &group.cluster.addrs.join(",")])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -239,7 +224,7 @@ fn the_shells_show_what_is_there_and_faults_are_off_unless_allowed() {
     assert!(has(": put {\"a\":2,\"b\":1} [1,\"x\"]") && has(": put \"k\" \"v\""), "the log: {shown:?}");
     assert!(has("{\"a\":2,\"b\":1} [1,\"x\"] (version 1)") && has("\"k\" \"v\" (version 2)"), "the objects: {shown:?}");
     writeln!(server.input, "failProcess").expect("it reads");
-    assert!(!server.process.wait().expect("it ends").success(), "as a crash");
+    assert!(!group.cluster.wait_for_exit(&(leader + 1).to_string()).success(), "as a crash");
 
     let directory = tempfile::tempdir().expect("a directory");
     let mut safe = Command::new(env!("CARGO_BIN_EXE_star-lab"))

@@ -3,12 +3,9 @@
 use std::{fs, process::Stdio};
 
 use bytes::Bytes;
-use rustix::process::Signal;
 use star::{BlockingClient, Options, Transport};
 use star_core::message::Condition;
-use star_test_support::block_on;
-
-use crate::support::{self, Place, run_with_input, signal, star, wait_until};
+use star_test_support::{Cluster, Place, Signal, block_on, run_with_input, signal, star, wait_until};
 
 const OBJECTS: usize = 3000;
 
@@ -32,7 +29,7 @@ fn fill(client: &BlockingClient) {
 #[test]
 fn a_restore_reproduces_the_backed_up_objects() {
     let (from, to) = (Place::new(3), Place::new(1));
-    let (_servers, _others) = (from.up(), to.up());
+    let (_servers, _others) = (from.up(&[]), to.up(&[]));
     fill(&client(&from));
     from.run(&["set", "json", "[1.50]", "--json-value"]).expect(0);
     let written = from.run(&["backup", "all.bak", "--json"]).expect(0).json();
@@ -89,7 +86,7 @@ fn a_restore_reproduces_the_backed_up_objects() {
 #[test]
 fn a_backup_goes_through_pipes_and_leaves_no_partial_file() {
     let place = Place::new(1);
-    let _servers = place.up();
+    let _servers = place.up(&[]);
     fill(&client(&place));
     let part = star(place.path(), &["backup", "-", "--prefix", "many/00"]).output().expect("the program runs");
     assert!(part.status.success(), "{part:?}");
@@ -123,7 +120,7 @@ fn a_backup_goes_through_pipes_and_leaves_no_partial_file() {
 #[test]
 fn restored_versions_exceed_the_old_ones_and_keep_rising() {
     let (from, to) = (Place::new(1), Place::new(3));
-    let (_old, servers) = (from.up(), support::Running::serve(&to));
+    let (_old, servers) = (from.up(&[]), Cluster::serve(&to));
     let old = client(&from);
     for number in 0..4 {
         old.set("account", vec![number]).expect("written");
@@ -142,9 +139,9 @@ fn restored_versions_exceed_the_old_ones_and_keep_rising() {
     assert_eq!((&restore()["unchanged"], version()), (&1.into(), restored));
 
     client(&to).delete("account", Condition::Always).expect("deleted");
-    servers.0.iter().for_each(|server| signal(server.id(), Signal::KILL));
+    servers.signal_all(Signal::KILL);
     drop(servers);
-    let _servers = support::Running::serve(&to);
+    let _servers = Cluster::serve(&to);
     assert!(client(&to).set("account", "new").expect("written") > restored);
 
     let absurd = Condition::Restore { expected: star_core::Version(0), generation: u32::MAX };
@@ -155,7 +152,7 @@ fn restored_versions_exceed_the_old_ones_and_keep_rising() {
 #[test]
 fn links_stay_links_and_names_for_stdout_get_only_the_data() {
     let place = Place::new(1);
-    let _servers = place.up();
+    let _servers = place.up(&[]);
     place.run(&["set", "key", "value"]).expect(0);
     let at = |name: &str| place.path().join(name);
     for (target, link) in [("/proc/self/fd/1", "stdout"), ("target", "latest")] {
@@ -177,7 +174,7 @@ fn links_stay_links_and_names_for_stdout_get_only_the_data() {
 #[test]
 fn reads_of_many_large_objects_are_bounded_by_bytes() {
     let place = Place::new(1).with("[limits]\nvalue_bytes_max = \"1 MiB\"");
-    let _servers = place.up();
+    let _servers = place.up(&[]);
     let keys: Vec<String> = (0..16).map(|number| format!("large/{number}")).collect();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     let writer = client(&place);

@@ -2,12 +2,10 @@
 
 use std::{collections::BTreeMap, fs, io::Read, path::Path, process::Command, time::Duration};
 
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use star::{BlockingClient, Condition, Encoding, Expiry, ObjectInfo, Options, Version, WriteOptions};
 use star_core::Clock;
-
-use crate::support::{Place, Running, run_with_input, signal, star, wait_until};
+use star_test_support::{Cluster, Place, Process, Signal, run_with_input, star, wait_until};
 
 const JOURNAL: &str = ".star/journal/test/a";
 
@@ -65,7 +63,7 @@ fn damage(files: impl IntoIterator<Item = impl AsRef<Path>>, text: &str) -> bool
 #[test]
 fn a_restore_reproduces_large_objects_and_descriptions() {
     let (from, to) = (with_limit("256 KiB"), with_limit("1 MiB"));
-    let _servers = (Running::serve(&from), Running::serve(&to));
+    let _servers = (Cluster::serve(&from), Cluster::serve(&to));
     let (old, new) = (connect(&from), connect(&to));
     let (large, mut as_json) = (text("large", 300_000), described());
     as_json.encoding = Encoding::Json;
@@ -102,7 +100,7 @@ fn a_restore_reproduces_large_objects_and_descriptions() {
 #[test]
 fn an_object_that_has_expired_since_the_backup_is_not_restored() {
     let place = Place::new(1);
-    let _server = Running::serve(&place);
+    let _server = Cluster::serve(&place);
     let (client, mut ttl) = (connect(&place), Duration::from_millis(250));
     wait_until("a backup is faster than the expiry", || {
         ttl *= 2;
@@ -121,23 +119,23 @@ fn an_object_that_has_expired_since_the_backup_is_not_restored() {
 fn a_backup_starts_an_object_again_whose_chunks_were_deleted() {
     let place = with_limit("256 KiB").without_journals();
     // In a nearly full store, the chunks of a replaced object are deleted at once.
-    let _server = Running::serve_with(&place, |_, command| {
+    let _server = Cluster::serve_with(&place, |_, command| {
         command.arg("--set=store.capacity_bytes=16777216");
     });
     let client = connect(&place);
     put(&client, "a", text("a", 930_000), WriteOptions::default());
     put(&client, "b", "old", described());
-    let mut backup = Running(vec![star(place.path(), &["backup", "-", "--timeout=60s"]).spawn().expect("it runs")]);
-    let (mut pipe, mut bytes) = (backup.0[0].stdout.take().expect("a pipe"), vec![0; 100]);
+    let mut backup = Process::spawn(star(place.path(), &["backup", "-", "--timeout=60s"]));
+    let (mut pipe, mut bytes) = (backup.stdout.take().expect("a pipe"), vec![0; 100]);
     pipe.read_exact(&mut bytes).expect("the start of the backup");
-    signal(backup.0[0].id(), Signal::STOP);
+    backup.signal(Signal::STOP);
     put(&client, "a", "new", described());
     // Its description was listed already.
     put(&client, "b", "new", WriteOptions::default().content_type("text/new"));
     wait_until("the old chunks are deleted", || client.capacity().expect("an answer").used_bytes < 1 << 20);
-    signal(backup.0[0].id(), Signal::CONT);
+    backup.signal(Signal::CONT);
     pipe.read_to_end(&mut bytes).expect("the rest");
-    assert!(backup.0[0].wait().expect("it ends").success());
+    assert!(backup.wait().expect("it ends").success());
 
     let wanted = objects(&client);
     client.delete_prefix("").expect("deleted");
@@ -148,7 +146,7 @@ fn a_backup_starts_an_object_again_whose_chunks_were_deleted() {
 #[test]
 fn a_mapped_store_shows_objects_and_names_one_with_a_damaged_chunk() {
     let place = with_limit("64 KiB").without_journals();
-    let mut server = Running::serve_with(&place, |_, command| {
+    let mut server = Cluster::serve_with(&place, |_, command| {
         command.arg("--set=store.capacity_bytes=4194304");
     });
     let (client, large) = (connect(&place), text("large", 10_000));
@@ -165,7 +163,7 @@ fn a_mapped_store_shows_objects_and_names_one_with_a_damaged_chunk() {
     });
     assert!(dumped == wanted);
 
-    server.kill_last();
+    server.kill("a");
     assert!(damage([place.path().join(file)], "<large 000005000>"));
     let verified = place.run(&["store", "verify", file]).expect(1).stdout;
     assert!(verified.contains("1 object intact, 1 error\n  \"large\": a part of the object"), "{verified}");
@@ -180,7 +178,7 @@ fn journals_give_whole_objects_and_name_one_with_a_damaged_chunk() {
     let small_files = |_: &str, command: &mut Command| {
         command.env("TEST_STAR_SEGMENT_BYTES", "262144").arg("--set=store.capacity_bytes=1048576");
     };
-    let mut server = Running::serve_with(&place, small_files);
+    let mut server = Cluster::serve_with(&place, small_files);
     let client = connect(&place);
     put(&client, "large", text("large", 100_000), described());
     put(&client, "small", text("small", 100), described());
@@ -198,14 +196,14 @@ fn journals_give_whole_objects_and_name_one_with_a_damaged_chunk() {
     place.run(&["backup", "all.bak"]).expect(0);
     let live = place.run(&["store", "verify", "stores/test/a", "--json"]).expect(0).json();
     assert_eq!(live["damage"], json!([]), "evicted chunks are not damaged");
-    server.end_first(Signal::TERM);
+    server.stop("a", Signal::TERM);
 
     assert_eq!(place.run(&["store", "verify", JOURNAL, "--json"]).expect(0).json()["objects"], 4);
     let dumped = place.run(&["store", "dump", JOURNAL]).expect(0).stdout;
     let sizes: Vec<_> = dumped.lines().map(|line| line.split_once('\t').expect("a version").1.to_owned()).collect();
     assert_eq!(sizes, wanted.iter().map(|(key, (info, _))| format!("{}\t{key}", info.size)).collect::<Vec<_>>());
     let other = with_limit("128 KiB");
-    let (_other_server, new) = (Running::serve(&other), connect(&other));
+    let (_other_server, new) = (Cluster::serve(&other), connect(&other));
     let restore = |name: &str, code| {
         new.delete_prefix("").expect("deleted");
         other.run(&["restore", place.path().join(name).to_str().expect("UTF-8")]).expect(code).stderr
@@ -229,7 +227,7 @@ fn journals_give_whole_objects_and_name_one_with_a_damaged_chunk() {
     restore("saved.bak", 0);
     assert_eq!(objects(&new), rest);
 
-    let _server = Running::serve_with(&place, small_files);
+    let _server = Cluster::serve_with(&place, small_files);
     assert!(place.run(&["backup", "failed.bak"]).expect(1).stderr.starts_with("damaged: large\n"));
     assert_eq!(
         counts(&place.run(&["restore", "all.bak", "--damaged", "--json"]).expect(0).stdout),

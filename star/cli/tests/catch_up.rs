@@ -2,16 +2,12 @@
 
 use std::{
     collections::BTreeMap,
-    process::Stdio,
     sync::atomic::{AtomicBool, Ordering},
 };
 
 use bytes::Bytes;
-use serde_json::Value;
 use star::{BlockingClient, Options};
-use star_test_support::free_port;
-
-use crate::support::{Place, Running, star, wait_until};
+use star_test_support::{Cluster, Place, free_addr, wait_until};
 
 const OBJECTS: usize = 20_000;
 const BATCH: usize = 200;
@@ -46,14 +42,14 @@ fn write(
 #[test]
 fn a_new_server_joins_under_load_and_its_progress_never_falls() {
     let place = Place::new(3);
-    let mut servers = Running::serve_with(&place, |_, command| {
+    let mut servers = Cluster::serve_with(&place, |_, command| {
         command.args(SETTINGS);
     });
     let client = BlockingClient::connect(&place.addrs, Options::default()).expect("a server answers");
     let mut written = BTreeMap::new();
     (0..OBJECTS).step_by(BATCH).for_each(|first| write(&client, first..first + BATCH, 0, &mut written));
 
-    let addr = format!("127.0.0.1:{}", free_port());
+    let addr = free_addr();
     let (is_stopped, mut progress) = (AtomicBool::new(false), Vec::new());
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -64,11 +60,9 @@ fn a_new_server_joins_under_load_and_its_progress_never_falls() {
             }
         });
         let _stop = Stop(&is_stopped);
-        let mut command = star(place.path(), &["server", "add", "x", &addr]);
-        command.args(SETTINGS).stdout(Stdio::null()).stderr(Stdio::null());
-        servers.0.push(command.spawn().expect("the program runs"));
+        servers.add("x", &addr, &SETTINGS);
         wait_until("the new server serves every star", || {
-            let status: Value = serde_json::from_str(&place.run(&["status", "--json"]).stdout).unwrap_or_default();
+            let status = place.status();
             let list = |name: &str| status[name].as_array().cloned().unwrap_or_default();
             progress
                 .extend(list("arriving").iter().filter(|one| one["server"] == "x").map(|one| one["objects"].as_u64()));

@@ -1,15 +1,13 @@
 //! Objects through three real servers: set, get, del, ls, status, shell.
 
-use rustix::process::Signal;
 use serde_json::json;
 use star_core::VERSION;
-
-use crate::support::{self, Place, Running, run_with_input};
+use star_test_support::{Cluster, Place, Process, Signal, run_with_input, star, wait_until};
 
 #[test]
 fn objects_are_stored_read_changed_and_removed_through_any_server() {
     let place = Place::new(3);
-    let mut servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     let through = |addr: &str, args: &[&str]| {
         let mut all = args.to_vec();
         all.extend(["--connect", addr, "--transport", "tcp"]);
@@ -50,9 +48,7 @@ fn objects_are_stored_read_changed_and_removed_through_any_server() {
     through(b, &["get", "greeting"]).expect(3);
     through(c, &["del", "greeting"]).expect(3);
 
-    for _ in &place.names {
-        assert_eq!(servers.end_first(Signal::TERM), Some(0), "a server stops in good order");
-    }
+    assert_eq!(servers.stop_in_turn(Signal::TERM), [Some(0); 3], "a server stops in good order");
     let mut left = place.left_behind().into_iter();
     assert!(
         !left.any(|path| path.ancestors().skip(1).any(|one| one.ends_with("stores/test"))),
@@ -63,7 +59,7 @@ fn objects_are_stored_read_changed_and_removed_through_any_server() {
 #[test]
 fn values_come_from_words_files_and_stdin_and_go_to_files() {
     let place = Place::new(3);
-    let _servers = Running::serve(&place);
+    let _servers = Cluster::serve(&place);
     // Larger than any piece it travels in, and not text.
     let large: Vec<u8> = (0..5_000_000_u32).map(|number| (number.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     std::fs::write(place.path().join("large"), &large).expect("a file");
@@ -93,9 +89,9 @@ fn values_come_from_words_files_and_stdin_and_go_to_files() {
 #[test]
 fn status_has_the_form_that_programs_read() {
     let place = Place::new(3);
-    let mut servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     let mut status = json!(null);
-    support::wait_until("nobody waits for the control plane any more", || {
+    wait_until("nobody waits for the control plane any more", || {
         status = place.run(&["status", "--json"]).expect(0).json();
         status["servers"].as_array().expect("servers").iter().all(|server| server.get("note").is_none())
     });
@@ -104,8 +100,11 @@ fn status_has_the_form_that_programs_read() {
     };
     let rows = status["servers"].as_array().expect("servers");
     assert_eq!(rows.len(), 3);
-    for ((row, name), (addr, child)) in rows.iter().zip(&place.names).zip(place.addrs.iter().zip(&servers.0)) {
-        assert_eq!(*row, json!({"name": name, "addr": addr, "pid": child.id(), "state": "up", "version": VERSION}));
+    for ((row, name), addr) in rows.iter().zip(&place.names).zip(&place.addrs) {
+        assert_eq!(
+            *row,
+            json!({"name": name, "addr": addr, "pid": servers.pid(name), "state": "up", "version": VERSION})
+        );
     }
     let stars = status["stars"].as_array().expect("stars");
     assert_eq!(stars.len(), 8);
@@ -125,7 +124,7 @@ fn status_has_the_form_that_programs_read() {
     assert_eq!(place.run(&["--version"]).expect(0).stdout, format!("star {VERSION}\n"));
 
     // A server that is gone is down.
-    servers.0.remove(2).kill().expect("it runs");
+    servers.kill("c");
     let status = place.run(&["status", "--json"]).expect(0).json();
     let row = &status["servers"][2];
     assert_eq!((&row["name"], &row["state"], &row["pid"]), (&json!("c"), &json!("down"), &json!(null)));
@@ -135,12 +134,7 @@ fn status_has_the_form_that_programs_read() {
 #[test]
 fn status_shows_only_servers_that_were_started() {
     let place = Place::new(3);
-    let args = ["up", "--json", "--servers", "2"];
-    let out = std::fs::File::create(place.path().join("up.out")).expect("a file");
-    let mut up = Running(vec![support::star(place.path(), &args).stdout(out).spawn().expect("the program runs")]);
-    support::wait_until("the cluster serves", || {
-        std::fs::read_to_string(place.path().join("up.out")).is_ok_and(|text| text.ends_with('\n'))
-    });
+    let mut up = place.up(&["--servers", "2"]);
     let status = place.run(&["status", "--json"]).expect(0).json();
     let servers = status["servers"].as_array().expect("servers");
     assert_eq!(servers.iter().map(|server| &server["name"]).collect::<Vec<_>>(), ["a", "b"], "{status}");
@@ -148,13 +142,13 @@ fn status_shows_only_servers_that_were_started() {
     assert!(text.contains("in the configuration, but not in this cluster: c"), "{text}");
     let asked = place.run(&["status", "--json", "--connect", &place.addrs.join(",")]).expect(0).json();
     assert_eq!(asked["servers"][2]["state"], "down", "one that was asked for is shown: {asked}");
-    assert_eq!(up.end_first(Signal::INT), Some(0));
+    assert_eq!(up.stop(Signal::INT), Some(0));
 }
 
 #[test]
 fn status_warns_when_the_file_of_a_store_was_removed() {
     let place = Place::new(1);
-    let _servers = Running::serve(&place);
+    let _servers = Cluster::serve(&place);
     assert!(place.run(&["status", "--json"]).expect(0).json()["servers"][0].get("note").is_none());
     std::fs::remove_file(place.path().join("stores/test/a")).expect("its store");
     let status = place.run(&["status", "--json"]).expect(0).json();
@@ -168,10 +162,10 @@ fn status_does_not_warn_of_a_store_on_a_small_disk_in_another_mount_namespace() 
     const INSIDE: &str = "mkdir stores && mount -t tmpfs -o mode=700 none stores && exec \"$0\" serve --name a";
     let place = Place::new(1);
     let mut command = std::process::Command::new("unshare");
-    command.args(["-Urm", "sh", "-c", INSIDE]).arg(support::star(place.path(), &[]).get_program());
-    let _server = Running(vec![command.current_dir(place.path()).spawn().expect("this test needs unshare")]);
+    command.args(["-Urm", "sh", "-c", INSIDE]).arg(star(place.path(), &[]).get_program());
+    let _server = Process::spawn(command.current_dir(place.path()));
     let server = || place.run(&["status", "--json"]).json()["servers"][0].clone();
-    support::wait_until("the server is up", || server()["state"] == "up");
+    wait_until("the server is up", || server()["state"] == "up");
     assert!(!place.path().join("stores/test/a").exists(), "the store is hidden from this process");
     let server = server();
     assert!(!server.to_string().contains("has been removed"), "{server}");
@@ -185,8 +179,7 @@ fn output_that_cannot_be_written_is_no_panic() {
         let (reader, closed) = std::io::pipe().expect("a pipe");
         drop(reader);
         for log in [std::process::Stdio::from(full()), closed.into()] {
-            let ended =
-                support::star(place.path(), args).stdout(full()).stderr(log).status().expect("the program runs");
+            let ended = star(place.path(), args).stdout(full()).stderr(log).status().expect("the program runs");
             assert!(matches!(ended.code(), Some(1 | 2)), "{args:?}: {ended}");
         }
     }
@@ -195,7 +188,7 @@ fn output_that_cannot_be_written_is_no_panic() {
 #[test]
 fn the_shell_runs_scripts() {
     let place = Place::new(3);
-    let _servers = Running::serve(&place);
+    let _servers = Cluster::serve(&place);
     let script = b"# a script\nset greeting \"good morning\"\nget greeting\nuse b\nget greeting\ncas greeting 1 hi\nls\nservers\nuse\ndel greeting\nquit\nget never\n";
     let run = run_with_input(place.path(), &["shell"], script).expect(0);
     let begin = "version 1\ngood morning\ngood morning\nversion 2\ngreeting\n";
@@ -213,7 +206,7 @@ fn the_shell_runs_scripts() {
 #[test]
 fn a_missing_value_takes_no_object_away() {
     let place = Place::new(1);
-    let _servers = Running::serve(&place);
+    let _servers = Cluster::serve(&place);
     place.run(&["set", "colour", "red"]).expect(0);
     let refused = run_with_input(place.path(), &["set", "colour"], b"").expect(2);
     assert!(refused.stderr.contains("stdin is empty"), "{refused:?}");

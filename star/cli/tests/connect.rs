@@ -1,11 +1,11 @@
 //! `--connect` before and after a command, and with commands that cannot use it.
 
-use crate::support::{Place, Running};
+use star_test_support::{Cluster, Place};
 
 #[test]
 fn connect_chooses_the_cluster_before_and_after_the_command() {
     let (cluster, elsewhere) = (Place::new(1), Place::new(1));
-    let _running = Running::serve(&cluster);
+    let _running = Cluster::serve(&cluster);
     let addr = cluster.addrs[0].as_str();
     elsewhere.run(&["--connect", addr, "set", "k", "v"]).expect(0);
     let both = format!("{},{addr}", elsewhere.addrs[0]);

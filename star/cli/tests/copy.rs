@@ -6,12 +6,11 @@ use std::{
 };
 
 use star::{BlockingClient, Options};
+use star_test_support::{Cluster, Place, Run, star};
 
-use crate::support::{self, Place, Run, Running, shell};
-
-fn cluster() -> (Place, Running) {
+fn cluster() -> (Place, Cluster) {
     let place = Place::new(1).with("[limits]\nvalue_bytes_max = \"1 MiB\"");
-    let servers = Running::serve(&place);
+    let servers = Cluster::serve(&place);
     (place, servers)
 }
 
@@ -35,9 +34,7 @@ fn keys(place: &Place) -> String {
 }
 
 fn files(place: &Place, directory: &str) -> String {
-    shell(place, &format!("cd {directory} && find . ! -type d | cut -c3- | LC_ALL=C sort"))
-        .trim_end()
-        .replace('\n', " ")
+    place.shell(&format!("cd {directory} && find . ! -type d | cut -c3- | LC_ALL=C sort")).trim_end().replace('\n', " ")
 }
 
 #[test]
@@ -50,7 +47,7 @@ fn a_tree_comes_back_and_only_changes_are_copied_again() {
     }
     // More than one page of a listing.
     (0..1010).for_each(|number| write(&place, &format!("in/empty/{number}"), ""));
-    assert_eq!(shell(&place, "touch -d @0 in/a.txt"), "");
+    assert_eq!(place.shell("touch -d @0 in/a.txt"), "");
 
     assert_eq!(counts(&place, "sync in star://p --dry-run", 0), [1016, 0, 0, 0]);
     assert_eq!(keys(&place), "");
@@ -59,7 +56,7 @@ fn a_tree_comes_back_and_only_changes_are_copied_again() {
     assert_eq!(counts(&place, "sync star://p out --dry-run --delete", 0), [1016, 0, 0, 0]);
     assert!(!place.path().join("out").exists());
     assert_eq!(counts(&place, "sync star://p/ out", 0), [1016, 0, 0, 0]);
-    assert_eq!(shell(&place, "diff -r in out"), "");
+    assert_eq!(place.shell("diff -r in out"), "");
     for sides in ["in star://p", "out/ star://p", "star://p in", "star://p out"] {
         assert_eq!(counts(&place, &format!("sync --delete {sides}"), 0), [0, 1016, 0, 0], "{sides}");
     }
@@ -69,12 +66,12 @@ fn a_tree_comes_back_and_only_changes_are_copied_again() {
     assert_eq!(counts(&place, "sync in star://p --exclude *.txt --exclude empty", 0), [1, 4, 0, 0]);
     fs::set_permissions(place.path().join("out/a.txt"), fs::Permissions::from_mode(0o700)).expect("a file");
     assert_eq!(counts(&place, "sync star://p out", 0), [2, 1014, 0, 0]);
-    assert_eq!(shell(&place, "cat out/-n out/a.txt; stat -c %a out/a.txt"), "-NA.TXT700\n");
+    assert_eq!(place.shell("cat out/-n out/a.txt; stat -c %a out/a.txt"), "-NA.TXT700\n");
 
-    assert_eq!(shell(&place, "printf xx >out/-n; touch -r in/-n out/-n"), "");
+    assert_eq!(place.shell("printf xx >out/-n; touch -r in/-n out/-n"), "");
     assert_eq!(counts(&place, "sync star://p out --exclude empty", 0), [0, 6, 0, 0]);
     assert_eq!(counts(&place, "sync star://p out --exclude empty --checksum", 0), [1, 5, 0, 0]);
-    let closed = shell(&place, "{ star cp -rv star://p again; echo $? >code; } | true; cat code; diff -r out again");
+    let closed = place.shell("{ star cp -rv star://p again; echo $? >code; } | true; cat code; diff -r out again");
     assert_eq!(closed, "0\n", "a closed pipe does not stop the copy");
 }
 
@@ -96,7 +93,7 @@ fn single_files_get_the_names_that_cp_would_give() {
     assert_eq!(files(&place, "out"), "k named x y");
     assert_eq!(counts(&place, "sync star://e out", 0), [0, 2, 0, 0]);
     let replaced = "chmod 640 out/k; star cp star://k out/k >/dev/null && star get k -o out/k && stat -c %a out/k";
-    assert_eq!(shell(&place, replaced), "640\n");
+    assert_eq!(place.shell(replaced), "640\n");
     for (command, code, wanted) in [
         ("cp a star://k", 2, "-r"),
         ("cp a/x b/x star://d/", 2, "two sources"),
@@ -133,7 +130,7 @@ fn no_key_writes_or_deletes_outside_the_target() {
         files(&place, "work"),
         "out/both.txt out/both/x out/file-link out/folder-link out/good outside/precious"
     );
-    assert_eq!(shell(&place, "cat work/out/file-link"), "precious");
+    assert_eq!(place.shell("cat work/out/file-link"), "precious");
 
     assert_eq!(counts(&place, "sync --delete work/out star://p --exclude both", 1)[2], 0, "what has no file stays");
 }
@@ -157,12 +154,12 @@ fn delete_mirrors_the_source_but_keeps_what_is_excluded() {
     for flag in ["--dry-run", "--verbose"] {
         assert_eq!(counts(&place, &format!("sync star://p out --delete --exclude *.log {flag}"), 0), [2, 0, 3, 0]);
     }
-    assert_eq!(shell(&place, "diff -r in out"), "Only in out: keep.log\n");
+    assert_eq!(place.shell("diff -r in out"), "Only in out: keep.log\n");
 
     fs::create_dir(place.path().join("empty")).expect("a directory");
     place.run(&["sync", "missing", "star://p", "--delete"]).expect(1);
     place.run(&["sync", "empty", "star://p", "--delete"]).expect(1);
-    assert_eq!(shell(&place, "mkdir empty/mount; touch empty/x.log; ln -s missing empty/link"), "");
+    assert_eq!(place.shell("mkdir empty/mount; touch empty/x.log; ln -s missing empty/link"), "");
     place.run(&["sync", "empty", "star://p", "--delete", "--exclude", "*.log"]).expect(1);
     assert!(place.run(&["sync", "in", "star://", "--delete"]).expect(2).stderr.contains("--all"));
     place.run(&["sync", "star://missing", "out", "--delete"]).expect(3);
@@ -181,20 +178,20 @@ fn what_cannot_be_read_is_skipped_and_not_deleted() {
     // In a user namespace of its own, even root is subject to permissions.
     let sync_unprivileged = || {
         let mut command = std::process::Command::new("unshare");
-        command.arg("-U").arg(support::star(place.path(), &[]).get_program()).current_dir(place.path());
+        command.arg("-U").arg(star(place.path(), &[]).get_program()).current_dir(place.path());
         let output = command.args(["sync", "in", "star://p", "--delete"]).output().expect("this test needs unshare");
         let run = Run::of(&output).expect(1);
         assert!(run.stderr.contains("Permission denied") && run.stderr.contains("nothing is deleted"), "{run:#?}");
         assert_eq!(keys(&place), "p/good p/locked/x p/moved/x p/old-name");
     };
-    assert_eq!(shell(&place, "mv in/old-name in/new-name; chmod 0 in/new-name"), "");
+    assert_eq!(place.shell("mv in/old-name in/new-name; chmod 0 in/new-name"), "");
     sync_unprivileged();
-    assert_eq!(shell(&place, "rm -f in/new-name; chmod 0 in/locked"), "");
+    assert_eq!(place.shell("rm -f in/new-name; chmod 0 in/locked"), "");
     sync_unprivileged();
 
     let odd = r#"chmod 700 in/locked; mv in/moved elsewhere; ln -s ../elsewhere in/moved; ln -s .. in/locked/loop; mkfifo in/pipe
         touch "in/$(printf '\377')""#;
-    assert_eq!(shell(&place, odd), "");
+    assert_eq!(place.shell(odd), "");
     assert_eq!(counts(&place, "sync in star://p --delete", 1), [0, 2, 1, 4]);
     assert_eq!(keys(&place), "p/good p/locked/x p/moved/x");
     assert_eq!(counts(&place, "sync in star://p --delete --follow-symlinks", 1), [0, 3, 0, 3]);

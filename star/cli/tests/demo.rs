@@ -2,9 +2,7 @@
 
 use std::{fs, path::PathBuf};
 
-use rustix::process::Signal;
-
-use crate::support::{Place, Running, star, wait_until};
+use star_test_support::{Place, Process, Signal, star, wait_until};
 
 fn fill(place: &Place) {
     fs::create_dir_all(place.path().join("tree/inner")).expect("a directory");
@@ -65,12 +63,11 @@ fn ctrl_c_ends_it_and_leaves_nothing() {
     fill(&place);
     let log = place.path().join("demo.err");
     let err = fs::File::create(&log).expect("a file");
-    let child = star(place.path(), &["demo", "tree", "--servers", "3", "--seconds", "60"]).stderr(err).spawn();
-    let child = child.expect("the program runs");
-    let id = child.id();
-    let mut running = Running(vec![child]);
+    let mut command = star(place.path(), &["demo", "tree", "--servers", "3", "--seconds", "60"]);
+    let mut running = Process::spawn(command.stderr(err));
+    let id = running.id();
     wait_until("the load runs", || fs::read_to_string(&log).is_ok_and(|text| text.contains("byte for byte")));
-    assert_eq!(running.end_first(Signal::INT), Some(130));
+    assert_eq!(running.stop(Signal::INT), Some(130));
     fs::remove_file(log).expect("a file");
     remove_tree(&place);
     assert_eq!(place.left_behind(), Vec::<PathBuf>::new());

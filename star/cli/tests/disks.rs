@@ -7,13 +7,11 @@ use std::{
 };
 
 use serde_json::Value;
-use star_test_support::child_args;
-
-use crate::support::{Place, Running, wait_until};
+use star_test_support::{Cluster, Place, child_args, wait_until};
 
 /// Returns the names of the servers that are full members of every star.
 fn members(place: &Place) -> Vec<String> {
-    let status: Value = serde_json::from_str(&place.run(&["status", "--json"]).stdout).unwrap_or_default();
+    let status = place.status();
     let stars = status["stars"].as_array().cloned().unwrap_or_default();
     let is_in = |name: &&String| {
         let has = |star: &Value| {
@@ -32,7 +30,7 @@ fn the_cluster_continues_without_a_server_whose_disk_is_slow() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/slow_sync.c");
     let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").status();
     assert!(built.expect("this test needs a C compiler (cc)").success());
-    let _running = Running::serve_with(&place, |name, command| {
+    let _running = Cluster::serve_with(&place, |name, command| {
         if name == "c" {
             command.env("LD_PRELOAD", &library).env("SLOW_WHILE", &slow);
         }
@@ -77,7 +75,7 @@ fn fill_and_free_a_small_disk() {
     fs::create_dir_all(&journal).expect("a mount point");
     let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=256m", "none"]).arg(&journal).status();
     assert!(mounted.expect("mount runs").success());
-    let _running = Running::serve(&place);
+    let _running = Cluster::serve(&place);
     wait_until("all are members", || members(&place) == ["a", "b", "c"]);
     fs::write(place.path().join("value"), value(0).repeat(4)).expect("a file");
     let mut keys = Vec::new();
@@ -121,7 +119,7 @@ fn c_has_all(place: &Place, count: usize) -> bool {
 fn evicted_values_are_read_from_disk_and_damaged_ones_are_never_returned() {
     const COUNT: usize = 100;
     let place = Place::new(3);
-    let mut running = Running::serve(&place);
+    let mut running = Cluster::serve(&place);
     let file = place.path().join("value");
     // Three times, so that snapshots are taken and value files are compacted.
     for number in (0..3 * COUNT).map(|number| number % COUNT) {
@@ -129,7 +127,7 @@ fn evicted_values_are_read_from_disk_and_damaged_ones_are_never_returned() {
         place.run(&["set", &format!("key-{number}"), &format!("@{}", file.display())]).expect(0);
     }
     assert!(c_has_all(&place, COUNT));
-    running.kill_last();
+    running.kill("c");
     let journal = place.path().join(".star/journal/test/c");
     let files = fs::read_dir(&journal).expect("a journal").map(|entry| entry.expect("an entry").path());
     let values: Vec<PathBuf> = files.filter(|path| path.to_string_lossy().contains("values-")).collect();
@@ -139,10 +137,11 @@ fn evicted_values_are_read_from_disk_and_damaged_ones_are_never_returned() {
         bytes.iter_mut().skip(1000).step_by(1 << 19).for_each(|byte| *byte ^= 1);
         fs::write(path, bytes).expect("values");
     }
-    running.start_last(&place);
+    place.remove_log("c");
+    running.start("c", &[]);
     wait_until("c serves every value", || c_has_all(&place, COUNT));
-    assert!(!running.has_last_ended());
-    let log = fs::read_to_string(place.path().join("c.log")).expect("a log");
+    assert!(!running.process("c").has_exited());
+    let log = place.log("c");
     assert!(log.contains("its checksum is wrong"), "{log}");
     assert!(!journal.with_file_name("c.damaged-1").exists());
 }

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use crate::support::{self, Place, run};
+use star_test_support::{Place, Run, run, star};
 
 #[test]
 fn wrong_flags_are_usage_errors() {
@@ -57,8 +57,8 @@ fn what_is_not_utf_8_in_the_environment_is_no_trouble() {
     let place = Place::new(1);
     let odd = OsStr::from_bytes(b"\xff");
     let run = |name: &str| {
-        let output = support::star(place.path(), &["ls"]).env(name, odd).output().expect("the program runs");
-        support::Run::of(&output)
+        let output = star(place.path(), &["ls"]).env(name, odd).output().expect("the program runs");
+        Run::of(&output)
     };
     assert!(run("ODD").expect(1).stderr.contains("no server answers"));
     assert!(run("STAR_CLUSTER__STARS").expect(2).stderr.contains("STAR_CLUSTER__STARS"));
@@ -106,7 +106,7 @@ fn without_the_laboratory_its_commands_say_what_is_missing() {
     std::fs::copy(env!("CARGO_BIN_EXE_star"), &alone).expect("a copy");
     for args in [&["bench", "--seconds", "1"][..], &["help", "chaos"]] {
         let output = std::process::Command::new(&alone).args(args).env("PATH", "").output().expect("it runs");
-        let run = support::Run::of(&output).expect(1);
+        let run = Run::of(&output).expect(1);
         assert!(run.stderr.contains("needs the program star-lab") && run.stderr.contains("cargo install"), "{run:#?}");
     }
 }

@@ -7,7 +7,7 @@ use std::{
     process::Command,
 };
 
-use crate::support::{self, Place, Running, wait_until};
+use star_test_support::{Cluster, Place, Process, Signal, pause, wait_until};
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -32,10 +32,8 @@ fn assert_all_have(place: &Place, value: &str, what: &str) {
 }
 
 /// Kills all servers, and removes their mapped stores.
-fn simulate_power_failure(mut running: Running, place: &Place) {
-    while !running.0.is_empty() {
-        running.kill_last();
-    }
+fn simulate_power_failure(mut running: Cluster, place: &Place) {
+    running.stop_all(Signal::KILL);
     fs::remove_dir_all(place.path().join("stores")).expect("the stores were there");
 }
 
@@ -53,11 +51,11 @@ fn a_damaged_missing_or_outdated_journal_causes_no_stale_read() {
     let place = Place::new(3);
     let c = journal(&place, "c");
     let old = place.path().join("old");
-    let running = Running::serve(&place);
+    let running = Cluster::serve(&place);
     set_all(&place, "0");
     simulate_power_failure(running, &place);
     copy(&c, &old);
-    let running = Running::serve(&place);
+    let running = Cluster::serve(&place);
     assert_all_have(&place, "0", "a power failure");
     set_all(&place, "1");
     simulate_power_failure(running, &place);
@@ -74,7 +72,7 @@ fn a_damaged_missing_or_outdated_journal_causes_no_stale_read() {
         [("nothing", &|| ()), ("damage", &damage), ("an empty disk", &empty), ("an old copy", &outdated)];
     for (number, (what, apply_fault)) in cases.into_iter().enumerate() {
         apply_fault();
-        let running = Running::serve(&place);
+        let running = Cluster::serve(&place);
         assert_all_have(&place, &(number + 1).to_string(), what);
         set_all(&place, &(number + 2).to_string());
         simulate_power_failure(running, &place);
@@ -90,7 +88,7 @@ fn sync_soon_loses_a_write_only_if_no_disk_has_it() {
     let syncs_soon = |_: &str, command: &mut Command| {
         command.args(["--set", "journal.sync=soon"]);
     };
-    let serve = || Running::serve_with(&place, syncs_soon);
+    let serve = || Cluster::serve_with(&place, syncs_soon);
     let running = serve();
     set_all(&place, "0");
     simulate_power_failure(running, &place);
@@ -134,17 +132,17 @@ fn lose_last_batch(journal: &Path) {
 
 /// Kills the only server, takes its journal away, and starts it on the mapped store that it left. Returns where the journal is.
 fn start_without_the_disk(place: &Place) -> PathBuf {
-    let mut running = Running::serve(place);
+    let mut running = Cluster::serve(place);
     set_all(place, "here");
-    running.kill_last();
+    running.kill("a");
     let disk = place.path().join("disk");
     fs::rename(journal(place, "a"), &disk).expect("a journal");
-    running.start_last(place);
+    running.start("a", &[]);
     wait_until("the server waits for its disk", || place.run(&["status"]).stdout.contains("journals of a are missing"));
     place.run(&["status"]).expect(1);
     // Snapshots that could replace the store would begin within a few turns.
-    (0..20).for_each(|_| support::pause());
-    assert_eq!(running.end_first(rustix::process::Signal::TERM), Some(0));
+    (0..20).for_each(|_| pause());
+    assert_eq!(running.stop("a", Signal::TERM), Some(0));
     disk
 }
 
@@ -153,7 +151,7 @@ fn a_mapped_store_does_not_outdate_a_disk_that_is_mounted_late() {
     let place = Place::new(1);
     let disk = start_without_the_disk(&place);
     copy(&disk, &journal(&place, "a"));
-    let _running = Running::serve(&place);
+    let _running = Cluster::serve(&place);
     assert_all_have(&place, "here", "a late mount");
 }
 
@@ -161,7 +159,7 @@ fn a_mapped_store_does_not_outdate_a_disk_that_is_mounted_late() {
 fn with_lose_objects_a_mapped_store_replaces_a_lost_journal() {
     let place = Place::new(1);
     start_without_the_disk(&place);
-    let _running = Running::serve_with(&place, |_, command| {
+    let _running = Cluster::serve_with(&place, |_, command| {
         command.arg("--lose-objects");
     });
     wait_until("all stars are served", || KEYS.iter().all(|key| place.run(&["get", key]).code == Some(0)));
@@ -172,16 +170,16 @@ fn with_lose_objects_a_mapped_store_replaces_a_lost_journal() {
 fn with_lose_objects_a_mapped_store_that_lacks_evicted_values_keeps_its_other_objects() {
     let place = Place::new(1);
     let small = ["--set", "store.capacity_bytes=1048576", "--set", "limits.value_bytes_max=65536"];
-    let mut running = Running::serve_with(&place, |_, command| {
+    let mut running = Cluster::serve_with(&place, |_, command| {
         command.args(small);
     });
     set_all(&place, "here");
     for number in 0..40 {
         place.run(&["set", &format!("large-{number}"), &".".repeat(50_000)]).expect(0);
     }
-    running.kill_last();
+    running.kill("a");
     fs::remove_dir_all(journal(&place, "a")).expect("a journal");
-    let _running = Running::serve_with(&place, |_, command| {
+    let _running = Cluster::serve_with(&place, |_, command| {
         command.args(small).arg("--lose-objects");
     });
     wait_until("all stars are served", || place.run(&["status"]).code == Some(0));
@@ -191,45 +189,35 @@ fn with_lose_objects_a_mapped_store_that_lacks_evicted_values_keeps_its_other_ob
 #[test]
 fn a_server_stops_reporting_its_wait_once_the_logs_are_compared() {
     let place = Place::new(3);
-    let running = Running::serve(&place);
+    let running = Cluster::serve(&place);
     set_all(&place, "0");
     simulate_power_failure(running, &place);
-    let _running = Running::serve(&place);
+    let _running = Cluster::serve(&place);
     wait_until("no server reports a wait", || !place.run(&["status"]).stdout.contains("to compare its journal"));
 }
 
 #[test]
 fn turning_the_journal_off_is_refused_while_it_holds_objects() {
     let place = Place::new(1);
-    let running = Running::serve(&place);
+    let running = Cluster::serve(&place);
     set_all(&place, "here");
     simulate_power_failure(running, &place);
     let refused = place.run(&["serve", "--name", "a", "--set", "journal.sync=off"]).expect(1).stderr;
     assert!(refused.contains("[journal] sync = \"off\"") && refused.contains("--lose-objects"), "{refused}");
-    let _running = Running::serve(&place);
+    let _running = Cluster::serve(&place);
     assert_all_have(&place, "here", "a refused start");
 }
 
 #[test]
 fn star_up_keeps_objects_only_with_a_data_directory() {
     let place = Place::new(3);
-    let up = |args: &[&str]| {
-        let mut command = support::star(place.path(), &[&["up", "--json"], args].concat());
-        let out = fs::File::create(place.path().join("up.out")).expect("a file");
-        let running = Running(vec![command.stdout(out).spawn().expect("the program runs")]);
-        let output = place.path().join("up.out");
-        support::wait_until("the cluster serves", || {
-            fs::read_to_string(&output).is_ok_and(|text| text.ends_with('\n'))
-        });
-        running
-    };
-    let stop = |mut running: Running| assert_eq!(running.end_first(rustix::process::Signal::TERM), Some(0));
-    let running = up(&["--data", "data"]);
+    let stop = |mut running: Process| assert_eq!(running.stop(Signal::TERM), Some(0));
+    let running = place.up(&["--data", "data"]);
     set_all(&place, "kept");
     stop(running);
-    let running = up(&[]);
+    let running = place.up(&[]);
     place.run(&["get", "a"]).expect(3);
     stop(running);
-    let _running = up(&["--data", "data"]);
+    let _running = place.up(&["--data", "data"]);
     assert_all_have(&place, "kept", "another run");
 }

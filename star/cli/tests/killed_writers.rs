@@ -1,11 +1,6 @@
 //! Writers stop at every step of an upload while real leaders are killed. Each object is then old or new, and no other chunk stays.
 
-use std::{
-    io::{Read, Write},
-    net::TcpStream,
-    process::{Child, Stdio},
-    time::Duration,
-};
+use std::{io::Write, net::TcpStream, time::Duration};
 
 use serde_json::{Value, json};
 use star::{BlockingClient, ClientOptions, ObjectInfo, Options};
@@ -14,9 +9,7 @@ use star_core::{
     message::{ObjectRequest, Request, RequestBody, ResponseBody},
     network::TcpClient,
 };
-use star_test_support::{block_on, free_port};
-
-use crate::support::{Place, Running, pause, star, wait_until};
+use star_test_support::{Cluster, Place, Wire, block_on, framed, free_addr, pause, wait_until};
 
 const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS: usize = 4;
@@ -126,8 +119,7 @@ impl Case {
 }
 
 fn frame(request: &Value) -> Vec<u8> {
-    let text = request.to_string();
-    [&(text.len() as u64).to_be_bytes(), text.as_bytes()].concat()
+    framed(request.to_string().as_bytes())
 }
 
 fn send(addr: &str, bytes: &[u8]) -> TcpStream {
@@ -139,9 +131,7 @@ fn send(addr: &str, bytes: &[u8]) -> TcpStream {
 /// Repeats a write until it succeeds.
 fn write(addr: &str, request: &Value) {
     wait_until("a write succeeds", || {
-        let (mut stream, mut length) = (send(addr, &frame(request)), [0; 8]);
-        stream.read_exact(&mut length).expect("a response");
-        let response: Value = serde_json::from_reader(stream.take(u64::from_be_bytes(length))).expect("JSON");
+        let response = Wire::connect(addr).ask(request);
         assert!(response["status"] == "OK" || response["retry"] == true, "{response}");
         response["status"] == "OK"
     });
@@ -178,9 +168,10 @@ fn leader_of(addrs: &[String], star: usize) -> usize {
     leader.expect("a leader")
 }
 
-fn start(place: &Place, args: &[&str]) -> Child {
-    let mut command = star(place.path(), args);
-    command.args(SMALL_STORE).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the program runs")
+fn start_all(place: &Place) -> Cluster {
+    let mut servers = Cluster::new(place);
+    place.names.iter().for_each(|name| servers.start(name, &SMALL_STORE));
+    servers
 }
 
 fn check_all(cases: &mut [Case], addrs: &[String]) {
@@ -216,8 +207,7 @@ fn begin_cases(addr: &str, stars: u16) -> Vec<Case> {
 #[test]
 fn objects_are_old_or_new_and_all_other_chunks_disappear() {
     let place = Place::new(3).with(&format!("[limits]\nvalue_bytes_max = {CHUNK_BYTES}"));
-    let serve = |server: usize| start(&place, &["serve", "--name", &place.names[server]]);
-    let (mut servers, mut addrs) = (Running((0..3).map(serve).collect()), place.addrs.clone());
+    let (mut servers, mut addrs) = (start_all(&place), place.addrs.clone());
     wait_until_serving(&addrs);
     let stars = status(&addrs[0])["stars"].as_array().expect("stars").len() as u16;
     let mut cases = begin_cases(&addrs[0], stars);
@@ -234,20 +224,19 @@ fn objects_are_old_or_new_and_all_other_chunks_disappear() {
         send(follower, &commit[..commit.len() / 2]);
         // The leader itself gets the first such commit, and the other servers get the later ones.
         let connection = send(&addrs[(leader + star) % 3], &frame(&unanswered.new.commit(HOUR_MS)));
-        servers.0[leader].kill().expect("the leader runs");
-        servers.0[leader].wait().expect("the leader ends");
+        servers.kill(&place.names[leader]);
         drop(connection);
         write(follower, &unreleased.new.commit(HOUR_MS));
-        servers.0[leader] = serve(leader);
+        servers.start(&place.names[leader], &SMALL_STORE);
         wait_until_serving(&addrs);
     }
     check_all(&mut cases, &addrs);
 
     drop(servers);
-    let mut servers = Running((0..3).map(serve).collect());
+    let mut servers = start_all(&place);
     wait_until_serving(&addrs);
-    addrs.push(format!("127.0.0.1:{}", free_port()));
-    servers.0.push(start(&place, &["server", "add", "x", &addrs[3]]));
+    addrs.push(free_addr());
+    servers.add("x", &addrs[3], &SMALL_STORE);
     wait_until_serving(&addrs);
     check_all(&mut cases, &addrs);
 

@@ -1,20 +1,15 @@
 //! Where a server listens is its own business; others are told the address that the configuration gives it.
 
-use std::{
-    fs::File,
-    process::{Command, Stdio},
-};
+use std::process::{Command, Stdio};
 
-use crate::support::{Place, Running, star, wait_until};
+use star_test_support::{Cluster, Place, Process, star, wait_until};
 
 /// Starts a cluster whose servers are configured at one address and listen on all.
 #[test]
 fn servers_that_listen_on_all_addresses_find_each_other_where_the_configuration_says() {
-    let place = Place::new(3);
-    let path = place.path().join("config.toml");
-    let config = std::fs::read_to_string(&path).expect("a file").replace("127.0.0.1", "127.0.0.2");
-    std::fs::write(&path, config.replace("[cluster]", "[cluster]\nlisten = \"0.0.0.0\"")).expect("a file");
-    let _running = Running::serve(&place);
+    let place = Place::new(3).with_cluster("listen = \"0.0.0.0\"");
+    place.edit_config("127.0.0.1", "127.0.0.2");
+    let _running = Cluster::serve(&place);
     let status = place.run(&["status", "--json"]).expect(0).json();
     for (server, addr) in status["servers"].as_array().expect("servers").iter().zip(&place.addrs) {
         assert_eq!(server["addr"], addr.replace("127.0.0.1", "127.0.0.2"));
@@ -40,14 +35,9 @@ fn a_server_that_is_configured_by_its_machines_own_name_is_reached_by_others_in_
     std::fs::write(place.path().join("hosts"), "127.0.0.1 localhost\n127.0.1.1 node1\n").expect("a file");
     let probe = inside(&["--version"]).output().expect("this test needs unshare");
     assert!(probe.status.success(), "this test needs user namespaces and the program ip: {probe:?}");
-    let path = place.path().join("config.toml");
-    let config = std::fs::read_to_string(&path).expect("a file").replace("127.0.0.1", "node1");
-    std::fs::write(&path, config).expect("a file");
-    let log = place.path().join("a.log");
-    let mut command = inside(&["serve", "--name", "a"]);
-    let output = File::create(&log).expect("a file");
-    let running = Running(vec![command.stdin(Stdio::null()).stderr(output).spawn().expect("unshare runs")]);
-    let said = || std::fs::read_to_string(&log).expect("a log");
+    place.edit_config("127.0.0.1", "node1");
+    let running = Process::spawn(inside(&["serve", "--name", "a"]).stdin(Stdio::null()).stderr(place.open_log("a")));
+    let said = || place.log("a");
     wait_until("the server serves", || said().contains("serving"));
     let text = said();
     assert!(
@@ -56,7 +46,7 @@ fn a_server_that_is_configured_by_its_machines_own_name_is_reached_by_others_in_
     );
     assert!(text.contains("WARN") && text.contains("127.0.1.1") && text.contains("[cluster] listen"), "{text}");
     // The sockets of the server's own namespace: it listens on all addresses.
-    let pid = running.0[0].id();
+    let pid = running.id();
     let table = |name| std::fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
     let port: u16 = place.addrs[0].rsplit(':').next().and_then(|port| port.parse().ok()).expect("a port");
     let on_all = [format!("{:032X}:{port:04X}", 0), format!("{:08X}:{port:04X}", 0)];

@@ -36,7 +36,6 @@ mod stopped;
 mod store;
 mod store_journal;
 mod streams;
-mod support;
 mod up;
 mod warm_restart;
 mod watch;

@@ -4,7 +4,7 @@
 
 use std::{fs, path::Path, process::Command};
 
-use crate::support::{self, Place, Running, is_match, shell};
+use star_test_support::{Cluster, Place, is_match, run, star_program, wait_until};
 
 /// The addresses in the manual that stand for the test's cluster.
 const ADDRESSES: [&str; 2] = ["127.0.0.1:7000", "10.0.0.1:7000"];
@@ -24,14 +24,14 @@ fn blocks(page: &str, language: &str) -> Vec<String> {
 fn run_examples(page: &str) {
     let mut session = format!("\n{}", blocks(page, "console").concat());
     let (place, empty) = (Place::new(3), Place::new(1));
-    let _servers = Running::serve(&place);
-    let _empty_servers = session.contains(EMPTY_CLUSTER).then(|| Running::serve(&empty));
+    let _servers = Cluster::serve(&place);
+    let _empty_servers = session.contains(EMPTY_CLUSTER).then(|| Cluster::serve(&empty));
     for address in ADDRESSES {
         session = session.replace(address, &place.addrs[0]);
     }
     for example in session.replace(EMPTY_CLUSTER, &empty.addrs[0]).split("\n$ ").skip(1) {
         let (command, expected) = example.split_once('\n').unwrap_or((example, ""));
-        let output = shell(&place, command);
+        let output = place.shell(command);
         assert!(is_match(expected.trim_end(), output.trim_end()), "{page}: $ {example}\nprinted:\n{output}");
     }
 }
@@ -78,24 +78,28 @@ fn the_zones_examples_work() {
     };
     let store = "[store]\ndirectory = \"stores\"\ncapacity_bytes = \"64 MiB\"\n";
     fs::write(place.path().join("config.toml"), localized("toml") + store).expect("a file");
-    let program = support::star(place.path(), &[]);
-    let start = |command: &str| {
+    let program = star_program();
+    let command_of = |command: &str| {
         let mut server = Command::new("env");
         server
             .arg("-i")
-            .args(command.split(' ').map(|word| if word == "star" { program.get_program() } else { word.as_ref() }));
-        server.current_dir(place.path()).stderr(std::process::Stdio::null()).spawn().expect("env runs")
+            .args(command.split(' ').map(|word| if word == "star" { program.as_os_str() } else { word.as_ref() }));
+        server.current_dir(place.path());
+        server
     };
     let commands = localized("sh");
     let (serve, add) = commands.trim_end().split_once('\n').expect("two commands");
-    let mut running = Running(["a", "b", "c", "d"].map(|name| start(&format!("star serve --name {name}"))).into());
-    running.0.push(start(serve));
-    support::wait_until("the cluster serves", || place.run(&["set", "key", "value"]).code == Some(0));
-    running.0.push(start(add));
+    let mut running = Cluster::new(&place);
+    for name in ["a", "b", "c", "d"] {
+        running.spawn(name, command_of(&format!("star serve --name {name}")));
+    }
+    running.spawn("e", command_of(serve));
+    wait_until("the cluster serves", || place.run(&["set", "key", "value"]).code == Some(0));
+    running.spawn("f", command_of(add));
     let example = localized("console");
     let (command, expected) = example.trim_start_matches("$ ").split_once('\n').expect("a command and its output");
-    support::wait_until("the list is as on the page", || {
-        let output = shell(&place, command);
+    wait_until("the list is as on the page", || {
+        let output = place.shell(command);
         let has_line = |pattern| output.lines().any(|line| is_match(pattern, line.trim()));
         expected.lines().all(has_line)
     });
@@ -105,7 +109,7 @@ fn the_zones_examples_work() {
 fn the_deployment_configuration_is_valid() {
     let directory = tempfile::tempdir().expect("a directory");
     fs::write(directory.path().join("config.toml"), &blocks("docs/operate/deploy.md", "toml")[0]).expect("a file");
-    let config = support::run(directory.path(), &["config", "--json"]).expect(0).json();
+    let config = run(directory.path(), &["config", "--json"]).expect(0).json();
     assert_eq!(config["cluster"]["servers"][2]["addr"], "10.0.0.3:7000");
     assert_eq!(config["service"]["directory"], "/var/lib/star");
 }

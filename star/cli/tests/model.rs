@@ -10,13 +10,10 @@ use std::{
     thread,
 };
 
-use rustix::process::Signal;
 use serde_json::json;
 use star_core::{Key, message::RequestBody};
 use star_models::{Input, Models};
-use star_test_support::{block_on, free_port};
-
-use crate::support::{Place, Running, run, star, wait_until};
+use star_test_support::{Cluster, Place, Process, Signal, block_on, free_addr, run, star, wait_until};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/models");
 
@@ -24,14 +21,13 @@ const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/mode
 struct Triton {
     addr: String,
     directory: tempfile::TempDir,
-    process: Running,
+    process: Option<Process>,
 }
 
 impl Triton {
     fn start() -> Self {
-        let addr = format!("127.0.0.1:{}", free_port());
-        let mut triton =
-            Self { addr, directory: tempfile::tempdir().expect("a directory"), process: Running(Vec::new()) };
+        let addr = free_addr();
+        let mut triton = Self { addr, directory: tempfile::tempdir().expect("a directory"), process: None };
         triton.start_again();
         triton
     }
@@ -51,7 +47,8 @@ impl Triton {
         let log = std::fs::File::create(self.directory.path().join("log")).expect("a file");
         let models = self.directory.path().join("models");
         std::fs::create_dir_all(&models).expect("a directory");
-        let child = Command::new(server.join("bin/tritonserver"))
+        let mut command = Command::new(server.join("bin/tritonserver"));
+        command
             .env("PATH", format!("{}:{path}", home.join("bin").display()))
             .arg(format!("--model-repository={}", models.display()))
             .arg(format!("--backend-directory={}", server.join("backends").display()))
@@ -59,10 +56,8 @@ impl Triton {
             .args(["--http-address=127.0.0.1", "--http-port", self.addr.rsplit(':').next().expect("a port")])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .expect("Triton starts");
-        self.process = Running(vec![child]);
+            .stderr(log);
+        self.process = Some(Process::spawn(command));
         wait_until("Triton listens", || std::net::TcpStream::connect(&self.addr).is_ok());
     }
 
@@ -89,7 +84,7 @@ fn write_model(directory: &Path, number: usize) {
 #[test]
 fn the_examples_answer_on_triton() {
     let place = Place::new(3);
-    let _servers = Running::serve(&place);
+    let _servers = Cluster::serve(&place);
     let triton = Triton::start();
     let at = |args: &[&str]| place.run(&[&["model"], args, &["--triton", &triton.addr]].concat());
 
@@ -144,7 +139,7 @@ fn the_examples_answer_on_triton() {
         let refused = at(&["load", "broken"]).expect(1).stderr;
         assert!(refused.contains("load model \"broken\"") && refused.contains(wanted), "{wanted}: {refused}");
     }
-    let nobody = format!("127.0.0.1:{}", free_port());
+    let nobody = free_addr();
     let missing = place.run(&["model", "load", "sum", "--triton", &nobody]).expect(1).stderr;
     assert!(missing.contains(&nobody) && missing.contains("make triton"), "{missing}");
 
@@ -155,7 +150,7 @@ fn the_examples_answer_on_triton() {
 #[test]
 fn ten_replacements_fail_no_request_on_triton() {
     let place = Place::new(3);
-    let _servers = Running::serve(&place);
+    let _servers = Cluster::serve(&place);
     let triton = Triton::start();
     let replace = |number| {
         write_model(&place.path().join("m"), number);
@@ -189,7 +184,7 @@ fn ten_replacements_fail_no_request_on_triton() {
 #[test]
 fn followers_survive_every_kill_on_triton() {
     let place = Place::new(3);
-    let mut servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     let mut triton = Triton::start();
     let push = |number| {
         write_model(&place.path().join("m"), number);
@@ -198,7 +193,7 @@ fn followers_survive_every_kill_on_triton() {
     let follow = |triton: &Triton| {
         let log = std::fs::File::create(place.path().join("follow.log")).expect("a file");
         let mut command = star(place.path(), &["model", "follow", "--timeout", "2s", "--triton", &triton.addr]);
-        Running(vec![command.stdout(Stdio::null()).stderr(log).spawn().expect("the program runs")])
+        Process::spawn(command.stdout(Stdio::null()).stderr(log))
     };
     let mut follower = follow(&triton);
     push(1);
@@ -206,25 +201,23 @@ fn followers_survive_every_kill_on_triton() {
     push(2);
     wait_until("the new model is loaded", || triton.answer("m") == Some(2.0));
 
-    triton.process.kill_last();
+    triton.process.take().expect("Triton runs").kill();
     triton.start_again();
     wait_until("Triton has its model again", || triton.answer("m") == Some(2.0));
 
-    follower.kill_last();
+    follower.kill();
     push(3);
     follower = follow(&triton);
     wait_until("the next follower goes on", || triton.answer("m") == Some(3.0));
 
     // All servers are gone, and then there is a new and empty store.
-    while !servers.0.is_empty() {
-        servers.kill_last();
-    }
+    servers.stop_all(Signal::KILL);
     std::fs::remove_dir_all(place.path().join("stores")).expect("the stores");
     let log = place.path().join("follow.log");
     let says = |text: &str| std::fs::read_to_string(&log).is_ok_and(|log| log.contains(text));
     wait_until("the follower misses the store", || says("sync failed, retrying"));
     assert_eq!(triton.answer("m"), Some(3.0));
-    servers = Running::serve(&place);
+    servers = Cluster::serve(&place);
     wait_until("the follower has found the store", || says("sync resumed"));
     assert_eq!(triton.answer("m"), Some(3.0), "an empty store changes nothing");
     push(4);
@@ -232,7 +225,7 @@ fn followers_survive_every_kill_on_triton() {
 
     place.run(&["model", "rm", "m"]).expect(0);
     wait_until("the model is unloaded", || triton.answer("m").is_none());
-    assert_eq!(follower.end_first(Signal::INT), Some(130));
+    assert_eq!(follower.stop(Signal::INT), Some(130));
     drop(servers);
 }
 
@@ -241,7 +234,7 @@ fn followers_survive_every_kill_on_triton() {
 fn a_file_is_one_object_unless_a_released_follower_could_not_read_that() {
     const LIMIT: usize = 5 << 20;
     let place = Place::new(1).with("[limits]\nvalue_bytes_max = \"5 MiB\"");
-    let _server = Running::serve(&place);
+    let _server = Cluster::serve(&place);
     write_model(&place.path().join("m"), 1);
     let weights: Vec<u8> = (0..LIMIT + (2 << 20)).map(|at| (at % 251) as u8).collect();
     let files = [("1/a", &weights[..LIMIT]), ("1/b", &weights[..])];
@@ -268,7 +261,7 @@ fn a_file_is_one_object_unless_a_released_follower_could_not_read_that() {
         std::fs::write(place.path().join(format!("m/1/file-{number}")), "").expect("a file");
     }
     let small = Place::new(1).with("[limits]\nvalue_bytes_max = \"4 KiB\"");
-    let _other = Running::serve(&small);
+    let _other = Cluster::serve(&small);
     for (path, _) in files {
         std::fs::remove_file(place.path().join("m").join(path)).expect("a file");
     }
@@ -279,11 +272,8 @@ fn a_file_is_one_object_unless_a_released_follower_could_not_read_that() {
 /// 200 MiB, more than any value may have, in a cluster with a small limit.
 #[test]
 fn a_large_model_survives_kills_during_its_push() {
-    let place = Place::new(3);
-    let config = std::fs::read_to_string(place.path().join("config.toml")).expect("a file");
-    let config = config.replace("64 MiB", "512 MiB") + "\n[limits]\nvalue_bytes_max = \"100 KiB\"\n";
-    std::fs::write(place.path().join("config.toml"), config).expect("a file");
-    let mut servers = Running::serve(&place);
+    let place = Place::new(3).with_capacity("512 MiB").with("[limits]\nvalue_bytes_max = \"100 KiB\"");
+    let mut servers = Cluster::serve(&place);
     write_model(&place.path().join("m"), 1);
     place.run(&["model", "push", "m", "m"]).expect(0);
     let old = place.run(&["model", "ls", "--json"]).expect(0).json();
@@ -296,18 +286,17 @@ fn a_large_model_survives_kills_during_its_push() {
         keys["keys"].as_array().expect("keys").len()
     };
     let begin = || {
-        let mut push = star(place.path(), &["model", "push", "m", "m", "--json"]);
-        let push = Running(vec![push.spawn().expect("the program runs")]);
+        let push = Process::spawn(star(place.path(), &["model", "push", "m", "m", "--json"]));
         let before = parts();
         wait_until("some parts are stored", || parts() > before + 100);
         push
     };
-    begin().kill_last();
+    begin().kill();
     assert_eq!(place.run(&["model", "ls", "--json"]).expect(0).json(), old, "a killed push changes nothing");
 
     let mut push = begin();
-    servers.kill_last();
-    assert!(push.0.remove(0).wait().expect("it ends").success(), "a push goes on when a server dies");
+    servers.kill("c");
+    assert!(push.wait().expect("it ends").success(), "a push goes on when a server dies");
     // 100 KiB each, and config.pbtxt is in the record.
     assert_eq!(parts(), 1 + 2048, "nothing of the killed push is left");
 

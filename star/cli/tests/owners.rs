@@ -1,13 +1,13 @@
 //! A server of one user, read by another: the right answer over TCP, and the reason why it is not read in place.
 
 use std::{
-    fs::{self, File},
+    fs,
     os::unix::fs::chown,
     path::Path,
     process::{Command, Stdio},
 };
 
-use crate::support::{Place, Running, star, wait_until};
+use star_test_support::{Place, Process, star, wait_until};
 
 const USER: u32 = 1001;
 
@@ -27,11 +27,10 @@ fn root_reads_over_tcp_from_a_server_that_runs_as_another_user() {
     fs::copy(env!("CARGO_BIN_EXE_star"), program).expect("a copy of the program");
     let probe = as_user(program).arg("--version").output().expect("this test needs setpriv");
     assert!(probe.status.success(), "cannot run the program as user {USER}: {probe:?}");
-    let log = File::create(place.path().join("a.log")).expect("a file");
+    let log = place.open_log("a");
     let mut command = as_user(program);
     command.args(["serve", "--name", "a"]).current_dir(place.path()).env("HOME", place.path());
-    let _running =
-        Running(vec![command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().expect("it runs")]);
+    let _running = Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log));
     wait_until("the server takes a write", || {
         star(place.path(), &["set", "key", "value"]).status().is_ok_and(|status| status.success())
     });

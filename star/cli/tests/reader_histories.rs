@@ -11,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use rustix::process::Signal;
 use star::{BlockingClient, Options};
 use star_core::{
     Clock, Key, Time,
@@ -26,8 +25,7 @@ use star_history::{
     Done, History, Op,
     linearizable::{Verdict, versions, wgl},
 };
-
-use crate::support::{Place, Running, pause, signal, wait_until};
+use star_test_support::{Cluster, Place, Signal, pause, wait_until};
 
 /// Enough keys for every star to have some.
 const KEYS: usize = 32;
@@ -139,7 +137,7 @@ fn wait_for_reader_threads(addrs: &[String]) {
 
 fn survives_faults(io: &str) -> ReaderIo {
     let place = Place::new(3).with(&format!("[server]\nreaders = 2\nreader_io = \"{io}\""));
-    let mut servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     let writer = BlockingClient::connect(&place.addrs, Options::default()).expect("the servers run");
     let clients = Arc::new(Clients { history: Mutex::default(), writer, writes: AtomicU64::new(0) });
     clients.write_all_keys();
@@ -159,26 +157,26 @@ fn survives_faults(io: &str) -> ReaderIo {
     };
     let threads: Vec<_> = place.addrs.iter().cloned().map(Some).chain([None]).map(start).collect();
 
-    for (server, addr) in servers.0.iter().zip(&place.addrs) {
+    for (name, addr) in place.names.iter().zip(&place.addrs) {
         wait_for_reader_threads(&place.addrs);
         let at_reader_thread = |number| clients.read(addr, number..=number).expect("the server answers");
         let mut waiting: Vec<Connection> = (0..KEYS).map(at_reader_thread).collect();
-        signal(server.id(), Signal::STOP);
+        servers.signal(name, Signal::STOP);
         // These writes need views without the paused server. From then on, everything in its store is stale.
         clients.write_all_keys();
         let begin_read = |(number, connection): (usize, &mut Connection)| connection.begin_read(&key(number));
         let calls: io::Result<Vec<Time>> = waiting.iter_mut().enumerate().map(begin_read).collect();
-        signal(server.id(), Signal::CONT);
+        servers.signal(name, Signal::CONT);
         for (number, call) in calls.expect("the sockets take them").into_iter().enumerate() {
             clients.finish_read(&mut waiting[number], &key(number), call).expect("the server answers");
         }
     }
     wait_for_reader_threads(&place.addrs);
 
-    servers.kill_last();
+    servers.kill("c");
     clients.write_all_keys();
     wait_for_reader_threads(&place.addrs[..2]);
-    servers.start_last(&place);
+    servers.start("c", &[]);
     wait_for_reader_threads(&place.addrs);
 
     drop(running);

@@ -2,13 +2,11 @@
 //! three, and each of those is killed in turn. Only the operator's commands are used, and both checkers check the entire history.
 
 use std::{
-    fs::{self, File},
-    process::Stdio,
+    fs,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
-use rustix::process::Signal;
 use star::{BlockingClient, Options, Transport};
 use star_cli::status::{self, UP};
 use star_core::{Clock, status::PlaneStatus};
@@ -16,10 +14,7 @@ use star_history::{
     Done, History, Op,
     linearizable::{Verdict, versions, wgl},
 };
-use star_test_support::{block_on, free_port};
-use tempfile::TempDir;
-
-use crate::support::{Running, pause, run, star, wait_until};
+use star_test_support::{Cluster, Place, Signal, block_on, free_addr, pause, wait_until};
 
 /// The keys that are overwritten all the time. They are enough for every star to have some.
 const HOT_KEYS: usize = 32;
@@ -28,14 +23,13 @@ const HOT_KEYS: usize = 32;
 struct Machine {
     name: String,
     addr: String,
-    process: Running,
-    disk: TempDir,
+    server: Cluster,
 }
 
 impl Machine {
     /// Prepares a machine. Every configuration lists only the first server, `m0`, whose address is `first`.
     fn new(number: usize, addr: String, first: &str) -> Self {
-        let disk = tempfile::tempdir().expect("a directory");
+        let disk = Place::empty();
         let path = disk.path().display();
         let config = format!(
             "[cluster]\nname = \"test\"\nservers = [{{ name = \"m0\", addr = \"{first}\" }}]\n\
@@ -44,57 +38,38 @@ impl Machine {
              [control]\nlease_ttl_ms = 1000\n\
              [service]\ndirectory = \"{path}/service\"\n"
         );
-        fs::write(disk.path().join("config.toml"), config).expect("a file");
-        Self { name: format!("m{number}"), addr, process: Running(Vec::new()), disk }
+        fs::write(disk.config(), config).expect("a file");
+        Self { name: format!("m{number}"), addr, server: Cluster::new(&disk) }
     }
 
-    fn start(&mut self, args: &[&str]) {
-        let log = File::options().create(true).append(true).open(self.disk.path().join("log")).expect("a file");
-        let mut command = star(self.disk.path(), args);
-        command.args(["--config", "config.toml"]).stdout(Stdio::null()).stderr(log);
-        self.process.0.push(command.spawn().expect("the program runs"));
+    fn kill(&mut self) {
+        self.server.kill(&self.name);
     }
 
     fn join(&mut self, peer: &str) {
-        let (name, addr) = (self.name.clone(), self.addr.clone());
-        self.start(&["server", "add", &name, &addr, "--connect", peer]);
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            let log = fs::read_to_string(self.disk.path().join("log")).unwrap_or_default();
-            let lines: Vec<&str> = log.lines().collect();
-            eprintln!("log of {}:\n{}", self.name, lines[lines.len().saturating_sub(20)..].join("\n"));
-        }
+        self.server.add(&self.name, &self.addr, &["--connect", peer, "--config", "config.toml"]);
     }
 }
 
 /// The machines of the cluster, the oldest first.
-struct Cluster {
+struct Deployment {
     machines: Vec<Machine>,
     first_addr: String,
     machines_used: usize,
     /// The operator's working directory, which has no configuration.
-    operator: TempDir,
+    operator: Place,
 }
 
-impl Cluster {
+impl Deployment {
     fn start() -> Self {
-        let first_addr = new_addr();
+        let first_addr = free_addr();
         let mut first = Machine::new(0, first_addr.clone(), &first_addr);
-        first.start(&["serve", "--name", "m0"]);
-        Self {
-            machines: vec![first],
-            first_addr,
-            machines_used: 1,
-            operator: tempfile::tempdir().expect("a directory"),
-        }
+        first.server.start("m0", &["--config", "config.toml"]);
+        Self { machines: vec![first], first_addr, machines_used: 1, operator: Place::empty() }
     }
 
     fn add(&mut self) {
-        let mut machine = Machine::new(self.machines_used, new_addr(), &self.first_addr);
+        let mut machine = Machine::new(self.machines_used, free_addr(), &self.first_addr);
         self.machines_used += 1;
         machine.join(&self.machines[0].addr);
         self.machines.push(machine);
@@ -103,8 +78,8 @@ impl Cluster {
     fn drain_oldest(&mut self) {
         let mut oldest = self.machines.remove(0);
         let peer = &self.machines[0].addr;
-        run(self.operator.path(), &["server", "drain", &oldest.name, "--connect", peer, "--timeout", "1min"]).expect(0);
-        assert_eq!(oldest.process.end_first(Signal::TERM), Some(0));
+        self.operator.run(&["server", "drain", &oldest.name, "--connect", peer, "--timeout", "1min"]).expect(0);
+        assert_eq!(oldest.server.stop(&oldest.name, Signal::TERM), Some(0));
         self.remove(&oldest.name);
     }
 
@@ -116,7 +91,7 @@ impl Cluster {
     /// Removes a stopped server. The command refuses while the server's lease lasts.
     fn remove(&self, name: &str) {
         wait_until(&format!("{name} is removed"), || {
-            run(self.operator.path(), &["server", "remove", name, "--connect", &self.machines[0].addr]).code == Some(0)
+            self.operator.run(&["server", "remove", name, "--connect", &self.machines[0].addr]).code == Some(0)
         });
     }
 
@@ -136,10 +111,6 @@ impl Cluster {
                 && cluster.stars.iter().all(|star| are_all(&star.members) && star.on_the_way() == 0)
         });
     }
-}
-
-fn new_addr() -> String {
-    format!("127.0.0.1:{}", free_port())
 }
 
 fn connect(addr: &str, only_given: bool) -> BlockingClient {
@@ -199,7 +170,7 @@ fn hot_key(number: usize) -> String {
 
 #[test]
 fn no_write_is_lost_while_every_machine_is_replaced() {
-    let mut cluster = Cluster::start();
+    let mut cluster = Deployment::start();
     cluster.settle();
     // The clients know only the first address, and must follow the cluster. They end when `running` is dropped.
     let (record, running) = (Arc::new(Record::default()), Arc::new(()));
@@ -235,7 +206,7 @@ fn no_write_is_lost_while_every_machine_is_replaced() {
 
     for victim in 0..3 {
         cluster.settle();
-        cluster.machines[victim].process.kill_last();
+        cluster.machines[victim].kill();
         let peer = cluster.machines[(victim + 1) % 3].addr.clone();
         let client = connect(&peer, false);
         for key in (0..HOT_KEYS).map(hot_key) {

@@ -2,16 +2,13 @@
 
 use std::{fs, net::TcpListener};
 
-use rustix::process::Signal;
-use star_test_support::free_port_range;
-
-use crate::support::{Place, Running, wait_until};
+use star_test_support::{Cluster, Place, Signal, free_port_range, wait_until};
 
 const THREE_WRITERS: &str = "[limits]\nvalue_bytes_max = \"1 MiB\"\n[server]\nwriters = 3";
 
 /// Starts the place's server, stops it once its three write threads are up, and returns their addresses.
 fn addrs_of_one_run(place: &Place) -> Vec<String> {
-    let mut running = Running::serve(place);
+    let mut running = Cluster::serve(place);
     let mut up = Vec::new();
     wait_until("three write threads are up", || {
         let status = place.run(&["status", "--json"]).json();
@@ -19,13 +16,9 @@ fn addrs_of_one_run(place: &Place) -> Vec<String> {
         up = servers.map(|one| ["name", "addr"].map(|field| one[field].as_str().expect("a text").to_owned())).collect();
         up.len() == 3
     });
-    assert_eq!(running.end_first(Signal::TERM), Some(0));
+    assert_eq!(running.stop("a", Signal::TERM), Some(0));
     up.sort();
     up.into_iter().map(|[_, addr]| addr).collect()
-}
-
-fn log(place: &Place, name: &str) -> String {
-    fs::read_to_string(place.path().join(format!("{name}.log"))).expect("a log")
 }
 
 #[test]
@@ -42,9 +35,10 @@ fn write_threads_keep_their_ports_unless_one_is_taken() {
     assert_eq!(second[1..], [port, port + 1].map(|port| format!("127.0.0.1:{port}")));
 
     let _taken = TcpListener::bind(&second[1]).expect("a free port");
+    place.remove_log("a");
     let third = addrs_of_one_run(&place);
     assert!(third[1] != second[1] && third[2] == second[2], "{second:?} {third:?}");
-    assert!(log(&place, "a").contains("write thread a.1 moves to another port"));
+    assert!(place.log("a").contains("write thread a.1 moves to another port"));
     assert_eq!(fs::read_to_string(&file).expect("the ports are recorded"), recorded(&third));
 }
 
@@ -53,9 +47,7 @@ fn configured_ports_of_write_threads_are_binding() {
     let mut place = Place::new(1).with(&format!("{THREE_WRITERS}\nwriter_port_step = 2"));
     let port = free_port_range(5);
     let addrs = [port, port + 2, port + 4].map(|port| format!("127.0.0.1:{port}"));
-    let file = place.path().join("config.toml");
-    let config = fs::read_to_string(&file).expect("a file").replace(&place.addrs[0], &addrs[0]);
-    fs::write(file, config).expect("a file");
+    place.edit_config(&place.addrs[0], &addrs[0]);
     place.addrs[0].clone_from(&addrs[0]);
     assert_eq!(addrs_of_one_run(&place), addrs);
 
@@ -68,14 +60,14 @@ fn configured_ports_of_write_threads_are_binding() {
 fn peers_log_an_expired_lease_and_the_return() {
     // The lease is long enough for a loaded machine, so that only the kill ends one.
     let place = Place::new(3).with("[control]\nlease_ttl_ms = \"3s\"");
-    let mut running = Running::serve(&place);
+    let mut running = Cluster::serve(&place);
     let about_c = |name: &str, level: &str, text: &str| {
-        log(&place, name).lines().filter(|line| [level, text, "peer=c"].iter().all(|part| line.contains(part))).count()
+        place.log(name).lines().filter(|line| [level, text, "peer=c"].iter().all(|part| line.contains(part))).count()
     };
     let expired = |name: &str| about_c(name, "WARN", "lease has expired");
-    running.kill_last();
+    running.kill("c");
     wait_until("both peers warn", || expired("a") > 0 && expired("b") > 0);
-    running.start_last(&place);
+    running.start("c", &[]);
     wait_until("both peers log the return", || ["a", "b"].iter().all(|name| about_c(name, "INFO", "is back") > 0));
     assert_eq!((expired("a"), expired("b")), (1, 1));
 }

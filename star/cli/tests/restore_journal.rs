@@ -1,14 +1,11 @@
 //! Tests of `star restore` with the journals of stopped servers: what it restores, and what it reports as missing or stale.
 
-use std::{collections::BTreeMap, fs, path::PathBuf, process::Stdio};
+use std::{collections::BTreeMap, fs, path::PathBuf};
 
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use star::{BlockingClient, Options};
 use star_core::Key;
-use star_test_support::free_port;
-
-use crate::support::{Place, Run, Running, signal, star, wait_until};
+use star_test_support::{Cluster, Place, Run, Signal, free_addr, wait_until};
 
 type Objects = BTreeMap<String, String>;
 
@@ -58,7 +55,7 @@ fn damage(journal: &str, key: &str) {
 #[track_caller]
 fn restore(journals: &[&str], code: i32) -> (Run, Objects) {
     let new = Place::new(1);
-    let _server = Running::serve(&new);
+    let _server = Cluster::serve(&new);
     (new.run(&[&["restore", "--json"], journals].concat()).expect(code), read_all(&new))
 }
 
@@ -73,15 +70,15 @@ fn star_of(key: &str) -> u16 {
 }
 
 /// Kills all servers. None of them sees another one fail.
-fn kill_all(servers: Running) {
-    servers.0.iter().for_each(|server| signal(server.id(), Signal::STOP));
+fn kill_all(servers: Cluster) {
+    servers.signal_all(Signal::STOP);
     drop(servers);
 }
 
 #[test]
 fn the_journal_of_the_last_machine_restores_all_objects_and_stays_unchanged() {
     let (old, new) = (Place::new(3), Place::new(1));
-    let (servers, _server) = (Running::serve(&old), Running::serve(&new));
+    let (servers, _server) = (Cluster::serve(&old), Cluster::serve(&new));
     let mut objects = write(&old, "key", 40, 20);
     old.run(&["del", "key-1"]).expect(0);
     objects.remove("key-1");
@@ -117,7 +114,7 @@ fn the_journal_of_the_last_machine_restores_all_objects_and_stays_unchanged() {
 #[test]
 fn the_journals_of_write_threads_are_included() {
     let old = Place::new(1).with("[server]\nwriters = 2\n\n[limits]\nvalue_bytes_max = \"1 MiB\"");
-    let servers = Running::serve(&old);
+    let servers = Cluster::serve(&old);
     wait_until("each write thread has its own stars", || {
         let status = old.run(&["status", "--json"]).json();
         let of = |name| {
@@ -143,9 +140,9 @@ fn the_journals_of_write_threads_are_included() {
 #[test]
 fn a_former_member_is_reported_as_stale_and_a_members_journal_corrects_it() {
     let old = Place::new(3);
-    let mut servers = Running::serve(&old);
+    let mut servers = Cluster::serve(&old);
     let early = write(&old, "key", 60, 20);
-    servers.end_first(Signal::TERM);
+    servers.stop("a", Signal::TERM);
     let mut objects = early.clone();
     objects.extend(write(&old, "key", 10, 30));
     old.run(&["del", "key-1"]).expect(0);
@@ -161,17 +158,16 @@ fn a_former_member_is_reported_as_stale_and_a_members_journal_corrects_it() {
 #[test]
 fn an_unfinished_copy_is_reported() {
     let old = Place::new(1);
-    let servers = Running::serve(&old);
+    let mut servers = Cluster::serve(&old);
     let objects = write(&old, "key", 64, 500_000);
-    let (addr, pace) = (format!("127.0.0.1:{}", free_port()), "replication.copy_bytes_per_second=65536");
-    let mut add = star(old.path(), &["server", "add", "x", &addr, "--set", pace]);
-    let mut added = Running(vec![add.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the program runs")]);
+    let (addr, pace) = (free_addr(), "replication.copy_bytes_per_second=65536");
+    servers.add("x", &addr, &["--set", pace]);
     wait_until("the new server has journaled an object", || {
         let has_value = |bytes: Vec<u8>| bytes.split(|byte| *byte != b'.').any(|dots| dots.len() >= 500_000);
         fs::read(format!("{}/values-1", journal(&old, "x"))).is_ok_and(has_value)
     });
     // An orderly stop completes the batch that is being written.
-    added.end_first(Signal::TERM);
+    servers.stop("x", Signal::TERM);
     drop(servers);
 
     let (run, restored) = restore(&[&journal(&old, "x")], 1);
@@ -183,7 +179,7 @@ fn an_unfinished_copy_is_reported() {
 #[test]
 fn evicted_values_are_restored_and_damage_costs_only_the_damaged_objects() {
     let old = Place::new(1);
-    let mut servers = Running::serve_with(&old, |_, command| {
+    let mut servers = Cluster::serve_with(&old, |_, command| {
         command.env("TEST_STAR_SEGMENT_BYTES", "262144");
         command.args(["--set", "store.capacity_bytes=1048576", "--set", "limits.value_bytes_max=65536"]);
     });
@@ -192,7 +188,7 @@ fn evicted_values_are_restored_and_damage_costs_only_the_damaged_objects() {
         objects.extend(write(&old, "later", 20, 8_000));
         !fs::exists(format!("{saved}/log-1")).expect("a readable directory")
     });
-    servers.end_first(Signal::TERM);
+    servers.stop("a", Signal::TERM);
     assert!(restore(&[&saved], 0).1 == objects, "all objects are restored");
 
     damage(&saved, "large-3");
@@ -206,9 +202,9 @@ fn evicted_values_are_restored_and_damage_costs_only_the_damaged_objects() {
 #[test]
 fn a_gap_in_the_log_is_reported_and_later_writes_are_restored() {
     let old = Place::new(1);
-    let mut servers = Running::serve(&old);
+    let mut servers = Cluster::serve(&old);
     let mut objects = write(&old, "key", 60, 20);
-    servers.end_first(Signal::TERM);
+    servers.stop("a", Signal::TERM);
     damage(&journal(&old, "a"), "key-25");
     objects.remove("key-25");
 

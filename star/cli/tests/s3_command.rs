@@ -8,11 +8,9 @@ use std::{
     time::Duration,
 };
 
-use rustix::process::Signal;
 use serde_json::{Value, json};
+use star_test_support::{Cluster, Place, Process, Run, Signal, is_match, pause, star, wait_until};
 use tempfile::NamedTempFile;
-
-use crate::support::{self, Place, Run, Running, signal, star, wait_until};
 
 type Variables<'a> = &'a [(&'a str, &'a str)];
 /// An id and a secret.
@@ -39,7 +37,7 @@ fn assert_fails(place: &Place, args: &[&str], variables: Variables<'_>, message:
 }
 
 struct Gateway {
-    process: Running,
+    process: Process,
     stdout: NamedTempFile,
     stderr: NamedTempFile,
 }
@@ -50,7 +48,7 @@ impl Gateway {
         let mut command = command(place, args, variables);
         command.arg("--until-stdin-closes").stdin(Stdio::piped());
         command.stdout(stdout.reopen().unwrap()).stderr(stderr.reopen().unwrap());
-        Self { process: Running(vec![command.spawn().unwrap()]), stdout, stderr }
+        Self { process: Process::spawn(command), stdout, stderr }
     }
 
     fn start(place: &Place, args: &[&str], variables: Variables<'_>) -> Self {
@@ -123,13 +121,13 @@ fn a_temporary_store_ignores_the_configuration_and_leaves_no_files() {
     let key = first.generated_key();
     assert_eq!(first.put(&key, "/star/k"), 200);
     assert!(!first.log().contains(&key[1]));
-    first.process.kill_last();
+    first.process.kill();
     assert!(!temporary_files(&place).is_empty());
 
     let mut second = Gateway::start(&place, &[], &[("STAR_S3_SINGLE", "1"), ("STAR_S3_BUCKET", "one,two")]);
     assert_eq!(second.put(&key, "/one/k"), 403);
     assert_eq!(["/one/k", "/two/k", "/star/k"].map(|path| second.put(&second.generated_key(), path)), [200, 200, 404]);
-    assert_eq!(second.process.end_first(Signal::INT), Some(0));
+    assert_eq!(second.process.stop(Signal::INT), Some(0));
     assert_eq!(temporary_files(&place), [] as [PathBuf; 0]);
 }
 
@@ -139,10 +137,10 @@ fn a_shell_can_source_the_output() {
     let mut gateway = Gateway::spawn(&place, &["--single", "--data", "it's here"], &[]).ready();
     let script =
         format!(". {}; echo ${{#AWS_SECRET_ACCESS_KEY}}; ls \"$STAR_KEY_FILE\"", gateway.stdout.path().display());
-    let output = support::shell(&place, &script);
-    assert!(support::is_match("40\n/.../it's here/client.key\n", &output), "{output}");
+    let output = place.shell(&script);
+    assert!(is_match("40\n/.../it's here/client.key\n", &output), "{output}");
     // This closes stdin.
-    assert!(gateway.process.0[0].wait().unwrap().success());
+    assert!(gateway.process.wait().unwrap().success());
 }
 
 #[test]
@@ -152,7 +150,7 @@ fn a_data_directory_survives_a_kill_a_reboot_and_a_move() {
     let key = first.generated_key();
     assert_fails(&place, DURABLE, &[], "is in use by another");
     assert_eq!(first.put(&key, "/star/k"), 200);
-    first.process.kill_last();
+    first.process.kill();
     fs::remove_dir_all(place.path().join("stores")).unwrap();
     fs::rename(place.path().join("data"), place.path().join("moved")).unwrap();
 
@@ -162,7 +160,7 @@ fn a_data_directory_survives_a_kill_a_reboot_and_a_move() {
     for file in ["moved", "moved/client.key", "moved/s3-key.json"] {
         assert_eq!(fs::metadata(place.path().join(file)).unwrap().permissions().mode() & 0o077, 0, "{file}");
     }
-    assert_eq!(second.process.end_first(Signal::TERM), Some(0));
+    assert_eq!(second.process.stop(Signal::TERM), Some(0));
 
     let third = Gateway::start(&place, &args, AWS);
     assert_eq!(third.get(&self::key("aws"), "/star/k"), "/star/k");
@@ -199,9 +197,9 @@ fn a_pause_beyond_the_lease_causes_no_error() {
     let place = Place::new(1);
     let gateway = Gateway::start(&place, DURABLE, AWS);
     assert_eq!(gateway.put(&key("aws"), "/star/k"), 200);
-    signal(gateway.process.0[0].id(), Signal::STOP);
-    (0..80).for_each(|_| support::pause());
-    signal(gateway.process.0[0].id(), Signal::CONT);
+    gateway.process.signal(Signal::STOP);
+    (0..80).for_each(|_| pause());
+    gateway.process.signal(Signal::CONT);
     assert_eq!(gateway.get(&key("aws"), "/star/k"), "/star/k");
 }
 
@@ -212,8 +210,8 @@ fn a_gateway_waits_for_its_cluster() {
     let variables = [AWS, &[("STAR_S3_ACCESS_KEY", "own"), ("STAR_S3_SECRET_KEY_FILE", "secret")]].concat();
     let [gateway, mut stopped] = [(); 2].map(|()| Gateway::spawn(&place, &["--json", "--bucket", "one"], &variables));
     wait_until("both wait", || [&gateway, &stopped].iter().all(|one| one.log().contains("waiting for the cluster")));
-    assert_eq!(stopped.process.end_first(Signal::TERM), Some(0));
-    let _servers = Running::serve(&place);
+    assert_eq!(stopped.process.stop(Signal::TERM), Some(0));
+    let _servers = Cluster::serve(&place);
     let gateway = gateway.ready();
     assert_eq!(["own", "aws"].map(|id| gateway.put(&key(id), "/one/k")), [200, 403]);
 }
@@ -223,7 +221,7 @@ fn a_gateway_follows_the_keys_of_its_cluster() {
     let place = Place::new(1);
     let keys = |args: &[&str]| place.run(&[&["keys"], args].concat()).expect(0);
     keys(&["init"]);
-    let mut servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     keys(&["add", "app", "--write", "one/"]);
     keys(&["add", "root", "--admin"]);
     let (app, root) = (key_in(&place, "app.key"), key_in(&place, "root.key"));
@@ -241,9 +239,9 @@ fn a_gateway_follows_the_keys_of_its_cluster() {
     assert_eq!(gateway.put(&app, "/one/k"), 200);
     keys(&["revoke", "app"]);
     wait_until("the key is refused", || gateway.put(&app, "/one/k") == 403);
-    servers.kill_last();
+    servers.kill("a");
     wait_until("the gateway notices", || gateway.log().contains("cannot confirm"));
-    servers.start_last(&place);
+    servers.start("a", &[]);
     assert_eq!(gateway.put(&root, "/one/k"), 200);
 }
 

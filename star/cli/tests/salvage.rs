@@ -5,11 +5,9 @@
 use std::{collections::BTreeMap, fs, path::PathBuf, process::Command};
 
 use bytes::Bytes;
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use star::{BlockingClient, Options};
-
-use crate::support::{Place, Running, wait_until};
+use star_test_support::{Cluster, Place, Signal, wait_until};
 
 type Objects = BTreeMap<String, String>;
 
@@ -39,10 +37,8 @@ fn use_small_files(command: &mut Command) {
     command.args(["--set", "store.capacity_bytes=1048576", "--set", "limits.value_bytes_max=65536"]);
 }
 
-fn stop(mut servers: Running) {
-    while !servers.0.is_empty() {
-        servers.end_first(Signal::TERM);
-    }
+fn stop(mut servers: Cluster) {
+    servers.stop_in_turn(Signal::TERM);
 }
 
 /// Reads the files of a journal whose names start with `prefix`.
@@ -72,7 +68,7 @@ fn salvage(place: &Place, code: i32, objects: &Objects) -> Value {
     let report = place.run(&args).expect(code).json();
     assert_eq!(report["objects"], objects.len(), "{report}");
     let new = Place::new(1);
-    let _server = Running::serve(&new);
+    let _server = Cluster::serve(&new);
     new.run(&["restore", place.path().join("saved.bak").to_str().expect("UTF-8")]).expect(0);
     let (client, keys) = (connect(&new), new.run(&["ls"]).expect(0).stdout);
     let read = |key: &str| client.get(key).expect("an answer").expect("an object").value.to_vec();
@@ -84,7 +80,7 @@ fn salvage(place: &Place, code: i32, objects: &Objects) -> Value {
 #[test]
 fn journals_fill_each_others_gaps_and_a_common_gap_is_reported() {
     let place = Place::new(3);
-    let servers = Running::serve(&place);
+    let servers = Cluster::serve(&place);
     let (client, mut objects) = (connect(&place), Objects::new());
     write(&client, &mut objects, (0..60).map(|number| format!("key-{number}")), 20);
     place.run(&["del", "key-1"]).expect(0);
@@ -124,7 +120,7 @@ fn journals_fill_each_others_gaps_and_a_common_gap_is_reported() {
 #[test]
 fn values_and_snapshots_come_from_any_journal_that_has_them() {
     let place = Place::new(3);
-    let servers = Running::serve_with(&place, |_, command| use_small_files(command));
+    let servers = Cluster::serve_with(&place, |_, command| use_small_files(command));
     let (client, mut objects) = (connect(&place), Objects::new());
     write(&client, &mut objects, (0..200).map(|number| format!("key-{number}")), 8_000);
     wait_until("snapshots have replaced the first log file", || {
@@ -152,7 +148,7 @@ fn values_and_snapshots_come_from_any_journal_that_has_them() {
 #[test]
 fn a_restore_replaces_a_damaged_object_only_by_the_same_version() {
     let place = Place::new(1);
-    let mut servers = Running::serve_with(&place, |_, command| use_small_files(command));
+    let mut servers = Cluster::serve_with(&place, |_, command| use_small_files(command));
     let (client, mut objects) = (connect(&place), Objects::new());
     write(&client, &mut objects, ["same".to_owned()].into_iter(), 8_000);
     write(&client, &mut objects, ["newer".to_owned(), "deleted".to_owned()].into_iter(), 20);
@@ -163,12 +159,12 @@ fn a_restore_replaces_a_damaged_object_only_by_the_same_version() {
         write(&client, &mut objects, (0..200).map(|number| format!("later-{number}")), 8_000);
         !place.path().join(JOURNALS[0]).join("log-1").exists()
     });
-    servers.end_first(Signal::TERM);
+    servers.stop("a", Signal::TERM);
     for key in ["same", "newer"] {
         damage(&place, JOURNALS[0], "values-", key);
     }
 
-    let _servers = Running::serve_with(&place, |_, command| use_small_files(command));
+    let _servers = Cluster::serve_with(&place, |_, command| use_small_files(command));
     assert!(place.run(&["get", "same"]).expect(1).stderr.contains("DAMAGED"));
     let failed = place.run(&["backup", "failed.bak"]).expect(1);
     assert!(failed.stderr.contains("damaged: newer\ndamaged: same\n"), "{failed:#?}");
@@ -186,18 +182,18 @@ fn a_restore_replaces_a_damaged_object_only_by_the_same_version() {
 #[test]
 fn status_explains_an_unserved_star_and_lose_objects_loses_only_the_damaged_write() {
     let place = Place::new(1);
-    let mut servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     let mut objects = Objects::new();
     write(&connect(&place), &mut objects, (0..60).map(|number| format!("key-{number}")), 20);
     assert_eq!(place.run(&["status", "--json"]).expect(0).json()["unserved"], json!([]));
-    servers.end_first(Signal::TERM);
+    servers.stop("a", Signal::TERM);
     let _ = fs::remove_dir_all(place.path().join("stores"));
     damage(&place, JOURNALS[0], "log-", "key-25");
 
-    servers.start_last(&place);
+    servers.start("a", &[]);
     let star = star_core::key::Key::new("key-25").star(8).0;
     wait_until("status names the star", || {
-        assert!(!servers.has_last_ended(), "{:?}", fs::read_to_string(place.path().join("a.log")));
+        assert!(!servers.process("a").has_exited(), "a has exited");
         place.run(&["status"]).stdout.contains(&format!("star {star} is not served: the journals of a are damaged"))
     });
     let status = place.run(&["status", "--json"]).expect(1).json();
@@ -205,7 +201,7 @@ fn status_explains_an_unserved_star_and_lose_objects_loses_only_the_damaged_writ
     assert!(status["unserved"].as_array().expect("groups").iter().any(is_named), "{status}");
 
     drop(servers);
-    let _servers = Running::serve_with(&place, |_, command| {
+    let _servers = Cluster::serve_with(&place, |_, command| {
         command.arg("--lose-objects");
     });
     wait_until("the star is served", || place.run(&["get", "key-25", "--timeout", "1s"]).code == Some(3));

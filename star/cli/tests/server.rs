@@ -1,29 +1,12 @@
 //! `star server`: servers come into a running cluster, are drained and forgotten.
 
-use std::{
-    process::{Child, Command, Stdio},
-    time::Duration,
-};
+use std::time::Duration;
 
 use bytes::Bytes;
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use star::{BlockingClient, Options};
 use star_core::Clock;
-use star_test_support::free_port;
-
-use crate::support::{Place, Run, Running, signal, star, wait_until};
-
-/// A process that ends with the test.
-struct Guard(Child);
-
-impl Drop for Guard {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+use star_test_support::{Cluster, Place, RedisServer, Run, Signal, free_addr, wait_until};
 
 fn list(place: &Place) -> Value {
     place.run(&["server", "list", "--json"]).expect(0).json()
@@ -42,16 +25,13 @@ fn serves_all(place: &Place, name: &str) -> bool {
 #[test]
 fn a_server_is_added_drained_stopped_removed_and_addedagain() {
     let place = Place::new(3);
-    let mut up = place.up();
+    let mut up = place.up(&[]);
     place.up_output();
     place.run(&["set", "k", "v"]).expect(0);
 
-    let addr = format!("127.0.0.1:{}", free_port());
-    let add = || {
-        let mut command = star(place.path(), &["server", "add", "x", &addr]);
-        Guard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the program runs"))
-    };
-    let mut added = add();
+    let addr = free_addr();
+    let mut added = Cluster::new(&place);
+    added.add("x", &addr, &[]);
     wait_until("the new server serves every star", || serves_all(&place, "x"));
     assert_eq!(place.run(&["get", "k", "--connect", &addr]).expect(0).stdout, "v");
 
@@ -63,40 +43,38 @@ fn a_server_is_added_drained_stopped_removed_and_addedagain() {
     let running = place.run(&["server", "remove", "x"]).expect(1);
     assert!(running.stderr.contains("stop it first"), "{running:?}");
 
-    signal(added.0.id(), Signal::TERM);
-    assert!(added.0.wait().expect("it ends").success());
+    assert_eq!(added.stop("x", Signal::TERM), Some(0));
     place.run(&["server", "remove", "x"]).expect(0);
     assert_eq!(*line(&list(&place), "x"), Value::Null, "it is forgotten");
     let unknown = place.run(&["server", "drain", "y"]).expect(2);
     assert!(unknown.stderr.contains("there is no server \"y\""), "{unknown:?}");
 
-    let again = add();
+    added.add("x", &addr, &[]);
     wait_until("it is back", || serves_all(&place, "x"));
     // What is drained comes back, too.
     place.run(&["server", "drain", "b"]).expect(0);
     place.run(&["set", "k", "without b"]).expect(0);
     place.run(&["server", "drain", "b", "--undo"]).expect(0);
     wait_until("b serves again", || serves_all(&place, "b"));
-    drop(again);
-    up.end_first(Signal::INT);
+    drop(added);
+    up.stop(Signal::INT);
 }
 
 #[test]
 fn status_says_how_far_a_new_server_is() {
     let place = Place::new(3);
-    let _servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     let keys: Vec<String> = (0..3000).map(|number| format!("key {number}")).collect();
     let value = Bytes::from(vec![b'v'; 4096]);
     let objects: Vec<(&str, Bytes)> = keys.iter().map(|key| (key.as_str(), value.clone())).collect();
     let client = BlockingClient::connect(&place.addrs, Options::default()).expect("a server answers");
     objects.chunks(500).for_each(|some| drop(client.set_many(some).expect("they are written")));
 
-    let addr = format!("127.0.0.1:{}", free_port());
+    let addr = free_addr();
     // Twelve megabytes, of which so many come in a second.
     let bound = "replication.copy_bytes_per_second=4194304";
     let began = Clock.now();
-    let mut command = star(place.path(), &["server", "add", "x", &addr, "--set", bound]);
-    let _added = Guard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the program runs"));
+    servers.add("x", &addr, &["--set", bound]);
     wait_until("it is said how far the new server is", || {
         let status = place.run(&["status"]).expect(0).stdout;
         let mut lines = status.lines().filter(|line| line.starts_with("x is joining stars "));
@@ -121,21 +99,15 @@ fn get(place: &Place, key: &str) -> Run {
 #[test]
 fn a_server_that_alone_had_the_objects_is_given_up_on_redis() {
     // Views must change when d has ended. As the only active server, it would be the only voter of an embedded control plane.
-    let port = free_port().to_string();
-    let redis = Command::new("redis-server")
-        .args(["--bind", "127.0.0.1", "--port", &port, "--save", ""])
-        .stdout(Stdio::null())
-        .spawn();
-    let _redis = Guard(redis.expect("redis-server runs"));
-    let place =
-        Place::new(4).with(&format!("[control]\nbackend = \"redis\"\nredis_url = \"redis://127.0.0.1:{port}/0\""));
-    let mut servers = Running::serve(&place);
+    let redis = RedisServer::start("");
+    let place = Place::new(4).with(&format!("[control]\nbackend = \"redis\"\nredis_url = \"{}/0\"", redis.url()));
+    let mut servers = Cluster::serve(&place);
     place.run(&["set", "early", "all have it"]).expect(0);
     for name in ["a", "b", "c"] {
         place.run(&["server", "drain", name]).expect(0);
     }
     place.run(&["set", "late", "d has it"]).expect(0);
-    servers.kill_last();
+    servers.kill("d");
     for name in ["a", "b", "c"] {
         place.run(&["server", "drain", name, "--undo"]).expect(0);
     }

@@ -7,14 +7,8 @@ use std::{
 };
 
 use serde_json::Value;
-use star_test_support::free_port;
+use star_test_support::{Cluster, Place, Process, Run, free_addr, run, star, wait_until};
 use tempfile::TempDir;
-
-use crate::support::{self, Place, Run, Running, star, wait_until};
-
-fn new_addr() -> String {
-    format!("127.0.0.1:{}", free_port())
-}
 
 fn add(machine: &TempDir, peer: &str, args: &[&str]) -> Command {
     let mut command = star(machine.path(), &["server", "add", "--connect", peer]);
@@ -22,8 +16,8 @@ fn add(machine: &TempDir, peer: &str, args: &[&str]) -> Command {
     command
 }
 
-fn start(machine: &TempDir, peer: &str, args: &[&str]) -> Running {
-    Running(vec![add(machine, peer, args).stderr(Stdio::null()).spawn().expect("the program runs")])
+fn start(machine: &TempDir, peer: &str, args: &[&str]) -> Process {
+    Process::spawn(add(machine, peer, args).stderr(Stdio::null()))
 }
 
 fn server(place: &Place, name: &str) -> Value {
@@ -32,9 +26,9 @@ fn server(place: &Place, name: &str) -> Value {
 }
 
 /// Starts a cluster of one server, and returns its address.
-fn cluster(place: &Place) -> (Running, String) {
-    let serve = star(place.path(), &["serve", "--name", "a"]).stderr(Stdio::null()).spawn();
-    let running = Running(vec![serve.expect("the program runs")]);
+fn cluster(place: &Place) -> (Cluster, String) {
+    let mut running = Cluster::new(place);
+    running.start("a", &[]);
     wait_until("the cluster serves", || place.run(&["set", "k", "v"]).code == Some(0));
     (running, server(place, "a")["addr"].as_str().expect("an address").to_owned())
 }
@@ -44,7 +38,7 @@ fn a_replacement_keeps_the_zone_and_the_write_threads() {
     let place = Place::new(1).with("[server]\nwriters = 2\n[limits]\nvalue_bytes_max = \"1 MiB\"");
     let (_running, peer) = cluster(&place);
     for zone in [&["--zone", "north"][..], &[]] {
-        let (machine, addr) = (TempDir::new().expect("a directory"), new_addr());
+        let (machine, addr) = (TempDir::new().expect("a directory"), free_addr());
         let _added = start(&machine, &peer, &[&["x", &addr], zone].concat());
         wait_until("both write threads run", || {
             server(&place, "x")["addr"] == addr && ["x", "x.1"].iter().all(|name| server(&place, name)["lease"] == true)
@@ -62,11 +56,11 @@ fn a_refused_server_leaves_no_file() {
     let (machine, taken) = (TempDir::new().expect("a directory"), TcpListener::bind("127.0.0.1:0").expect("a port"));
     let taken = taken.local_addr().expect("an address").to_string();
     let cases = [
-        (["a", &new_addr()], "server a is running at"),
+        (["a", &free_addr()], "server a is running at"),
         (["x", &peer], "already uses"),
         (["x", &taken], &taken),
         (["x", "no-port"], "no-port"),
-        (["no name", &new_addr()], "no name"),
+        (["no name", &free_addr()], "no name"),
     ];
     for (args, reason) in cases {
         let run = Run::of(&add(&machine, &peer, &args).output().expect("the program runs"));
@@ -85,5 +79,5 @@ fn commands_reach_the_cluster_past_machines_that_do_not_respond() {
     let machine = TempDir::new().expect("a directory");
     let config = format!("[cluster]\nservers = [{}]\n", servers.join(", "));
     fs::write(machine.path().join("config.toml"), config).expect("a file");
-    assert_eq!(support::run(machine.path(), &["server", "list", "--json"]).expect(0).json()["servers"][0]["name"], "a");
+    assert_eq!(run(machine.path(), &["server", "list", "--json"]).expect(0).json()["servers"][0]["name"], "a");
 }

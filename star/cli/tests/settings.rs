@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::support::{Place, Run, Running, star};
+use star_test_support::{Cluster, Place, Run, star};
 
 #[test]
 fn the_file_comes_from_the_flag_the_variable_the_working_directory_or_the_machine() {
@@ -28,7 +28,7 @@ fn the_file_comes_from_the_flag_the_variable_the_working_directory_or_the_machin
 #[test]
 fn a_tilde_in_an_argument_is_the_home_directory_unless_the_literal_path_exists() {
     let place = Place::new(1);
-    let _running = Running::serve(&place);
+    let _running = Cluster::serve(&place);
     let home = tempfile::tempdir().expect("a directory");
     let run = |args: &[&str]| Run::of(&star(place.path(), args).env("HOME", home.path()).output().expect("it runs"));
     fs::write(home.path().join("in"), "from home").expect("a file");

@@ -1,9 +1,7 @@
 //! Tests the first sentence of `star status`, and the exit codes of `--check`, while real servers fail.
 
-use rustix::process::Signal;
 use serde_json::{Value, json};
-
-use crate::support::{self, Place, Running, signal, wait_until};
+use star_test_support::{Cluster, Place, Signal, free_addr, star, wait_until};
 
 /// Waits until `star status --check` begins with this sentence, and returns its exit code.
 #[track_caller]
@@ -30,7 +28,7 @@ fn status(place: &Place) -> Value {
 #[test]
 fn check_follows_a_cluster_that_loses_its_majority_and_recovers() {
     let place = Place::new(3);
-    let mut servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     assert_eq!(check(&place, "All is well: 3 servers are up, and any 1 of them may fail."), Some(0));
     let text = place.run(&["status"]).expect(0).stdout;
     assert!(text.contains("; voters: a b c\n") && !text.contains("zone"), "{text}");
@@ -39,13 +37,13 @@ fn check_follows_a_cluster_that_loses_its_majority_and_recovers() {
     assert_eq!(rows.iter().map(|row| &row["name"]).collect::<Vec<_>>(), ["a", "b", "c"]);
     assert_eq!(from_c["plane"]["voters"], json!(["a", "b", "c"]));
 
-    servers.kill_last();
+    servers.kill("c");
     let degraded =
         "Degraded: c is down, and one more failure can cause an outage; restart it, or run `star server remove c`.";
     assert_eq!(check(&place, degraded), Some(5));
     assert!(place.run(&["status"]).expect(0).stdout.contains("; voters: a b c; not voting: c\n"));
 
-    servers.kill_last();
+    servers.kill("b");
     let outage = "Unavailable: the control plane has no majority, as 1 of 3 voters works; start b or c; if they are lost for \
                   good, see `star server recover`.";
     assert_eq!(check(&place, outage), Some(1));
@@ -56,10 +54,10 @@ fn check_follows_a_cluster_that_loses_its_majority_and_recovers() {
 
     let (reader, closed) = std::io::pipe().expect("a pipe");
     drop(reader);
-    let piped = support::star(place.path(), &["status", "--check"]).stdout(closed).status().expect("the program runs");
+    let piped = star(place.path(), &["status", "--check"]).stdout(closed).status().expect("the program runs");
     assert_eq!(piped.code(), Some(1), "a closed pipe does not hide the outage");
 
-    servers.start_last(&place);
+    servers.start("c", &[]);
     assert_eq!(check(&place, &degraded.replace("c is", "b is").replace("remove c", "remove b")), Some(5));
 }
 
@@ -67,16 +65,16 @@ fn check_follows_a_cluster_that_loses_its_majority_and_recovers() {
 fn one_server_is_healthy_without_a_margin() {
     let place = Place::new(1).with("[server]\nwriters = 2\n[limits]\nvalue_bytes_max = \"1 MiB\"");
     assert_eq!(check(&place, "Unavailable: no server answers; start the servers, or check their addresses."), Some(1));
-    let _server = Running::serve(&place);
+    let _server = Cluster::serve(&place);
     assert_eq!(check(&place, "All is well: 1 server is up, but it must not fail, as it is the only one."), Some(0));
 }
 
 #[test]
 fn a_removed_server_in_the_configuration_is_no_fault() {
     let place = Place::new(4);
-    let mut servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     place.run(&["server", "drain", "d"]).expect(0);
-    servers.kill_last();
+    servers.kill("d");
     assert_eq!(check(&place, "All is well: 3 servers are up, and any 1 of them may fail; d is drained."), Some(0));
     wait_until("d is removed", || place.run(&["server", "remove", "d"]).code == Some(0));
     assert_eq!(check(&place, "All is well: 3 servers are up, and any 1 of them may fail."), Some(0));
@@ -88,10 +86,8 @@ fn a_removed_server_in_the_configuration_is_no_fault() {
 #[test]
 fn a_server_is_asked_at_its_registered_address_if_the_configured_one_is_out_of_date() {
     let place = Place::new(3);
-    let _servers = Running::serve(&place);
-    let config = std::fs::read_to_string(place.path().join("config.toml")).expect("the configuration");
-    let unused = format!("127.0.0.1:{}", star_test_support::free_port());
-    std::fs::write(place.path().join("config.toml"), config.replace(&place.addrs[2], &unused)).expect("a file");
+    let _servers = Cluster::serve(&place);
+    place.edit_config(&place.addrs[2], &free_addr());
     assert_eq!(check(&place, "All is well: 3 servers are up, and any 1 of them may fail."), Some(0));
     let status = status(&place);
     assert_eq!((&status["servers"][2]["addr"], &status["servers"][3]), (&json!(place.addrs[2]), &Value::Null));
@@ -100,7 +96,7 @@ fn a_server_is_asked_at_its_registered_address_if_the_configured_one_is_out_of_d
 #[test]
 fn waiting_stars_are_still_reported_after_an_outage_of_the_control_plane() {
     let place = Place::new(3);
-    let mut servers = Running::serve_with(&place, |_, command| {
+    let mut servers = Cluster::serve_with(&place, |_, command| {
         command.args(["--set", "cluster.replicas=1"]);
     });
     let is_reported = || {
@@ -109,15 +105,15 @@ fn waiting_stars_are_still_reported_after_an_outage_of_the_control_plane() {
         has(&status["servers"][0]["note"], "waiting for servers that are down: c")
             && has(&status["health"]["summary"], "waiting for c, which is down; start it")
     };
-    servers.kill_last();
+    servers.kill("c");
     wait_until("a names the server that the stars wait for", is_reported);
     place.run(&["status", "--check"]).expect(1);
 
-    signal(servers.0[1].id(), Signal::STOP);
+    servers.signal("b", Signal::STOP);
     wait_until("a reports the control plane instead", || {
         let status = place.run(&["status", "--json", "--timeout", "300ms"]).json();
         status["servers"][0]["note"].as_str().is_some_and(|note| note.contains("control plane"))
     });
-    signal(servers.0[1].id(), Signal::CONT);
+    servers.signal("b", Signal::CONT);
     wait_until("a names that server again", is_reported);
 }

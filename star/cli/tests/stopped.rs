@@ -1,17 +1,11 @@
 //! A server that stood still longer than its lease: what it says when it goes on must be of now.
 
-use std::{
-    io::{Read, Write},
-    net::TcpStream,
-    time::Duration,
-};
+use std::time::Duration;
 
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use star_core::{Clock, Key, Version};
 use star_objstore::{Answer, Reader, Reason};
-
-use crate::support::{Place, Running, pause, signal, wait_until};
+use star_test_support::{Cluster, Place, Signal, Wire, pause, signal, wait_until};
 
 /// The objects that change while the server stands still.
 const KEYS: usize = 16;
@@ -23,33 +17,11 @@ fn key(number: usize) -> String {
     format!("key-{number}")
 }
 
-/// Sends a message, and leaves its answer to [`receive`].
-fn send(stream: &mut TcpStream, message: &Value) {
-    let text = message.to_string();
-    stream.write_all(&(text.len() as u64).to_be_bytes()).expect("the socket takes it");
-    stream.write_all(text.as_bytes()).expect("the socket takes it");
-}
-
-fn receive(stream: &mut TcpStream) -> Value {
-    let mut length = [0; 8];
-    stream.read_exact(&mut length).expect("an answer");
-    let mut text = vec![0; u64::from_be_bytes(length) as usize];
-    stream.read_exact(&mut text).expect("an answer");
-    serde_json::from_slice(&text).expect("JSON")
-}
-
-fn connect(addr: &str) -> TcpStream {
-    let stream = TcpStream::connect(addr).expect("the server listens");
-    stream.set_read_timeout(Some(Duration::from_mins(1))).expect("a timeout");
-    stream
-}
-
 /// Writes through this server until it is done: it may wait for the server that stands still to be left out.
-fn set(stream: &mut TcpStream, key: &str, value: &str) -> u64 {
+fn set(wire: &mut Wire, key: &str, value: &str) -> u64 {
     let message = json!({"type": "SET", "key": key, "value": value, "request_id": format!("{key} {value}")});
     loop {
-        send(stream, &message);
-        let answer = receive(stream);
+        let answer = wire.ask(&message);
         if answer["status"] == "OK" {
             return answer["version"].as_u64().expect("a version");
         }
@@ -91,8 +63,8 @@ fn read_mapped(reader: &Reader, version: &[u64], round: usize) -> usize {
 #[test]
 fn a_server_stopped_beyond_its_lease_never_answers_stale() {
     let place = Place::new(3);
-    let servers = Running::serve(&place);
-    let (mut writer, stopped) = (connect(&place.addrs[0]), servers.0[2].id());
+    let servers = Cluster::serve(&place);
+    let (mut writer, stopped) = (Wire::connect(&place.addrs[0]), servers.pid("c"));
     let mut versions: Vec<u64> = (0..KEYS).map(|number| set(&mut writer, &key(number), "0")).collect();
     let reader = Reader::open(place.path().join("stores/test/c")).expect("the mapped store of server c");
     let (mut refused_over_tcp, mut refused_mapped) = (0, 0);
@@ -100,7 +72,7 @@ fn a_server_stopped_beyond_its_lease_never_answers_stale() {
         wait_until("server c serves from its mapped store", || {
             read_mapped(&reader, &versions, round - 1) == 0 && serves(&place.addrs[2])
         });
-        let mut waiting: Vec<TcpStream> = (0..KEYS).map(|_| connect(&place.addrs[2])).collect();
+        let mut waiting: Vec<Wire> = (0..KEYS).map(|_| Wire::connect(&place.addrs[2])).collect();
         signal(stopped, Signal::STOP);
         let stop = Clock.now();
         // The writes are answered once server c is out of the views, so from then on the old values are stale.
@@ -111,8 +83,8 @@ fn a_server_stopped_beyond_its_lease_never_answers_stale() {
             refused_mapped += read_mapped(&reader, &versions, round);
             pause();
         }
-        for (number, stream) in waiting.iter_mut().enumerate() {
-            send(stream, &json!({"type": "GET", "key": key(number)}));
+        for (number, wire) in waiting.iter_mut().enumerate() {
+            wire.send(&json!({"type": "GET", "key": key(number)})).expect("the socket takes it");
         }
         signal(stopped, Signal::CONT);
         // All the time, as it comes to its senses.
@@ -120,7 +92,7 @@ fn a_server_stopped_beyond_its_lease_never_answers_stale() {
         while Clock.now().since(resumed) < Duration::from_millis(50) {
             refused_mapped += read_mapped(&reader, &versions, round);
         }
-        let answers = waiting.iter_mut().map(receive);
+        let answers = waiting.iter_mut().map(|wire| wire.answer().expect("an answer"));
         refused_over_tcp += answers.filter(|answer| !is_of_now(answer, round)).count();
     }
     assert!(refused_over_tcp > 0, "it was asked while it had no lease, or this proves nothing");
@@ -129,7 +101,5 @@ fn a_server_stopped_beyond_its_lease_never_answers_stale() {
 
 /// Whether this server answers a read over TCP.
 fn serves(addr: &str) -> bool {
-    let mut stream = connect(addr);
-    send(&mut stream, &json!({"type": "GET", "key": key(0)}));
-    receive(&mut stream)["status"] == "OK"
+    Wire::connect(addr).ask(&json!({"type": "GET", "key": key(0)}))["status"] == "OK"
 }

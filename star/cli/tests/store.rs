@@ -8,8 +8,7 @@ use star_core::{
     store::{Encoding, Store},
 };
 use star_objstore::{MappedStore, Options};
-
-use crate::support::run;
+use star_test_support::run;
 
 fn store(path: &Path) -> MappedStore {
     let mut store = MappedStore::create(&Options {

@@ -6,9 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rustix::process::Signal;
-
-use crate::support::{Place, Running, wait_until};
+use star_test_support::{Cluster, Place, Signal, wait_until};
 
 /// Reads every file of a directory.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -19,7 +17,7 @@ fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 #[test]
 fn a_journal_is_shown_checked_and_dumped_and_not_changed() {
     let place = Place::new(3);
-    let mut servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     place.run(&["set", "text", "a value"]).expect(0);
     place.run(&["set", "json", "[1.50]", "--json-value"]).expect(0);
     place.run(&["set", "text", "another"]).expect(0);
@@ -33,9 +31,7 @@ fn a_journal_is_shown_checked_and_dumped_and_not_changed() {
     let all = place.run(&["store", "stat"]).expect(0).stdout;
     assert!(all.contains("in use by a server") && all.contains("written by process"), "{all}");
 
-    while !servers.0.is_empty() {
-        servers.end_first(Signal::TERM);
-    }
+    servers.stop_in_turn(Signal::TERM);
     let before = files(&journal);
     let all = place.run(&["store", "stat"]).expect(0).stdout;
     assert_eq!(all.matches("usable: a server can recover from it").count(), 3, "{all}");
@@ -75,12 +71,12 @@ fn a_journal_is_shown_checked_and_dumped_and_not_changed() {
 #[test]
 fn stat_and_verify_include_the_journals_of_all_write_threads_but_no_archives() {
     let place = Place::new(1).with("[server]\nwriters = 2\n\n[limits]\nvalue_bytes_max = \"1 MiB\"");
-    let mut servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     wait_until("both write threads are up", || {
         place.run(&["status", "--json"]).stdout.matches(r#""state":"up""#).count() == 2
     });
     place.run(&["set", "key", "value"]).expect(0);
-    servers.end_first(Signal::TERM);
+    servers.stop("a", Signal::TERM);
     for archive in ["a.damaged-1", "a.1.damaged-1"] {
         fs::create_dir(place.path().join(".star/journal/test").join(archive)).expect("a directory");
     }

@@ -3,10 +3,8 @@
 use std::{fs, io::Write, process::Stdio};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use rustix::process::Signal;
 use serde_json::json;
-
-use crate::support::{Place, Running, run_with_input, shell, star, wait_until};
+use star_test_support::{Cluster, Place, Process, Signal, run_with_input, star, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -14,16 +12,16 @@ fn pattern(length: usize) -> Vec<u8> {
     (0..length as u32).map(|number| (number.wrapping_mul(2_654_435_761) >> 24) as u8).collect()
 }
 
-fn cluster(value_bytes_max: &str) -> (Place, Running) {
+fn cluster(value_bytes_max: &str) -> (Place, Cluster) {
     let place = Place::new(1).with(&format!("[limits]\nvalue_bytes_max = \"{value_bytes_max}\""));
-    let servers = Running::serve(&place);
+    let servers = Cluster::serve(&place);
     (place, servers)
 }
 
 /// Starts a command, and writes `mebibytes` to its stdin, which stays open.
-fn feed(place: &Place, args: &[&str], mebibytes: usize) -> Running {
-    let mut running = Running(vec![star(place.path(), args).stdin(Stdio::piped()).spawn().expect("the program runs")]);
-    let (stdin, piece) = (running.0[0].stdin.as_mut().expect("a pipe"), pattern(MIB));
+fn feed(place: &Place, args: &[&str], mebibytes: usize) -> Process {
+    let mut running = Process::spawn(star(place.path(), args).stdin(Stdio::piped()));
+    let (stdin, piece) = (running.stdin.as_mut().expect("a pipe"), pattern(MIB));
     (0..mebibytes).for_each(|_| stdin.write_all(&piece).expect("the program reads"));
     running
 }
@@ -32,11 +30,11 @@ fn feed(place: &Place, args: &[&str], mebibytes: usize) -> Running {
 fn a_pipe_larger_than_the_store_is_streamed_with_bounded_memory() {
     let (place, _servers) = cluster("8 MiB");
     let mut running = feed(&place, &["set", "large", "-", "--transport", "tcp"], 100);
-    let status = fs::read_to_string(format!("/proc/{}/status", running.0[0].id())).expect("the process runs");
+    let status = fs::read_to_string(format!("/proc/{}/status", running.id())).expect("the process runs");
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse().ok());
     assert!(peak.is_some_and(|kib: u64| kib < 64 << 10), "{status}");
     place.run(&["get", "large"]).expect(3);
-    assert!(running.0[0].wait().expect("it ends").success());
+    assert!(running.wait().expect("it ends").success());
 
     let piece = pattern(MIB);
     let is_whole = |bytes: &[u8]| bytes.len() == 100 * MIB && bytes.chunks(MIB).all(|part| part == piece);
@@ -48,7 +46,7 @@ fn a_pipe_larger_than_the_store_is_streamed_with_bounded_memory() {
 
     let script = run_with_input(place.path(), &["shell"], b"get large\nstat large\n").expect(1);
     assert!(script.stderr.contains("-o FILE") && script.stdout.contains("100.0 MiB"), "{script:#?}");
-    assert_eq!(shell(&place, "{ star get large; echo $? >code; } | head -c 1 | wc -c; cat code"), "1\n0\n");
+    assert_eq!(place.shell("{ star get large; echo $? >code; } | head -c 1 | wc -c; cat code"), "1\n0\n");
 }
 
 #[test]
@@ -89,22 +87,22 @@ fn an_unfinished_transfer_changes_nothing() {
     place.run(&["set", "k", "old"]).expect(0);
     for signal in [Signal::INT, Signal::TERM] {
         // `wait` closes stdin right after the signal, as Ctrl-C does in a pipeline.
-        assert_eq!(feed(&place, &["set", "k", "-"], 12).end_first(signal), Some(130));
+        assert_eq!(feed(&place, &["set", "k", "-"], 12).stop(signal), Some(130));
     }
-    let conflict = shell(&place, "yes | star set k - --if-absent; echo $?");
+    let conflict = place.shell("yes | star set k - --if-absent; echo $?");
     assert_eq!(conflict, "condition not met: \"k\" has version 1\n4\n", "an endless input is not read");
     place.run(&["set", "k", "@/proc/self/mem"]).expect(1);
     assert_eq!(place.run(&["get", "k"]).expect(0).stdout, "old");
 
     let mut late = feed(&place, &["set", "k", "-", "--if-version", "1"], 12);
     place.run(&["set", "k", "newer"]).expect(0);
-    assert_eq!(late.0[0].wait().expect("it ends").code(), Some(4), "the condition is checked again at the end");
+    assert_eq!(late.wait().expect("it ends").code(), Some(4), "the condition is checked again at the end");
 
     run_with_input(place.path(), &["set", "large"], &pattern(3 * MIB)).expect(0);
     let script = "mkdir out; echo old >out/large; trap '' XFSZ; ulimit -f 100
         for command in 'get large -o out/large' 'cp star://large out'; do star $command >/dev/null 2>&1; echo $?; done
         ls -A out; cat out/large";
-    assert_eq!(shell(&place, script), "1\n1\nlarge\nold\n");
+    assert_eq!(place.shell(script), "1\n1\nlarge\nold\n");
 }
 
 #[test]

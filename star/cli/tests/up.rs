@@ -2,10 +2,8 @@
 
 use std::path::PathBuf;
 
-use rustix::process::Signal;
 use serde_json::Value;
-
-use crate::support::{self, Place, Running, is_running, signal, wait_until};
+use star_test_support::{Cluster, Place, Process, Signal, is_running, signal, star, wait_until};
 
 fn pids(ready: &Value) -> Vec<u64> {
     let servers = ready["servers"].as_array().expect("servers");
@@ -26,7 +24,7 @@ fn stores(place: &Place) -> Vec<PathBuf> {
 #[test]
 fn ctrl_c_leaves_no_process_and_no_file() {
     let place = Place::new(3);
-    let mut up = place.up();
+    let mut up = place.up(&[]);
     let (ready, _) = place.up_output();
     let pids = pids(&ready);
     assert_eq!((pids.len(), &ready["ready"]), (3, &true.into()));
@@ -37,7 +35,7 @@ fn ctrl_c_leaves_no_process_and_no_file() {
     place.run(&["set", "k", "v"]).expect(0);
     assert_eq!(place.run(&["get", "k"]).expect(0).stdout, "v");
 
-    assert_eq!(up.end_first(Signal::INT), Some(0));
+    assert_eq!(up.stop(Signal::INT), Some(0));
     assert!(!pids.iter().any(|pid| is_running(*pid)), "no process");
     place.remove_up_output();
     assert_eq!(place.left_behind(), Vec::<PathBuf>::new(), "no store, no log");
@@ -46,14 +44,14 @@ fn ctrl_c_leaves_no_process_and_no_file() {
 #[test]
 fn servers_end_with_the_program_however_it_ends() {
     let place = Place::new(3);
-    let mut up = place.up();
+    let mut up = place.up(&[]);
     let pids = pids(&place.up_output().0);
-    assert_eq!(up.end_first(Signal::KILL), None);
+    assert_eq!(up.stop(Signal::KILL), None);
     wait_until("all servers have ended", || !pids.iter().any(|pid| is_running(*pid)));
     // What is left of it, the next run clears away.
     assert!(!place.left_behind().is_empty());
-    let mut next = place.up();
-    assert_eq!(next.end_first(Signal::INT), Some(0));
+    let mut next = place.up(&[]);
+    assert_eq!(next.stop(Signal::INT), Some(0));
     place.remove_up_output();
     // The directories that the killed run made may stay, empty.
     let files: Vec<PathBuf> = place.left_behind().into_iter().filter(|path| !path.is_dir()).collect();
@@ -63,7 +61,7 @@ fn servers_end_with_the_program_however_it_ends() {
 #[test]
 fn a_server_that_dies_is_shown_with_its_log() {
     let place = Place::new(3);
-    let mut up = place.up();
+    let mut up = place.up(&[]);
     let pids = pids(&place.up_output().0);
     signal(pids[1] as u32, Signal::KILL);
     wait_until("it is said", || place.up_output().1.contains("server b exited"));
@@ -72,7 +70,7 @@ fn a_server_that_dies_is_shown_with_its_log() {
     let status = place.run(&["status", "--json"]).expect(0).json();
     assert_eq!(status["servers"][1]["state"], "down");
 
-    let code = up.end_first(Signal::TERM);
+    let code = up.stop(Signal::TERM);
     assert_eq!(code, Some(1), "one of the servers did not end well");
     place.remove_up_output();
     assert_eq!(place.left_behind(), Vec::<PathBuf>::new(), "also the store of the server that was killed is gone");
@@ -81,7 +79,7 @@ fn a_server_that_dies_is_shown_with_its_log() {
 #[test]
 fn two_clusters_of_one_configuration_do_each_other_no_harm() {
     let place = Place::new(2);
-    let mut up = place.up();
+    let mut up = place.up(&[]);
     place.run(&["set", "k", "first"]).expect(0);
 
     // At the same ports: the servers that answer there are not its own.
@@ -96,30 +94,28 @@ fn two_clusters_of_one_configuration_do_each_other_no_harm() {
     let port = star_test_support::free_port_range(2);
     let out = std::fs::File::create(place.path().join("second.out")).expect("a file");
     let args = ["up", "--json", "--servers", "2", "--base-port", &port.to_string()];
-    let mut second = Running(vec![support::star(place.path(), &args).stdout(out).spawn().expect("the program runs")]);
+    let mut second = Process::spawn(star(place.path(), &args).stdout(out));
     wait_until("the second cluster serves", || {
         std::fs::read_to_string(place.path().join("second.out")).is_ok_and(|text| text.contains("\"ready\":true"))
     });
     let other = format!("127.0.0.1:{port}");
     place.run(&["get", "k", "--connect", &other]).expect(3);
     place.run(&["set", "k", "second", "--connect", &other]).expect(0);
-    assert_eq!(second.end_first(Signal::INT), Some(0));
+    assert_eq!(second.stop(Signal::INT), Some(0));
     assert_eq!(place.run(&["get", "k", "--transport", "shm"]).expect(0).stdout, "first", "its stores are still there");
-    assert_eq!(up.end_first(Signal::INT), Some(0));
+    assert_eq!(up.stop(Signal::INT), Some(0));
 }
 
 #[test]
 fn servers_of_the_same_configuration_keep_their_objects() {
     let place = Place::new(3);
-    let mut servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     place.run(&["set", "k", "precious"]).expect(0);
-    for _ in &place.names {
-        assert_eq!(servers.end_first(Signal::TERM), Some(0));
-    }
-    let mut up = place.up();
+    assert_eq!(servers.stop_in_turn(Signal::TERM), [Some(0); 3]);
+    let mut up = place.up(&[]);
     place.run(&["get", "k"]).expect(3);
-    assert_eq!(up.end_first(Signal::INT), Some(0));
-    let _servers = Running::serve(&place);
+    assert_eq!(up.stop(Signal::INT), Some(0));
+    let _servers = Cluster::serve(&place);
     assert_eq!(place.run(&["get", "k"]).expect(0).stdout, "precious");
 }
 

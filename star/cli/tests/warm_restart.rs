@@ -1,12 +1,10 @@
 //! Servers that are killed find their mapped stores again: what is current in them is not copied, the rest is replaced.
 
 use bytes::Bytes;
-use rustix::process::Signal;
 use serde_json::Value;
 use star::{BlockingClient, Options, Transport};
 use star_core::message::Condition;
-
-use crate::support::{self, Place, Running, star, wait_until};
+use star_test_support::{Cluster, Place, Signal, wait_until};
 
 const OBJECTS: usize = 300;
 const CHANGED: usize = 10;
@@ -39,12 +37,6 @@ fn published(addrs: &[String]) {
     }
 }
 
-fn start(place: &Place, name: &str) -> std::process::Child {
-    let log = std::fs::File::create(place.path().join(format!("{name}.again.log"))).expect("a file");
-    let mut command = star(place.path(), &["serve", "--name", name]);
-    command.stdout(std::process::Stdio::null()).stderr(log).spawn().expect("the program runs")
-}
-
 /// The counters of a server, once it serves every star.
 fn counters_when_serving(addr: &str) -> Value {
     let mut counters = Value::Null;
@@ -62,18 +54,16 @@ fn counters_when_serving(addr: &str) -> Value {
 #[test]
 fn a_killed_server_takes_only_what_has_changed() {
     let place = Place::new(3).without_journals();
-    let mut servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     let others = client(&place.addrs[..2], false);
     write(&others, 0..OBJECTS, "first");
     published(&place.addrs);
-    let mut killed = servers.0.remove(2);
-    killed.kill().expect("it runs");
-    killed.wait().expect("it ends");
+    servers.kill("c");
     write(&others, 0..CHANGED, "second");
     for number in CHANGED..CHANGED + DELETED {
         wait_until("the object is deleted", || others.delete(&key(number), Condition::Always).is_ok());
     }
-    servers.0.push(start(&place, "c"));
+    servers.start("c", &[]);
     let counters = counters_when_serving(&place.addrs[2]);
     assert!(counters["objects_kept"].as_u64() >= Some((OBJECTS - CHANGED - DELETED) as u64), "{counters}");
     assert!((CHANGED as u64..OBJECTS as u64 / 2).contains(&counters["objects_taken"].as_u64().unwrap()), "{counters}");
@@ -93,19 +83,19 @@ fn a_killed_server_takes_only_what_has_changed() {
 #[test]
 fn what_all_servers_left_when_they_were_killed_is_gone_on_with() {
     let place = Place::new(3).without_journals();
-    let mut servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     write(&client(&place.addrs, false), 0..OBJECTS, "kept");
     published(&place.addrs);
-    for mut server in servers.0.drain(..) {
-        support::signal(server.id(), Signal::KILL);
-        server.wait().expect("it ends");
+    servers.stop_in_turn(Signal::KILL);
+    for name in &place.names {
+        place.remove_log(name);
+        servers.start(name, &[]);
     }
-    servers.0.extend(["a", "b", "c"].map(|name| start(&place, name)));
     let counters: Vec<_> = place.addrs.iter().map(|addr| counters_when_serving(addr)).collect();
     let sum = |name: &str| counters.iter().filter_map(|one| one[name].as_u64()).sum::<u64>();
     assert!(sum("resumed") > 0 && sum("objects_dropped") == 0 && sum("not_resumed") == 0, "{counters:?}");
     for name in &place.names {
-        let log = std::fs::read_to_string(place.path().join(format!("{name}.again.log"))).expect("a log");
+        let log = place.log(name);
         assert!(log.contains("recovers from the most up-to-date store"), "{log}");
     }
     let after = client(&place.addrs, false);

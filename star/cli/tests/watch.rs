@@ -9,13 +9,12 @@ use std::{
 
 use serde_json::{Value, json};
 use star::{BlockingClient, Options, Transport};
-
-use crate::support::{self, Place, Running, star};
+use star_test_support::{Cluster, Place, Process, pause, run_with_input, star};
 
 #[test]
 fn changes_are_printed_and_large_files_stored_in_place() {
     let place = Place::new(3);
-    let _servers = Running::serve(&place);
+    let _servers = Cluster::serve(&place);
     let bytes: Vec<u8> = (0..3_000_000_u32).map(|i| i.wrapping_mul(2_654_435_761).to_le_bytes()[3]).collect();
     std::fs::write(place.path().join("large.bin"), &bytes).expect("a file");
 
@@ -43,7 +42,7 @@ fn changes_are_printed_and_large_files_stored_in_place() {
     ]);
     assert_eq!(json!(told), wanted);
 
-    let shell = support::run_with_input(place.path(), &["shell"], b"set a/again @large.bin\n");
+    let shell = run_with_input(place.path(), &["shell"], b"set a/again @large.bin\n");
     assert_eq!(shell.expect(0).stdout, "version 1\n");
     for addr in &place.addrs {
         let args = ["get", "a/again", "--output", "out.bin", "--connect", addr, "--transport", "tcp"];
@@ -52,20 +51,11 @@ fn changes_are_printed_and_large_files_stored_in_place() {
     }
 }
 
-/// A place where each star has one member: each server has some of the objects alone.
-fn place_without_copies(servers: u16) -> Place {
-    let place = Place::new(servers);
-    let path = place.path().join("config.toml");
-    let config = std::fs::read_to_string(&path).expect("a file");
-    std::fs::write(path, config.replace("[cluster]\n", "[cluster]\nreplicas = 1\n")).expect("a file");
-    place
-}
-
 #[test]
 fn changes_of_all_servers_are_printed_also_while_one_is_drained() {
-    let place = place_without_copies(3);
-    let _servers = Running::serve(&place);
-    let mut watcher = star(place.path(), &["watch", "k/", "--json"]).spawn().expect("the program runs");
+    let place = Place::new(3).with_cluster("replicas = 1");
+    let _servers = Cluster::serve(&place);
+    let mut watcher = Process::spawn(star(place.path(), &["watch", "k/", "--json"]));
     let mut notes = BufReader::new(watcher.stderr.take().expect("its notes"));
     notes.read_line(&mut String::new()).expect("it watches");
     let options = Options { transport: Transport::Tcp, ..Options::default() };
@@ -87,7 +77,7 @@ fn changes_of_all_servers_are_printed_also_while_one_is_drained() {
             write(600..800);
             while !is_heard.load(Ordering::Relaxed) {
                 client.set("k/last", "v").expect("a write");
-                support::pause();
+                pause();
             }
         });
         for line in lines {
@@ -110,8 +100,7 @@ fn changes_of_all_servers_are_printed_also_while_one_is_drained() {
         }
         is_heard.store(true, Ordering::Relaxed);
     });
-    watcher.kill().expect("it runs");
-    watcher.wait().expect("it ends");
+    watcher.kill();
     let silent: Vec<_> = (gap..800).filter(|number| !told.contains(number) && !is_gap).collect();
     assert!(silent.is_empty(), "missed in silence after the last gap at {gap}: {silent:?}");
     let calm = (0..200).all(|number| told.contains(&number) && !twice.contains(&number));

@@ -3,10 +3,8 @@
 use std::{fs, ops::Range, path::PathBuf};
 
 use bytes::Bytes;
-use rustix::process::Signal;
 use star::{BlockingClient, Options};
-
-use crate::support::{Place, Running, wait_until};
+use star_test_support::{Cluster, Place, Signal, wait_until};
 
 const VALUE_BYTES: usize = 1 << 20;
 
@@ -69,11 +67,11 @@ fn damage(place: &Place, server: &str, number: usize) {
 fn written_and_copied_values_are_on_disk_once_and_survive_a_kill() {
     const COUNT: usize = 72;
     let place = Place::new(3);
-    let mut running = Running::serve(&place);
+    let mut running = Cluster::serve(&place);
     write(&place, 0..COUNT / 2, 0);
-    running.kill_last();
+    running.kill("c");
     write(&place, COUNT / 2..COUNT, 0);
-    running.start_last(&place);
+    running.start("c", &[]);
     wait_until("c has copied what it lacked", || {
         let status = place.run(&["status", "--json"]).json();
         let is_up = status["servers"].as_array().is_some_and(|all| all.iter().all(|server| server["state"] == "up"));
@@ -87,7 +85,7 @@ fn written_and_copied_values_are_on_disk_once_and_survive_a_kill() {
             place.run(&["store", "verify", "--json", &journal(&place, server)]).expect(0).json()["objects"] == COUNT
         );
     }
-    let _running = Running::serve(&place);
+    let _running = Cluster::serve(&place);
     check(&place, 2, 0..COUNT, 0);
 }
 
@@ -95,7 +93,7 @@ fn written_and_copied_values_are_on_disk_once_and_survive_a_kill() {
 fn overwritten_values_leave_the_disk_although_the_log_stays_short() {
     let place = Place::new(1);
     let serve = || {
-        Running::serve_with(&place, |_, command| {
+        Cluster::serve_with(&place, |_, command| {
             command.env("TEST_STAR_SEGMENT_BYTES", "4194304");
         })
     };
@@ -112,13 +110,11 @@ fn overwritten_values_leave_the_disk_although_the_log_stays_short() {
 #[test]
 fn damaged_and_missing_values_that_only_the_log_references_come_from_other_journals() {
     let place = Place::new(3);
-    let mut running = Running::serve(&place);
+    let mut running = Cluster::serve(&place);
     write(&place, 0..6, 0);
     // The batch of this write records that the others are committed.
     place.run(&["set", "small", "value"]).expect(0);
-    while !running.0.is_empty() {
-        running.end_first(Signal::KILL);
-    }
+    running.stop_in_turn(Signal::KILL);
     damage(&place, "a", 1);
     damage(&place, "b", 2);
     files(&place, "c", "values-").iter().for_each(|path| fs::remove_file(path).expect("a file"));
@@ -130,10 +126,10 @@ fn damaged_and_missing_values_that_only_the_log_references_come_from_other_journ
     let salvaged = place.run(&["store", "salvage", "--json", &a, &c, "saved.bak"]).expect(1).json();
     assert_eq!(salvaged["unreadable_keys"], serde_json::json!(["key-1"]), "{salvaged}");
     let new = Place::new(1);
-    let _new_server = Running::serve(&new);
+    let _new_server = Cluster::serve(&new);
     new.run(&["restore", &c, &a, &b]).expect(0);
     check(&new, 0, 0..6, 0);
 
-    let _running = Running::serve(&place);
+    let _running = Cluster::serve(&place);
     (0..3).for_each(|server| check(&place, server, 0..6, 0));
 }

@@ -8,12 +8,12 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::support::{Place, Running, wait_until};
+use star_test_support::{Cluster, Place, Process, wait_until};
 
 #[test]
 fn the_store_of_another_cluster_with_the_same_name_is_not_read() {
     let (near, far) = (Place::new(1), Place::new(1));
-    let _servers = (Running::serve(&near), Running::serve(&far));
+    let _servers = (Cluster::serve(&near), Cluster::serve(&far));
     near.run(&["set", "key", "near"]).expect(0);
     far.run(&["set", "key", "far"]).expect(0);
     assert_eq!(far.run(&["get", "key", "--transport", "shm"]).expect(0).stdout, "far");
@@ -29,7 +29,7 @@ fn the_store_of_another_cluster_with_the_same_name_is_not_read() {
 #[test]
 fn pipes_get_keys_unchanged_or_an_error() {
     let place = Place::new(1);
-    let _servers = place.up();
+    let _servers = place.up(&[]);
     for key in ["a\x1f\x1b[1mb", "line\nbreak"] {
         place.run(&["set", key, "value"]).expect(0);
     }
@@ -53,7 +53,7 @@ fn responses_stay_intact_when_io_uring_returns_eagain_under_strace() {
         "--name",
         "a",
     ]);
-    let _server = Running(vec![command.current_dir(place.path()).stderr(Stdio::null()).spawn().expect("it runs")]);
+    let _server = Process::spawn(command.current_dir(place.path()).stderr(Stdio::null()));
     let value = "0123456789".repeat(800);
     wait_until("the server takes a write", || place.run(&["set", "k", &value]).code == Some(0));
     let mut server = TcpStream::connect(&place.addrs[0]).expect("a connection");

@@ -2,9 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
-    ops::Range,
-    process::{Child, Stdio},
     sync::{
         Mutex,
         atomic::{AtomicBool, Ordering},
@@ -14,30 +11,7 @@ use std::{
 use serde_json::Value;
 use star::{BlockingClient, Options};
 use star_core::{Clock, Key};
-use star_test_support::free_ports;
-
-use crate::support::{self, Place, Running, wait_until};
-
-fn edit_config(place: &Place, old: &str, new: &str) {
-    let path = place.path().join("config.toml");
-    let config = fs::read_to_string(&path).expect("the configuration");
-    assert!(config.contains(old), "{config}");
-    fs::write(path, config.replace(old, new)).expect("a file");
-}
-
-fn cluster(servers: u16, settings: &str) -> Place {
-    let place = Place::new(servers);
-    edit_config(&place, "[cluster]\n", &format!("[cluster]\n{settings}\n"));
-    place
-}
-
-fn spawn(place: &Place, args: &[&str]) -> Child {
-    support::star(place.path(), args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the program runs")
-}
-
-fn kill(running: &mut Running, servers: Range<usize>) {
-    running.0[servers].iter_mut().for_each(|server| server.kill().expect("the server runs"));
-}
+use star_test_support::{Cluster, Place, free_addr, pause, wait_until};
 
 /// Returns the position of a server, or of the server of a write thread, in the configuration.
 fn number(name: &str) -> usize {
@@ -48,8 +22,8 @@ fn number(name: &str) -> usize {
 #[track_caller]
 fn wait_for_members(place: &Place, what: &str, is_wanted: impl Fn(&[usize]) -> bool) {
     wait_until(what, || {
-        support::pause();
-        let status: Value = serde_json::from_str(&place.run(&["status", "--json"]).stdout).unwrap_or_default();
+        pause();
+        let status = place.status();
         let is_done = |star: &Value| {
             let list = |role: &str| star[role].as_array().cloned().unwrap_or_default();
             let members: Vec<usize> = list("members").iter().filter_map(Value::as_str).map(number).collect();
@@ -66,31 +40,33 @@ fn is_spread(members: &[usize], count: usize, zone_size: usize) -> bool {
 
 #[test]
 fn replicas_are_spread_over_hosts_and_return_to_a_host_that_failed() {
-    let place = cluster(6, "replicas = 3\nstars = 4");
+    let place = Place::new(6).with_cluster("replicas = 3\nstars = 4");
     for (server, addr) in place.addrs.iter().enumerate() {
-        edit_config(&place, addr, &addr.replace("127.0.0.1", &format!("127.0.0.{}", 1 + server / 2)));
+        place.edit_config(addr, &addr.replace("127.0.0.1", &format!("127.0.0.{}", 1 + server / 2)));
     }
-    let mut running = Running::serve(&place);
+    let mut running = Cluster::serve(&place);
     place.run(&["set", "key", "value"]).expect(0);
     wait_for_members(&place, "each star is on all hosts", |members| is_spread(members, 3, 2));
-    kill(&mut running, 4..6);
+    running.kill_at_once(&["e", "f"]);
     wait_for_members(&place, "the other hosts have all copies", |members| {
         members.len() == 3 && members.iter().all(|server| *server < 4)
     });
-    running.0.extend(["e", "f"].map(|name| spawn(&place, &["serve", "--name", name])));
+    running.start("e", &[]);
+    running.start("f", &[]);
     wait_for_members(&place, "each star is on all hosts again", |members| is_spread(members, 3, 2));
     assert_eq!(place.run(&["get", "key"]).expect(0).stdout.trim(), "value");
 }
 
 #[test]
 fn write_threads_are_in_the_zone_of_their_server() {
-    let place = cluster(4, "replicas = 2").with("[server]\nwriters = 2\n[limits]\nvalue_bytes_max = \"1 MiB\"");
+    let place =
+        Place::new(4).with_cluster("replicas = 2").with("[server]\nwriters = 2\n[limits]\nvalue_bytes_max = \"1 MiB\"");
     let zone = |name: &str| ["east", "west"][number(name) / 2];
     for name in &place.names {
         let entry = format!("name = \"{name}\"");
-        edit_config(&place, &entry, &format!("{entry}, zone = \"{}\"", zone(name)));
+        place.edit_config(&entry, &format!("{entry}, zone = \"{}\"", zone(name)));
     }
-    let _running = Running::serve(&place);
+    let _running = Cluster::serve(&place);
     wait_for_members(&place, "each star is in both zones", |members| is_spread(members, 2, 2));
     let list = place.run(&["server", "list", "--json"]).expect(0).json();
     let servers = list["servers"].as_array().expect("servers");
@@ -100,11 +76,11 @@ fn write_threads_are_in_the_zone_of_their_server() {
 
 #[test]
 fn one_server_with_three_replicas_serves_and_grows_to_three_copies() {
-    let place = cluster(1, "replicas = 3\nstars = 2");
-    let mut running = Running::serve(&place);
+    let place = Place::new(1).with_cluster("replicas = 3\nstars = 2");
+    let mut running = Cluster::serve(&place);
     place.run(&["set", "key", "value"]).expect(0);
-    for (name, port) in ["b", "c", "d"].into_iter().zip(free_ports(3)) {
-        running.0.push(spawn(&place, &["server", "add", name, &format!("127.0.0.1:{port}")]));
+    for name in ["b", "c", "d"] {
+        running.add(name, &free_addr(), &[]);
     }
     wait_for_members(&place, "each star has three members", |members| members.len() == 3);
     assert_eq!(place.run(&["get", "key"]).expect(0).stdout.trim(), "value");
@@ -125,7 +101,7 @@ fn twenty_four_servers_lose_one_of_three_zones_and_no_write() {
     let place = cluster(24, &format!("replicas = 3\nstars = {STARS}")).with("[control]\nlease_ttl_ms = 3000");
     // The first five servers, which found the control plane, span the zones.
     let zone = |server: usize| server % 3;
-    let mut running = Running::serve_with(&place, |name, command| {
+    let mut running = Cluster::serve_with(&place, |name, command| {
         command.args(["--zone", &format!("zone-{}", zone(number(name)))]);
     });
     wait_for_members(&place, "each star is in all zones", |members| {
@@ -152,7 +128,7 @@ fn twenty_four_servers_lose_one_of_three_zones_and_no_write() {
         });
         wait_for_all_stars(0);
         let killed_at = Clock.now();
-        (0..24).filter(|server| zone(*server) == 0).for_each(|server| kill(&mut running, server..server + 1));
+        running.kill_at_once(&place.names.iter().filter(|name| zone(number(name)) == 0).collect::<Vec<_>>());
         // The write in flight may have committed before the kill.
         wait_for_all_stars(count() + 1);
         println!("all stars serve again {:?} after the loss of a zone; the lease is 3 s", Clock.now().since(killed_at));

@@ -2,19 +2,16 @@
 
 use std::{collections::BTreeSet, time::Instant};
 
-use rustix::process::Signal;
 use serde_json::{Value, json};
+use star_test_support::{Signal, wait_until};
 
-use crate::{
-    damage_matrix::{
-        cell::{Cell, mix},
-        cluster::{Cluster, TIMEOUT, place_for},
-    },
-    support::wait_until,
+use crate::damage_matrix::{
+    cell::{Cell, mix},
+    cluster::{CellCluster, TIMEOUT, place_for},
 };
 
 /// Writes new keys in large requests until half of a request is refused. Adds those that were acknowledged.
-fn fill(cluster: &Cluster<'_>, keys: &mut BTreeSet<String>, prefix: &str, bytes: usize) {
+fn fill(cluster: &CellCluster, keys: &mut BTreeSet<String>, prefix: &str, bytes: usize) {
     let mut last_progress = Instant::now();
     for request in 0.. {
         let names: Vec<String> = (0..400).map(|number| format!("{prefix}-{request}-{number}")).collect();
@@ -42,7 +39,7 @@ fn fill(cluster: &Cluster<'_>, keys: &mut BTreeSet<String>, prefix: &str, bytes:
 #[test]
 fn a_full_store_restarts_after_churn() {
     let place = place_for(Cell::all()[0]);
-    let mut cluster = Cluster::new(&place);
+    let mut cluster = CellCluster::new(&place);
     let mut keys = BTreeSet::new();
     cluster.start_all();
     for round in 0..3 {

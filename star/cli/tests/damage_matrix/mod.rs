@@ -40,9 +40,8 @@ fn run(cells: &[Cell], seed: u64) {
                 let outcome = catch_unwind(AssertUnwindSafe(|| verdict::run(&template, *cell, seed)));
                 let outcome = outcome.unwrap_or_else(|_| Err("the test panicked".to_owned()));
                 let mut results = results.lock().unwrap();
-                let text = outcome
-                    .clone()
-                    .unwrap_or_else(|why| format!("FAILED: {why}\n{}", cluster::log_tails(&template.place)));
+                let text =
+                    outcome.clone().unwrap_or_else(|why| format!("FAILED: {why}\n{}", template.place.log_tails()));
                 println!("[{}/{}] {cell} ({:.1?}): {text}", results.len() + 1, cells.len(), begin.elapsed());
                 results.push((*cell, outcome));
             }

@@ -3,17 +3,14 @@
 
 use std::{collections::BTreeMap, fs, path::Path, path::PathBuf, process::Command, slice, time::Instant};
 
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use star_core::{Key, store::REFERENCED_BYTES_MIN};
+use star_test_support::{Place, Signal, pause, wait_until};
 
-use crate::{
-    damage_matrix::{
-        cell::{Cell, When},
-        cluster::{Cluster, STARS, TIMEOUT, directory, log_tails, place_for},
-        damage::numbered_files,
-    },
-    support::{Place, pause, wait_until},
+use crate::damage_matrix::{
+    cell::{Cell, When},
+    cluster::{CellCluster, STARS, TIMEOUT, directory, place_for},
+    damage::numbered_files,
 };
 
 /// The last write of a key. Writes are numbered in the order of their acknowledgments.
@@ -68,7 +65,7 @@ impl Template {
 
     fn build(cell: Cell) -> Self {
         let place = place_for(cell);
-        let mut cluster = Cluster::new(&place);
+        let mut cluster = CellCluster::new(&place);
         cluster.start_all();
         let replicas = cluster.await_replicas();
         let mut load = Load { cluster: &cluster, replicas, objects: BTreeMap::new(), writes: Vec::new() };
@@ -77,9 +74,9 @@ impl Template {
         load.set((0..200).map(|number| format!("small-{number}")), 200);
         load.set((0..large).map(|number| format!("large-{number}")), 8_000);
 
-        cluster.signal_all(Signal::STOP);
+        cluster.0.signal_all(Signal::STOP);
         copy_tree(&place.path().join(".star"), &place.path().join("older"));
-        cluster.signal_all(Signal::CONT);
+        cluster.0.signal_all(Signal::CONT);
 
         load.set((0..200).step_by(2).map(|number| format!("small-{number}")), 200);
         (0..large).step_by(29).for_each(|number| load.delete(&format!("large-{number}")));
@@ -125,12 +122,12 @@ impl Template {
     /// Puts back the files of the stopped cluster.
     pub(crate) fn reset(&self) {
         copy_tree(&self.place.path().join("stopped"), &self.live());
-        self.place.names.iter().for_each(|name| drop(fs::remove_file(self.place.path().join(format!("{name}.log")))));
+        self.place.names.iter().for_each(|name| self.place.remove_log(name));
     }
 }
 
 struct Load<'c> {
-    cluster: &'c Cluster<'c>,
+    cluster: &'c CellCluster,
     replicas: Vec<Vec<usize>>,
     objects: BTreeMap<String, Latest>,
     writes: Vec<String>,
@@ -177,8 +174,8 @@ impl Load<'_> {
             if results.is_ok_and(|results| results.iter().all(is_done)) {
                 return;
             }
-            let place = self.cluster.place;
-            assert!(begin.elapsed() < TIMEOUT, "write {} fails: {answer:?}\n{}", self.writes.len(), log_tails(place));
+            let place = &self.cluster.0.place;
+            assert!(begin.elapsed() < TIMEOUT, "write {} fails: {answer:?}\n{}", self.writes.len(), place.log_tails());
             pause();
         }
     }

@@ -7,17 +7,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::Signal;
 use serde_json::json;
+use star_test_support::{Signal, wait_until};
 
-use crate::{
-    damage_matrix::{
-        cell::{Cell, Fault, File, When},
-        cluster::{Cluster, LEASE, TIMEOUT, directory, log},
-        damage::{Damage, Loss, numbered_files},
-        template::{Template, star_of},
-    },
-    support::wait_until,
+use crate::damage_matrix::{
+    cell::{Cell, Fault, File, When},
+    cluster::{CellCluster, LEASE, TIMEOUT, directory},
+    damage::{Damage, Loss, numbered_files},
+    template::{Template, star_of},
 };
 
 /// A refusal is watched for this many leases: the planner waits four before it acts without a server.
@@ -79,7 +76,7 @@ impl<'t> AllowedFailures<'t> {
 
     /// Running servers lose their mounts one after another, so a star may be copied to the empty directories in time. If all its
     /// replicas are there, the mounts replace every copy by an older one.
-    fn after_undo(template: &'t Template, cell: Cell, cluster: &Cluster<'_>, damaged: &[usize]) -> Self {
+    fn after_undo(template: &'t Template, cell: Cell, cluster: &CellCluster, damaged: &[usize]) -> Self {
         if (cell.when, cell.fault) != (When::Running, Fault::NotMounted) || cell.file == File::ControlPlane {
             return Self::default();
         }
@@ -95,7 +92,7 @@ impl<'t> AllowedFailures<'t> {
 /// Runs a cell. Returns how it ended, or why it failed.
 pub(crate) fn run(template: &Template, cell: Cell, seed: u64) -> Result<String, String> {
     template.reset();
-    let mut cluster = Cluster::new(&template.place);
+    let mut cluster = CellCluster::new(&template.place);
     if cell.when == When::Running {
         cluster.start_all();
         cluster.await_replicas();
@@ -127,7 +124,7 @@ pub(crate) fn run(template: &Template, cell: Cell, seed: u64) -> Result<String, 
 }
 
 /// Overwrites keys of every star until each server has an older log again: the snapshots after a start may have freed all.
-fn write_until_logs_rotate(template: &Template, cluster: &Cluster<'_>) {
+fn write_until_logs_rotate(template: &Template, cluster: &CellCluster) {
     let has_older_log = |server| numbered_files(&directory(&template.live(), "journal", server), "log-").len() > 1;
     let mut keys = (0..32).cycle().map(|number| format!("filler-{number}"));
     wait_until("every server has an older log", || {
@@ -144,7 +141,7 @@ fn write_until_logs_rotate(template: &Template, cluster: &Cluster<'_>) {
 /// Reads all objects until each is served or allowed to fail. If some are refused, it keeps reading for `refusals_for`.
 fn watch(
     template: &Template,
-    cluster: &mut Cluster<'_>,
+    cluster: &mut CellCluster,
     allowed: &AllowedFailures<'_>,
     refusals_for: Duration,
 ) -> Result<String, String> {
@@ -154,7 +151,7 @@ fn watch(
         for server in cluster.servers() {
             let Some(status) = cluster.take_exit(server) else { continue };
             if status.code().is_none_or(|code| code == 0 || code == 101)
-                || !log(cluster.place, server).contains("error")
+                || !template.place.log(&template.place.names[server]).contains("error")
             {
                 return Err(format!("server {server} exited without an error message: {status}"));
             }
@@ -185,7 +182,7 @@ struct Round {
 }
 
 /// Reads every key at every server. A wrong answer is an error.
-fn read_all(template: &Template, cluster: &Cluster<'_>, allowed: &AllowedFailures<'_>) -> Result<Round, String> {
+fn read_all(template: &Template, cluster: &CellCluster, allowed: &AllowedFailures<'_>) -> Result<Round, String> {
     let keys: Vec<&str> = template.objects.keys().map(String::as_str).collect();
     let (mut served, mut refusals, mut pending) = (BTreeSet::new(), BTreeMap::new(), None);
     for server in cluster.servers().filter(|server| cluster.is_running(*server)) {

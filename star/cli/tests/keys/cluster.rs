@@ -1,30 +1,23 @@
 //! A cluster of `star serve` processes, with or without a key folder.
-#![allow(dead_code, reason = "every test takes what it needs")]
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
+    ops::{Deref, DerefMut},
     path::{Path, PathBuf},
-    process::{Child, Stdio},
 };
 
-use serde_json::Value;
 use star::{BlockingClient, Options, Transport};
 use star_core::security::{KeyFile, Refusal, SecurityStatus};
-
-use crate::support::{Place, Run, star, wait_until};
+use star_test_support::{Cluster, Place, Run};
 
 /// The arguments with which a command does not use the key folder.
 pub(crate) const WITHOUT_FOLDER: [&str; 2] = ["--set", "cluster.keys_directory=/nonexistent"];
 
-/// All servers and commands share one directory, and so one key folder. Dropping this kills the servers.
+/// All servers and commands share one directory, and so one key folder.
 #[derive(Debug)]
-pub(crate) struct Cluster {
-    pub(crate) place: Place,
-    processes: BTreeMap<String, Child>,
-}
+pub(crate) struct KeysCluster(Cluster);
 
-impl Cluster {
+impl KeysCluster {
     /// Starts servers `a`, `b`, … with a key folder, so they require keys. `settings` are further sections of the configuration.
     pub(crate) fn closed(servers: u16, settings: &str) -> Self {
         let cluster = Self::stopped(servers, settings);
@@ -39,7 +32,7 @@ impl Cluster {
 
     /// Writes only the configuration.
     pub(crate) fn stopped(servers: u16, settings: &str) -> Self {
-        Self { place: Place::new(servers).with(settings), processes: BTreeMap::new() }
+        Self(Cluster::new(&Place::new(servers).with(settings)))
     }
 
     /// Starts all servers, and waits until they serve.
@@ -51,57 +44,8 @@ impl Cluster {
         self
     }
 
-    /// Starts a server with further arguments, without waiting for it. Its log is appended to `NAME.log`.
-    pub(crate) fn start(&mut self, name: &str, args: &[&str]) {
-        assert!(!self.processes.contains_key(name), "{name} runs already");
-        let log = File::options().create(true).append(true).open(self.path().join(format!("{name}.log")));
-        let mut command = star(self.path(), &[&["serve", "--name", name], args].concat());
-        let child = command.stdout(Stdio::null()).stderr(log.expect("a file")).spawn().expect("the program runs");
-        self.processes.insert(name.to_owned(), child);
-    }
-
-    /// Kills a server without warning.
-    pub(crate) fn kill(&mut self, name: &str) {
-        let mut child = self.processes.remove(name).expect("a server that was started");
-        // It may have ended already.
-        let _ = child.kill();
-        child.wait().expect("it ends");
-    }
-
-    /// Kills a server, starts it again, and waits until all serve.
-    pub(crate) fn restart(&mut self, name: &str) {
-        self.kill(name);
-        self.start(name, &[]);
-        self.wait_until_up();
-    }
-
-    pub(crate) fn process(&mut self, name: &str) -> &mut Child {
-        self.processes.get_mut(name).expect("a server that was started")
-    }
-
-    pub(crate) fn wait_until_up(&self) {
-        wait_until("all servers are up", || {
-            let status = self.status();
-            let is_up = |server: &Value| server["state"] == "up";
-            status["servers"].as_array().is_some_and(|all| all.len() >= self.processes.len() && all.iter().all(is_up))
-        });
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        self.place.path()
-    }
-
     pub(crate) fn folder(&self) -> PathBuf {
         self.path().join("keys")
-    }
-
-    pub(crate) fn log(&self, name: &str) -> String {
-        fs::read_to_string(self.path().join(format!("{name}.log"))).expect("a log")
-    }
-
-    /// Runs a command. It uses the key folder if there is one.
-    pub(crate) fn run(&self, args: &[&str]) -> Run {
-        self.place.run(args)
     }
 
     /// Runs a command as a client that has only this key file, or nothing.
@@ -137,11 +81,6 @@ impl Cluster {
         BlockingClient::connect(&self.place.addrs, options).expect("a client")
     }
 
-    /// Returns `star status --json`; `null` if it printed nothing.
-    pub(crate) fn status(&self) -> Value {
-        serde_json::from_str(self.run(&["status", "--json"]).stdout.trim()).unwrap_or_default()
-    }
-
     /// Returns what the responding servers with a key folder report, by name.
     pub(crate) fn security(&self) -> BTreeMap<String, SecurityStatus> {
         serde_json::from_value(self.status()["security"]["servers"].take()).unwrap_or_default()
@@ -153,17 +92,16 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for (name, mut child) in std::mem::take(&mut self.processes) {
-            // It may have ended already.
-            let _ = child.kill();
-            let _ = child.wait();
-            if std::thread::panicking() {
-                let log = fs::read_to_string(self.path().join(format!("{name}.log"))).unwrap_or_default();
-                let lines: Vec<_> = log.lines().collect();
-                eprintln!("the end of {name}.log:\n{}", lines[lines.len().saturating_sub(15)..].join("\n"));
-            }
-        }
+impl Deref for KeysCluster {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.0
+    }
+}
+
+impl DerefMut for KeysCluster {
+    fn deref_mut(&mut self) -> &mut Cluster {
+        &mut self.0
     }
 }

@@ -4,13 +4,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use star::{BlockingClient, ErrorCode, Event};
+use star_test_support::wait_until;
 
-use crate::{
-    keys::{
-        connection::{CODECS, Codec, Connection, outcome, set},
-        server::Server,
-    },
-    support::wait_until,
+use crate::keys::{
+    connection::{CODECS, Codec, Connection, outcome, set},
+    server::Server,
 };
 
 /// Overlapping prefixes, and one that ends inside a name.

@@ -9,19 +9,14 @@ mod starts;
 
 use std::{
     fs::{self, DirBuilder},
-    io::{self, Read, Write},
-    net::TcpStream,
     os::unix::fs::DirBuilderExt,
     path::Path,
-    time::Duration,
 };
 
 use serde_json::{Value, json};
+use star_test_support::{Run, Wire, wait_until};
 
-use crate::{
-    keys::cluster::Cluster,
-    support::{Run, wait_until},
-};
+use crate::keys::cluster::KeysCluster;
 
 /// Copies file by file and in place, as `cp` does, so a server may see a part of the change.
 pub(crate) fn copy_folder(from: &Path, to: &Path) {
@@ -44,19 +39,12 @@ pub(crate) fn assert_fails(run: &Run, why: &str) {
 
 /// Returns the answer to a STATUS without a key, once the server listens. An open server answers that even without a lease.
 fn status_without_key(addr: &str) -> Value {
-    let ask = || {
-        let (mut stream, request) = (TcpStream::connect(addr)?, json!({"type": "STATUS"}).to_string());
-        stream.set_read_timeout(Some(Duration::from_mins(1)))?;
-        stream.write_all(&[&(request.len() as u64).to_be_bytes(), request.as_bytes()].concat())?;
-        let mut length = [0; 8];
-        stream.read_exact(&mut length)?;
-        let mut answer = vec![0; u64::from_be_bytes(length) as usize];
-        stream.read_exact(&mut answer)?;
-        io::Result::Ok(serde_json::from_slice(&answer)?)
-    };
     let mut answer = None;
-    wait_until("the server answers", || answer.insert(ask()).is_ok());
-    answer.and_then(Result::ok).expect("an answer")
+    wait_until("the server answers", || {
+        answer = Wire::ask_once(addr, &json!({"type": "STATUS"}));
+        answer.is_some()
+    });
+    answer.expect("an answer")
 }
 
 #[track_caller]
@@ -66,18 +54,18 @@ fn assert_closed(addr: &str) {
 
 /// Starts a server that must exit with an error, and returns the log of that start.
 #[track_caller]
-fn failed_start(cluster: &mut Cluster, name: &str, args: &[&str]) -> String {
+fn failed_start(cluster: &mut KeysCluster, name: &str, args: &[&str]) -> String {
     let before = fs::read_to_string(cluster.path().join(format!("{name}.log"))).map_or(0, |log| log.len());
     cluster.start(name, args);
-    wait_until("the server exits", || cluster.process(name).try_wait().expect("a child").is_some());
-    let (code, log) = (cluster.process(name).wait().expect("a child").code(), cluster.log(name).split_off(before));
-    cluster.kill(name);
+    wait_until("the server exits", || cluster.process(name).has_exited());
+    let code = cluster.wait_for_exit(name).code();
+    let log = cluster.log(name).split_off(before);
     assert!(matches!(code, Some(1 | 2)), "{code:?}: {log}");
     log
 }
 
 /// Waits until a client with only this key file reads `value` at the key `k`, over a new connection.
 #[track_caller]
-fn assert_reads(cluster: &Cluster, key: &Path, value: &str) {
+fn assert_reads(cluster: &KeysCluster, key: &Path, value: &str) {
     wait_until("the key reads", || cluster.run_as(Some(key), &["get", "k", "--transport", "tcp"]).stdout == value);
 }

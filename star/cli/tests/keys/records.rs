@@ -10,13 +10,11 @@ use star_core::{
     security::KeyFile,
 };
 use star_history::random::Random;
+use star_test_support::wait_until;
 
-use crate::{
-    keys::{
-        connection::{CODECS, Codec, Connection, auth, compact, get, outcome, set},
-        server::{ORIGINAL, Server},
-    },
-    support::wait_until,
+use crate::keys::{
+    connection::{CODECS, Codec, Connection, auth, compact, get, outcome, set},
+    server::{ORIGINAL, Server},
 };
 
 #[test]

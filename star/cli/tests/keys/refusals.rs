@@ -5,15 +5,13 @@ use star_core::{
     message::frame::FrameKind,
     security::{KeyFile, Refusal, Secret},
 };
+use star_test_support::wait_until;
 
-use crate::{
-    keys::{
-        certificates::{Authority, CLIENT, CONTROL, PEER, SERVER_NAME},
-        cluster::Cluster,
-        connection::{CODECS, Codec, Connection, auth, control_call, frame_of, get, outcome, set},
-        server::{ORIGINAL, Port, Server},
-    },
-    support::wait_until,
+use crate::keys::{
+    certificates::{Authority, CLIENT, CONTROL, PEER, SERVER_NAME},
+    cluster::KeysCluster,
+    connection::{CODECS, Codec, Connection, auth, control_call, frame_of, get, outcome, set},
+    server::{ORIGINAL, Port, Server},
 };
 
 /// Without reader threads, so that the write threads check the reads too.
@@ -109,7 +107,7 @@ fn a_client_without_a_valid_key_is_refused_and_counted_at_every_port() {
 fn only_a_certificate_of_the_cluster_may_act_as_a_server() {
     let server = start();
     let admin = server.cluster.new_key("admin", &["--admin"]);
-    let other_cluster = Cluster::stopped(1, "");
+    let other_cluster = KeysCluster::stopped(1, "");
     other_cluster.keys(&["init"]);
     let expired = server.authority.issue(SERVER_NAME, 2001);
     let foreign = Authority::load(&other_cluster.folder()).server();

@@ -10,13 +10,11 @@ use star_core::{
     message::{ChunkId, Local, ObjectRequest, Request, RequestBody, frame::FrameKind},
     security::{KeyFile, Refusal},
 };
+use star_test_support::wait_until;
 
-use crate::{
-    keys::{
-        connection::{CODECS, Codec, Connection, auth, compact, get, outcome, set},
-        server::{ORIGINAL, Server},
-    },
-    support::wait_until,
+use crate::keys::{
+    connection::{CODECS, Codec, Connection, auth, compact, get, outcome, set},
+    server::{ORIGINAL, Server},
 };
 
 const UPLOAD: &str = "0e9c7f7e-51d3-4d4b-9f0e-1f6f3a7c2b11";

@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use star_core::security::{KeyFile, Refusal};
+use star_test_support::wait_until;
 
-use crate::{
-    keys::{
-        certificates::{Authority, CLIENT, Identity},
-        cluster::Cluster,
-        connection::{Codec, Connection, auth, get, outcome, set},
-    },
-    support::wait_until,
+use crate::keys::{
+    certificates::{Authority, CLIENT, Identity},
+    cluster::KeysCluster,
+    connection::{Codec, Connection, auth, get, outcome, set},
 };
 
 /// The value of the objects that every port has at the start.
@@ -32,7 +30,7 @@ pub(crate) struct Port {
 }
 
 pub(crate) struct Server {
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: KeysCluster,
     pub(crate) authority: Authority,
     pub(crate) ports: Vec<Port>,
     identity: Identity,
@@ -41,7 +39,7 @@ pub(crate) struct Server {
 impl Server {
     pub(crate) fn start(writers: usize, reader_io: &str, settings: &str) -> Self {
         let threads = format!("[server]\nwriters = {writers}\nreaders = 1\nreader_io = \"{reader_io}\"");
-        let cluster = Cluster::closed(1, &format!("{SETTINGS}\n\n{threads}\n\n{settings}"));
+        let cluster = KeysCluster::closed(1, &format!("{SETTINGS}\n\n{threads}\n\n{settings}"));
         let authority = Authority::load(&cluster.folder());
         let mut server = Self { identity: authority.server(), cluster, authority, ports: Vec::new() };
         let mut addrs = Vec::new();

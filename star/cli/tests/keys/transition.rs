@@ -11,26 +11,23 @@ use star_core::{
     Clock,
     security::{Certificates, KeyFolder, Refusal},
 };
-use star_test_support::block_on;
+use star_test_support::{block_on, wait_until};
 use tokio::task::JoinSet;
 
 use self::load::Load;
-use crate::{
-    keys::{
-        cluster::Cluster,
-        operations::{assert_fails, assert_says, copy_folder},
-    },
-    support::wait_until,
+use crate::keys::{
+    cluster::KeysCluster,
+    operations::{assert_fails, assert_says, copy_folder},
 };
 
 /// A lease that a loaded machine does not lose by chance.
 const LONG_LEASE: &str = "[control]\nlease_ttl_ms = \"3s\"";
 
-fn start(cluster: &mut Cluster, name: &str) {
+fn start(cluster: &mut KeysCluster, name: &str) {
     cluster.start(name, &["--set", &format!("cluster.keys_directory=keys-{name}")]);
 }
 
-fn start_all(mut cluster: Cluster) -> Cluster {
+fn start_all(mut cluster: KeysCluster) -> KeysCluster {
     for name in ["a", "b", "c"] {
         start(&mut cluster, name);
     }
@@ -39,7 +36,7 @@ fn start_all(mut cluster: Cluster) -> Cluster {
 }
 
 /// Copies the administrator's folder to one server after another. Each uses it, and serves the load, before the next gets it.
-fn distribute(cluster: &Cluster, load: &Load, names: &[&str]) {
+fn distribute(cluster: &KeysCluster, load: &Load, names: &[&str]) {
     let contents = KeyFolder::new(cluster.folder()).read().expect("a key folder");
     let own = Certificates::new(&contents, &[]).expect("a valid key folder");
     for name in names {
@@ -54,7 +51,7 @@ fn distribute(cluster: &Cluster, load: &Load, names: &[&str]) {
 
 #[test]
 fn a_cluster_is_closed_without_a_failed_request() {
-    let mut cluster = start_all(Cluster::stopped(3, LONG_LEASE));
+    let mut cluster = start_all(KeysCluster::stopped(3, LONG_LEASE));
     let load = Load::start(&cluster.place.addrs, None);
     load.wait_for_progress();
     assert_says(&cluster.log("a"), "the cluster is open");
@@ -97,7 +94,7 @@ fn a_cluster_is_closed_without_a_failed_request() {
 
 #[test]
 fn the_ca_is_replaced_without_a_failed_request() {
-    let cluster = Cluster::stopped(3, LONG_LEASE);
+    let cluster = KeysCluster::stopped(3, LONG_LEASE);
     cluster.keys(&["init"]);
     for copy in ["keys-a", "keys-b", "keys-c", "old"] {
         copy_folder(&cluster.folder(), &cluster.path().join(copy));
@@ -145,7 +142,7 @@ fn the_ca_is_replaced_without_a_failed_request() {
 }
 
 /// Returns the epoch of each star, once all three servers are its members.
-fn settled_epochs(cluster: &Cluster) -> Option<Vec<Value>> {
+fn settled_epochs(cluster: &KeysCluster) -> Option<Vec<Value>> {
     let is_settled = |star: &Value| {
         star["members"].as_array().is_some_and(|all| all.len() == 3)
             && ["joining", "leaving", "learners"].iter().all(|list| star[list] == json!([]))
@@ -158,7 +155,7 @@ fn settled_epochs(cluster: &Cluster) -> Option<Vec<Value>> {
 fn leases_hold_while_a_thousand_clients_connect_at_once() {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).expect("the hard limit is allowed");
-    let cluster = Cluster::closed(3, LONG_LEASE);
+    let cluster = KeysCluster::closed(3, LONG_LEASE);
     let key = cluster.add_key("app", &["--read", ""]);
     cluster.run(&["set", "k", "v"]).expect(0);
     let mut before = None;

@@ -1,21 +1,17 @@
 //! The commands of operators and clients in a closed cluster.
 
-use std::{fs, path::Path, process::Stdio};
+use std::{fs, path::Path};
 
-use rustix::process::Signal;
 use serde_json::json;
-use star_test_support::free_port;
+use star_test_support::{Process, Run, Signal, free_addr, star, wait_until};
 use tempfile::TempDir;
 
 use super::{assert_closed, assert_fails, assert_reads, assert_says, copy_folder};
-use crate::{
-    keys::cluster::Cluster,
-    support::{Run, Running, star, wait_until},
-};
+use crate::keys::cluster::KeysCluster;
 
 #[test]
 fn an_export_brings_back_revoked_keys_and_needs_the_same_folder() {
-    let cluster = Cluster::closed(1, "");
+    let cluster = KeysCluster::closed(1, "");
     let (app, reader) = (cluster.add_key("app", &["--write", ""]), cluster.add_key("reader", &["--read", "k"]));
     cluster.run(&["set", "k", "v"]).expect(0);
     let listed = cluster.keys(&["list", "--json"]).stdout;
@@ -36,32 +32,31 @@ fn an_export_brings_back_revoked_keys_and_needs_the_same_folder() {
     assert_reads(&cluster, &reader, "v");
     assert_fails(&cluster.run_as(Some(&reader), &["set", "k", "w"]), "may not");
 
-    let (other, saved) = (Cluster::closed(1, ""), cluster.path().join("saved"));
+    let (other, saved) = (KeysCluster::closed(1, ""), cluster.path().join("saved"));
     assert_fails(&other.run(&["keys", "import", saved.to_str().expect("UTF-8")]), "another key folder");
 }
 
 #[test]
 fn adding_a_server_without_the_folder_says_what_is_missing() {
-    let cluster = Cluster::closed(1, "");
-    let (machine, addr) = (TempDir::new().expect("a directory"), format!("127.0.0.1:{}", free_port()));
+    let cluster = KeysCluster::closed(1, "");
+    let (machine, addr) = (TempDir::new().expect("a directory"), free_addr());
     let mut add = star(machine.path(), &["server", "add", "x", &addr, "--connect", &cluster.place.addrs[0]]);
     add.env("STAR_STORE__DIRECTORY", machine.path().join("shm"));
-    let log = fs::File::create(cluster.path().join("x.log")).expect("a file");
-    let _adding = Running(vec![add.stderr(log).spawn().expect("the program runs")]);
+    let _adding = Process::spawn(add.stderr(cluster.open_log("x")));
     wait_until("it names the key folder", || cluster.log("x").contains("key folder"));
     assert_eq!(fs::read_dir(machine.path()).expect("a directory").count(), 0);
 }
 
 #[test]
 fn a_server_is_added_with_only_an_address_and_the_folder_and_takes_over() {
-    let cluster = Cluster::closed(1, "");
+    let cluster = KeysCluster::closed(1, "");
     let key = cluster.add_key("app", &["--write", ""]);
     cluster.run(&["set", "k", "v"]).expect(0);
-    let (machine, addr) = (TempDir::new().expect("a directory"), format!("127.0.0.1:{}", free_port()));
+    let (machine, addr) = (TempDir::new().expect("a directory"), free_addr());
     let mut add = star(machine.path(), &["server", "add", "x", &addr, "--connect", &cluster.place.addrs[0]]);
     add.env("STAR_STORE__DIRECTORY", machine.path().join("shm"));
     copy_folder(&cluster.folder(), &machine.path().join("keys"));
-    let mut added = Running(vec![add.stderr(Stdio::null()).spawn().expect("the program runs")]);
+    let mut added = Process::spawn(add.stderr(cluster.open_log("x")));
     wait_until("x requires keys", || cluster.security().get("x").is_some_and(|status| status.keys_revision > 0));
     cluster.wait_until_up();
     assert_closed(&addr);
@@ -73,23 +68,20 @@ fn a_server_is_added_with_only_an_address_and_the_folder_and_takes_over() {
     assert_reads(&cluster, &key, "v");
 
     // The saved configuration must lead to the folder too.
-    added.kill_last();
-    let serve = star(machine.path(), &["serve", "--name", "x"])
-        .env("STAR_STORE__DIRECTORY", machine.path().join("shm"))
-        .stderr(Stdio::null())
-        .spawn();
-    added.0.push(serve.expect("the program runs"));
+    added.kill();
+    let mut serve = star(machine.path(), &["serve", "--name", "x"]);
+    serve.env("STAR_STORE__DIRECTORY", machine.path().join("shm"));
+    let _restarted = Process::spawn(serve.stderr(cluster.open_log("x")));
     assert_closed(&addr);
     assert_reads(&cluster, &key, "v");
 }
 
 #[test]
 fn a_server_is_added_with_the_configuration_of_the_cluster() {
-    let cluster = Cluster::closed(1, "");
+    let mut cluster = KeysCluster::closed(1, "");
     let key = cluster.add_key("app", &["--write", ""]);
-    let addr = format!("127.0.0.1:{}", free_port());
-    let add = star(cluster.path(), &["server", "add", "x", &addr]).stderr(Stdio::null()).spawn();
-    let _added = Running(vec![add.expect("the program runs")]);
+    let addr = free_addr();
+    cluster.add("x", &addr, &[]);
     wait_until("x serves", || cluster.run_as(Some(&key), &["set", "k", "v", "--connect", &addr]).code == Some(0));
     assert_closed(&addr);
     assert_reads(&cluster, &key, "v");
@@ -97,7 +89,7 @@ fn a_server_is_added_with_the_configuration_of_the_cluster() {
 
 #[test]
 fn keys_and_revocations_survive_a_recovery() {
-    let mut cluster = Cluster::closed(3, "[control]\nlease_ttl_ms = \"3s\"");
+    let mut cluster = KeysCluster::closed(3, "[control]\nlease_ttl_ms = \"3s\"");
     let (key, revoked) = (cluster.add_key("app", &["--write", ""]), cluster.add_key("gone", &["--write", ""]));
     cluster.keys(&["revoke", "gone"]);
     cluster.run(&["set", "k", "v"]).expect(0);
@@ -119,19 +111,19 @@ fn keys_and_revocations_survive_a_recovery() {
 
 #[test]
 fn star_up_with_a_folder_is_closed() {
-    let cluster = Cluster::stopped(3, "");
+    let cluster = KeysCluster::stopped(3, "");
     cluster.keys(&["init"]);
-    let mut up = cluster.place.up();
+    let mut up = cluster.place.up(&[]);
     cluster.place.addrs.iter().for_each(|addr| assert_closed(addr));
     let key = cluster.add_key("app", &["--write", ""]);
     cluster.run_as(Some(&key), &["set", "k", "v"]).expect(0);
     assert_reads(&cluster, &key, "v");
-    assert_eq!(up.end_first(Signal::INT), Some(0));
+    assert_eq!(up.stop(Signal::INT), Some(0));
 }
 
 #[test]
 fn backup_restore_model_and_shell_need_only_a_key_file() {
-    let cluster = Cluster::closed(1, "");
+    let cluster = KeysCluster::closed(1, "");
     let (admin, shop) = (cluster.add_key("root", &["--admin"]), cluster.add_key("shop", &["--write", "shop/"]));
     let machine = TempDir::new().expect("a directory");
     let command = |key: &Path, args: &[&str]| {

@@ -2,14 +2,16 @@
 
 use std::fs;
 
+use star_test_support::wait_until;
+
 use super::{assert_closed, assert_fails, assert_reads, assert_says, authority::Authority, copy_folder, failed_start};
-use crate::{keys::cluster::Cluster, support::wait_until};
+use crate::keys::cluster::KeysCluster;
 
 /// Lets server `a` use its own copy, so that commands keep an intact folder.
 const OWN_FOLDER: [&str; 2] = ["--set", "cluster.keys_directory=keys-a"];
 
 #[track_caller]
-fn wait_for_note(cluster: &Cluster, parts: &[&str]) {
+fn wait_for_note(cluster: &KeysCluster, parts: &[&str]) {
     wait_until("the status names the problem", || {
         let note = cluster.security().remove("a").and_then(|status| status.note);
         note.is_some_and(|note| parts.iter().all(|part| note.contains(part)))
@@ -18,7 +20,7 @@ fn wait_for_note(cluster: &Cluster, parts: &[&str]) {
 
 #[test]
 fn a_damaged_file_is_reported_while_the_old_one_stays_in_use_and_it_stops_a_start() {
-    let mut cluster = Cluster::stopped(1, "");
+    let mut cluster = KeysCluster::stopped(1, "");
     let own = cluster.path().join("keys-a");
     cluster.keys(&["init"]);
     copy_folder(&cluster.folder(), &own);
@@ -51,7 +53,7 @@ fn a_damaged_file_is_reported_while_the_old_one_stays_in_use_and_it_stops_a_star
 
 #[test]
 fn another_server_name_is_not_applied_while_running_and_a_second_folder_is_not_made() {
-    let mut cluster = Cluster::stopped(1, "");
+    let mut cluster = KeysCluster::stopped(1, "");
     let own = cluster.path().join("keys-a");
     cluster.keys(&["init"]);
     copy_folder(&cluster.folder(), &own);
@@ -69,7 +71,7 @@ fn another_server_name_is_not_applied_while_running_and_a_second_folder_is_not_m
 
 #[test]
 fn an_incomplete_or_misplaced_folder_stops_a_start() {
-    let mut cluster = Cluster::stopped(1, "");
+    let mut cluster = KeysCluster::stopped(1, "");
     let own = cluster.path().join("keys-a");
     cluster.keys(&["init"]);
     for file in ["cluster.secret", "ca.key"] {
@@ -85,7 +87,7 @@ fn an_incomplete_or_misplaced_folder_stops_a_start() {
 
 #[test]
 fn an_unrelated_directory_named_keys_is_ignored() {
-    let cluster = Cluster::stopped(1, "");
+    let cluster = KeysCluster::stopped(1, "");
     fs::create_dir(cluster.folder()).expect("a directory");
     for file in ["ca.crt", "id_ed25519"] {
         fs::write(cluster.folder().join(file), "of another program").expect("a file");
@@ -103,7 +105,7 @@ fn an_unrelated_directory_named_keys_is_ignored() {
 #[test]
 fn certificates_of_your_own_ca_are_checked_and_replaced_while_running() {
     const NAME: &str = "star.example.test";
-    let (mut cluster, authority) = (Cluster::stopped(2, ""), Authority::new("Company CA"));
+    let (mut cluster, authority) = (KeysCluster::stopped(2, ""), Authority::new("Company CA"));
     let own = cluster.path().join("keys-a");
     fs::write(cluster.path().join("company.crt"), &authority.certificate).expect("a file");
     cluster.keys(&["init", "--ca", "company.crt", "--server-name", NAME]);

@@ -1,13 +1,8 @@
 //! A closed cluster whose control plane is a real Redis, without and with TLS.
 
-use std::{
-    fs,
-    net::TcpStream,
-    path::Path,
-    process::{Command, Stdio},
-};
+use std::{fs, path::Path};
 
-use star_test_support::free_port;
+use star_test_support::{RedisServer, free_port, wait_until};
 
 use super::{
     assert_closed, assert_fails, assert_reads, assert_says,
@@ -15,33 +10,23 @@ use super::{
     failed_start,
     secrets::{assert_hidden, assert_hidden_in_files, secrets},
 };
-use crate::{
-    keys::cluster::{Cluster, WITHOUT_FOLDER},
-    support::{Running, wait_until},
-};
+use crate::keys::cluster::{KeysCluster, WITHOUT_FOLDER};
 
 const PASSWORD: &str = "password-of-this-test";
 
 /// Starts a Redis that appends every write to a file in `redis-data`, uncompressed. `args` must make it listen at `port`.
-fn start_redis(directory: &Path, port: u16, args: &[&str]) -> Running {
+fn start_redis(directory: &Path, port: u16, args: &[&str]) -> RedisServer {
     let data = directory.join("redis-data");
     fs::create_dir(&data).expect("a directory");
-    let mut command = Command::new("redis-server");
-    command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "yes", "--appendfsync", "always"]).args(args);
-    let mut redis =
-        Running(vec![command.current_dir(data).stdout(Stdio::null()).spawn().expect("redis-server is installed")]);
-    wait_until("Redis listens", || {
-        assert!(!redis.has_last_ended(), "redis-server has exited: these tests need one that is built with TLS");
-        TcpStream::connect(("127.0.0.1", port)).is_ok()
-    });
-    redis
+    let append_only = ["--save", "", "--appendonly", "yes", "--appendfsync", "always"];
+    RedisServer::start_in(&data, port, &[&append_only, args].concat())
 }
 
 #[test]
 fn a_server_without_the_folder_exits_on_redis() {
     let port = free_port();
     let mut cluster =
-        Cluster::stopped(2, &format!("[control]\nbackend = \"redis\"\nredis_url = \"redis://127.0.0.1:{port}\""));
+        KeysCluster::stopped(2, &format!("[control]\nbackend = \"redis\"\nredis_url = \"redis://127.0.0.1:{port}\""));
     let _redis = start_redis(cluster.path(), port, &["--port", &port.to_string()]);
     cluster.keys(&["init"]);
     cluster.start("a", &[]);
@@ -68,13 +53,13 @@ fn a_server_without_the_folder_exits_on_redis() {
 }
 
 /// Starts a Redis with TLS and a password, and returns a stopped cluster with a key folder for it, and its port.
-fn with_tls() -> (Cluster, Running, u16) {
+fn with_tls() -> (KeysCluster, RedisServer, u16) {
     let port = free_port();
     let settings = format!(
         "[control]\nbackend = \"redis\"\nredis_url = \"rediss://127.0.0.1:{port}\"\n\
          redis_ca_file = \"redis-ca.crt\"\nredis_password_file = \"redis.password\""
     );
-    let (cluster, authority) = (Cluster::stopped(1, &settings), Authority::new("Redis CA"));
+    let (cluster, authority) = (KeysCluster::stopped(1, &settings), Authority::new("Redis CA"));
     authority.issue(cluster.path(), "127.0.0.1", 2200);
     let wrong_password = format!("not-the-{PASSWORD}");
     for (name, content) in [

@@ -8,10 +8,10 @@ use std::{
 
 use star_core::security::KeyFile;
 
-use crate::keys::cluster::Cluster;
+use crate::keys::cluster::KeysCluster;
 
 /// Returns the secrets of the key folder and of this key file.
-pub(super) fn secrets(cluster: &Cluster, key: &Path) -> Vec<String> {
+pub(super) fn secrets(cluster: &KeysCluster, key: &Path) -> Vec<String> {
     let read = |name| fs::read_to_string(cluster.folder().join(name)).expect("a file");
     // The first line of a key in PEM is mostly a fixed header.
     let private = read("ca.key").lines().nth(2).expect("a key").to_owned();
@@ -29,7 +29,7 @@ pub(super) fn assert_hidden(secrets: &[String], what: &str, bytes: &[u8]) {
 
 /// Checks the logs and all files of servers and control planes, and returns their paths.
 #[track_caller]
-pub(super) fn assert_hidden_in_files(cluster: &Cluster, secrets: &[String]) -> Vec<PathBuf> {
+pub(super) fn assert_hidden_in_files(cluster: &KeysCluster, secrets: &[String]) -> Vec<PathBuf> {
     let is_written = |path: &PathBuf| {
         let is_data = [".star", "redis-data"].iter().any(|name| path.starts_with(cluster.path().join(name)));
         path.is_file() && (is_data || path.extension().is_some_and(|extension| extension == "log"))
@@ -49,7 +49,7 @@ fn assert_mode(path: &Path, mode: u32) {
 
 #[test]
 fn no_secret_is_printed_logged_or_stored_and_files_are_private() {
-    let mut cluster = Cluster::closed(1, "[log]\nlevel = \"trace\"");
+    let mut cluster = KeysCluster::closed(1, "[log]\nlevel = \"trace\"");
     let key = cluster.path().join("app.key");
     let mut runs = vec![cluster.keys(&["add", "app", "--write", "k"]), cluster.keys(&["file", "app"])];
     let secrets = secrets(&cluster, &key);

@@ -4,16 +4,14 @@ use std::{slice, time::Duration};
 
 use star::{BlockingClient, Options};
 use star_core::ErrorCode;
+use star_test_support::wait_until;
 
 use super::{assert_closed, assert_fails, assert_reads, assert_says, failed_start, status_without_key};
-use crate::{
-    keys::cluster::{Cluster, WITHOUT_FOLDER},
-    support::wait_until,
-};
+use crate::keys::cluster::{KeysCluster, WITHOUT_FOLDER};
 
 #[test]
 fn a_cluster_with_a_folder_is_closed_from_its_first_start_and_through_restarts() {
-    let mut cluster = Cluster::stopped(3, "");
+    let mut cluster = KeysCluster::stopped(3, "");
     let addrs = cluster.place.addrs.clone();
     cluster.keys(&["init"]);
     for (name, addr) in ["a", "b", "c"].into_iter().zip(&addrs) {
@@ -43,7 +41,7 @@ fn a_cluster_with_a_folder_is_closed_from_its_first_start_and_through_restarts()
 
 #[test]
 fn undo_opens_the_cluster_also_after_a_restart_without_the_folder() {
-    let mut cluster = Cluster::closed(1, "");
+    let mut cluster = KeysCluster::closed(1, "");
     let key = cluster.add_key("app", &["--write", ""]);
     cluster.run_as(Some(&key), &["set", "k", "v"]).expect(0);
     assert_fails(&cluster.run_as(None, &["get", "k"]), "STAR_KEY_FILE");
@@ -69,7 +67,7 @@ fn undo_opens_the_cluster_also_after_a_restart_without_the_folder() {
 
 #[test]
 fn a_server_without_the_control_plane_stops_serving_a_key() {
-    let mut cluster = Cluster::closed(3, "");
+    let mut cluster = KeysCluster::closed(3, "");
     let key = cluster.add_key("app", &["--write", ""]);
     cluster.run(&["set", "k", "v"]).expect(0);
     let options = Options { give_up_after: Duration::from_millis(200), ..Options::one_server() }.with_key_file(key);

@@ -15,8 +15,7 @@ use star_history::{
     Done, History, Op,
     linearizable::{Verdict, versions, wgl},
 };
-
-use crate::support::{pause, wait_until};
+use star_test_support::{pause, wait_until};
 
 const CLIENTS: usize = 4;
 /// Enough keys for every star to have some.
