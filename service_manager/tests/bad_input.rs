@@ -21,17 +21,15 @@ use star_core::{
     network::{ClientOptions, TcpClient},
     store::Encoding,
 };
+use star_test_support::{Wire, framed, is_running, wait_until};
 
-use crate::support::{
-    self, Place, is_running, resident_bytes,
-    wire::{Wire, framed},
-};
+use crate::support::{ManagedPlace, resident_bytes};
 
 const MIB: u64 = 1 << 20;
 
 /// A running cluster of three, and somebody who uses it properly all the time.
-struct Cluster {
-    place: Place,
+struct LoadedServices {
+    place: ManagedPlace,
     pids: Vec<u32>,
     bystander: Bystander,
     resident_before: Vec<u64>,
@@ -44,9 +42,9 @@ struct Bystander {
     thread: Option<JoinHandle<Result<(), String>>>,
 }
 
-impl Cluster {
+impl LoadedServices {
     fn start(variables: &[(&str, &str)]) -> Self {
-        let mut place = Place::new(3);
+        let mut place = ManagedPlace::new(3);
         for (name, value) in variables {
             place.set(name, value);
         }
@@ -76,7 +74,7 @@ impl Cluster {
     /// Demands that the cluster has served others all the time, and still does.
     fn assert_served_others(mut self) {
         let rounds = self.bystander.rounds.load(Ordering::Relaxed);
-        support::eventually("others are served", || self.bystander.rounds.load(Ordering::Relaxed) >= rounds + 6);
+        wait_until("others are served", || self.bystander.rounds.load(Ordering::Relaxed) >= rounds + 6);
         self.bystander.end().expect("others are served without an error");
         assert!(self.pids.iter().all(|pid| is_running(*pid)));
         assert_eq!(self.place.status().0, 0, "{}", self.place.status().1);
@@ -123,7 +121,7 @@ impl Bystander {
         });
         let this = Self { stop, rounds, thread: Some(thread) };
         // Each of its connections has spoken: silent ones are closed first when there are too many.
-        support::eventually("everybody is served", || this.rounds.load(Ordering::Relaxed) >= 3);
+        wait_until("everybody is served", || this.rounds.load(Ordering::Relaxed) >= 3);
         this
     }
 
@@ -154,7 +152,7 @@ fn random(state: &mut u64) -> u64 {
 
 #[test]
 fn bytes_that_make_no_sense() {
-    let cluster = Cluster::start(&[]);
+    let cluster = LoadedServices::start(&[]);
     let mut state = 0x5eed;
     for round in 0..300_u64 {
         let length = random(&mut state) % 4096 + 1;
@@ -177,7 +175,7 @@ fn bytes_that_make_no_sense() {
 
 #[test]
 fn absurd_lengths() {
-    let cluster = Cluster::start(&[]);
+    let cluster = LoadedServices::start(&[]);
     for length in [1_u64 << 63, u64::MAX, 1 << 55, 1 << 40] {
         let mut wire = cluster.connect();
         wire.0.write_all(&length.to_be_bytes()).expect("the server reads");
@@ -193,8 +191,10 @@ fn absurd_lengths() {
 
 #[test]
 fn half_a_frame_then_silence() {
-    let cluster =
-        Cluster::start(&[("STAR_LIMITS__PARTIAL_AGE_MS_MAX", "1000"), ("STAR_LIMITS__PARTIAL_BYTES_MAX", "128 MiB")]);
+    let cluster = LoadedServices::start(&[
+        ("STAR_LIMITS__PARTIAL_AGE_MS_MAX", "1000"),
+        ("STAR_LIMITS__PARTIAL_BYTES_MAX", "128 MiB"),
+    ]);
     // Some stop early, some late; some of them speak the compact codec.
     let whole = framed(br#"{"type":"SET","key":"half","value":"never whole"}"#);
     let compact = [0xA7, 1, 0, 0, 20, 0, 0, 0, 0, 0, 16, 0, 7, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3];
@@ -223,7 +223,7 @@ fn half_a_frame_then_silence() {
 
 #[test]
 fn messages_that_are_wrong_leave_the_connection_open() {
-    let cluster = Cluster::start(&[]);
+    let cluster = LoadedServices::start(&[]);
     let mut wire = cluster.connect();
     let cases: &[(&[u8], &str, &str)] = &[
         (br#"{"type":"FLY","key":"k"}"#, "UNKNOWN_TYPE", "FLY"),
@@ -301,7 +301,7 @@ fn invalid_utf8_key() -> Vec<u8> {
 
 #[test]
 fn a_value_over_the_limit() {
-    let cluster = Cluster::start(&[]);
+    let cluster = LoadedServices::start(&[]);
     let mut wire = cluster.connect();
     for mebibytes in [65, 120] {
         let value = vec![b'x'; mebibytes << 20];
@@ -312,15 +312,13 @@ fn a_value_over_the_limit() {
         expect(&ask_until_done(&mut wire, &get), "status", "NOT_FOUND").expect("it goes on");
     }
     // What was taken in for it is given back.
-    support::eventually("the memory is given back", || {
-        resident_bytes(cluster.pids[0]) < cluster.resident_before[0] + 200 * MIB
-    });
+    wait_until("the memory is given back", || resident_bytes(cluster.pids[0]) < cluster.resident_before[0] + 200 * MIB);
     cluster.assert_served_others();
 }
 
 #[test]
 fn more_objects_in_one_request_than_fit_into_an_answer() {
-    let cluster = Cluster::start(&[("STAR_LIMITS__VALUE_BYTES_MAX", "1 MiB")]);
+    let cluster = LoadedServices::start(&[("STAR_LIMITS__VALUE_BYTES_MAX", "1 MiB")]);
     let mut wire = cluster.connect();
     let keys: Vec<String> = (0..20).map(|number| format!("large/{number}")).collect();
     for key in &keys {
@@ -343,7 +341,7 @@ fn a_thousand_connections_that_never_speak() {
     // Servers get the usual limit, and raise it themselves. This process needs a file for each connection, too.
     let limits = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: Some(1024), ..limits }).expect("the usual limit");
-    let cluster = Cluster::start(&[]);
+    let cluster = LoadedServices::start(&[]);
     setrlimit(Resource::Nofile, Rlimit { current: limits.maximum, ..limits }).expect("as many files as are allowed");
     let silent: Vec<TcpStream> =
         (0..1100).map(|_| TcpStream::connect(cluster.addr()).expect("the server listens")).collect();
@@ -358,7 +356,7 @@ fn a_thousand_connections_that_never_speak() {
 
 #[test]
 fn more_silent_connections_than_are_taken() {
-    let cluster = Cluster::start(&[("STAR_LIMITS__CONNECTIONS_MAX", "64")]);
+    let cluster = LoadedServices::start(&[("STAR_LIMITS__CONNECTIONS_MAX", "64")]);
     // Longer open than all of them, and in the middle of a message.
     let message = framed(json!({"type": "SET", "key": "slow", "value": "v"}).to_string().as_bytes());
     let mut slow = cluster.connect();

@@ -12,8 +12,9 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use star_test_support::{Signal, Wire, signal, wait_until};
 
-use crate::support::{Place, Signal, eventually, files, kill, wire::Wire};
+use crate::support::{ManagedPlace, files};
 
 /// Keys of each writer.
 const KEYS: u64 = 40;
@@ -66,9 +67,9 @@ fn write(addr: &str, name: &str, stop: &AtomicBool) -> Book {
 }
 
 /// Asks until the server is a member that serves again, which it becomes by learning from the one that went on.
-fn ask(place: &Place, server: usize, request: &Value) -> Value {
+fn ask(place: &ManagedPlace, server: usize, request: &Value) -> Value {
     let mut answer = Value::Null;
-    eventually("the server answers", || {
+    wait_until("the server answers", || {
         answer = Wire::connect(&place.addr(server)).ask(request);
         answer["retry"] != true
     });
@@ -76,7 +77,7 @@ fn ask(place: &Place, server: usize, request: &Value) -> Value {
 }
 
 /// Demands that everything that was confirmed is there, at every server, and that versions go on.
-fn assert_all_there(place: &Place, books: &[Book]) {
+fn assert_all_there(place: &ManagedPlace, books: &[Book]) {
     for (key, told) in books.iter().flatten() {
         for server in 0..place.ports.len() {
             let read = ask(place, server, &json!({"type": "GET", "key": key}));
@@ -96,7 +97,7 @@ fn assert_all_there(place: &Place, books: &[Book]) {
 }
 
 /// Writes through all servers while `end` ends them; returns what was confirmed.
-fn write_while(place: &Place, end: impl FnOnce()) -> Vec<Book> {
+fn write_while(place: &ManagedPlace, end: impl FnOnce()) -> Vec<Book> {
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let writers: Vec<_> = (0..2 * place.ports.len())
@@ -118,12 +119,12 @@ fn confirmed(books: &[Book]) -> usize {
 
 /// Waits until every star has gone on with what a store held. Servers are up before: some stars may wait for the store of the
 /// last one.
-fn all_resume(place: &Place) {
-    eventually("every star goes on with what a store held", || resumed(place) == 8);
+fn all_resume(place: &ManagedPlace) {
+    wait_until("every star goes on with what a store held", || resumed(place) == 8);
 }
 
 /// How many stars went on with what a store held, at all servers together.
-fn resumed(place: &Place) -> u64 {
+fn resumed(place: &ManagedPlace) -> u64 {
     (0..place.ports.len())
         .map(|server| {
             let status: Value = Wire::connect(&place.addr(server)).ask(&json!({"type": "STATUS"}));
@@ -134,7 +135,7 @@ fn resumed(place: &Place) -> u64 {
         .sum()
 }
 
-fn stopped_in_order(place: &Place, start: &[&str]) {
+fn stopped_in_order(place: &ManagedPlace, start: &[&str]) {
     place.succeed(start);
     let stop = AtomicBool::new(false);
     let books = thread::scope(|scope| {
@@ -151,7 +152,7 @@ fn stopped_in_order(place: &Place, start: &[&str]) {
     });
     assert!(confirmed(&books) > 60, "{}", confirmed(&books));
     let stopped = place.succeed(&["stop", "objstore"]);
-    assert!(stopped.errors.contains("kept the stores of "), "{stopped:#?}");
+    assert!(stopped.stderr.contains("kept the stores of "), "{stopped:#?}");
     assert!(!files(&place.stores()).is_empty());
     place.succeed(start);
     all_resume(place);
@@ -171,26 +172,26 @@ fn stopped_in_order(place: &Place, start: &[&str]) {
 
 #[test]
 fn what_was_stored_is_there_after_a_stop_and_a_start() {
-    stopped_in_order(&Place::without_journals(3), &["start", "objstore"]);
+    stopped_in_order(&ManagedPlace::without_journals(3), &["start", "objstore"]);
 }
 
 #[test]
 fn the_same_on_redis() {
-    let place = Place::without_journals(3);
+    let place = ManagedPlace::without_journals(3);
     place.succeed(&["start", "redis"]);
     stopped_in_order(&place, &["start", "objstore", "--control", "redis"]);
 }
 
 /// Kills all while clients write, one after another with this pause in between; returns what was confirmed.
-fn kill_all(place: &Place, pause: Duration) -> Vec<Book> {
+fn kill_all(place: &ManagedPlace, pause: Duration) -> Vec<Book> {
     let pids = place.pids();
     let books = write_while(place, || {
         for pid in &pids {
-            kill(Signal::KILL, *pid);
+            signal(*pid, Signal::KILL);
             pause_for(pause);
         }
     });
-    eventually("all have ended", || {
+    wait_until("all have ended", || {
         let processes = place.status().1[1]["processes"].clone();
         let is_dead = |process: &Value| process["health"] == "dead";
         processes.as_array().is_some_and(|processes| processes.iter().all(is_dead))
@@ -202,20 +203,20 @@ fn kill_all(place: &Place, pause: Duration) -> Vec<Book> {
 /// With journals nothing of the machine's memory is needed.
 #[test]
 fn what_was_confirmed_is_there_after_the_machine_lost_its_memory() {
-    stores_are_lost(Place::without_journals(3));
+    stores_are_lost(ManagedPlace::without_journals(3));
 }
 
 /// There the servers' own threads write most of them.
 #[test]
 fn what_was_confirmed_is_in_journals_on_a_memory_file_system() {
     let directory = tempfile::tempdir_in("/dev/shm").expect("a memory file system");
-    let mut place = Place::without_journals(3);
+    let mut place = ManagedPlace::without_journals(3);
     place.set("STAR_JOURNAL__DIRECTORY", directory.path().to_str().expect("a plain path"));
     stores_are_lost(place);
 }
 
 /// All are killed and their stores removed, again and again.
-fn stores_are_lost(mut place: Place) {
+fn stores_are_lost(mut place: ManagedPlace) {
     place.set("STAR_JOURNAL__SYNC", "always");
     let start = ["start", "objstore"];
     let read = || Wire::connect(&place.addr(1)).ask(&json!({"type": "GET", "key": "w0-0"}));
@@ -237,7 +238,7 @@ fn stores_are_lost(mut place: Place) {
 }
 
 /// All are killed, at once or one after another: a round for each pause in between, in milliseconds.
-fn killed(place: &Place, start: &[&str], pauses_ms: [u64; 3]) {
+fn killed(place: &ManagedPlace, start: &[&str], pauses_ms: [u64; 3]) {
     for pause in pauses_ms.into_iter().map(Duration::from_millis) {
         place.succeed(start);
         let books = kill_all(place, pause);
@@ -251,12 +252,12 @@ fn killed(place: &Place, start: &[&str], pauses_ms: [u64; 3]) {
 
 #[test]
 fn what_was_confirmed_is_there_after_all_were_killed_at_once() {
-    killed(&Place::without_journals(3), &["start", "objstore"], [0; 3]);
+    killed(&ManagedPlace::without_journals(3), &["start", "objstore"], [0; 3]);
 }
 
 #[test]
 fn what_was_confirmed_is_there_after_all_were_killed_at_once_on_redis() {
-    let place = Place::without_journals(3);
+    let place = ManagedPlace::without_journals(3);
     place.succeed(&["start", "redis"]);
     killed(&place, &["start", "objstore", "--control", "redis"], [0; 3]);
 }
@@ -265,25 +266,24 @@ fn what_was_confirmed_is_there_after_all_were_killed_at_once_on_redis() {
 /// all stores back it is certain which of them has everything, also where a kill met a takeover.
 #[test]
 fn what_was_confirmed_is_there_after_one_after_another_was_killed() {
-    killed(&Place::without_journals(3), &["start", "objstore"], [1200, 700, 300]);
+    killed(&ManagedPlace::without_journals(3), &["start", "objstore"], [1200, 700, 300]);
 }
 
 #[test]
 fn what_was_confirmed_is_there_after_one_after_another_was_killed_on_redis() {
-    let place = Place::without_journals(3);
+    let place = ManagedPlace::without_journals(3);
     place.succeed(&["start", "redis"]);
     killed(&place, &["start", "objstore", "--control", "redis"], [1200; 3]);
 }
 
 /// The stores that are there: a server that handed over in order has removed its own.
-fn stores(place: &Place) -> Vec<PathBuf> {
-    let names: Vec<String> = place.names().collect();
-    let is_store = |path: &PathBuf| names.iter().any(|name| path.ends_with(name));
+fn stores(place: &ManagedPlace) -> Vec<PathBuf> {
+    let is_store = |path: &PathBuf| place.names.iter().any(|name| path.ends_with(name));
     files(&place.stores()).into_iter().filter(is_store).collect()
 }
 
 /// Makes all stores look as after a reboot: words 17 and 18 of a file name the boot in which it was written.
-fn reboot(place: &Place) {
+fn reboot(place: &ManagedPlace) {
     for store in stores(place) {
         let file = File::options().write(true).open(&store).expect("a store");
         file.write_all_at(&[0xb0; 16], 17 * 8).expect("it can be written");
@@ -292,7 +292,7 @@ fn reboot(place: &Place) {
 
 #[test]
 fn what_was_confirmed_is_there_after_a_reboot_of_all_machines() {
-    let (place, start) = (Place::without_journals(3), ["start", "objstore"]);
+    let (place, start) = (ManagedPlace::without_journals(3), ["start", "objstore"]);
     place.succeed(&start);
     let books = kill_all(&place, Duration::ZERO);
     reboot(&place);
@@ -312,7 +312,7 @@ fn what_was_confirmed_is_there_after_a_reboot_of_all_machines() {
 
 #[test]
 fn no_version_comes_twice_after_a_reboot_that_lost_the_latest_writes() {
-    let (place, start) = (Place::without_journals(1), ["start", "objstore"]);
+    let (place, start) = (ManagedPlace::without_journals(1), ["start", "objstore"]);
     place.succeed(&start);
     let set = |value: u64| {
         let written = ask(&place, 0, &json!({"type": "SET", "key": "k", "value": value.to_string()}));
@@ -327,8 +327,8 @@ fn no_version_comes_twice_after_a_reboot_that_lost_the_latest_writes() {
     };
     copy(&store, &on_disk);
     let last = (1..20).map(set).max().expect("a version");
-    kill(Signal::KILL, place.pids()[0]);
-    eventually("it has ended", || place.status().1[1]["processes"][0]["health"] == "dead");
+    signal(place.pids()[0], Signal::KILL);
+    wait_until("it has ended", || place.status().1[1]["processes"][0]["health"] == "dead");
     copy(&on_disk, &store);
     reboot(&place);
     place.succeed(&start);

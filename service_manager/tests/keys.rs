@@ -1,30 +1,24 @@
 //! The services of a cluster that requires keys, and a managed Redis whose password is in a file.
 
-use std::{
-    fs,
-    io::{Read, Write},
-    net::TcpStream,
-    os::unix::fs::PermissionsExt,
-    process::Command,
-    time::Duration,
-};
+use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 
 use serde_json::json;
+use star_test_support::{Run, Wire, ask_redis, is_running};
 
-use crate::support::{Done, Place, files, is_running, server_program, wire::Wire};
+use crate::support::{ManagedPlace, files, server_program};
 
 const PASSWORD: &str = "from a \"file\" 4711";
 
 /// Runs `star` with the configuration of the place, and checks that it succeeds.
-fn star(place: &Place, args: &[&str]) -> Done {
+fn star(place: &ManagedPlace, args: &[&str]) -> Run {
     let mut command = Command::new(server_program());
     command.args(args).arg("--config").arg(place.config()).current_dir(place.config().with_file_name(""));
-    let done = Done::from(command.env_remove("STAR_KEY_FILE").output().expect("star runs"));
-    assert_eq!(done.code, 0, "{args:?}: {done:#?}");
+    let done = Run::of(&command.env_remove("STAR_KEY_FILE").output().expect("star runs"));
+    assert_eq!(done.code, Some(0), "{args:?}: {done:#?}");
     done
 }
 
-fn assert_healthy_and_closed(place: &Place) {
+fn assert_healthy_and_closed(place: &ManagedPlace) {
     let (code, services) = place.status();
     assert_eq!((code, &services[1]["state"]), (0, &json!("running")), "{services}");
     for server in 0..place.ports.len() {
@@ -35,20 +29,15 @@ fn assert_healthy_and_closed(place: &Place) {
 }
 
 /// Returns the answer of Redis to a PING after these commands.
-fn ping(place: &Place, before: &str) -> String {
-    let mut stream = TcpStream::connect(("127.0.0.1", place.redis_port)).expect("Redis listens");
-    stream.set_read_timeout(Some(Duration::from_mins(1))).expect("a timeout");
-    write!(stream, "{before}PING\r\nQUIT\r\n").expect("Redis reads");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("Redis answers and closes");
-    answer
+fn ping(place: &ManagedPlace, before: &str) -> String {
+    ask_redis(place.redis_port, &format!("{before}PING")).expect("Redis answers and closes")
 }
 
 #[test]
 fn a_closed_cluster_starts_reports_its_health_restarts_and_stops() {
-    let place = Place::new(3);
+    let place = ManagedPlace::new(3);
     star(&place, &["keys", "init"]);
-    assert!(place.succeed(&["start", "objstore"]).out.contains("objstore: ready"));
+    assert!(place.succeed(&["start", "objstore"]).stdout.contains("objstore: ready"));
     assert_healthy_and_closed(&place);
     star(&place, &["keys", "add", "app", "--write", ""]);
     star(&place, &["--key-file", "app.key", "set", "k", "kept"]);
@@ -57,48 +46,48 @@ fn a_closed_cluster_starts_reports_its_health_restarts_and_stops() {
     place.succeed(&["restart", "objstore"]);
     assert!(!before.iter().any(|pid| is_running(*pid)));
     assert_healthy_and_closed(&place);
-    assert_eq!(star(&place, &["--key-file", "app.key", "get", "k"]).out, "kept");
+    assert_eq!(star(&place, &["--key-file", "app.key", "get", "k"]).stdout, "kept");
 
     let pids = place.pids();
     let stopped = place.succeed(&["stop", "all", "--grace", "60s"]);
-    assert!(!stopped.errors.contains("killed"), "all end by themselves: {stopped:#?}");
+    assert!(!stopped.stderr.contains("killed"), "all end by themselves: {stopped:#?}");
     place.assert_nothing_left(&pids);
 
     let folder = place.config().with_file_name("keys");
     fs::rename(&folder, folder.with_file_name("moved")).expect("the key folder");
     let refused = place.call(&["start", "objstore"]);
-    assert!(refused.code == 1 && refused.errors.contains("there is no key folder at"), "{refused:#?}");
+    assert!(refused.code == Some(1) && refused.stderr.contains("there is no key folder at"), "{refused:#?}");
 }
 
 #[test]
 fn a_user_without_the_key_folder_sees_the_health_with_a_key_file() {
-    let place = Place::new(1);
+    let place = ManagedPlace::new(1);
     star(&place, &["keys", "init"]);
     place.succeed(&["start", "objstore"]);
     star(&place, &["keys", "add", "monitor", "--read", "none/"]);
     let status = |key_file: &str| {
         let mut command = place.command(&["status", "objstore"]);
         command.env("STAR_CLUSTER__KEYS_DIRECTORY", "absent").env("STAR_KEY_FILE", key_file);
-        Done::from(command.output().expect("service_manager runs"))
+        Run::of(&command.output().expect("service_manager runs"))
     };
     let (with, without) = (status("monitor.key"), status(""));
-    assert_eq!(with.code, 0, "{with:#?}");
-    assert!(without.code == 3 && without.out.contains("key"), "{without:#?}");
+    assert_eq!(with.code, Some(0), "{with:#?}");
+    assert!(without.code == Some(3) && without.stdout.contains("key"), "{without:#?}");
 }
 
 #[test]
 fn the_password_file_protects_the_managed_service_on_redis() {
-    let place = Place::new(1);
+    let place = ManagedPlace::new(1);
     let config = fs::read_to_string(place.config()).expect("the configuration").replace(":pass%20word@", "");
     let control = "[control]\nbackend = \"redis\"\nredis_password_file = \"redis.password\"\n";
     fs::write(place.config(), config.replace("[control]\n", control)).expect("a file");
     star(&place, &["keys", "init"]);
     let missing = place.call(&["start", "redis"]);
-    assert!(missing.code != 0 && missing.errors.contains("redis.password"), "{missing:#?}");
+    assert!(missing.code != Some(0) && missing.stderr.contains("redis.password"), "{missing:#?}");
 
     fs::write(place.config().with_file_name("redis.password"), format!("{PASSWORD}\n")).expect("a file");
     let mut outputs = vec![place.succeed(&["start", "redis"]), place.succeed(&["start", "objstore"])];
-    assert!(outputs[1].out.contains("objstore: ready on the redis control plane"), "{outputs:#?}");
+    assert!(outputs[1].stdout.contains("objstore: ready on the redis control plane"), "{outputs:#?}");
     assert_healthy_and_closed(&place);
     assert!(ping(&place, "").starts_with("-NOAUTH"));
     assert!(ping(&place, &format!("AUTH {PASSWORD:?}\r\n")).starts_with("+OK\r\n+PONG"));

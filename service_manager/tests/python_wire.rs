@@ -2,11 +2,11 @@
 
 use std::{path::Path, process::Command};
 
-use crate::support::Place;
+use crate::support::ManagedPlace;
 
 #[test]
 fn a_few_lines_make_a_client_in_python() {
-    let place = Place::new(3);
+    let place = ManagedPlace::new(3);
     place.succeed(&["start", "objstore"]);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/wire_client.py");
     let ports = place.ports.iter().map(u16::to_string);

@@ -1,42 +1,29 @@
 //! The redis service on a real Redis server.
 
-use std::{
-    io::{self, Read, Write},
-    net::{TcpListener, TcpStream},
-    process::Command,
-    time::Duration,
-};
+use std::{net::TcpListener, process::Command};
 
 use serde_json::json;
+use star_test_support::{Signal, is_running, signal, wait_until};
 
-use crate::support::{Place, Signal, eventually, is_running, kill};
+use crate::support::ManagedPlace;
 
 /// Says something to Redis, after the password, and returns all that comes back.
-fn redis(place: &Place, commands: &str) -> String {
-    try_redis(place, commands).expect("Redis answers and closes")
-}
-
-fn try_redis(place: &Place, commands: &str) -> io::Result<String> {
-    let mut stream = TcpStream::connect(("127.0.0.1", place.redis_port))?;
-    stream.set_read_timeout(Some(Duration::from_mins(1)))?;
-    write!(stream, "AUTH \"pass word\"\r\n{commands}\r\nQUIT\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+fn redis(place: &ManagedPlace, commands: &str) -> String {
+    place.ask_redis(commands).expect("Redis answers and closes")
 }
 
 #[test]
 fn a_service_on_redis_has_its_data_on_disk_and_stops_without_a_trace_but_that() {
-    let place = Place::new(1);
+    let place = ManagedPlace::new(1);
     let started = place.succeed(&["start", "redis"]);
-    assert!(started.out.starts_with("redis: ready after "), "{started:#?}");
+    assert!(started.stdout.starts_with("redis: ready after "), "{started:#?}");
     assert!(redis(&place, "SET key kept").contains("+OK\r\n+OK"));
     let settings = redis(&place, "CONFIG GET append*\r\nCONFIG GET save\r\nCONFIG GET bind");
     for (key, value) in [("appendonly", "yes"), ("appendfsync", "always"), ("save", ""), ("bind", "127.0.0.1")] {
         let pair = format!("${}\r\n{key}\r\n${}\r\n{value}\r\n", key.len(), value.len());
         assert!(settings.contains(&pair), "{key} {value}: {settings}");
     }
-    assert!(place.succeed(&["start", "redis"]).out.starts_with("redis: already running"));
+    assert!(place.succeed(&["start", "redis"]).stdout.starts_with("redis: already running"));
     let (code, services) = place.status();
     let pid = services[0]["processes"][0]["pid"].as_u64().expect("a pid") as u32;
     assert_eq!((code, &services[0]["state"]), (0, &json!("running")));
@@ -50,50 +37,50 @@ fn a_service_on_redis_has_its_data_on_disk_and_stops_without_a_trace_but_that() 
 
 #[test]
 fn status_tells_that_it_was_killed_and_start_starts_it_again_on_redis() {
-    let place = Place::new(1);
+    let place = ManagedPlace::new(1);
     place.succeed(&["start", "redis"]);
     let pid = place.status().1[0]["processes"][0]["pid"].as_u64().expect("a pid") as u32;
-    kill(Signal::KILL, pid);
-    eventually("Redis has ended", || !is_running(pid));
+    signal(pid, Signal::KILL);
+    wait_until("Redis has ended", || !is_running(pid));
     let (code, services) = place.status();
     assert_eq!(code, 3);
     assert_eq!(services[0]["processes"][0]["detail"], format!("dead (was pid {pid})"));
     let started = place.succeed(&["start", "redis"]);
-    assert!(started.errors.contains(&format!("redis is dead (was pid {pid})")), "{started:#?}");
+    assert!(started.stderr.contains(&format!("redis is dead (was pid {pid})")), "{started:#?}");
     assert_eq!(place.status().0, 0);
 }
 
 #[test]
 fn what_cannot_be_managed_here_is_refused_on_redis() {
-    let mut place = Place::new(1);
+    let mut place = ManagedPlace::new(1);
     let busy = TcpListener::bind(("127.0.0.1", place.redis_port)).expect("the port");
     let refused = place.call(&["start", "redis"]);
-    assert_eq!(refused.code, 1, "{refused:#?}");
-    assert!(refused.errors.contains(&format!("in use by process {}", std::process::id())), "{refused:#?}");
+    assert_eq!(refused.code, Some(1), "{refused:#?}");
+    assert!(refused.stderr.contains(&format!("in use by process {}", std::process::id())), "{refused:#?}");
     drop(busy);
     place.set("PATH", "/nonexistent");
     let refused = place.call(&["start", "redis"]);
-    assert_eq!(refused.code, 1, "{refused:#?}");
-    assert!(refused.errors.contains("hint: install it: apt-get install redis-server"), "{refused:#?}");
+    assert_eq!(refused.code, Some(1), "{refused:#?}");
+    assert!(refused.stderr.contains("hint: install it: apt-get install redis-server"), "{refused:#?}");
     place.assert_nothing_left(&[]);
     place.set("STAR_CONTROL__REDIS_URL", "redis://192.0.2.1:6379");
     let refused = place.call(&["start", "redis"]);
-    assert_eq!(refused.code, 2, "{refused:#?}");
-    assert!(refused.errors.contains("192.0.2.1 is not the loopback address"), "{refused:#?}");
+    assert_eq!(refused.code, Some(2), "{refused:#?}");
+    assert!(refused.stderr.contains("192.0.2.1 is not the loopback address"), "{refused:#?}");
     place.set("STAR_CONTROL__REDIS_URL", "redis+sentinel://127.0.0.1:1/main");
     let refused = place.call(&["start", "redis"]);
-    assert_eq!(refused.code, 2, "{refused:#?}");
-    assert!(refused.errors.contains("it names sentinels"), "{refused:#?}");
+    assert_eq!(refused.code, Some(2), "{refused:#?}");
+    assert!(refused.stderr.contains("it names sentinels"), "{refused:#?}");
     place.set("STAR_CONTROL__BACKEND", "redis");
     let refused = place.call(&["start", "objstore"]);
-    assert_eq!(refused.code, 1, "{refused:#?}");
-    assert!(refused.errors.contains("127.0.0.1:1: ") && refused.errors.contains("no sentinel names"), "{refused:#?}");
+    assert_eq!(refused.code, Some(1), "{refused:#?}");
+    assert!(refused.stderr.contains("127.0.0.1:1: ") && refused.stderr.contains("no sentinel names"), "{refused:#?}");
 }
 
 /// Redis on a disk of its own, which is full for a moment. With `appendfsync always` Redis gives up then.
 #[test]
 fn the_service_restarts_after_a_full_disk_on_redis_on_a_small_disk() {
-    let place = Place::new(1);
+    let place = ManagedPlace::new(1);
     let data = place.services().join("redis");
     let start = place.command(&["start", "redis"]);
     let script = r#"mkdir -p "$0" && mount -t tmpfs -o size=2m none "$0" && exec "$@""#;
@@ -106,11 +93,11 @@ fn the_service_restarts_after_a_full_disk_on_redis_on_a_small_disk() {
     let keeper = place.status().1[0]["processes"][0]["pid"].as_u64().expect("a pid");
     let filler = format!("/proc/{keeper}/root{}/filler", data.display());
     assert!(std::fs::write(&filler, vec![0; 4 << 20]).is_err(), "the disk takes no more");
-    let refused = try_redis(&place, &format!("SET other {}", "x".repeat(20_000)));
+    let refused = place.ask_redis(&format!("SET other {}", "x".repeat(20_000)));
     assert!(!refused.as_ref().is_ok_and(|answer| answer.contains("+OK\r\n+OK")), "{refused:?}");
-    eventually("Redis has ended", || place.status().0 == 3);
+    wait_until("Redis has ended", || place.status().0 == 3);
     std::fs::remove_file(&filler).expect("there is room again");
-    eventually("it was started again", || place.status().0 == 0);
+    wait_until("it was started again", || place.status().0 == 0);
     assert!(redis(&place, "GET key").contains("$4\r\nkept"), "what was confirmed is still there");
     let pid = place.status().1[0]["processes"][0]["pid"].as_u64().expect("a pid") as u32;
     place.succeed(&["stop", "redis"]);

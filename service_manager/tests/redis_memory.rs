@@ -4,17 +4,15 @@
 use std::{
     collections::BTreeMap,
     fs,
-    io::{Read, Write},
-    net::TcpStream,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use serde_json::{Value, json};
 use star_core::key::Key;
 use star_objstore::{Answer, Reader};
+use star_test_support::{Signal, Wire, is_running, signal, wait_until};
 
-use crate::support::{Place, Signal, eventually, files, is_running, kill, wire::Wire};
+use crate::support::{ManagedPlace, files};
 
 /// What every message must name: what happened, and both ways out.
 const SAID: [&str; 3] = ["lost its state", "restore its latest data", "docs/operate/recover.md"];
@@ -26,17 +24,17 @@ const KEYS: usize = 9;
 const ROUNDS: usize = 10;
 
 /// Servers on a Redis of the redis service, and what their objects may be.
-struct Cluster {
-    place: Place,
+struct CheckedServices {
+    place: ManagedPlace,
     /// For each key the values that a read may give: the last one that was confirmed, and those of writes since whose
     /// outcome is unknown.
     objects: BTreeMap<String, Vec<String>>,
     writes: usize,
 }
 
-impl Cluster {
+impl CheckedServices {
     fn start() -> Self {
-        let place = Place::without_journals(3);
+        let place = ManagedPlace::without_journals(3);
         place.succeed(&["start", "all", "--timeout", "2m"]);
         let mut cluster = Self { place, objects: BTreeMap::new(), writes: 0 };
         cluster.write_until_done();
@@ -44,12 +42,7 @@ impl Cluster {
     }
 
     fn redis(&self, commands: &str) -> String {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.place.redis_port)).expect("Redis listens");
-        stream.set_read_timeout(Some(Duration::from_mins(1))).expect("a timeout");
-        write!(stream, "AUTH \"pass word\"\r\n{commands}\r\nQUIT\r\n").expect("Redis reads");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("Redis answers and closes");
-        answer
+        self.place.ask_redis(commands).expect("Redis answers and closes")
     }
 
     fn ask(&self, server: usize, message: &Value) -> Value {
@@ -77,7 +70,7 @@ impl Cluster {
         for number in 0..KEYS {
             let key = format!("k{number}");
             let what = format!("{key} is written through server {}", number % 3);
-            eventually(&what, || self.write(number % 3, &key));
+            wait_until(&what, || self.write(number % 3, &key));
         }
     }
 
@@ -85,8 +78,8 @@ impl Cluster {
     /// Returns how many answers there were.
     fn read(&self) -> usize {
         let mut answers = 0;
-        for (server, name) in self.place.names().enumerate() {
-            let mapped = Reader::open(self.place.stores().join("test").join(&name)).expect("a mapped store");
+        for (server, name) in self.place.names.iter().enumerate() {
+            let mapped = Reader::open(self.place.stores().join("test").join(name)).expect("a mapped store");
             for (key, may_be) in &self.objects {
                 let answer = self.ask(server, &json!({"type": "GET", "key": key}));
                 if answer["status"] == "OK" {
@@ -125,7 +118,7 @@ impl Cluster {
     /// Goes on reading and writing while the servers lose their leases, and then for some rounds in which each refuses
     /// everything; demands that all that people look at says what happened and what to do.
     fn assert_nothing_wrong_is_served(&mut self) {
-        eventually("every server holds no lease and says why", || {
+        wait_until("every server holds no lease and says why", || {
             self.read();
             self.write(0, "k0");
             let tells = |own: &Value| {
@@ -152,8 +145,8 @@ impl Cluster {
 
     /// Waits until all is well, then demands the same of all objects.
     fn assert_serves_again(&mut self) {
-        eventually("all services are healthy", || self.place.status().0 == 0);
-        eventually("every server has an answer for every key, twice", || {
+        wait_until("all services are healthy", || self.place.status().0 == 0);
+        wait_until("every server has an answer for every key, twice", || {
             self.read() == 2 * self.place.ports.len() * self.objects.len()
         });
         self.write_until_done();
@@ -193,7 +186,7 @@ fn unflush(data: &Path) {
 
 #[test]
 fn after_a_flush_nothing_wrong_is_served_until_the_data_are_restored_on_redis() {
-    let mut cluster = Cluster::start();
+    let mut cluster = CheckedServices::start();
     assert!(cluster.redis("FLUSHALL").contains("+OK\r\n+OK"));
     cluster.assert_nothing_wrong_is_served();
     cluster.change_data(unflush);
@@ -202,15 +195,15 @@ fn after_a_flush_nothing_wrong_is_served_until_the_data_are_restored_on_redis() 
 
 #[test]
 fn on_data_of_an_earlier_day_nothing_wrong_is_served_until_all_start_anew_on_redis() {
-    let mut cluster = Cluster::start();
+    let mut cluster = CheckedServices::start();
     let kept = tempfile::tempdir().expect("a directory");
     let (earlier, latest) = (kept.path().join("earlier"), kept.path().join("latest"));
     copy(&cluster.data(), &earlier);
     // Views change, and objects do, after the copy.
     let pid = cluster.place.pids()[2];
-    kill(Signal::KILL, pid);
-    eventually("the killed server has ended", || !is_running(pid));
-    eventually("the others go on without it", || cluster.write(0, "k0") && cluster.write(1, "k1"));
+    signal(pid, Signal::KILL);
+    wait_until("the killed server has ended", || !is_running(pid));
+    wait_until("the others go on without it", || cluster.write(0, "k0") && cluster.write(1, "k1"));
     cluster.place.succeed(&["start", "objstore", "--timeout", "2m"]);
     cluster.write_until_done();
     cluster.change_data(|data| {
@@ -227,7 +220,7 @@ fn on_data_of_an_earlier_day_nothing_wrong_is_served_until_all_start_anew_on_red
     cluster.place.succeed(&["stop", "objstore"]);
     assert!(cluster.redis("FLUSHALL").contains("+OK\r\n+OK"));
     let refused = cluster.place.call(&["start", "objstore", "--timeout", "2m"]);
-    assert!(refused.code == 1 && refused.errors.contains("--lose-objects"), "the stores are kept: {refused:#?}");
+    assert!(refused.code == Some(1) && refused.stderr.contains("--lose-objects"), "the stores are kept: {refused:#?}");
     cluster.place.succeed(&["start", "objstore", "--lose-objects", "--timeout", "2m"]);
     let lost = cluster.ask(0, &json!({"type": "GET", "key": "k8"}));
     assert_eq!(lost["status"], "NOT_FOUND", "it begins empty: {lost}");

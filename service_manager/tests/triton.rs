@@ -13,13 +13,14 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use star_test_support::{Signal, is_running, signal, wait_until};
 
-use crate::support::{Place, Signal, eventually, is_running, kill};
+use crate::support::ManagedPlace;
 
 /// A place with ports for Triton that are free.
-fn place() -> (Place, String) {
+fn place() -> (ManagedPlace, String) {
     // The place has no servers that run, and so ports to spare.
-    let mut place = Place::new(2);
+    let mut place = ManagedPlace::new(2);
     let (http, grpc) = (place.addr(0), place.addr(1));
     place.set("STAR_TRITON__HTTP", &http);
     place.set("STAR_TRITON__GRPC", &grpc);
@@ -27,7 +28,7 @@ fn place() -> (Place, String) {
 }
 
 /// The same with Triton in it, which all tests share.
-fn place_with_triton() -> (Place, String) {
+fn place_with_triton() -> (ManagedPlace, String) {
     static INSTALLED: OnceLock<PathBuf> = OnceLock::new();
     let installed = INSTALLED.get_or_init(|| {
         let profile = Path::new(env!("CARGO_BIN_EXE_service_manager")).parent().expect("the directory of the profile");
@@ -46,7 +47,7 @@ fn triton(services: &Value) -> &Value {
     services.as_array().and_then(|all| all.iter().find(|one| one["service"] == "triton")).unwrap_or(&Value::Null)
 }
 
-fn pid(place: &Place) -> u32 {
+fn pid(place: &ManagedPlace) -> u32 {
     triton(&place.status().1)["processes"][0]["pid"].as_u64().expect("a pid") as u32
 }
 
@@ -73,35 +74,35 @@ fn load_model(http: &str) -> String {
 fn a_service_is_started_killed_started_again_and_stopped_on_triton() {
     let (place, http) = place_with_triton();
     let started = place.succeed(&["start", "triton"]);
-    assert!(started.out.starts_with("triton: ready after "), "{started:#?}");
-    assert!(!started.errors.contains("WARNING"), "{started:#?}");
-    assert!(place.succeed(&["start", "triton"]).out.starts_with("triton: already running"));
+    assert!(started.stdout.starts_with("triton: ready after "), "{started:#?}");
+    assert!(!started.stderr.contains("WARNING"), "{started:#?}");
+    assert!(place.succeed(&["start", "triton"]).stdout.starts_with("triton: already running"));
     let (code, services) = place.status();
     let status = triton(&services);
     assert_eq!((code, &status["state"], &status["processes"][0]["detail"]), (0, &json!("running"), &json!("ready")));
     assert_eq!(status["processes"][0]["port"], place.ports[0]);
 
     let first = pid(&place);
-    kill(Signal::KILL, first);
+    signal(first, Signal::KILL);
     // Its threads end one after another, and it is dead when the last one has ended.
     let dead = json!(format!("dead (was pid {first})"));
-    eventually("status says that it is dead", || {
+    wait_until("status says that it is dead", || {
         let (code, services) = place.status();
         code == 3 && triton(&services)["processes"][0]["detail"] == dead
     });
     let started = place.succeed(&["start", "triton"]);
-    assert!(started.errors.contains(&format!("triton is dead (was pid {first})")), "{started:#?}");
+    assert!(started.stderr.contains(&format!("triton is dead (was pid {first})")), "{started:#?}");
 
     // With a model it takes some seconds to end, and a restart waits for it.
     let answer = load_model(&http);
     assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
     let second = pid(&place);
     let restarted = place.succeed(&["restart", "triton"]);
-    assert!(!restarted.errors.contains("killed"), "{restarted:#?}");
+    assert!(!restarted.stderr.contains("killed"), "{restarted:#?}");
     let third = pid(&place);
     assert_ne!(second, third);
     let stopped = place.succeed(&["stop", "all"]);
-    assert!(stopped.out.contains("triton: stopped in "), "{stopped:#?}");
+    assert!(stopped.stdout.contains("triton: stopped in "), "{stopped:#?}");
     for pid in [first, second, third] {
         assert!(!is_running(pid), "process {pid} still runs");
     }
@@ -114,30 +115,30 @@ fn a_port_that_is_in_use_and_an_open_one_are_named_on_triton() {
     let (mut place, _) = place_with_triton();
     let busy = TcpListener::bind(place.addr(1)).expect("the port");
     let refused = place.call(&["start", "triton"]);
-    assert_eq!(refused.code, 1, "{refused:#?}");
+    assert_eq!(refused.code, Some(1), "{refused:#?}");
     let why = format!("triton cannot listen at {}: port {} is in use by process", place.addr(1), place.ports[1]);
-    assert!(refused.errors.contains(&why), "{refused:#?}");
+    assert!(refused.stderr.contains(&why), "{refused:#?}");
     drop(busy);
     // Nothing is started at such an address here: the program is not there.
     place.set("STAR_TRITON__HTTP", &format!("0.0.0.0:{}", place.ports[0]));
     place.set("STAR_TRITON__PROGRAM", "/bin/false");
     let refused = place.call(&["start", "triton"]);
-    assert!(refused.code == 1 && refused.errors.contains("triton exited during startup"), "{refused:#?}");
-    assert!(refused.errors.contains("WARNING: Triton listens at 0.0.0.0:"), "{refused:#?}");
+    assert!(refused.code == Some(1) && refused.stderr.contains("triton exited during startup"), "{refused:#?}");
+    assert!(refused.stderr.contains("WARNING: Triton listens at 0.0.0.0:"), "{refused:#?}");
 }
 
 #[test]
 fn where_triton_is_neither_installed_nor_configured_all_does_not_name_it() {
-    let place = Place::new(1);
+    let place = ManagedPlace::new(1);
     let services = place.status().1;
     let names: Vec<_> = services.as_array().expect("services").iter().map(|one| one["service"].clone()).collect();
     assert_eq!(names, ["redis", "objstore"]);
-    assert!(!place.succeed(&["stop", "all"]).out.contains("triton"));
+    assert!(!place.succeed(&["stop", "all"]).stdout.contains("triton"));
     assert_eq!(place.succeed(&["status", "plasma", "--json"]).json()["services"][0]["service"], "objstore");
-    assert!(place.succeed(&["status", "triton"]).out.contains("stopped"));
+    assert!(place.succeed(&["status", "triton"]).stdout.contains("stopped"));
     let refused = place.call(&["start", "triton"]);
-    assert_eq!(refused.code, 1, "{refused:#?}");
-    assert!(refused.errors.contains("hint: `make triton` installs it"), "{refused:#?}");
+    assert_eq!(refused.code, Some(1), "{refused:#?}");
+    assert!(refused.stderr.contains("hint: `make triton` installs it"), "{refused:#?}");
 }
 
 #[test]
@@ -146,10 +147,10 @@ fn a_triton_that_somebody_else_starts_is_only_shown() {
     place.set("STAR_TRITON__PROGRAM", "none");
     for command in ["start", "stop", "restart"] {
         let refused = place.call(&[command, "triton"]);
-        assert_eq!(refused.code, 2, "{refused:#?}");
-        assert!(refused.errors.contains("triton is not managed here: triton.program is \"none\""), "{refused:#?}");
+        assert_eq!(refused.code, Some(2), "{refused:#?}");
+        assert!(refused.stderr.contains("triton is not managed here: triton.program is \"none\""), "{refused:#?}");
     }
-    assert!(!place.succeed(&["stop", "all"]).out.contains("triton"));
+    assert!(!place.succeed(&["stop", "all"]).stdout.contains("triton"));
     let (code, services) = place.status();
     assert_eq!((code, &triton(&services)["processes"][0]["health"]), (3, &json!("unhealthy")), "{services}");
 

@@ -2,27 +2,29 @@
 
 use std::process::Command;
 
-use crate::support::{self, Place, Signal, eventually, is_running, kill, server_program};
+use star_test_support::{Signal, is_running, signal, wait_until};
+
+use crate::support::{ManagedPlace, files, server_program};
 
 const KEYS: usize = 40;
 
 /// Runs `star` with the test's configuration, asserts that it succeeds, and returns its stdout.
-fn star(place: &Place, args: &[&str]) -> String {
+fn star(place: &ManagedPlace, args: &[&str]) -> String {
     let output = Command::new(server_program()).args(args).arg("--config").arg(place.config()).output();
     let output = output.expect("star can be started");
     assert!(output.status.success(), "{args:?}: {output:?}");
     String::from_utf8(output.stdout).expect("text")
 }
 
-fn write(place: &Place, value: &str) {
+fn write(place: &ManagedPlace, value: &str) {
     (0..KEYS).for_each(|number| drop(star(place, &["set", &format!("k{number}"), value])));
 }
 
-fn check(place: &Place, value: &str) {
+fn check(place: &ManagedPlace, value: &str) {
     (0..KEYS).for_each(|number| assert_eq!(star(place, &["get", &format!("k{number}")]).trim(), value, "k{number}"));
 }
 
-fn set_writers(place: &Place, writers: usize) {
+fn set_writers(place: &ManagedPlace, writers: usize) {
     let text = std::fs::read_to_string(place.config()).expect("the configuration");
     let text = text.split("[server]").next().expect("the text before the section");
     std::fs::write(place.config(), format!("{text}[server]\nwriters = {writers}\n")).expect("a file");
@@ -30,7 +32,7 @@ fn set_writers(place: &Place, writers: usize) {
 
 #[test]
 fn all_write_threads_start_stop_and_restart_with_their_server() {
-    let place = Place::new(3);
+    let place = ManagedPlace::new(3);
     set_writers(&place, 2);
     place.succeed(&["start", "objstore"]);
     let (code, services) = place.status();
@@ -42,8 +44,8 @@ fn all_write_threads_start_stop_and_restart_with_their_server() {
     write(&place, "one");
 
     let pids = place.pids();
-    kill(Signal::KILL, pids[1]);
-    eventually("the server has exited", || !is_running(pids[1]));
+    signal(pids[1], Signal::KILL);
+    wait_until("the server has exited", || !is_running(pids[1]));
     check(&place, "one");
     write(&place, "two");
     place.succeed(&["start", "objstore"]);
@@ -54,7 +56,7 @@ fn all_write_threads_start_stop_and_restart_with_their_server() {
     set_writers(&place, 1);
     place.succeed(&["start", "objstore"]);
     check(&place, "two");
-    eventually("the second threads are gone", || !star(&place, &["status"]).contains("a.1"));
+    wait_until("the second threads are gone", || !star(&place, &["status"]).contains("a.1"));
 
     set_writers(&place, 2);
     place.succeed(&["restart", "objstore"]);
@@ -64,5 +66,5 @@ fn all_write_threads_start_stop_and_restart_with_their_server() {
     assert_eq!(drained, 2, "{listed}");
     check(&place, "two");
     place.succeed(&["stop", "objstore", "--lose-objects"]);
-    assert!(!place.stores().join("test").exists() && support::files(&place.services().join("journal")).is_empty());
+    assert!(!place.stores().join("test").exists() && files(&place.services().join("journal")).is_empty());
 }

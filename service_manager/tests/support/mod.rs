@@ -1,79 +1,52 @@
-//! A place of its own for each test: a configuration with free ports, a service directory and a directory for the mapped
-//! stores, all of which go away with it, with whatever still runs there.
-#![allow(dead_code, reason = "each test file is a crate of its own and uses a part of this")]
-
-pub(crate) mod wire;
+//! The directory of a test of `service_manager`. Dropping it stops the services that still run there.
 
 use std::{
     fs,
-    io::ErrorKind,
-    net::TcpListener,
+    io::{self, ErrorKind},
+    net::{SocketAddr, TcpListener},
+    ops::Deref,
     path::{Path, PathBuf},
-    process::{Command, Output, Stdio},
+    process::{Command, Stdio},
     sync::OnceLock,
-    time::Duration,
 };
 
-pub(crate) use rustix::process::Signal;
-use rustix::process::{Pid, kill_process};
 use serde_json::Value;
-use star_core::{Clock, Time};
-use star_test_support::free_ports;
-use tempfile::TempDir;
+use star_test_support::{Place, Run, ask_redis, free_port, is_running};
 
-/// The servers of a place, and the Redis beside them.
-pub(crate) struct Place {
-    directory: TempDir,
+/// A [`Place`] whose configuration also names a service directory and a Redis.
+pub(crate) struct ManagedPlace {
+    place: Place,
     /// The port of each server, in the order of their names.
     pub(crate) ports: Vec<u16>,
     pub(crate) redis_port: u16,
     variables: Vec<(String, String)>,
 }
 
-/// What a call of `service_manager` ended with.
-#[derive(Debug)]
-pub(crate) struct Done {
-    pub(crate) code: i32,
-    pub(crate) out: String,
-    pub(crate) errors: String,
-}
-
-impl Place {
-    /// A place for so many servers that keep objects in their stores only.
-    pub(crate) fn without_journals(servers: usize) -> Self {
-        let place = Self::new(servers);
-        let text = fs::read_to_string(place.config()).expect("the configuration");
-        fs::write(place.config(), format!("{text}[journal]\nsync = \"off\"\n")).expect("a file");
-        place
+impl ManagedPlace {
+    /// Creates a place for so many servers that keep objects in their stores only.
+    pub(crate) fn without_journals(servers: u16) -> Self {
+        Self::around(Place::new(servers).without_journals())
     }
 
-    /// A place for so many servers: a, b, c …
-    pub(crate) fn new(servers: usize) -> Self {
+    /// Creates a place for so many servers: a, b, c …
+    pub(crate) fn new(servers: u16) -> Self {
+        Self::around(Place::new(servers))
+    }
+
+    fn around(place: Place) -> Self {
         server_program();
-        let mut ports = free_ports(servers + 1);
-        let redis_port = ports.pop().expect("one more");
-        let place = Self {
-            directory: tempfile::Builder::new().prefix("star-services-").tempdir().expect("a directory"),
-            ports,
-            redis_port,
-            variables: Vec::new(),
-        };
-        let servers: Vec<String> = place
-            .names()
-            .zip(&place.ports)
-            .map(|(name, port)| format!("{{ name = \"{name}\", addr = \"127.0.0.1:{port}\" }}"))
-            .collect();
-        let text = format!(
-            "[cluster]\nname = \"test\"\nservers = [{}]\n\
-             [store]\ndirectory = \"{}\"\ncapacity_bytes = \"160 MiB\"\n\
-             [control]\nredis_url = \"redis://:pass%20word@127.0.0.1:{redis_port}/1\"\n\
-             [service]\ndirectory = \"{}\"\n",
-            servers.join(", "),
-            place.stores().display(),
-            place.services().display(),
+        let redis_port = free_port();
+        let sections = format!(
+            "[control]\nredis_url = \"redis://:pass%20word@127.0.0.1:{redis_port}/1\"\n[service]\ndirectory = \"{}\"",
+            place.path().join("services").display()
         );
-        fs::write(place.config(), text).expect("a file");
-        place
+        let ports = place.addrs.iter().map(|addr| addr.parse::<SocketAddr>().expect("an address").port()).collect();
+        Self { place: place.with_capacity("160 MiB").with(&sections), ports, redis_port, variables: Vec::new() }
+    }
+
+    /// Sends commands to the managed Redis, after its password, and returns all replies.
+    pub(crate) fn ask_redis(&self, commands: &str) -> io::Result<String> {
+        ask_redis(self.redis_port, &format!("AUTH \"pass word\"\r\n{commands}"))
     }
 
     /// Sets an environment variable for all calls.
@@ -81,51 +54,39 @@ impl Place {
         self.variables.push((name.to_owned(), value.to_owned()));
     }
 
-    pub(crate) fn names(&self) -> impl Iterator<Item = String> + use<> {
-        (0..self.ports.len()).map(|number| char::from(b'a' + number as u8).to_string())
-    }
-
     pub(crate) fn addr(&self, server: usize) -> String {
-        format!("127.0.0.1:{}", self.ports[server])
-    }
-
-    pub(crate) fn config(&self) -> PathBuf {
-        self.directory.path().join("config.toml")
+        self.addrs[server].clone()
     }
 
     pub(crate) fn services(&self) -> PathBuf {
-        self.directory.path().join("services")
-    }
-
-    pub(crate) fn stores(&self) -> PathBuf {
-        self.directory.path().join("stores")
+        self.path().join("services")
     }
 
     /// A call of `service_manager`, not made yet.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_service_manager"));
-        command.args(args).arg("--config").arg(self.config()).current_dir(self.directory.path());
+        command.args(args).arg("--config").arg(self.config()).current_dir(self.path());
         command.envs(self.variables.iter().map(|(name, value)| (name, value)));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
 
     /// Calls `service_manager` and waits until it ends.
-    pub(crate) fn call(&self, args: &[&str]) -> Done {
-        Done::from(self.command(args).output().expect("service_manager can be started"))
+    pub(crate) fn call(&self, args: &[&str]) -> Run {
+        Run::of(&self.command(args).output().expect("service_manager can be started"))
     }
 
     /// Calls it, and demands that all is well.
-    pub(crate) fn succeed(&self, args: &[&str]) -> Done {
+    pub(crate) fn succeed(&self, args: &[&str]) -> Run {
         let done = self.call(args);
-        assert_eq!(done.code, 0, "{args:?}: {done:#?}");
+        assert_eq!(done.code, Some(0), "{args:?}: {done:#?}");
         done
     }
 
     /// The services as `status all --json` shows them, with its exit code.
     pub(crate) fn status(&self) -> (i32, Value) {
         let done = self.call(&["status", "--json"]);
-        (done.code, done.json()["services"].clone())
+        (done.code.unwrap_or(-1), done.json()["services"].clone())
     }
 
     /// The process of each star server, by its name.
@@ -158,7 +119,15 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Deref for ManagedPlace {
+    type Target = Place;
+
+    fn deref(&self) -> &Place {
+        &self.place
+    }
+}
+
+impl Drop for ManagedPlace {
     fn drop(&mut self) {
         // A test that failed may have left something running.
         let done = self.call(&["stop", "all", "--grace", "2s"]);
@@ -167,22 +136,8 @@ impl Drop for Place {
                 eprintln!("{}:\n{}", path.display(), fs::read_to_string(&path).unwrap_or_default());
             }
         } else {
-            assert_eq!(done.code, 0, "{done:#?}");
+            assert_eq!(done.code, Some(0), "{done:#?}");
         }
-    }
-}
-
-impl From<Output> for Done {
-    fn from(output: Output) -> Self {
-        let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("text");
-        Self { code: output.status.code().unwrap_or(-1), out: text(output.stdout), errors: text(output.stderr) }
-    }
-}
-
-impl Done {
-    /// Its output, which is one JSON object.
-    pub(crate) fn json(&self) -> Value {
-        serde_json::from_str(&self.out).unwrap_or_else(|error| panic!("{error}: {self:#?}"))
     }
 }
 
@@ -197,34 +152,12 @@ pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-/// Whether a process runs; one that has ended and that nobody waits for does not.
-pub(crate) fn is_running(pid: u32) -> bool {
-    let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };
-    !stat.rsplit_once(')').is_some_and(|(_, rest)| rest.trim_start().starts_with('Z'))
-}
-
 /// The memory of its own that a process has in use, in bytes. Its mapped store, which it shares and whose size is fixed,
 /// is not part of it.
 pub(crate) fn resident_bytes(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
     let line = status.lines().find(|line| line.starts_with("RssAnon:")).expect("a line of the kernel's");
     line.split_ascii_whitespace().nth(1).and_then(|number| number.parse::<u64>().ok()).expect("a number") << 10
-}
-
-/// Sends a signal to one process.
-pub(crate) fn kill(signal: Signal, pid: u32) {
-    let pid = Pid::from_raw(pid as i32).expect("a process");
-    kill_process(pid, signal).unwrap_or_else(|error| panic!("{signal:?} to {pid:?}: {error}"));
-}
-
-/// Waits until something holds; fails after two minutes, which is much even on a starved machine.
-#[allow(clippy::disallowed_methods, reason = "a test waits for other processes")]
-pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let until: Time = Clock.now() + Duration::from_mins(2);
-    while !holds() {
-        assert!(Clock.now() < until, "it never came true that {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }
 
 /// The `star` program beside `service_manager`, built if it is not there yet: a test of this package alone does not
