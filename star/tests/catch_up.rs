@@ -1,6 +1,5 @@
 //! Catch-up ends under any write load. The clients here write as fast as the leader permits, and far faster than the learner can copy.
 
-#[allow(dead_code, reason = "this test needs only a part of the shared helpers")]
 use std::{cell::Cell, collections::VecDeque, rc::Rc};
 
 use star::protocol::{Body, Message, NodeConfig, message::Since};

@@ -4,13 +4,12 @@
 use std::{
     io::Read,
     path::Path,
-    process::{Child, Stdio},
+    process::Stdio,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
 use bytes::{Bytes, BytesMut};
-use rustix::process::{Pid, Signal, kill_process};
 use star::{Options, StarClient, StarCluster, StarServer, Transport};
 use star_control::{ClusterState, ServerRecord, View};
 use star_core::{
@@ -20,7 +19,7 @@ use star_core::{
     network::ClientOptions,
     store::Encoding,
 };
-use star_test_support::{block_on, child_process, free_port};
+use star_test_support::{Cluster, Place, Signal, block_on, child_process};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -43,7 +42,7 @@ fn long_timeouts() -> Options {
     Options { network, give_up_after: 2 * CLIENT_TIMEOUT, ..over_tcp() }
 }
 
-/// Runs one server for [`Processes::start`], until the parent closes its stdin.
+/// Runs one server for [`start_servers`], until the parent closes its stdin.
 #[test]
 #[ignore = "child process"]
 fn a_server_in_a_process_of_its_own() {
@@ -55,47 +54,18 @@ fn a_server_in_a_process_of_its_own() {
     server.stop();
 }
 
-struct Processes {
-    servers: Vec<Child>,
-    addrs: Vec<String>,
-    _directory: tempfile::TempDir,
-}
-
-impl Processes {
-    fn start(names: &[&str]) -> Self {
-        let directory = tempfile::tempdir().expect("a directory");
-        let addrs: Vec<String> = names.iter().map(|_| format!("127.0.0.1:{}", free_port())).collect();
-        let entries =
-            names.iter().zip(&addrs).map(|(name, addr)| format!("{{ name = \"{name}\", addr = \"{addr}\" }}"));
-        let path = directory.path().display();
-        let text = format!(
-            "[cluster]\nservers = [{}]\n[store]\ndirectory = \"{path}/stores\"\ncapacity_bytes = \"64 MiB\"\n\
-             [control]\ndirectory = \"{path}/control\"\n",
-            entries.collect::<Vec<_>>().join(", ")
-        );
-        let config = directory.path().join("config.toml");
-        std::fs::write(&config, text).expect("a file");
-        let start = |name: &&str| {
-            let mut command = child_process("reaching::a_server_in_a_process_of_its_own");
-            command.env(SERVER, format!("{} {name}", config.display())).stdin(Stdio::piped()).stdout(Stdio::null());
-            command.spawn().expect("it starts")
-        };
-        Self { servers: names.iter().map(start).collect(), addrs, _directory: directory }
+/// Starts the servers `a`, `b` and `c`, each in a child process.
+fn start_servers() -> Cluster {
+    let place = Place::new(3);
+    let control = format!("[control]\ndirectory = \"{}/control\"", place.path().display());
+    let place = place.with(&control);
+    let mut servers = Cluster::new(&place);
+    for name in &place.names {
+        let mut command = child_process("reaching::a_server_in_a_process_of_its_own");
+        command.env(SERVER, format!("{} {name}", place.config().display())).stdin(Stdio::piped()).stdout(Stdio::null());
+        servers.spawn(name, command);
     }
-
-    fn signal(&self, server: usize, signal: Signal) {
-        let pid = Pid::from_raw(self.servers[server].id() as i32).expect("a process");
-        kill_process(pid, signal).expect("it runs");
-    }
-}
-
-impl Drop for Processes {
-    fn drop(&mut self) {
-        for server in &mut self.servers {
-            let _ = server.kill();
-            let _ = server.wait();
-        }
-    }
+    servers
 }
 
 /// A client, once all servers serve.
@@ -116,14 +86,14 @@ async fn connect_when_ready(addrs: &[String]) -> StarClient {
 
 #[test]
 fn a_paused_server_holds_up_nobody() {
-    let servers = Processes::start(&["a", "b", "c"]);
+    let servers = start_servers();
     block_on(async {
         let client = connect_when_ready(&servers.addrs).await;
         for turn in 0..100 {
             client.set(&format!("k{}", turn % 8), "v").await.expect("a write");
             client.get(&format!("k{}", turn % 8)).await.expect("a read");
         }
-        servers.signal(0, Signal::STOP);
+        servers.signal("a", Signal::STOP);
         let mut slowest = Duration::ZERO;
         for turn in 0..300 {
             let began = Instant::now();
@@ -136,24 +106,24 @@ fn a_paused_server_holds_up_nobody() {
         let new = StarClient::connect(&servers.addrs, long_timeouts()).await.expect("two servers answer");
         assert!(new.get("k0").await.expect("a read").is_some());
         assert!(began.elapsed() < LATE, "a list and a new client took {:?}", began.elapsed());
-        servers.signal(0, Signal::CONT);
+        servers.signal("a", Signal::CONT);
     });
 }
 
 #[test]
 fn writes_leave_a_paused_server_and_take_effect_once() {
-    let servers = Processes::start(&["a", "b", "c"]);
+    let servers = start_servers();
     block_on(async {
         let client = connect_when_ready(&servers.addrs).await;
         client.set("k", "v").await.expect("a write");
-        servers.signal(1, Signal::STOP);
+        servers.signal("b", Signal::STOP);
         let began = Instant::now();
         for version in 2..20 {
             assert_eq!(client.set("k", "v").await, Ok(Version(version)), "each takes effect once");
         }
         // The others go on without it once its lease has run out.
         assert!(began.elapsed() < LATE, "writes took {:?}", began.elapsed());
-        servers.signal(1, Signal::CONT);
+        servers.signal("b", Signal::CONT);
         for version in 20..100 {
             assert_eq!(client.set("k", "v").await, Ok(Version(version)));
         }

@@ -1,6 +1,5 @@
 //! Links that are slow, and servers that are, message by message: values go around the one, and not around the other.
 
-#[allow(dead_code, reason = "each test program uses a part of it")]
 use std::collections::VecDeque;
 
 use star::protocol::{Body, Message, NodeConfig, PassOn, StarNode};

@@ -1,6 +1,5 @@
 //! Tests how the leader finds out whether all members have space for a write, on a network that the test controls.
 
-#[allow(dead_code, reason = "each test uses its part")]
 use star::protocol::{Body, Message};
 use star_control::ServerRecord;
 use star_core::{

@@ -5,11 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use star_control::{CasOutcome, ControlPlane, PlaneError, Revision};
 use star_core::{Clock, Incarnation};
+use star_test_support::{RedisServer, block_on, free_addr};
 use tokio::time::timeout;
 
 use crate::{
     suite,
-    support::{Backend, Host, Local, Redis, RedisServer, TTL_MAX, Tcp, TcpHost, redis_plane, tcp_plane},
+    support::{Backend, Host, Local, Redis, TTL_MAX, Tcp, TcpHost, redis_plane, tcp_plane},
 };
 
 /// Long after anything here should have happened.
@@ -54,7 +55,7 @@ async fn get_at_last<P: ControlPlane>(plane: &P, key: &str) -> Option<Revision> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_that_goes_away_is_unreachable_until_it_is_back() {
     let host = Host::new(TTL_MAX);
-    let server = TcpHost::start(host.clone(), "127.0.0.1:0").await;
+    let server = TcpHost::start(host.clone(), &free_addr()).await;
     let addr = server.addr().to_owned();
     let plane = tcp_plane(&addr);
     set(&plane, "k", 0, "v").await;
@@ -67,7 +68,7 @@ async fn a_host_that_goes_away_is_unreachable_until_it_is_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_that_comes_back_empty_is_noticed_by_those_who_watch_on_redis() {
-    let redis = RedisServer::start(None).await;
+    let redis = RedisServer::start("");
     let (plane, port) = (redis_plane(&redis.url()), redis.port);
     set(&plane, "k", 0, "v").await;
     let watch = tokio::spawn({
@@ -85,7 +86,7 @@ async fn one_that_comes_back_empty_is_noticed_by_those_who_watch_on_redis() {
     drop(redis);
     let error = plane.get("k").await.expect_err("nobody listens");
     assert!(matches!(error, PlaneError::Unreachable { .. }), "{error}");
-    let _redis = RedisServer::start(Some(port)).await;
+    let _redis = RedisServer::start_at(port, "");
     assert_eq!(get_at_last(&plane, "k").await, None);
     let error = timeout(LATE, watch).await.expect("in time").expect("a watcher").expect_err("it went back");
     assert!(matches!(error, PlaneError::WentBack { known: Revision(1), found: Revision::ABSENT, .. }), "{error}");
@@ -93,7 +94,7 @@ async fn one_that_comes_back_empty_is_noticed_by_those_who_watch_on_redis() {
 
 #[tokio::test]
 async fn what_others_wrote_is_an_error_and_no_panic_on_redis() {
-    let redis = RedisServer::start(None).await;
+    let redis = RedisServer::start("");
     let plane = redis_plane(&redis.url());
     let client = redis::Client::open(redis.url()).expect("a client");
     let mut other = client.get_multiplexed_async_connection().await.expect("a connection");
@@ -119,12 +120,9 @@ async fn what_others_wrote_is_an_error_and_no_panic_on_redis() {
 
 #[test]
 fn a_plane_can_be_made_before_there_is_a_runtime_on_redis() {
-    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let starter = runtime();
-    let redis = starter.block_on(RedisServer::start(None));
+    let redis = RedisServer::start("");
     let plane = redis_plane(&redis.url());
-    drop(starter);
-    runtime().block_on(async {
+    block_on(async {
         set(&plane, "k", 0, "v").await;
         let found = timeout(LATE, plane.changed("k", Revision::ABSENT)).await.expect("in time").expect("a document");
         assert_eq!(found.revision, Revision(1));

@@ -5,12 +5,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use star_control::{Acquired, CasOutcome, ControlPlane, RedisPlane, Renewed, Revision};
 use star_core::Incarnation;
+use star_test_support::RedisServer;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::watch,
 };
 
-use crate::support::{RedisServer, TTL_MAX, redis_plane, settle};
+use crate::support::{TTL_MAX, redis_plane, settle};
 
 const HOLDER: Incarnation = Incarnation(7);
 
@@ -23,7 +24,7 @@ async fn command(server: &RedisServer, words: &[&str]) {
 
 #[tokio::test]
 async fn where_keys_are_dropped_there_is_no_lease_on_redis() {
-    let server = RedisServer::with("maxmemory 100mb\nmaxmemory-policy volatile-lru").await;
+    let server = RedisServer::start("maxmemory 100mb\nmaxmemory-policy volatile-lru");
     let plane = redis_plane(&server.url());
     let refused = plane.acquire("s", HOLDER, TTL_MAX).await.expect_err("it may forget the lease");
     assert!(!refused.retry() && refused.to_string().contains("maxmemory-policy to noeviction"), "{refused}");
@@ -62,7 +63,7 @@ async fn all_works(plane: &RedisPlane) {
 
 #[tokio::test]
 async fn a_user_with_the_listed_rights_can_do_everything_on_redis() {
-    let server = RedisServer::start(None).await;
+    let server = RedisServer::start("");
     command(&server, RIGHTS).await;
     let plane = redis_plane(&format!("redis://star:secret@127.0.0.1:{}", server.port));
     all_works(&plane).await;
@@ -77,7 +78,7 @@ async fn a_user_with_the_listed_rights_can_do_everything_on_redis() {
 /// An administrator takes the password back, and gives it again: nobody has to start anything.
 #[tokio::test]
 async fn a_login_that_was_refused_is_tried_again_on_redis() {
-    let server = RedisServer::start(None).await;
+    let server = RedisServer::start("");
     let plane = redis_plane(&format!("redis://star:secret@127.0.0.1:{}", server.port));
     let refused = plane.get("k").await.expect_err("there is no such user");
     assert!(!refused.to_string().contains("secret"), "{refused}");
@@ -87,7 +88,7 @@ async fn a_login_that_was_refused_is_tried_again_on_redis() {
 
 #[tokio::test]
 async fn a_node_of_a_cluster_is_named_as_unsupported_on_redis() {
-    let server = RedisServer::with("cluster-enabled yes").await;
+    let server = RedisServer::start("cluster-enabled yes");
     let refused = redis_plane(&server.url()).get("k").await.expect_err("it has no keys").to_string();
     assert!(refused.contains("Redis Cluster, which is not supported"), "{refused}");
 }
@@ -116,7 +117,7 @@ async fn firewall(port: u16, forgets: watch::Receiver<u32>) -> u16 {
 
 #[tokio::test]
 async fn after_a_network_cut_a_new_connection_is_made_on_redis() {
-    let server = RedisServer::start(None).await;
+    let server = RedisServer::start("");
     let cut = watch::Sender::new(0);
     let plane = redis_plane(&format!("redis://127.0.0.1:{}", firewall(server.port, cut.subscribe()).await));
     all_works(&plane).await;

@@ -5,8 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use star_control::{Acquired, CasOutcome, ControlPlane, PlaneError, RedisOptions, RedisPlane, Revision, Versioned};
 use star_core::{Clock, Incarnation};
+use star_test_support::RedisServer;
 
-use crate::support::{RedisServer, TTL_MAX, redis_plane, settle};
+use crate::support::{TTL_MAX, redis_plane, settle};
 
 /// Long after a failover should be over, also where sentinels are starved: they wait half a minute after a stall.
 const LATE: Duration = Duration::from_mins(3);
@@ -40,10 +41,10 @@ struct Watched {
 
 impl Watched {
     async fn start() -> Self {
-        let primary = RedisServer::with(SAFE).await;
-        let next = RedisServer::replica_of(&primary, &format!("{SAFE}\nreplica-priority 1")).await;
-        let other = RedisServer::replica_of(&primary, SAFE).await;
-        let sentinel = RedisServer::sentinel_of(&primary, "").await;
+        let primary = RedisServer::start(SAFE);
+        let next = RedisServer::replica_of(&primary, &format!("{SAFE}\nreplica-priority 1"));
+        let other = RedisServer::replica_of(&primary, SAFE);
+        let sentinel = RedisServer::sentinel_of(&primary, "");
         let watched = Self { primary, next, _other: other, sentinel };
         let mut ask = connection(&watched.sentinel).await;
         eventually("the sentinel knows the replicas", async || {
@@ -163,9 +164,9 @@ async fn a_change_goes_to_the_new_primary_as_soon_as_the_sentinels_name_it_on_re
 
 #[tokio::test]
 async fn a_primary_that_may_lose_writes_in_a_failover_is_refused_on_redis() {
-    let primary = RedisServer::start(None).await;
-    let _replica = RedisServer::replica_of(&primary, "").await;
-    let sentinel = RedisServer::sentinel_of(&primary, "").await;
+    let primary = RedisServer::start("");
+    let _replica = RedisServer::replica_of(&primary, "");
+    let sentinel = RedisServer::sentinel_of(&primary, "");
     let plane = plane_by(&format!("redis+sentinel://127.0.0.1:{}/main", sentinel.port));
     eventually("the sentinel knows the replica", async || match plane.get("k").await {
         Err(error) => error.retry() && error.to_string().contains("min-replicas-to-write 1"),
@@ -176,10 +177,10 @@ async fn a_primary_that_may_lose_writes_in_a_failover_is_refused_on_redis() {
 
 #[tokio::test]
 async fn sentinels_that_want_a_password_are_given_the_one_of_the_url_on_redis() {
-    let primary = RedisServer::with("requirepass secret").await;
+    let primary = RedisServer::start("requirepass secret");
     for settings in ["", "requirepass secret"] {
         let settings = format!("sentinel auth-pass main secret\n{settings}");
-        let sentinel = RedisServer::sentinel_of(&primary, &settings).await;
+        let sentinel = RedisServer::sentinel_of(&primary, &settings);
         for login in [":secret", "default:secret"] {
             let plane = plane_by(&format!("redis+sentinel://{login}@127.0.0.1:{}/main", sentinel.port));
             assert_eq!(plane.get("k").await, Ok(None), "{login} {settings}");
@@ -203,8 +204,8 @@ async fn watch(plane: &RedisPlane, after: Revision) -> Versioned {
 
 #[tokio::test]
 async fn sentinels_that_name_no_primary_are_told_by_name_on_redis() {
-    let primary = RedisServer::start(None).await;
-    let sentinel = RedisServer::sentinel_of(&primary, "").await;
+    let primary = RedisServer::start("");
+    let sentinel = RedisServer::sentinel_of(&primary, "");
     let error = plane_by(&format!("redis+sentinel://127.0.0.1:1,127.0.0.1:{}/other", sentinel.port));
     let error = error.get("k").await.expect_err("it is called main");
     let text = error.to_string();

@@ -1,11 +1,6 @@
 //! Members in processes of their own, killed without warning, and a client over TCP.
 
-use std::{
-    net::SocketAddr,
-    path::Path,
-    process::{Child, Stdio},
-    time::Duration,
-};
+use std::{net::SocketAddr, process::Stdio, time::Duration};
 
 use bytes::Bytes;
 use star_control::{
@@ -19,8 +14,7 @@ use star_core::{
     network::{ClientOptions, TcpClient},
 };
 use star_raft::{Member, RaftHost, RaftOptions, remote_client};
-use star_test_support::{block_on, child_process, free_port};
-use tempfile::TempDir;
+use star_test_support::{Cluster, Place, Signal, block_on, child_process};
 
 use crate::support::{LATE, TTL_MAX, TcpMember, answered, revision, set_for_sure};
 
@@ -52,68 +46,27 @@ fn a_member_process() {
     });
 }
 
-struct Processes {
-    addrs: String,
-    directory: TempDir,
-    running: Vec<Option<Child>>,
+fn start_member(cluster: &mut Cluster, index: usize) {
+    let task = format!("{index} {} {}", cluster.addrs.join(","), cluster.path().join(index.to_string()).display());
+    let mut command = child_process("processes::a_member_process");
+    cluster.spawn(&index.to_string(), command.env(TASK, task).stdin(Stdio::piped()).stdout(Stdio::null()));
 }
 
-impl Processes {
-    fn start(count: usize) -> Self {
-        let addrs: Vec<_> = (0..count).map(|_| format!("127.0.0.1:{}", free_port())).collect();
-        let directory = tempfile::tempdir().expect("a directory");
-        let mut processes = Self { addrs: addrs.join(","), directory, running: (0..count).map(|_| None).collect() };
-        (0..count).for_each(|index| processes.restart(index));
-        processes
-    }
-
-    fn restart(&mut self, index: usize) {
-        let own: &Path = self.directory.path();
-        let task = format!("{index} {} {}", self.addrs, own.join(index.to_string()).display());
-        let child = child_process("processes::a_member_process")
-            .env(TASK, task)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .spawn()
-            .expect("a process");
-        self.running[index] = Some(child);
-    }
-
-    /// As `kill -9` does.
-    fn kill(&mut self, index: usize) {
-        if let Some(mut child) = self.running[index].take() {
-            child.kill().expect("killed");
-            child.wait().expect("gone");
-        }
-    }
-
-    fn client(&self) -> EmbeddedClient {
-        let times = ClusterTimes { answer: Duration::from_secs(5), ..ClusterTimes::default() };
-        remote_client(&members(&self.addrs), times)
-    }
-
-    /// The index of the one that answers for itself.
-    async fn leader(&self) -> usize {
-        let mut call = Vec::new();
-        to_postcard(&Envelope::Client(Call::Apply(machine::Command::Leases)), &mut call);
-        let began = Clock.now();
-        loop {
-            for (index, member) in members(&self.addrs).into_iter().enumerate() {
-                let client = TcpClient::new(member.addr, ClientOptions::default());
-                let answer = client.exchange(FrameKind::Control, &call, Bytes::new()).await;
-                if answer.is_ok_and(|(_, reply, _)| matches!(from_postcard(&reply), Ok(Reply::Answer(_)))) {
-                    return index;
-                }
+/// The index of the one that answers for itself.
+async fn find_leader(cluster: &Cluster) -> usize {
+    let mut call = Vec::new();
+    to_postcard(&Envelope::Client(Call::Apply(machine::Command::Leases)), &mut call);
+    let began = Clock.now();
+    loop {
+        for (index, member) in members(&cluster.addrs.join(",")).into_iter().enumerate() {
+            let client = TcpClient::new(member.addr, ClientOptions::default());
+            let answer = client.exchange(FrameKind::Control, &call, Bytes::new()).await;
+            if answer.is_ok_and(|(_, reply, _)| matches!(from_postcard(&reply), Ok(Reply::Answer(_)))) {
+                return index;
             }
-            assert!(Clock.now().since(began) < LATE, "nobody leads");
-            tokio::time::sleep(Duration::from_millis(10)).await;
         }
-    }
-}
-
-impl Drop for Processes {
-    fn drop(&mut self) {
-        (0..self.running.len()).for_each(|index| self.kill(index));
+        assert!(Clock.now().since(began) < LATE, "nobody leads");
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
@@ -125,9 +78,12 @@ async fn count_up(plane: &EmbeddedClient, expected: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_members_forget_nothing_and_a_lease_is_kept_through_the_death_of_a_leader() {
-    let mut processes = Processes::start(3);
-    assert!(members(&processes.addrs).iter().all(|member| member.addr.parse::<SocketAddr>().is_ok()));
-    let plane = processes.client();
+    let mut cluster = Cluster::new(&Place::new(3));
+    (0..3).for_each(|index| start_member(&mut cluster, index));
+    let members = members(&cluster.addrs.join(","));
+    assert!(members.iter().all(|member| member.addr.parse::<SocketAddr>().is_ok()));
+    let times = ClusterTimes { answer: Duration::from_secs(5), ..ClusterTimes::default() };
+    let plane = remote_client(&members, times);
     assert_eq!(revision(&plane, "k").await, 0);
     let (mut written, mut gaps) = (0, Vec::new());
     for round in 0..4 {
@@ -135,11 +91,11 @@ async fn killed_members_forget_nothing_and_a_lease_is_kept_through_the_death_of_
             count_up(&plane, written).await;
             written += 1;
         }
-        let leader = processes.leader().await;
+        let leader = find_leader(&cluster).await;
         let (name, holder) = (format!("s{round}"), Incarnation(round));
         let sent = Clock.now();
         assert_eq!(answered(|| plane.acquire(&name, holder, TTL_MAX)).await, Acquired::Held);
-        processes.kill(leader);
+        cluster.kill(&leader.to_string());
         let killed = Clock.now();
         let renewed = plane.renew(&name, holder, TTL_MAX).await;
         let renewed_at = Clock.now();
@@ -148,12 +104,12 @@ async fn killed_members_forget_nothing_and_a_lease_is_kept_through_the_death_of_
             assert_ne!(renewed, Ok(Renewed::Lost));
         }
         assert_eq!(revision(&plane, "k").await, written);
-        processes.restart(leader);
+        start_member(&mut cluster, leader);
     }
     println!("the plane answered again after {gaps:?}");
     // All at once.
-    (0..3).for_each(|index| processes.kill(index));
-    (0..3).for_each(|index| processes.restart(index));
+    cluster.stop_in_turn(Signal::KILL);
+    (0..3).for_each(|index| start_member(&mut cluster, index));
     assert_eq!(revision(&plane, "k").await, written);
     count_up(&plane, written).await;
 }

@@ -1,8 +1,6 @@
 //! Real backends for the tests: a host in this process, a host behind a socket, and a Redis server.
-#![allow(dead_code, reason = "every test takes what it needs")]
 
 mod host;
-mod redis_server;
 mod tcp_host;
 
 use std::{sync::Arc, time::Duration};
@@ -12,8 +10,9 @@ use star_control::{
     CasOutcome, ControlPlane, EmbeddedClient, RedisOptions, RedisPlane, Revision,
     embedded::{ClusterTimes, TcpCarrier},
 };
+use star_test_support::RedisServer;
 
-pub(crate) use self::{host::Host, redis_server::RedisServer, tcp_host::TcpHost};
+pub(crate) use self::{host::Host, tcp_host::TcpHost};
 
 /// The longest lease at every backend here.
 pub(crate) const TTL_MAX: Duration = Duration::from_secs(1);
@@ -81,7 +80,7 @@ impl Backend for Redis {
     type Plane = RedisPlane;
 
     async fn start() -> Self {
-        Self(RedisServer::start(None).await)
+        Self(RedisServer::start(""))
     }
 
     fn plane(&self) -> RedisPlane {

@@ -1,7 +1,5 @@
 //! Members of a control plane in this process, joined by [`Wires`] that can be cut, or by TCP.
 
-#![allow(dead_code, reason = "each test file uses its part")]
-
 pub(crate) mod tcp;
 mod wires;
 
