@@ -99,7 +99,8 @@ fn data_in_a_directory_named_tilde_is_not_left_behind() {
     for (key, entry) in [("store", "star"), ("journal", "star"), ("control", "star"), ("service", "journal")] {
         let place = tempfile::tempdir().unwrap();
         let text = format!("{key}.directory = '~/data'");
-        let (literal, expanded) = (place.path().join("~/data"), place.path().join("home/data"));
+        let literal = place.path().join("~/data");
+        let expanded = place.path().join("home/data");
         fs::create_dir_all(literal.join(entry)).unwrap();
         let Located { config, notes } = locate(place.path(), &text).unwrap();
         assert_eq!(toml::Table::try_from(config).unwrap()[key]["directory"].as_str(), literal.to_str());

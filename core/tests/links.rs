@@ -94,7 +94,8 @@ impl Running {
     fn start(id: ServerId) -> Self {
         let listener = bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let ((started, is_started), (report, events)) = (channel(), channel());
+        let (started, is_started) = channel();
+        let (report, events) = channel();
         let thread = std::thread::spawn(move || {
             let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
             LocalSet::new().block_on(&runtime, async {
@@ -108,7 +109,9 @@ impl Running {
     }
 
     fn link_to(&self, port: u16) {
-        let (id, name, addr) = (hello(self.id).to, "other".to_owned(), format!("127.0.0.1:{port}"));
+        let id = hello(self.id).to;
+        let name = "other".to_owned();
+        let addr = format!("127.0.0.1:{port}");
         self.handle.set_peers(vec![Peer { id, name, addr }]);
         self.expect_events([Event::Up]);
     }
@@ -191,7 +194,8 @@ impl FakePeer {
 
 /// Starts a server that has dialed the test. Also returns the test's listener, the connection, and the ticket.
 fn dialed() -> (Running, TcpListener, FakePeer, u64) {
-    let (server, listener) = (Running::start(HIGH), TcpListener::bind("127.0.0.1:0").unwrap());
+    let server = Running::start(HIGH);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     server.link_to(listener.local_addr().unwrap().port());
     let mut link = FakePeer::new(listener.accept().unwrap().0);
     let (ticket, _) = link.next(FrameKind::Hello).unwrap();
@@ -223,11 +227,13 @@ fn connections_to(server: &Running) -> usize {
 
 #[test]
 fn two_servers_come_to_share_a_connection_without_loss_and_again_after_a_break() {
-    let (low, high) = (Running::start(LOW), Running::start(HIGH));
+    let low = Running::start(LOW);
+    let high = Running::start(HIGH);
     high.link_to(low.port);
     low.link_to(high.port);
     for breaks in [&low, &high, &low] {
-        let (began, mut is_shared) = (Clock.now(), false);
+        let began = Clock.now();
+        let mut is_shared = false;
         while !is_shared {
             assert!(Clock.now().since(began) < TIMEOUT, "each keeps its own connection");
             is_shared = (connections_to(&low), connections_to(&high)) == (0, 1);

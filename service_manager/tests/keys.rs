@@ -70,7 +70,8 @@ fn a_user_without_the_key_folder_sees_the_health_with_a_key_file() {
         command.env("STAR_CLUSTER__KEYS_DIRECTORY", "absent").env("STAR_KEY_FILE", key_file);
         Run::of(&command.output().expect("service_manager runs"))
     };
-    let (with, without) = (status("monitor.key"), status(""));
+    let with = status("monitor.key");
+    let without = status("");
     assert_eq!(with.code, Some(0), "{with:#?}");
     assert!(without.code == Some(3) && without.stdout.contains("key"), "{without:#?}");
 }
@@ -94,7 +95,8 @@ fn the_password_file_protects_the_managed_service_on_redis() {
     star(&place, &["set", "k", "v"]);
 
     // Only the configuration of Redis may have the password. Quoting does not change this part of it.
-    let (part, redis_config) = ("from a ", place.services().join("redis/redis.conf"));
+    let part = "from a ";
+    let redis_config = place.services().join("redis/redis.conf");
     assert_eq!(fs::metadata(&redis_config).expect("a file").permissions().mode() & 0o777, 0o600);
     let mut pids = place.pids();
     pids.push(place.status().1[0]["processes"][0]["pid"].as_u64().expect("a pid") as u32);

@@ -38,7 +38,8 @@ fn forked(work: impl FnOnce() -> bool) -> bool {
 #[test]
 fn a_large_object_is_read_in_place_at_once_also_in_a_forked_process() {
     let cluster = block_on(StarCluster::start_local(3)).expect("the cluster starts");
-    let (writer, reader) = (connect(&addrs(&cluster)), connect(&addrs(&cluster)));
+    let writer = connect(&addrs(&cluster));
+    let reader = connect(&addrs(&cluster));
     let mut in_place = 0;
     for number in 1..=20_u8 {
         let version = writer.set("large", vec![number; 16 << 20]).expect("a write");

@@ -50,7 +50,9 @@ impl Cluster {
     fn new(load: Load, value_bytes: usize, copy_bytes_per_second: u64) -> Self {
         let mut net = Net::new(3, 1, 1 << 30);
         for node in &mut net.nodes {
-            let (part_entries, part_bytes, sessions_max) = (4, PART_BYTES, 8);
+            let part_entries = 4;
+            let part_bytes = PART_BYTES;
+            let sessions_max = 8;
             let config =
                 NodeConfig { part_entries, part_bytes, sessions_max, copy_bytes_per_second, ..node.config().clone() };
             *node = Node::new(config, MemoryStore::new(1, 1 << 30));
@@ -115,7 +117,8 @@ impl Cluster {
     /// Runs until the condition holds. Returns the longest time in which no write was answered, in milliseconds.
     #[track_caller]
     fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) -> u64 {
-        let (mut answered_at, mut longest) = (self.ms, 0);
+        let mut answered_at = self.ms;
+        let mut longest = 0;
         while !is_done(self) {
             assert!(self.ms < DEADLINE_MS, "no end with {:?} and values of {} bytes", self.load, self.value_bytes);
             let before = self.answered;
@@ -156,7 +159,8 @@ impl Cluster {
         }
         self.writes_per_ms = 0;
         self.run_until(|cluster| cluster.answered == cluster.started && cluster.net.nodes.iter().all(Node::is_idle));
-        let (leader, learner) = (&self.net.nodes[0], &self.net.nodes[usize::from(LEARNER)]);
+        let leader = &self.net.nodes[0];
+        let learner = &self.net.nodes[usize::from(LEARNER)];
         assert!(learner.store().objects().eq(leader.store().objects()), "{:?}: the objects differ", self.load);
         assert_eq!(learner.replicas()[0].settled_results(), leader.replicas()[0].settled_results());
     }
@@ -230,7 +234,9 @@ fn a_source_without_the_changes_does_not_restart_the_scan() {
     for (from, to, message) in &mut cluster.delayed {
         if let Some(ask) = asks_for_changes(message) {
             assert_eq!(*to, 1);
-            (*from, *to, message.body) = (1, LEARNER, Body::TooOld { ask });
+            *from = 1;
+            *to = LEARNER;
+            message.body = Body::TooOld { ask };
         }
     }
     cluster.join();

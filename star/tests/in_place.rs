@@ -61,7 +61,9 @@ fn a_large_object_is_in_place_after_eviction_and_restart() {
     let config = config(directory.path());
     let server = StarServer::start(&config, "a").expect("a server");
     let client = connect(&server);
-    let (old, new, plain) = (pattern(LARGE, 1), pattern(LARGE, 2), pattern(1_400_000, 3));
+    let old = pattern(LARGE, 1);
+    let new = pattern(LARGE, 2);
+    let plain = pattern(1_400_000, 3);
     client.set("large", old.clone()).expect("a write");
     client.set("plain", plain.clone()).expect("a write");
     assert!(hold(&client, "large", &old).place().is_none());
@@ -95,7 +97,8 @@ fn an_object_that_does_not_fit_is_a_copy() {
     let directory = tempfile::tempdir().expect("a directory");
     let server = StarServer::start(&config(directory.path()), "a").expect("a server");
     let client = connect(&server);
-    let (fits, too_large) = (pattern(CAPACITY * 5 / 8, 1), pattern(CAPACITY + 1, 2));
+    let fits = pattern(CAPACITY * 5 / 8, 1);
+    let too_large = pattern(CAPACITY + 1, 2);
     for (key, value) in [("first", &fits), ("second", &fits), ("too large", &too_large)] {
         client.set(key, value.clone()).expect("a write");
     }

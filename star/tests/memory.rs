@@ -32,7 +32,8 @@ fn config(directory: &Path, servers: usize, sync: SyncMode) -> Config {
 }
 
 fn with_capacity(mut config: Config, capacity: usize, value: usize) -> Config {
-    (config.store.capacity_bytes, config.limits.value_bytes_max) = (capacity as u64, value as u64);
+    config.store.capacity_bytes = capacity as u64;
+    config.limits.value_bytes_max = value as u64;
     config
 }
 
@@ -43,7 +44,8 @@ fn start(config: &Config) -> Vec<StarServer> {
 /// Returns a client once every server serves every star.
 async fn connect(config: &Config) -> StarClient {
     let addrs: Vec<String> = config.cluster.servers.iter().map(|server| server.addr.clone()).collect();
-    let (options, deadline) = (Options { give_up_after: TIMEOUT, ..Options::default() }, Clock.now() + TIMEOUT);
+    let options = Options { give_up_after: TIMEOUT, ..Options::default() };
+    let deadline = Clock.now() + TIMEOUT;
     let serves = |text: &String| {
         let status: ServerStatus = serde_json::from_str(text).expect("a status");
         status.lease_ms > 0 && !status.stars.is_empty() && status.stars.iter().all(|star| star.serving)
@@ -190,12 +192,14 @@ fn parallel_writes() {
     config.store.directory = root;
     let _servers = start(&config);
     block_on(async {
-        let (client, mut writers) = (connect(&config).await, tokio::task::JoinSet::new());
+        let client = connect(&config).await;
+        let mut writers = tokio::task::JoinSet::new();
         for first in 0..8 {
             let client = client.clone();
             writers.spawn(async move {
                 for number in (first..32).step_by(8) {
-                    let (key, value) = (number.to_string(), value(number, 4_000_000));
+                    let key = number.to_string();
+                    let value = value(number, 4_000_000);
                     client
                         .put(&key, value, WriteOptions::default(), Condition::Always)
                         .await

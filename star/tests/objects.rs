@@ -56,7 +56,8 @@ async fn wait_until_used(client: &StarClient, wanted: impl Fn(usize) -> bool) {
 }
 
 fn ask(cluster: &StarCluster, request: &Value) -> Value {
-    let (mut stream, text) = (TcpStream::connect(&addrs(cluster)[0]).expect("a connection"), request.to_string());
+    let mut stream = TcpStream::connect(&addrs(cluster)[0]).expect("a connection");
+    let text = request.to_string();
     stream.write_all(&[&(text.len() as u64).to_be_bytes(), text.as_bytes()].concat()).expect("a request");
     let mut length = [0; 8];
     stream.read_exact(&mut length).expect("a response");
@@ -70,7 +71,8 @@ fn a_stream_becomes_one_object_at_its_commit() {
         let local = StarClient::connect(&addrs(&cluster), options(Transport::Shm)).await.expect("a client");
         let mut watch = client.subscribe("").await.expect("a subscription");
         for size in [0, 5, CHUNK_BYTES, CHUNK_BYTES + 1, LARGE] {
-            let (key, value) = (format!("k{size}"), pattern(size, 1));
+            let key = format!("k{size}");
+            let value = pattern(size, 1);
             let mut writer = client.writer(&key, WriteOptions::default().content_type("a/b"));
             tokio::io::copy(&mut &value[..], &mut writer).await.expect("a copy");
             writer.options_mut().attributes.metadata.insert("sum".into(), "late".into());
@@ -105,7 +107,8 @@ fn a_stream_becomes_one_object_at_its_commit() {
 fn a_slow_reader_keeps_its_version_and_all_other_chunks_are_collected() {
     block_on(async {
         let (_cluster, client) = start(1, Transport::Tcp).await;
-        let (old, options) = (pattern(LARGE, 1), WriteOptions::default);
+        let old = pattern(LARGE, 1);
+        let options = WriteOptions::default;
         put(&client, "k", old.clone(), options()).await;
         let version = client.stat("k").await.expect("a read").expect("an object").version;
         let mut reader = client.reader("k", ..).await.expect("a read").expect("an object");
@@ -174,7 +177,8 @@ fn a_scan_combines_folders_across_servers_and_pages() {
         for key in (0..40).map(|file| format!("d/{}/{file}", file % 4)).chain(["d/1".into(), "e".into()]) {
             client.write(&key, "[1]".into(), Encoding::Json, Condition::Always).await.expect("a write");
         }
-        let (mut entries, mut after) = (Vec::new(), None::<String>);
+        let mut entries = Vec::new();
+        let mut after = None::<String>;
         loop {
             let page = client.scan("d/", "/", after.as_deref(), 2).await.expect("a page");
             after = page.entries.last().map(|entry| entry.key.clone());

@@ -56,7 +56,8 @@ impl TestServer {
         config.service.directory = directory.path().join("service");
         // On a busy machine a short lease may lapse, and then every read is refused.
         config.control.lease_ttl_ms = 3_000;
-        (config.server.readers, config.server.reader_io) = (readers, io);
+        config.server.readers = readers;
+        config.server.reader_io = io;
         Ok(Self { server: StarServer::start(&config, "a")?, threads: readers.max(1), _directory: directory })
     }
 
@@ -126,7 +127,8 @@ impl Client {
         let deadline = Clock.now() + TIMEOUT;
         loop {
             let request_id = RequestId::Text(format!("{key}-{}", self.last).into());
-            let (encoding, condition) = (Encoding::Raw, Condition::Always);
+            let encoding = Encoding::Raw;
+            let condition = Condition::Always;
             let body = RequestBody::Set { key: Key::new(key), encoding, condition, request_id };
             let answer = self.call(&Request { body, value: Bytes::copy_from_slice(value) });
             if let ResponseBody::Written { version } = answer.body {
@@ -140,7 +142,9 @@ impl Client {
 
     /// Writes the same value many times, with all writes in flight at once.
     fn set_pipelined(&mut self, key: &str, value: &[u8]) {
-        let (encoding, condition, request_id) = (Encoding::Raw, Condition::Always, RequestId::Unnamed);
+        let encoding = Encoding::Raw;
+        let condition = Condition::Always;
+        let request_id = RequestId::Unnamed;
         let body = RequestBody::Set { key: Key::new(key), encoding, condition, request_id };
         let request = Request { body, value: Bytes::copy_from_slice(value) };
         let frames: Vec<u8> = (0..1000).flat_map(|_| self.frame(&request)).collect();
@@ -308,13 +312,15 @@ fn a_cpu_starved_server_takes_reads_back_with_schedstat() {
     sched_setaffinity(None, &one).expect("the processor that it runs on");
     for io in [ReaderIo::Auto, ReaderIo::Epoll] {
         let server = TestServer::with_readers(0, io, TIMEOUT).expect("a server");
-        let (mut writer, mut reader) = (server.connect(), server.connect());
+        let mut writer = server.connect();
+        let mut reader = server.connect();
         let mut by_reader_thread = |number: usize| {
             let before = server.readers().0;
             (0..20).for_each(|_| assert_eq!(reader.read("k"), value(number, 9)));
             server.readers().0 > before
         };
-        let (mut number, deadline) = (0, Clock.now() + TIMEOUT);
+        let mut number = 0;
+        let deadline = Clock.now() + TIMEOUT;
         writer.set("k", &value(number, 9));
         assert!(by_reader_thread(number));
 

@@ -41,7 +41,8 @@ fn is_written(net: &Net, request: u64) -> bool {
 
 #[test]
 fn empty_stores_take_a_value_of_nearly_their_size_even_if_responses_are_lost() {
-    let (mut net, mut lost) = (cluster([10_000; 3]), 0);
+    let mut net = cluster([10_000; 3]);
+    let mut lost = 0;
     net.loses = Box::new(move |_, _, message| {
         let is_response = matches!(message.body, Body::Space { .. });
         lost += u32::from(is_response);

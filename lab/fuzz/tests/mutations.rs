@@ -20,7 +20,9 @@ const BOUNDARIES: [&[u8]; 9] = [
 
 fn mutate(input: &mut Vec<u8>, other: &[u8], random: &mut Random) {
     let mut below = |bound: usize| random.below(bound.max(1) as u64) as usize;
-    let (at, boundary, from) = (below(input.len()), BOUNDARIES[below(BOUNDARIES.len())], below(other.len()));
+    let at = below(input.len());
+    let boundary = BOUNDARIES[below(BOUNDARIES.len())];
+    let from = below(other.len());
     let digits = input[at..].iter().take_while(|byte| byte.is_ascii_digit()).count();
     let (removed, inserted) = match below(8) {
         0 | 1 => (1, vec![input.get(at).unwrap_or(&0) ^ (1 << below(8))]),
@@ -48,7 +50,8 @@ fn mutated_inputs_are_decoded_or_rejected() {
     let seed = std::env::var("FUZZ_SEED").map_or(1, |seed| seed.parse().expect("FUZZ_SEED is a number"));
     for target in TARGETS {
         eprintln!("target {}", target.name); // An abort leaves no other trace of it.
-        let (seeds, mut random) = ((target.seeds)(), Random::new(seed));
+        let seeds = (target.seeds)();
+        let mut random = Random::new(seed);
         assert!(!seeds.is_empty(), "target {} has no seeds", target.name);
         for (number, seed) in seeds.iter().enumerate() {
             assert!(run(target, seed), "target {} rejects its seed {number}", target.name);

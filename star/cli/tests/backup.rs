@@ -28,8 +28,10 @@ fn fill(client: &BlockingClient) {
 
 #[test]
 fn a_restore_reproduces_the_backed_up_objects() {
-    let (from, to) = (Place::new(3), Place::new(1));
-    let (_servers, _others) = (from.up(&[]), to.up(&[]));
+    let from = Place::new(3);
+    let to = Place::new(1);
+    let _servers = from.up(&[]);
+    let _others = to.up(&[]);
     fill(&client(&from));
     from.run(&["set", "json", "[1.50]", "--json-value"]).expect(0);
     let written = from.run(&["backup", "all.bak", "--json"]).expect(0).json();
@@ -64,9 +66,11 @@ fn a_restore_reproduces_the_backed_up_objects() {
     // The clusters now differ only in the key `own`.
     client(&to).delete("own", Condition::Always).expect("deleted");
     to.run(&["restore", name]).expect(0);
-    let (from, to) = (client(&from), client(&to));
+    let from = client(&from);
+    let to = client(&to);
     let keys = |client: &BlockingClient| {
-        let (mut keys, mut after) = (Vec::new(), None);
+        let mut keys = Vec::new();
+        let mut after = None;
         while let Some(page) =
             Some(client.list("", after.as_deref(), 1000).expect("keys")).filter(|page| !page.keys.is_empty())
         {
@@ -78,7 +82,8 @@ fn a_restore_reproduces_the_backed_up_objects() {
     assert_eq!(keys(&from).len(), OBJECTS + 6);
     assert_eq!(keys(&from), keys(&to));
     for key in keys(&from) {
-        let (one, other) = (from.get(&key).expect("read").expect("there"), to.get(&key).expect("read").expect("there"));
+        let one = from.get(&key).expect("read").expect("there");
+        let other = to.get(&key).expect("read").expect("there");
         assert!(one.value == other.value && one.encoding == other.encoding, "{key}");
     }
 }
@@ -119,8 +124,10 @@ fn a_backup_goes_through_pipes_and_leaves_no_partial_file() {
 
 #[test]
 fn restored_versions_exceed_the_old_ones_and_keep_rising() {
-    let (from, to) = (Place::new(1), Place::new(3));
-    let (_old, servers) = (from.up(&[]), Cluster::serve(&to));
+    let from = Place::new(1);
+    let to = Place::new(3);
+    let _old = from.up(&[]);
+    let servers = Cluster::serve(&to);
     let old = client(&from);
     for number in 0..4 {
         old.set("account", vec![number]).expect("written");

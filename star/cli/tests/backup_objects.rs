@@ -62,10 +62,13 @@ fn damage(files: impl IntoIterator<Item = impl AsRef<Path>>, text: &str) -> bool
 
 #[test]
 fn a_restore_reproduces_large_objects_and_descriptions() {
-    let (from, to) = (with_limit("256 KiB"), with_limit("1 MiB"));
+    let from = with_limit("256 KiB");
+    let to = with_limit("1 MiB");
     let _servers = (Cluster::serve(&from), Cluster::serve(&to));
-    let (old, new) = (connect(&from), connect(&to));
-    let (large, mut as_json) = (text("large", 300_000), described());
+    let old = connect(&from);
+    let new = connect(&to);
+    let large = text("large", 300_000);
+    let mut as_json = described();
     as_json.encoding = Encoding::Json;
     put(&old, "large", large.clone(), described());
     put(&old, "medium", text("medium", 30_000), WriteOptions::default());
@@ -101,7 +104,8 @@ fn a_restore_reproduces_large_objects_and_descriptions() {
 fn an_object_that_has_expired_since_the_backup_is_not_restored() {
     let place = Place::new(1);
     let _server = Cluster::serve(&place);
-    let (client, mut ttl) = (connect(&place), Duration::from_millis(250));
+    let client = connect(&place);
+    let mut ttl = Duration::from_millis(250);
     wait_until("a backup is faster than the expiry", || {
         ttl *= 2;
         put(&client, "session", "old", WriteOptions::default().ttl(ttl));
@@ -126,7 +130,8 @@ fn a_backup_starts_an_object_again_whose_chunks_were_deleted() {
     put(&client, "a", text("a", 930_000), WriteOptions::default());
     put(&client, "b", "old", described());
     let mut backup = Process::spawn(star(place.path(), &["backup", "-", "--timeout=60s"]));
-    let (mut pipe, mut bytes) = (backup.stdout.take().expect("a pipe"), vec![0; 100]);
+    let mut pipe = backup.stdout.take().expect("a pipe");
+    let mut bytes = vec![0; 100];
     pipe.read_exact(&mut bytes).expect("the start of the backup");
     backup.signal(Signal::STOP);
     put(&client, "a", "new", described());
@@ -149,10 +154,12 @@ fn a_mapped_store_shows_objects_and_names_one_with_a_damaged_chunk() {
     let mut server = Cluster::serve_with(&place, |_, command| {
         command.arg("--set=store.capacity_bytes=4194304");
     });
-    let (client, large) = (connect(&place), text("large", 10_000));
+    let client = connect(&place);
+    let large = text("large", 10_000);
     put(&client, "large", large.clone(), described());
     put(&client, "small", "value", described());
-    let (info, file) = (client.stat("large").expect("an answer").expect("an object"), "stores/test/a");
+    let info = client.stat("large").expect("an answer").expect("an object");
+    let file = "stores/test/a";
     assert_eq!(place.run(&["store", "stat", file, "--json"]).expect(0).json()["objects"], 2);
     assert!(place.run(&["store", "verify", file]).expect(0).stdout.contains("2 objects intact"));
     assert_eq!(place.run(&["store", "dump", file]).expect(0).stdout.lines().count(), 2);
@@ -203,7 +210,8 @@ fn journals_give_whole_objects_and_name_one_with_a_damaged_chunk() {
     let sizes: Vec<_> = dumped.lines().map(|line| line.split_once('\t').expect("a version").1.to_owned()).collect();
     assert_eq!(sizes, wanted.iter().map(|(key, (info, _))| format!("{}\t{key}", info.size)).collect::<Vec<_>>());
     let other = with_limit("128 KiB");
-    let (_other_server, new) = (Cluster::serve(&other), connect(&other));
+    let _other_server = Cluster::serve(&other);
+    let new = connect(&other);
     let restore = |name: &str, code| {
         new.delete_prefix("").expect("deleted");
         other.run(&["restore", place.path().join(name).to_str().expect("UTF-8")]).expect(code).stderr

@@ -50,7 +50,8 @@ fn a_new_server_joins_under_load_and_its_progress_never_falls() {
     (0..OBJECTS).step_by(BATCH).for_each(|first| write(&client, first..first + BATCH, 0, &mut written));
 
     let addr = free_addr();
-    let (is_stopped, mut progress) = (AtomicBool::new(false), Vec::new());
+    let is_stopped = AtomicBool::new(false);
+    let mut progress = Vec::new();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for round in (1_usize..).take_while(|_| !is_stopped.load(Ordering::Relaxed)) {

@@ -4,7 +4,8 @@ use star_test_support::{Cluster, Place};
 
 #[test]
 fn connect_chooses_the_cluster_before_and_after_the_command() {
-    let (cluster, elsewhere) = (Place::new(1), Place::new(1));
+    let cluster = Place::new(1);
+    let elsewhere = Place::new(1);
     let _running = Cluster::serve(&cluster);
     let addr = cluster.addrs[0].as_str();
     elsewhere.run(&["--connect", addr, "set", "k", "v"]).expect(0);

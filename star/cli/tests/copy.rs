@@ -113,7 +113,8 @@ fn no_key_writes_or_deletes_outside_the_target() {
     write(&place, "work/out/extra", "");
     symlink("../outside", place.path().join("work/out/folder-link")).expect("a link");
     symlink("../outside/precious", place.path().join("work/out/file-link")).expect("a link");
-    let (absolute, long) = (place.path().join("work/absolute").display().to_string(), "n".repeat(256));
+    let absolute = place.path().join("work/absolute").display().to_string();
+    let long = "n".repeat(256);
     let invalid = ["../x", &absolute, "a//b", "a/./b", "a/..", "nul\0", &long, "slash/", "../\x1b[2J"];
     let others = ["folder-link/precious", "folder-link/new/x", "file-link", "both", "both.txt", "both/x", "good"];
     let client = BlockingClient::connect(&place.addrs, Options::default()).expect("a client");

@@ -26,7 +26,8 @@ fn members(place: &Place) -> Vec<String> {
 #[test]
 fn the_cluster_continues_without_a_server_whose_disk_is_slow() {
     let place = Place::new(3);
-    let (library, slow) = (place.path().join("slow_sync.so"), place.path().join("slow"));
+    let library = place.path().join("slow_sync.so");
+    let slow = place.path().join("slow");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/slow_sync.c");
     let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").status();
     assert!(built.expect("this test needs a C compiler (cc)").success());

@@ -64,7 +64,8 @@ impl Upload {
     }
 
     fn commit(&self, ttl_ms: u64) -> Value {
-        let (size, run) = (CHUNKS * CHUNK_BYTES, self.run.to_string());
+        let size = CHUNKS * CHUNK_BYTES;
+        let run = self.run.to_string();
         let fields = json!({"size": size, "chunk_size": CHUNK_BYTES, "ttl_ms": ttl_ms, "metadata": {"run": run}, "request_id": run});
         self.request("PUT", fields)
     }
@@ -76,7 +77,8 @@ impl Upload {
     /// Returns whether a server says that it has none of the chunks.
     fn is_gone(&self, addr: &str) -> bool {
         (0..CHUNKS as u32).all(|index| {
-            let (key, run) = (Key::new(self.key.as_str()), self.run.into());
+            let key = Key::new(self.key.as_str());
+            let run = self.run.into();
             let request = ObjectRequest::ReadChunk { key, run, index, range: (0..1).into() };
             call(addr, &request.into()) == Some(ResponseBody::NotFound)
         })
@@ -207,7 +209,8 @@ fn begin_cases(addr: &str, stars: u16) -> Vec<Case> {
 #[test]
 fn objects_are_old_or_new_and_all_other_chunks_disappear() {
     let place = Place::new(3).with(&format!("[limits]\nvalue_bytes_max = {CHUNK_BYTES}"));
-    let (mut servers, mut addrs) = (start_all(&place), place.addrs.clone());
+    let mut servers = start_all(&place);
+    let mut addrs = place.addrs.clone();
     wait_until_serving(&addrs);
     let stars = status(&addrs[0])["stars"].as_array().expect("stars").len() as u16;
     let mut cases = begin_cases(&addrs[0], stars);

@@ -23,7 +23,8 @@ fn blocks(page: &str, language: &str) -> Vec<String> {
 /// Runs a page's commands in order on a new cluster, and compares their output with the page.
 fn run_examples(page: &str) {
     let mut session = format!("\n{}", blocks(page, "console").concat());
-    let (place, empty) = (Place::new(3), Place::new(1));
+    let place = Place::new(3);
+    let empty = Place::new(1);
     let _servers = Cluster::serve(&place);
     let _empty_servers = session.contains(EMPTY_CLUSTER).then(|| Cluster::serve(&empty));
     for address in ADDRESSES {

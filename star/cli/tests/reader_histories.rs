@@ -54,7 +54,8 @@ impl Connection {
         let mut fixed = [0; FIXED_BYTES];
         self.0.read_exact(&mut fixed)?;
         let length = |at: usize| u32::from_le_bytes(fixed[at..at + 4].try_into().expect("four bytes")) as usize;
-        let (mut header, mut tail) = (vec![0; length(4)], vec![0; length(8)]);
+        let mut header = vec![0; length(4)];
+        let mut tail = vec![0; length(8)];
         self.0.read_exact(&mut header)?;
         self.0.read_exact(&mut tail)?;
         Ok(Response::decode(&header, tail.into()).expect("an answer"))
@@ -81,9 +82,12 @@ impl Clients {
 
     /// Writes a new value, and returns whether that was acknowledged.
     fn write(&self, key: &str) -> bool {
-        let (value, call) = (self.writes.fetch_add(1, Relaxed).to_string(), Clock.now());
+        let value = self.writes.fetch_add(1, Relaxed).to_string();
+        let call = Clock.now();
         let version = self.writer.set(key, value.clone()).ok();
-        let (value, ret, ok) = (Some(value.as_bytes()), version.map(|_| Clock.now()), version.is_some());
+        let value = Some(value.as_bytes());
+        let ret = version.map(|_| Clock.now());
+        let ok = version.is_some();
         self.add(&Done { client: 0, op: Op::Write, key, value, version, if_version: None, call, ret, ok });
         ok
     }
@@ -101,7 +105,8 @@ impl Clients {
             ResponseBody::Error(_) => return Ok(()),
             other => panic!("{other:?}"),
         };
-        let (value, ret) = (version.map(|_| &answer.value[..]), Some(Clock.now()));
+        let value = version.map(|_| &answer.value[..]);
+        let ret = Some(Clock.now());
         self.add(&Done { client: 1, op: Op::Read, key, value, version, if_version: None, call, ret, ok: true });
         Ok(())
     }
@@ -144,7 +149,8 @@ fn survives_faults(io: &str) -> ReaderIo {
     // One writer, and a reader at each server. They end when `running` is dropped, also if the test fails.
     let running = Arc::new(());
     let start = |addr: Option<String>| {
-        let (clients, running) = (Arc::clone(&clients), Arc::downgrade(&running));
+        let clients = Arc::clone(&clients);
+        let running = Arc::downgrade(&running);
         std::thread::spawn(move || {
             for number in (0..usize::MAX).take_while(|_| running.strong_count() > 0) {
                 match &addr {

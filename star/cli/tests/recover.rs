@@ -127,7 +127,8 @@ fn a_later_survivor_that_an_old_control_file_lacks_supplies_the_objects() {
         Place::new(3).without_journals(),
     ] {
         let mut cluster = start(&place);
-        let (control, copy) = (directory(&cluster, "control", "a"), cluster.path().join("copy"));
+        let control = directory(&cluster, "control", "a");
+        let copy = cluster.path().join("copy");
         cluster.kill("a");
         assert!(Command::new("cp").arg("-a").args([&control, &copy]).status().expect("cp runs").success());
         cluster.start("a", &[]);
@@ -177,7 +178,8 @@ fn a_recovery_needs_stopped_servers_and_consent_to_lose_a_star() {
     let report = recover(&cluster, &["--others-stopped", "--json"]).expect(0).json();
     assert!(report["old_file"].as_str().is_some_and(|old| Path::new(old).exists() && Path::new(old) != file));
     let key_of = |list: &str| keys().nth(report[list][0].as_u64().expect(list) as usize).expect("a key");
-    let (kept, missing) = (key_of("current"), key_of("missing"));
+    let kept = key_of("current");
+    let missing = key_of("missing");
 
     cluster.start("a", &[]);
     assert_eq!(eventually(&cluster, &["get", &kept])["value"], "before");

@@ -130,7 +130,9 @@ impl Record {
     fn write(&self, client: &BlockingClient, key: &str, value: &str) -> bool {
         let call = Clock.now();
         let version = client.set(key, value.to_owned()).ok();
-        let (value, ret, ok) = (Some(value.as_bytes()), version.map(|_| Clock.now()), version.is_some());
+        let value = Some(value.as_bytes());
+        let ret = version.map(|_| Clock.now());
+        let ok = version.is_some();
         let done = Done { client: 0, op: Op::Write, key, value, version, if_version: None, call, ret, ok };
         self.history.lock().expect("no client panics").add(&done);
         ok
@@ -139,7 +141,8 @@ impl Record {
     /// Reads a key, and returns its value. `None` if the read fails.
     fn read(&self, client: &BlockingClient, key: &str) -> Option<Vec<u8>> {
         let call = Clock.now();
-        let (found, ret) = (client.get(key).ok()?, Some(Clock.now()));
+        let found = client.get(key).ok()?;
+        let ret = Some(Clock.now());
         let (value, version) = found.as_ref().map(|object| (object.value.as_ref(), object.version)).unzip();
         let done = Done { client: 1, op: Op::Read, key, value, version, if_version: None, call, ret, ok: true };
         self.history.lock().expect("no client panics").add(&done);
@@ -173,10 +176,13 @@ fn no_write_is_lost_while_every_machine_is_replaced() {
     let mut cluster = Deployment::start();
     cluster.settle();
     // The clients know only the first address, and must follow the cluster. They end when `running` is dropped.
-    let (record, running) = (Arc::new(Record::default()), Arc::new(()));
+    let record = Arc::new(Record::default());
+    let running = Arc::new(());
     let clients = [(); 2].map(|()| Arc::new(connect(&cluster.first_addr, false)));
     let start_client = |thread: usize| {
-        let (client, record, running) = (clients[thread].clone(), record.clone(), Arc::downgrade(&running));
+        let client = clients[thread].clone();
+        let record = record.clone();
+        let running = Arc::downgrade(&running);
         std::thread::spawn(move || {
             for round in (0..usize::MAX).take_while(|_| running.strong_count() > 0) {
                 record.work(&client, thread, round);

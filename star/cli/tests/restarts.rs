@@ -25,7 +25,8 @@ fn addrs_of_one_run(place: &Place) -> Vec<String> {
 fn write_threads_keep_their_ports_unless_one_is_taken() {
     let place = Place::new(1).with(THREE_WRITERS);
     // Ports below the ephemeral range, so that no other test gets one while the server is stopped.
-    let (file, port) = (place.path().join(".star/control/test/a.ports"), free_port_range(2));
+    let file = place.path().join(".star/control/test/a.ports");
+    let port = free_port_range(2);
     let first = addrs_of_one_run(&place);
     let port_of = |addr: &String| addr.rsplit_once(':').expect("a port").1.to_owned();
     let recorded = |addrs: &[String]| format!("1 {}\n2 {}\n", port_of(&addrs[1]), port_of(&addrs[2]));

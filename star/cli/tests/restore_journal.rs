@@ -26,7 +26,8 @@ fn write(place: &Place, prefix: &str, count: usize, bytes: usize) -> Objects {
 }
 
 fn read_all(place: &Place) -> Objects {
-    let (client, keys) = (connect(place), place.run(&["ls"]).expect(0).stdout);
+    let client = connect(place);
+    let keys = place.run(&["ls"]).expect(0).stdout;
     let read = |key: &str| client.get(key).expect("an answer").expect("an object").value.to_vec();
     keys.lines().map(|key| (key.into(), String::from_utf8(read(key)).expect("text"))).collect()
 }
@@ -77,8 +78,10 @@ fn kill_all(servers: Cluster) {
 
 #[test]
 fn the_journal_of_the_last_machine_restores_all_objects_and_stays_unchanged() {
-    let (old, new) = (Place::new(3), Place::new(1));
-    let (servers, _server) = (Cluster::serve(&old), Cluster::serve(&new));
+    let old = Place::new(3);
+    let new = Place::new(1);
+    let servers = Cluster::serve(&old);
+    let _server = Cluster::serve(&new);
     let mut objects = write(&old, "key", 40, 20);
     old.run(&["del", "key-1"]).expect(0);
     objects.remove("key-1");
@@ -131,7 +134,8 @@ fn the_journals_of_write_threads_are_included() {
 
     fs::remove_dir_all(journal(&old, "a.1")).expect("a journal");
     let (run, restored) = restore(&[&journal(&old, "a")], 1);
-    let (report, absent) = (run.json(), stars(&run.json(), "absent"));
+    let report = run.json();
+    let absent = stars(&run.json(), "absent");
     assert_eq!((&report["status"], &report["other_members"], absent.len()), (&json!("INCOMPLETE"), &json!(["a.1"]), 4));
     assert!(run.stderr.contains("not in these journals"), "{run:#?}");
     assert_eq!(restored, objects.into_iter().filter(|(key, _)| !absent.contains(&star_of(key))).collect());
@@ -160,7 +164,8 @@ fn an_unfinished_copy_is_reported() {
     let old = Place::new(1);
     let mut servers = Cluster::serve(&old);
     let objects = write(&old, "key", 64, 500_000);
-    let (addr, pace) = (free_addr(), "replication.copy_bytes_per_second=65536");
+    let addr = free_addr();
+    let pace = "replication.copy_bytes_per_second=65536";
     servers.add("x", &addr, &["--set", pace]);
     wait_until("the new server has journaled an object", || {
         let has_value = |bytes: Vec<u8>| bytes.split(|byte| *byte != b'.').any(|dots| dots.len() >= 500_000);
@@ -183,7 +188,8 @@ fn evicted_values_are_restored_and_damage_costs_only_the_damaged_objects() {
         command.env("TEST_STAR_SEGMENT_BYTES", "262144");
         command.args(["--set", "store.capacity_bytes=1048576", "--set", "limits.value_bytes_max=65536"]);
     });
-    let (saved, mut objects) = (journal(&old, "a"), write(&old, "large", 200, 8_000));
+    let saved = journal(&old, "a");
+    let mut objects = write(&old, "large", 200, 8_000);
     wait_until("snapshots have replaced the first log file", || {
         objects.extend(write(&old, "later", 20, 8_000));
         !fs::exists(format!("{saved}/log-1")).expect("a readable directory")

@@ -44,7 +44,8 @@ struct Gateway {
 
 impl Gateway {
     fn spawn(place: &Place, args: &[&str], variables: Variables<'_>) -> Self {
-        let (stdout, stderr) = (NamedTempFile::new().unwrap(), NamedTempFile::new().unwrap());
+        let stdout = NamedTempFile::new().unwrap();
+        let stderr = NamedTempFile::new().unwrap();
         let mut command = command(place, args, variables);
         command.arg("--until-stdin-closes").stdin(Stdio::piped());
         command.stdout(stdout.reopen().unwrap()).stderr(stderr.reopen().unwrap());
@@ -84,7 +85,8 @@ impl Gateway {
 
     /// Stores the path as its own content, and returns the status. A busy machine may cause 503, which is retried.
     fn put(&self, key: &Key, path: &str) -> u16 {
-        let ((agent, url), mut status) = (self.request(key, "PUT", path), 0);
+        let (agent, url) = self.request(key, "PUT", path);
+        let mut status = 0;
         wait_until("the gateway is available", || {
             status = agent.put(&url).send(path).unwrap().status().as_u16();
             status != 503
@@ -224,7 +226,8 @@ fn a_gateway_follows_the_keys_of_its_cluster() {
     let mut servers = Cluster::serve(&place);
     keys(&["add", "app", "--write", "one/"]);
     keys(&["add", "root", "--admin"]);
-    let (app, root) = (key_in(&place, "app.key"), key_in(&place, "root.key"));
+    let app = key_in(&place, "app.key");
+    let root = key_in(&place, "root.key");
     let gateway = Gateway::start(&place, &["--bucket", "one,two"], &[AWS, &[("STAR_KEY_FILE", "app.key")]].concat());
     assert_eq!([&key("aws"), &app, &root].map(|key| gateway.put(key, "/two/k")), [403, 403, 200]);
 

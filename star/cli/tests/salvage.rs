@@ -50,7 +50,8 @@ fn files(place: &Place, journal: &str, prefix: &str) -> BTreeMap<PathBuf, Vec<u8
 
 /// Overwrites the start of a key's value in these files.
 fn damage(place: &Place, journal: &str, prefix: &str, key: &str) {
-    let (marker, mut is_found) = (value(key, 0), false);
+    let marker = value(key, 0);
+    let mut is_found = false;
     for (path, mut bytes) in files(place, journal, prefix) {
         if let Some(at) = bytes.windows(marker.len()).position(|window| window == marker.as_bytes()) {
             bytes[at..at + marker.len()].fill(b'!');
@@ -70,7 +71,8 @@ fn salvage(place: &Place, code: i32, objects: &Objects) -> Value {
     let new = Place::new(1);
     let _server = Cluster::serve(&new);
     new.run(&["restore", place.path().join("saved.bak").to_str().expect("UTF-8")]).expect(0);
-    let (client, keys) = (connect(&new), new.run(&["ls"]).expect(0).stdout);
+    let client = connect(&new);
+    let keys = new.run(&["ls"]).expect(0).stdout;
     let read = |key: &str| client.get(key).expect("an answer").expect("an object").value.to_vec();
     let restored: Objects = keys.lines().map(|key| (key.into(), String::from_utf8(read(key)).expect("text"))).collect();
     assert!(restored == *objects, "other objects were restored: {:?}", restored.keys());
@@ -81,7 +83,8 @@ fn salvage(place: &Place, code: i32, objects: &Objects) -> Value {
 fn journals_fill_each_others_gaps_and_a_common_gap_is_reported() {
     let place = Place::new(3);
     let servers = Cluster::serve(&place);
-    let (client, mut objects) = (connect(&place), Objects::new());
+    let client = connect(&place);
+    let mut objects = Objects::new();
     write(&client, &mut objects, (0..60).map(|number| format!("key-{number}")), 20);
     place.run(&["del", "key-1"]).expect(0);
     objects.remove("key-1");
@@ -109,7 +112,8 @@ fn journals_fill_each_others_gaps_and_a_common_gap_is_reported() {
     }
     objects.remove(keys[4]);
     let report = salvage(&place, 1, &objects);
-    let (loss, losses) = (&report["stars"][0], report["stars"].as_array().map(Vec::len));
+    let loss = &report["stars"][0];
+    let losses = report["stars"].as_array().map(Vec::len);
     assert_eq!((&loss["star"], &loss["end_unknown"], losses), (&json!(star), &json!(false), Some(1)), "{report}");
     let seq = &loss["missing"][0][0];
     assert_eq!(loss["missing"], json!([[seq, seq]]), "{report}");
@@ -121,7 +125,8 @@ fn journals_fill_each_others_gaps_and_a_common_gap_is_reported() {
 fn values_and_snapshots_come_from_any_journal_that_has_them() {
     let place = Place::new(3);
     let servers = Cluster::serve_with(&place, |_, command| use_small_files(command));
-    let (client, mut objects) = (connect(&place), Objects::new());
+    let client = connect(&place);
+    let mut objects = Objects::new();
     write(&client, &mut objects, (0..200).map(|number| format!("key-{number}")), 8_000);
     wait_until("snapshots have replaced the first log file", || {
         write(&client, &mut objects, (0..20).map(|number| format!("later-{number}")), 8_000);
@@ -149,7 +154,8 @@ fn values_and_snapshots_come_from_any_journal_that_has_them() {
 fn a_restore_replaces_a_damaged_object_only_by_the_same_version() {
     let place = Place::new(1);
     let mut servers = Cluster::serve_with(&place, |_, command| use_small_files(command));
-    let (client, mut objects) = (connect(&place), Objects::new());
+    let client = connect(&place);
+    let mut objects = Objects::new();
     write(&client, &mut objects, ["same".to_owned()].into_iter(), 8_000);
     write(&client, &mut objects, ["newer".to_owned(), "deleted".to_owned()].into_iter(), 20);
     place.run(&["backup", "saved.bak"]).expect(0);

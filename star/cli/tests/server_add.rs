@@ -38,7 +38,8 @@ fn a_replacement_keeps_the_zone_and_the_write_threads() {
     let place = Place::new(1).with("[server]\nwriters = 2\n[limits]\nvalue_bytes_max = \"1 MiB\"");
     let (_running, peer) = cluster(&place);
     for zone in [&["--zone", "north"][..], &[]] {
-        let (machine, addr) = (TempDir::new().expect("a directory"), free_addr());
+        let machine = TempDir::new().expect("a directory");
+        let addr = free_addr();
         let _added = start(&machine, &peer, &[&["x", &addr], zone].concat());
         wait_until("both write threads run", || {
             server(&place, "x")["addr"] == addr && ["x", "x.1"].iter().all(|name| server(&place, name)["lease"] == true)
@@ -53,7 +54,8 @@ fn a_replacement_keeps_the_zone_and_the_write_threads() {
 fn a_refused_server_leaves_no_file() {
     let place = Place::new(1);
     let (_running, peer) = cluster(&place);
-    let (machine, taken) = (TempDir::new().expect("a directory"), TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let machine = TempDir::new().expect("a directory");
+    let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let taken = taken.local_addr().expect("an address").to_string();
     let cases = [
         (["a", &free_addr()], "server a is running at"),

@@ -6,7 +6,8 @@ use star_test_support::{Cluster, Place, Run, star};
 
 #[test]
 fn the_file_comes_from_the_flag_the_variable_the_working_directory_or_the_machine() {
-    let (home, work) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+    let home = tempfile::tempdir().expect("a directory");
+    let work = tempfile::tempdir().expect("a directory");
     for name in ["flag", "variable", "machine"] {
         fs::write(home.path().join(name), format!("cluster.name = '{name}'")).expect("a file");
     }

@@ -6,7 +6,8 @@ use star_test_support::{Cluster, Place, Signal, free_addr, star, wait_until};
 /// Waits until `star status --check` begins with this sentence, and returns its exit code.
 #[track_caller]
 fn check(place: &Place, sentence: &str) -> Option<i32> {
-    let (mut code, mut shown) = (None, String::new());
+    let mut code = None;
+    let mut shown = String::new();
     wait_until(sentence, || {
         let run = place.run(&["status", "--check"]);
         assert_ne!(run.code, Some(2), "{run:#?}");

@@ -21,7 +21,8 @@ fn cluster(value_bytes_max: &str) -> (Place, Cluster) {
 /// Starts a command, and writes `mebibytes` to its stdin, which stays open.
 fn feed(place: &Place, args: &[&str], mebibytes: usize) -> Process {
     let mut running = Process::spawn(star(place.path(), args).stdin(Stdio::piped()));
-    let (stdin, piece) = (running.stdin.as_mut().expect("a pipe"), pattern(MIB));
+    let stdin = running.stdin.as_mut().expect("a pipe");
+    let piece = pattern(MIB);
     (0..mebibytes).for_each(|_| stdin.write_all(&piece).expect("the program reads"));
     running
 }

@@ -12,7 +12,8 @@ use star_test_support::{Cluster, Place, Process, wait_until};
 
 #[test]
 fn the_store_of_another_cluster_with_the_same_name_is_not_read() {
-    let (near, far) = (Place::new(1), Place::new(1));
+    let near = Place::new(1);
+    let far = Place::new(1);
     let _servers = (Cluster::serve(&near), Cluster::serve(&far));
     near.run(&["set", "key", "near"]).expect(0);
     far.run(&["set", "key", "far"]).expect(0);

@@ -108,7 +108,8 @@ fn twenty_four_servers_lose_one_of_three_zones_and_no_write() {
         members.iter().map(|server| zone(*server)).collect::<BTreeSet<_>>().len() == 3
     });
     let client = BlockingClient::connect(&place.addrs, Options::default()).expect("the cluster serves");
-    let (acknowledged, is_over) = (Mutex::new(Vec::<String>::new()), AtomicBool::new(false));
+    let acknowledged = Mutex::new(Vec::<String>::new());
+    let is_over = AtomicBool::new(false);
     let count = || acknowledged.lock().expect("no panic").len();
     let wait_for_all_stars = |skipped: usize| {
         wait_until("each star has acknowledged a write", || {

@@ -37,7 +37,8 @@ impl Harness {
                 return None;
             }
             Call::Set { after, .. } => {
-                (self.revision, self.state) = (self.revision.next(), after);
+                self.revision = self.revision.next();
+                self.state = after;
                 Answer::Set(CasOutcome::Done(self.revision))
             }
             Call::Acquire(_) | Call::Renew(_) => Answer::Lease(true),
@@ -49,7 +50,8 @@ impl Harness {
     fn run_for(&mut self, millis: u64) {
         for _ in 0..millis / 10 {
             self.now = self.now + Duration::from_millis(10);
-            let (revision, mut inputs) = (self.revision, vec![Input::Look]);
+            let revision = self.revision;
+            let mut inputs = vec![Input::Look];
             if let Some((number, _)) = self.watch.take_if(|(_, known)| *known != revision) {
                 inputs.push(Input::Answer(number, Ok(self.document())));
             }
@@ -81,11 +83,14 @@ fn is_member_after(millis: u64, bug: Option<Bug>) -> bool {
     let mut agent =
         Agent::new(record(0, "a", 1), AgentConfig { cluster: "test".into(), plan, lease: LeaseConfig::default() });
     agent.plant(bug);
-    let (state, leased) = (Arc::new(state), vec!["a", "b"]);
+    let state = Arc::new(state);
+    let leased = vec!["a", "b"];
     let mut harness = Harness { agent, now: Time::ZERO, revision: Revision(1), state, leased, watch: None };
     harness.run_for(500);
     let (restarted, _) = register_restarted(&harness.state, &record(1, "b", 2), &BTreeSet::new()).expect("b is known");
-    (harness.revision, harness.state, harness.leased) = (harness.revision.next(), Arc::new(restarted), vec!["a"]);
+    harness.revision = harness.revision.next();
+    harness.state = Arc::new(restarted);
+    harness.leased = vec!["a"];
     harness.run_for(millis);
     harness.state.stars[0].is_member(ServerId(1))
 }

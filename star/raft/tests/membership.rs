@@ -43,7 +43,9 @@ async fn register(cluster: &Cluster, level: u32, draining: &[usize]) {
     let mut state = ClusterState::new("test-1", 1);
     for (id, member) in (0..).zip(&cluster.members) {
         let standing = if draining.contains(&usize::from(id)) { Standing::Draining } else { Standing::Active };
-        let (id, name, addr) = (ServerId(id), member.name.clone(), member.addr.clone());
+        let id = ServerId(id);
+        let name = member.name.clone();
+        let addr = member.addr.clone();
         state.servers.push(ServerRecord { id, name, addr, level, standing, ..ServerRecord::default() });
     }
     write_value(&cluster.client(), CLUSTER_KEY, state.encode()).await;
@@ -122,14 +124,16 @@ async fn renewals_need_no_disk_and_outlast_the_leader() {
     for index in 0..3 {
         cluster.restart(index).await;
     }
-    let (plane, began) = (cluster.client(), Clock.now());
+    let plane = cluster.client();
+    let began = Clock.now();
     assert_eq!(answered(|| plane.acquire("s", HOLDER, cluster.ttl)).await, Acquired::Held);
     let files = |cluster: &Cluster| {
         let read = |name| std::fs::read(cluster.options(0).directory.join(name)).ok();
         (read("control.redb"), read("control.journal"))
     };
     let renewed = loop {
-        let (before, sent) = (files(&cluster), Clock.now());
+        let before = files(&cluster);
+        let sent = Clock.now();
         for _ in 0..10 {
             sleep(Duration::from_millis(30)).await;
             assert_eq!(answered(|| plane.renew("s", HOLDER, cluster.ttl)).await, Renewed::Held);
@@ -156,7 +160,8 @@ async fn a_recovered_plane_admits_survivors_and_rejects_the_others() {
     sleep(Duration::from_millis(200)).await;
     let options = cluster.options(cluster.leader().await);
     let survivor = cluster.members.iter().position(|member| member.name == options.me).expect("a member");
-    let (kept, lost) = ((survivor + 1) % 3, (survivor + 2) % 3);
+    let kept = (survivor + 1) % 3;
+    let lost = (survivor + 2) % 3;
     assert!(recovery::read(&options).is_err(), "it is running");
     (0..3).for_each(|index| cluster.stop(index));
 

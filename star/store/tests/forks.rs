@@ -77,7 +77,8 @@ impl Fixture {
         let serial = SERIAL.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         let mut store = MappedStore::create(&options(path, 4 << 20)).unwrap();
         allow(&mut store);
-        let (reader, key) = (Reader::open(path).unwrap(), Key::new("key"));
+        let reader = Reader::open(path).unwrap();
+        let key = Key::new("key");
         let mut this = Self { store, reader, key, written: 0, _serial: serial };
         this.write();
         this
@@ -115,11 +116,14 @@ fn is_intact(object: &Ref) -> bool {
 fn parent_and_child_pin_independently() {
     let directory = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::new(&directory.path().join("store"));
-    let (kept, dropped) = (fixture.hold(), fixture.hold());
+    let kept = fixture.hold();
+    let dropped = fixture.hold();
     fixture.write();
     let second = fixture.hold();
     let mut child = {
-        let (kept, dropped, second) = (&raw const kept, &raw const dropped, &raw const second);
+        let kept = &raw const kept;
+        let dropped = &raw const dropped;
+        let second = &raw const second;
         // SAFETY: in the child these are copies that nobody else uses or drops.
         let take = |object: *const Ref| unsafe { object.read() };
         Child::fork(vec![
@@ -128,7 +132,8 @@ fn parent_and_child_pin_independently() {
                 true
             }),
             Box::new(move || {
-                let (dropped, second) = (take(dropped), take(second));
+                let dropped = take(dropped);
+                let second = take(second);
                 let are_intact = is_intact(&dropped) && is_intact(&second);
                 drop((dropped, second));
                 let_go();
@@ -150,7 +155,8 @@ fn parent_and_child_pin_independently() {
 fn a_child_keeps_an_inherited_object_in_chunks() {
     let directory = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::new(&directory.path().join("store"));
-    let (key, value) = (fixture.key.clone(), pattern(1, 200_000));
+    let key = fixture.key.clone();
+    let value = pattern(1, 200_000);
     let run = set_chunks(&mut fixture.store, &key, 1, &value, 64 << 10);
     set_head(&mut fixture.store, &key, 1, vec![run]);
     let held = fixture.hold();
@@ -178,7 +184,8 @@ fn killing_a_child_releases_its_pins() {
     let directory = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::new(&directory.path().join("store"));
     let held = fixture.hold();
-    let (first, second) = (Child::fork(Vec::new()), Child::fork(Vec::new()));
+    let first = Child::fork(Vec::new());
+    let second = Child::fork(Vec::new());
     drop(held);
     fixture.write();
     assert_eq!(fixture.pinned(), 1);
@@ -213,7 +220,8 @@ fn a_reader_of_the_parent_pins_nothing_in_the_child() {
     let path = directory.path().join("store");
     let mut fixture = Fixture::new(&path);
     drop(fixture.hold());
-    let (reader, key) = (&raw const fixture.reader, fixture.key.clone());
+    let reader = &raw const fixture.reader;
+    let key = fixture.key.clone();
     let mut child = Child::fork(vec![Box::new(move || {
         // SAFETY: the parent's reader stays where it is.
         let refused = unsafe { &*reader }.get_ref(&key).is_err();
@@ -233,7 +241,8 @@ fn a_reader_of_the_parent_pins_nothing_in_the_child() {
 fn writes_to_a_draft_do_not_change_the_store() {
     let directory = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::new(&directory.path().join("store"));
-    let (object, mut draft) = (fixture.hold(), Draft::new(fixture.hold()).unwrap());
+    let object = fixture.hold();
+    let mut draft = Draft::new(fixture.hold()).unwrap();
     let place = object.place().unwrap();
     let mut read = vec![0; BYTES];
     std::os::unix::fs::FileExt::read_exact_at(&place.file, &mut read, place.offset).unwrap();

@@ -30,7 +30,8 @@ fn fill(store: &mut MappedStore, first: u64, bytes: usize) -> u64 {
 }
 
 fn read_all(path: &Path, count: u64) {
-    let (reader, mut value) = (Reader::open(path).unwrap(), Vec::new());
+    let reader = Reader::open(path).unwrap();
+    let mut value = Vec::new();
     for number in 0..count {
         assert!(matches!(reader.get(&key(number), &mut value), Answer::Found { .. }), "{number}");
         assert_eq!(value.last(), Some(&(number as u8)));
@@ -57,7 +58,8 @@ fn a_store_starts_small_and_a_restart_neither_copies_nor_enlarges_it() {
         // More keys than the first buckets are for.
         assert!((0..30_000).all(|number| set(&mut store, &key(number), 1, &[number as u8])));
         assert!((30_000..30_012).all(|number| set(&mut store, &key(number), 1, &vec![number as u8; 1 << 20])));
-        let (reserved, inode) = (store.reserved_bytes(), fs::metadata(&path).unwrap().ino());
+        let reserved = store.reserved_bytes();
+        let inode = fs::metadata(&path).unwrap().ino();
         assert!((12 * MIB..24 * MIB).contains(&reserved), "{reserved}");
         drop(store);
         assert_eq!(StoreFile::open(&path).unwrap().verify().objects, 30_012);

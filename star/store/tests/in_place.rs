@@ -87,7 +87,8 @@ fn is_intact(object: &Ref) -> bool {
 fn a_value_is_served_without_its_trailer_until_it_is_due() {
     let Fixture { store, reader, key, .. } = &mut Fixture::new();
     for (bytes, metadata_bytes) in [(0, 0), (101, 0), (101, 5_000), (50_003, 700)] {
-        let (data, mut buffer) = (pattern(1, bytes), Vec::new());
+        let data = pattern(1, bytes);
+        let mut buffer = Vec::new();
         let mut info = ObjectInfo::plain(Version(7), bytes as u64, Encoding::Json);
         info.attributes.metadata.insert("name".into(), "v".repeat(metadata_bytes));
         info.expires_ms = Some(u64::MAX);
@@ -129,7 +130,8 @@ fn chunks_form_one_buffer() {
     let mut fixture = Fixture::new();
     for (version, bytes) in (1..).zip([1, CHUNK, CHUNK + 1, 2 * CHUNK + 16_383, 2 * CHUNK + 16_384, BYTES]) {
         fixture.write(version, bytes);
-        let (held, mut draft) = (fixture.hold(), Draft::new(fixture.hold()).unwrap());
+        let held = fixture.hold();
+        let mut draft = Draft::new(fixture.hold()).unwrap();
         assert_eq!((held.len(), held.version(), held.encoding()), (bytes, Version(version), Encoding::Raw));
         assert!(*draft == *held && fixture.copy() == *held && held.place().is_err());
         draft.fill(0);
@@ -142,10 +144,12 @@ fn chunks_form_one_buffer() {
 #[test]
 fn an_object_above_4_gib_is_one_buffer() {
     const RUN: usize = 4 << 20;
-    let (mut fixture, value) = (Fixture::new(), pattern(1, RUN));
+    let mut fixture = Fixture::new();
+    let value = pattern(1, RUN);
     let run = set_chunks(&mut fixture.store, &fixture.key, 1, &value, RUN / 2);
     set_head(&mut fixture.store, &fixture.key, 1, vec![run; 1100]);
-    let (held, draft) = (fixture.hold(), Draft::new(fixture.hold()).unwrap());
+    let held = fixture.hold();
+    let draft = Draft::new(fixture.hold()).unwrap();
     for bytes in [&*held, &*draft] {
         assert_eq!(bytes.len(), 1100 * RUN);
         assert!([0, 512, 1024, 1099].iter().all(|run| bytes[run * RUN..][..RUN] == *value));
@@ -154,7 +158,8 @@ fn an_object_above_4_gib_is_one_buffer() {
 
 #[test]
 fn runs_that_are_not_whole_pages_can_only_be_copied() {
-    let (mut fixture, value) = (Fixture::new(), pattern(1, BYTES));
+    let mut fixture = Fixture::new();
+    let value = pattern(1, BYTES);
     for (id, first) in [(1, CHUNK + 20_001), (3, 4096)] {
         let parts = [(id, &value[..first]), (id + 1, &value[first..])];
         let runs = parts.map(|(id, part)| set_chunks(&mut fixture.store, &fixture.key, id, part, CHUNK));
@@ -215,7 +220,8 @@ fn collected_chunks_stay_while_their_head_is_pinned_also_after_restarts() {
 fn a_restart_does_not_take_a_freed_chunk_for_a_mapped_one() {
     const BYTES: usize = 5 * 4096 - 1000;
     let mut fixture = Fixture::new();
-    let (key, value) = (fixture.key.clone(), pattern(1, BYTES));
+    let key = fixture.key.clone();
+    let value = pattern(1, BYTES);
     let run = Run::new(1.into(), BYTES as u64, CHUNK as u32);
     for (filler_kib, is_freed_lower) in (17..=28).flat_map(|kib| [(kib, false), (kib, true)]) {
         // Large blocks come from the top of the area, so the filler shifts the next chunk down. It writes only its own header.
@@ -242,7 +248,8 @@ fn a_restart_does_not_take_a_freed_chunk_for_a_mapped_one() {
 #[test]
 fn defragmentation_keeps_chunks_aligned_and_leaves_mapped_ones() {
     let mut fixture = Fixture::new();
-    let (mut objects, mut gaps) = (Vec::new(), Vec::new());
+    let mut objects = Vec::new();
+    let mut gaps = Vec::new();
     for number in 0..28 {
         fixture.key = Key::new(format!("object-{number}"));
         fixture.write(number + 1, 2 * CHUNK);
@@ -278,8 +285,10 @@ fn a_resize_keeps_chunks_aligned() {
 fn readers_never_see_a_mixture_while_chunks_are_collected_at_once() {
     let mut fixture = Fixture::new();
     let mut run = fixture.write(1, BYTES);
-    let (reader, key) = (Reader::open(fixture.store.path()).unwrap(), fixture.key.clone());
-    let (is_over, reads) = (AtomicBool::new(false), AtomicU64::new(0));
+    let reader = Reader::open(fixture.store.path()).unwrap();
+    let key = fixture.key.clone();
+    let is_over = AtomicBool::new(false);
+    let reads = AtomicU64::new(0);
     thread::scope(|scope| {
         let reading = scope.spawn(|| {
             let mut copy = Vec::new();

@@ -111,7 +111,8 @@ fn written_records_survive_every_restart() {
         directory = server.stop();
         if run % 2 == 1 {
             let moved = if run == 1 { in_memory() } else { tempfile::tempdir().unwrap() };
-            let (from, to) = (directory.path().join("journal"), moved.path().join("journal"));
+            let from = directory.path().join("journal");
+            let to = moved.path().join("journal");
             fs::create_dir(&to).unwrap();
             for entry in fs::read_dir(from).unwrap() {
                 let path = entry.unwrap().path();
@@ -126,7 +127,8 @@ fn written_records_survive_every_restart() {
 #[test]
 fn on_a_memory_file_system_most_turns_are_written_inline() {
     let (mut server, _) = Server::start(in_memory()).unwrap();
-    let (mut inline, mut written) = (0, Vec::new());
+    let mut inline = 0;
+    let mut written = Vec::new();
     for turn in 1..=1_500_u64 {
         let records = turn.to_le_bytes().repeat(1 + turn as usize % 10);
         server.end_turn(&records);
@@ -222,8 +224,10 @@ fn a_read_only_open_reports_damage_and_changes_nothing() {
     let directory = server.stop();
     let names =
         || fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()).collect::<std::collections::BTreeSet<_>>();
-    let (before, read) = (names(), || Journal::open_to_read(&path).unwrap());
-    let ((journal, damage), (second, _)) = (read(), read());
+    let before = names();
+    let read = || Journal::open_to_read(&path).unwrap();
+    let (journal, damage) = read();
+    let (second, _) = read();
     assert!(damage.is_empty(), "{damage:?}");
     assert!(matches!(Journal::open(options(directory.path())), Err(JournalError::InUse { .. })));
     journal.check_snapshots(STARS).unwrap();
@@ -261,7 +265,8 @@ fn deferred_syncs_survive_a_kill_but_not_always_a_machine_failure() {
     }
     // Copied while it runs, as a killed process leaves it.
     let killed = tempfile::tempdir().unwrap();
-    let (from, to) = (directory.path().join("journal"), killed.path().join("journal"));
+    let from = directory.path().join("journal");
+    let to = killed.path().join("journal");
     fs::create_dir(&to).unwrap();
     for entry in fs::read_dir(&from).unwrap() {
         let path = entry.unwrap().path();

@@ -99,7 +99,8 @@ impl Damage {
             Extent::Two => 2,
             Extent::AllDifferent | Extent::AllSame => usize::MAX,
         });
-        let (mut damage, mut chosen) = (Self::default(), Vec::<u32>::new());
+        let mut damage = Self::default();
+        let mut chosen = Vec::<u32>::new();
         for server in servers {
             let targets = targets(template, cell.file, server);
             if targets.is_empty() {

@@ -73,7 +73,8 @@ fn a_seeded_sample_of_the_matrix() {
 #[test]
 #[ignore = "takes most of an hour: make damage"]
 fn every_cell_of_the_matrix() {
-    let (seed, filter) = (number_from("DAMAGE_SEED", 1), env::var("DAMAGE_CELLS").unwrap_or_default());
+    let seed = number_from("DAMAGE_SEED", 1);
+    let filter = env::var("DAMAGE_CELLS").unwrap_or_default();
     let matches = |cell: &Cell| {
         let name = cell.to_string();
         filter.split_terminator('/').all(|wanted| name.split('/').any(|part| part == wanted))

@@ -184,7 +184,9 @@ struct Round {
 /// Reads every key at every server. A wrong answer is an error.
 fn read_all(template: &Template, cluster: &CellCluster, allowed: &AllowedFailures<'_>) -> Result<Round, String> {
     let keys: Vec<&str> = template.objects.keys().map(String::as_str).collect();
-    let (mut served, mut refusals, mut pending) = (BTreeSet::new(), BTreeMap::new(), None);
+    let mut served = BTreeSet::new();
+    let mut refusals = BTreeMap::new();
+    let mut pending = None;
     for server in cluster.servers().filter(|server| cluster.is_running(*server)) {
         let serving = cluster.serving(server);
         if !serving.contains(&true) && allowed.refused.is_empty() && allowed.down.is_empty() {
@@ -213,7 +215,8 @@ fn read_all(template: &Template, cluster: &CellCluster, allowed: &AllowedFailure
                     refusals.insert(*key, result.to_string());
                     continue;
                 }
-                let (found, latest) = (result["value"].as_str(), template.objects[*key].value.as_deref());
+                let found = result["value"].as_str();
+                let latest = template.objects[*key].value.as_deref();
                 if found != latest && !allowed.outdated.contains(key) {
                     let [found, latest] = [found, latest].map(|value| value.unwrap_or("NOT_FOUND"));
                     return Err(format!("server {server} answers {found:.10} for {key}, not {latest:.10}"));

@@ -84,7 +84,9 @@ fn record(content: &[u8]) -> Vec<u8> {
 
 /// Returns a valid hello of TLS 1.2, with ECDHE-ECDSA-AES128-GCM-SHA256. This build of rustls may be unable to make one.
 fn hello_of_tls_12() -> Vec<u8> {
-    let (groups, formats, signatures) = ([0, 10, 0, 4, 0, 2, 0, 23], [0, 11, 0, 2, 1, 0], [0, 13, 0, 4, 0, 2, 4, 3]);
+    let groups = [0, 10, 0, 4, 0, 2, 0, 23];
+    let formats = [0, 11, 0, 2, 1, 0];
+    let signatures = [0, 13, 0, 4, 0, 2, 4, 3];
     let extensions = [&groups[..], &formats, &signatures].concat();
     let body = [&[3, 3][..], &[7; 32], &[0, 0, 2, 0xc0, 0x2b, 1, 0, 0, extensions.len() as u8], &extensions].concat();
     record(&[&[1, 0, 0, body.len() as u8][..], &body].concat())

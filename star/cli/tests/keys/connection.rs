@@ -102,7 +102,8 @@ impl Connection {
 
     /// Completes the client's part of the handshake. The server checks the client's certificate only after that.
     pub(crate) fn tls(addr: &str, config: Arc<ClientConfig>) -> Self {
-        let (mut connection, mut tls) = (Self::plain(addr), crate::keys::certificates::begin_handshake(config));
+        let mut connection = Self::plain(addr);
+        let mut tls = crate::keys::certificates::begin_handshake(config);
         while tls.is_handshaking() {
             tls.complete_io(&mut connection.socket).expect("a handshake");
         }
@@ -190,7 +191,8 @@ impl Connection {
         let text = match self.frame()? {
             Frame::Json(text) => text.to_vec(),
             Frame::Compact { kind: FrameKind::Response, header, tail, .. } => {
-                let (response, mut message) = (Response::decode(&header, tail).expect("a response"), Vec::new());
+                let response = Response::decode(&header, tail).expect("a response");
+                let mut message = Vec::new();
                 json::response(&response.body, &response.value, &mut message);
                 message.split_off(frame::JSON_LENGTH_BYTES)
             }

@@ -135,7 +135,8 @@ fn watches_show_only_readable_keys_and_end_with_the_key() {
     for codec in CODECS {
         // Several readable parts, one, and a readable prefix.
         for (prefix, limit) in [("", 1000), ("", 1), ("d/", 2), ("d/e", 1000), ("d/e/", 1000)] {
-            let (mut connection, mut seen) = (server.log_in(addr, &key), Vec::<String>::new());
+            let mut connection = server.log_in(addr, &key);
+            let mut seen = Vec::<String>::new();
             position = start.clone();
             wait_until("the last change is reported", || {
                 let request = json!({"type": "WATCH", "prefix": prefix, "after": position, "limit": limit});

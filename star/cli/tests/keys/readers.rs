@@ -20,8 +20,8 @@ fn reader_threads_refuse_and_count_under_io_uring() {
 
 fn refuse_and_count(io: &str) {
     let server = Server::with_readers(2, io);
-    let (key, admin) =
-        (server.cluster.new_key("shop", &["--write", "shop/"]), server.cluster.new_key("admin", &["--admin"]));
+    let key = server.cluster.new_key("shop", &["--write", "shop/"]);
+    let admin = server.cluster.new_key("admin", &["--admin"]);
     let read = |key: &str| Codec::Compact.encode(&get(key));
     for port in &server.ports {
         let at_reader = |key| server.move_to_reader(port, server.log_in(&port.addr, key));
@@ -56,7 +56,8 @@ fn refuse_and_count(io: &str) {
 
         // Neither a corrupt record nor the valid one after it is served.
         for request in [get(&port.shop), set(&port.shop, "changed")] {
-            let (mut connection, request) = (at_reader(&key), Codec::Compact.encode(&request));
+            let mut connection = at_reader(&key);
+            let request = Codec::Compact.encode(&request);
             let mut records = connection.encrypt(&request);
             *records.last_mut().expect("a record") ^= 1;
             records.extend(connection.encrypt(&request));
@@ -68,8 +69,8 @@ fn refuse_and_count(io: &str) {
     let at_readers = |connect: &dyn Fn(&str) -> Connection| -> Vec<_> {
         server.ports.iter().map(|port| (port, server.move_to_reader(port, connect(&port.addr)))).collect()
     };
-    let (revoked, kept) =
-        (at_readers(&|addr| server.log_in(addr, &key)), at_readers(&|addr| server.log_in(addr, &admin)));
+    let revoked = at_readers(&|addr| server.log_in(addr, &key));
+    let kept = at_readers(&|addr| server.log_in(addr, &admin));
     server.cluster.keys(&["revoke", "shop"]);
     for (port, connection) in revoked {
         let errors = server.counted(Refusal::RevokedKey, || connection.errors_until_closed(&read(&port.shop)));
@@ -77,7 +78,8 @@ fn refuse_and_count(io: &str) {
     }
 
     server.cluster.keys(&["require", "--undo"]);
-    let (plain, keyless) = (at_readers(&Connection::plain), at_readers(&|addr| server.tls(addr)));
+    let plain = at_readers(&Connection::plain);
+    let keyless = at_readers(&|addr| server.tls(addr));
     let refused = server.cluster.run(&["keys", "require"]);
     assert!(refused.code != Some(0) && refused.stderr.contains("127.0.0.1"), "{refused:?}");
     server.cluster.keys(&["require", "--force"]);

@@ -72,7 +72,8 @@ fn read_responses_late(server: &Server, key: &KeyFile) {
         status["counters"]["reads_clean"].as_u64().expect("a count")
             - status["readers"]["reads"].as_u64().expect("a count")
     };
-    let (before, by_readers) = (by_write_thread(), server.reader_reads(port));
+    let before = by_write_thread();
+    let by_readers = server.reader_reads(port);
     // Small batches, because a reader thread hands on a batch that is too large without having sent anything.
     let mut sent = 0;
     while by_write_thread() == before {
@@ -89,7 +90,8 @@ fn read_responses_late(server: &Server, key: &KeyFile) {
 }
 
 fn split_records(server: &Server, key: &KeyFile) {
-    let (port, mut random) = (&server.ports[0], Random::new(55));
+    let port = &server.ports[0];
+    let mut random = Random::new(55);
     // A round trip on another connection lets the server read each part by itself.
     let mut other = server.log_in(&port.addr, key);
     let mut send_in_parts = |connection: &mut Connection, bytes: &[u8], part_bytes_max: u64| {
@@ -140,8 +142,8 @@ fn transfer_large_values(server: &Server, key: &KeyFile) {
             receive_all(&mut reader, 3, |id| if id == 1 { ORIGINAL } else { &value });
         }
     }
-    let (client, value) =
-        (server.cluster.client(Some(&server.cluster.path().join("shop.key"))), Bytes::from(text(2, 9 << 20)));
+    let client = server.cluster.client(Some(&server.cluster.path().join("shop.key")));
+    let value = Bytes::from(text(2, 9 << 20));
     client.set("shop/large", value.clone()).expect("a write");
     assert!(client.get("shop/large").expect("a read").expect("an object").value == value);
 }

@@ -27,7 +27,8 @@ fn requests(key: &str) -> Vec<Vec<u8>> {
 /// Returns a hello that the port would accept from a server, a frame of replication, and a call to the control plane.
 pub(crate) fn server_frames(server: &Server, port: &Port) -> [Vec<u8>; 3] {
     let status = server.status(&port.addr);
-    let (cluster, to) = (status["cluster"]["cluster"].as_str().expect("a name"), status["id"].as_u64().expect("an id"));
+    let cluster = status["cluster"]["cluster"].as_str().expect("a name");
+    let to = status["id"].as_u64().expect("an id");
     let hello = (cluster, to as u16, 1 - to as u16, 1_u64);
     [frame_of(FrameKind::Hello, &hello), frame_of(FrameKind::Peer, &0_u8), control_call()]
 }
@@ -36,7 +37,9 @@ pub(crate) fn server_frames(server: &Server, port: &Port) -> [Vec<u8>; 3] {
 fn a_client_without_a_valid_key_is_refused_and_counted_at_every_port() {
     let server = start();
     let key = server.cluster.new_key("shop", &["--write", "shop/"]);
-    let (mut wrong_secret, mut unknown_id, mut no_secret) = (key.clone(), key.clone(), key.clone());
+    let mut wrong_secret = key.clone();
+    let mut unknown_id = key.clone();
+    let mut no_secret = key.clone();
     wrong_secret.secret = Secret::new("x".repeat(key.secret.expose().len()));
     unknown_id.id = "unknown".to_owned();
     no_secret.secret = Secret::new("");
@@ -80,7 +83,8 @@ fn a_client_without_a_valid_key_is_refused_and_counted_at_every_port() {
     }
 
     // The server itself closes a refused connection, whatever the reason.
-    let (port, read) = (&server.ports[1], Codec::Compact.encode(&get(&server.ports[1].shop)));
+    let port = &server.ports[1];
+    let read = Codec::Compact.encode(&get(&server.ports[1].shop));
     assert_eq!(Connection::plain(&port.addr).errors_until_closed(&read), ["DISABLED"]);
     assert_eq!(server.tls(&port.addr).errors_until_closed(&after_auth(&wrong_secret, &read)), ["UNAUTHENTICATED"]);
     assert_eq!(server.log_in(&port.addr, &key).errors_until_closed(&control_call()), ["UNAUTHENTICATED"]);
@@ -171,7 +175,8 @@ fn open_connections_end_when_their_ca_is_no_longer_trusted() {
     let server = Server::start(1, "off", "");
     let port = &server.ports[0];
     let config = server.authority.config(Some(CONTROL), Some(&server.authority.server()));
-    let (mut control, mut client) = (Connection::tls(&port.addr, config), server.as_server(&port.addr));
+    let mut control = Connection::tls(&port.addr, config);
+    let mut client = server.as_server(&port.addr);
     assert_eq!(outcome(&control.response().expect("a confirmation")), "OK");
     for step in ["begin", "switch"] {
         server.cluster.keys(&["rotate", step]);

@@ -80,7 +80,8 @@ fn every_request_needs_its_right() {
         (&writer, "docs/", false, false),
         (&admin, "docs/", true, true),
     ];
-    let (mut owner, mut uploads) = (server.as_server(addr), 0);
+    let mut owner = server.as_server(addr);
+    let mut uploads = 0;
     for codec in CODECS {
         for (key, prefix, may_read, may_write) in cases {
             owner.ok(&set(&format!("{prefix}x"), ORIGINAL));
@@ -137,7 +138,8 @@ fn refuse_partly_allowed_requests(server: &Server, writer: &KeyFile) {
 fn refuse_compact_only_requests(server: &Server, writer: &KeyFile) {
     let port = &server.ports[0];
     let mut connection = server.log_in(&port.addr, writer);
-    let (run, within) = (1.into(), vec!["other/".into()]);
+    let run = 1.into();
+    let within = vec!["other/".into()];
     let list = |prefix: &str| ObjectRequest::ListWithin {
         within: Vec::clone(&within),
         prefix: prefix.into(),
@@ -164,7 +166,8 @@ fn refuse_compact_only_requests(server: &Server, writer: &KeyFile) {
 
 fn need_an_admin_key(server: &Server, everything: &KeyFile, admin: &KeyFile) {
     let addr = &server.ports[0].addr;
-    let (mut everything, mut admin) = (server.log_in(addr, everything), server.log_in(addr, admin));
+    let mut everything = server.log_in(addr, everything);
+    let mut admin = server.log_in(addr, admin);
     for codec in CODECS {
         assert_forbidden(server, &mut everything, &codec.encode(&json!({"type": "FAIL_PROCESS"})));
         for kind in ["FAIL_LINK", "FIX_LINK"] {
@@ -173,14 +176,16 @@ fn need_an_admin_key(server: &Server, everything: &KeyFile, admin: &KeyFile) {
             assert_ne!(outcome(&admin.ask(codec, &request)), "FORBIDDEN");
         }
     }
-    let (condition, request_id) = (Condition::Restore { expected: Version(0), generation: 1 }, RequestId::Unnamed);
+    let condition = Condition::Restore { expected: Version(0), generation: 1 };
+    let request_id = RequestId::Unnamed;
     let set = RequestBody::Set {
         key: Key::new("restored/1"),
         encoding: Encoding::Raw,
         condition,
         request_id: request_id.clone(),
     };
-    let (key, options) = (Key::new("restored/2"), WriteOptions::default().content_type("text/plain"));
+    let key = Key::new("restored/2");
+    let options = WriteOptions::default().content_type("text/plain");
     let put = ObjectRequest::Put { key, options, runs: Vec::new(), condition, request_id };
     let value = Bytes::from("restored");
     for request in [Request { body: set, value: value.clone() }, put.with_value(value)] {
@@ -207,9 +212,10 @@ fn keep_request_ids_apart(server: &Server, one: &KeyFile, other: &KeyFile) {
 #[test]
 fn large_objects_and_the_mapped_store_follow_the_rights() {
     let server = Server::start(1, "auto", "");
-    let (cluster, other) = (&server.cluster, &server.ports[0].other);
-    let (writer, reader) =
-        (cluster.add_key("writer", &["--write", "doc/"]), cluster.add_key("reader", &["--read", "doc/"]));
+    let cluster = &server.cluster;
+    let other = &server.ports[0].other;
+    let writer = cluster.add_key("writer", &["--write", "doc/"]);
+    let reader = cluster.add_key("reader", &["--read", "doc/"]);
     let wide = cluster.add_key("wide", &["--read", "", "--write", "doc/"]);
     let admin = cluster.add_key("admin", &["--admin"]);
     let connect = |key, transport| {
@@ -217,7 +223,8 @@ fn large_objects_and_the_mapped_store_follow_the_rights() {
         BlockingClient::connect(&cluster.place.addrs, options.with_key_file(key))
     };
     let value = |bytes: usize, step: usize| (0..bytes).map(|at| (at * step % 251) as u8).collect::<Bytes>();
-    let (in_one, in_chunks) = (1 << 20, 9 << 20);
+    let in_one = 1 << 20;
+    let in_chunks = 9 << 20;
 
     assert!(matches!(connect(&writer, Transport::Shm), Err(ClientError::NoMappedStore(_))));
     let restricted = connect(&writer, Transport::Auto).expect("a client");
@@ -227,8 +234,8 @@ fn large_objects_and_the_mapped_store_follow_the_rights() {
 
     let mapped = connect(&wide, Transport::Shm).expect("a key that reads everything maps the store");
     wait_until("the mapped store serves a read", || matches!(mapped.try_get_ref(other), Some(Some(_))));
-    let (reader, admin) =
-        (connect(&reader, Transport::Auto).expect("a client"), connect(&admin, Transport::Shm).expect("a client"));
+    let reader = connect(&reader, Transport::Auto).expect("a client");
+    let admin = connect(&admin, Transport::Shm).expect("a client");
     for (step, client) in [(1, &restricted), (2, &mapped), (3, &admin)] {
         for (key, bytes) in [("doc/one", in_one), ("doc/chunks", in_chunks)] {
             let value = value(bytes, step);

@@ -54,7 +54,8 @@ impl Server {
                 && addrs.len() == writers
         });
         for addr in addrs {
-            let (shop, other) = (server.create_object(&addr, "shop/"), server.create_object(&addr, "other/"));
+            let shop = server.create_object(&addr, "shop/");
+            let other = server.create_object(&addr, "other/");
             server.ports.push(Port { addr, shop, other });
         }
         server
@@ -62,7 +63,8 @@ impl Server {
 
     /// Writes an object under `prefix` that this port serves, and returns its key.
     fn create_object(&self, addr: &str, prefix: &str) -> String {
-        let (mut connection, mut number) = (self.as_server(addr), 0);
+        let mut connection = self.as_server(addr);
+        let mut number = 0;
         wait_until("the port serves a key", || {
             number += 1;
             outcome(&connection.ask(Codec::Json, &set(&format!("{prefix}{number}"), ORIGINAL))) == "OK"

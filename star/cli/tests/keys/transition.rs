@@ -100,7 +100,8 @@ fn the_ca_is_replaced_without_a_failed_request() {
         copy_folder(&cluster.folder(), &cluster.path().join(copy));
     }
     let cluster = start_all(cluster);
-    let (key, old_key) = (cluster.add_key("app", &["--write", "key-"]), cluster.path().join("old.key"));
+    let key = cluster.add_key("app", &["--write", "key-"]);
+    let old_key = cluster.path().join("old.key");
     fs::copy(&key, &old_key).expect("a copy");
     let old_ca = cluster.security()["a"].issuer.clone();
     let load = Load::start(&cluster.place.addrs, Some(&key));
@@ -168,12 +169,16 @@ fn leases_hold_while_a_thousand_clients_connect_at_once() {
     let patience = Duration::from_mins(1);
     let mut options = Options { transport: Transport::Tcp, give_up_after: patience, ..Options::default() };
     let network = &mut options.network;
-    (network.pool_size, network.connect_timeout, network.request_timeout) = (1, patience, patience);
-    let (options, deadline) = (options.with_key_file(key), Clock.now() + patience);
+    network.pool_size = 1;
+    network.connect_timeout = patience;
+    network.request_timeout = patience;
+    let options = options.with_key_file(key);
+    let deadline = Clock.now() + patience;
     block_on(async {
         let mut clients = JoinSet::new();
         for addr in cluster.place.addrs.iter().cycle().take(1000) {
-            let (addrs, options) = ([addr.clone()], options.clone());
+            let addrs = [addr.clone()];
+            let options = options.clone();
             clients.spawn(async move {
                 let mut client = StarClient::connect(&addrs, options.clone()).await;
                 // Servers limit the time of a handshake, and on a starved machine this thread exceeds that.

@@ -72,7 +72,8 @@ fn snapshot_of(server: &Server, key: &Key) -> Vec<u8> {
 
 #[test]
 fn a_damaged_value_is_marked_and_its_repair_survives_a_restart() {
-    let (mut server, key) = (filled(), Key::new("key-3"));
+    let mut server = filled();
+    let key = Key::new("key-3");
     corrupt(&server, "key-3");
     assert_eq!(server.try_read("key-3"), Err(ValueFault::Damaged));
     assert!(server.read("key-4"), "its neighbour is read from the same file");
@@ -152,7 +153,8 @@ fn delete_most(server: &mut Server) {
 
 #[test]
 fn compaction_finds_damage_and_keeps_its_file() {
-    let (mut server, key) = (filled(), Key::new("key-3"));
+    let mut server = filled();
+    let key = Key::new("key-3");
     let path = corrupt(&server, "key-3");
     // Its file is the emptiest, so compaction selects it. Which keys share that file depends on when snapshots ran.
     let contents = String::from_utf8_lossy(&fs::read(&path).unwrap()).into_owned();
@@ -172,7 +174,8 @@ fn compaction_finds_damage_and_keeps_its_file() {
 #[test]
 fn the_scrubber_marks_evicted_values_and_repairs_those_in_memory() {
     let mut server = filled_with(Settings { scrubs: true, ..Settings::default() });
-    let (evicted, resident) = (Key::new("key-3"), Key::new("key-799"));
+    let evicted = Key::new("key-3");
+    let resident = Key::new("key-799");
     let before = snapshot_of(&server, &resident);
     corrupt(&server, "key-3");
     corrupt(&server, "key-799");
@@ -221,7 +224,8 @@ fn an_object_without_bytes_is_kept_until_its_repair() {
 
 #[test]
 fn a_value_that_arrives_as_damaged_is_found_in_the_files_of_a_lost_snapshot() {
-    let (mut server, key) = (filled(), Key::new("key-3"));
+    let mut server = filled();
+    let key = Key::new("key-3");
     let summary = server.store.summary(&key).unwrap();
     // A replay without the snapshot leaves the store like this: the bytes are in a file, and no object references them.
     server.store.suspend_snapshots(key.star(STARS));
@@ -237,7 +241,8 @@ fn a_value_that_arrives_as_damaged_is_found_in_the_files_of_a_lost_snapshot() {
 
 #[test]
 fn a_repair_does_not_end_the_suspension_of_its_star() {
-    let (mut server, key) = (filled_with(Settings { scrubs: true, ..Settings::default() }), Key::new("key-3"));
+    let mut server = filled_with(Settings { scrubs: true, ..Settings::default() });
+    let key = Key::new("key-3");
     let before = snapshot_of(&server, &key);
     server.store.suspend_snapshots(key.star(STARS));
     corrupt(&server, "key-3");

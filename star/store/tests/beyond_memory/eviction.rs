@@ -50,7 +50,8 @@ fn five_times_the_memory_is_written_read_and_survives_a_restart() {
 fn readers_ask_the_server_for_an_evicted_value_until_it_is_loaded_again() {
     let mut server = Server::new();
     let reader = Reader::open(server.store.path()).unwrap();
-    let (mut buffer, hot) = (Vec::new(), "hot");
+    let mut buffer = Vec::new();
+    let hot = "hot";
     server.set(hot, 1);
     let mut asked = 0;
     for number in 0..3_000 {
@@ -142,7 +143,8 @@ fn a_large_evicted_value_returns_to_a_full_store() {
 fn evicted_chunks_return_aligned_and_stay_while_their_head_is_pinned() {
     let mut server = Server::new();
     let reader = Reader::open(server.store.path()).unwrap();
-    let (key, bytes) = (Key::new("large"), common::pattern(1, (6 << 20) + 50_000));
+    let key = Key::new("large");
+    let bytes = common::pattern(1, (6 << 20) + 50_000);
     let run = common::set_chunks(&mut server.store, &key, 1, &bytes, 256 << 10);
     common::set_head(&mut server.store, &key, 1, vec![run]);
     // The first round leaves some chunks in memory, and some as candidates. The second one evicts all.

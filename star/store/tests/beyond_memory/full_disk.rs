@@ -89,17 +89,19 @@ fn a_long_log_file_is_sealed_and_freed_on_a_small_disk() {
 #[test]
 fn compaction_leaves_other_journals_their_share_on_a_small_disk() {
     let Some(server) = server_on_a_small_disk() else { return };
-    let (stopped, free_bytes) = (server.stop(), || {
+    let stopped = server.stop();
+    let free_bytes = || {
         let volume = rustix::fs::statvfs(env::temp_dir()).unwrap();
         volume.f_bavail * volume.f_frsize
-    });
+    };
     for neighbour in ["b", "c"].map(|name| stopped.directory.path().join(name)) {
         fs::create_dir(&neighbour).unwrap();
         File::create(neighbour.join("lock")).unwrap();
     }
     let mut server = stopped.start();
     fill_disk(&mut server);
-    let (before, mut least) = (free_bytes(), u64::MAX);
+    let before = free_bytes();
+    let mut least = u64::MAX;
     // One turn, so that a single round finds garbage in every file.
     let keys: Vec<String> = server.state.known.keys().step_by(3).cloned().collect();
     keys.iter().for_each(|key| server.delete(key));
@@ -116,13 +118,15 @@ fn a_file_is_removed_while_a_write_waits_for_its_space_on_a_small_disk() {
     let directory = server.stop().directory;
     let journal = Journal::open(JournalOptions::new(directory.path().join("other"))).unwrap();
     let engine = journal.start(1, Vec::new(), |_| {}).unwrap();
-    let (pool, mut cursor) = (engine.io_pool(), Cursor::after(0).with_file_bytes(1 << 20));
+    let pool = engine.io_pool();
+    let mut cursor = Cursor::after(0).with_file_bytes(1 << 20);
     let mut write = |bytes: usize| {
         let spot = cursor.take(bytes);
         pool.submit(Job::Write(spot, vec![1; bytes]));
         spot
     };
-    let (first, second) = (write(1 << 20), write(4096));
+    let first = write(1 << 20);
+    let second = write(4096);
     assert!(pool.files().wait_for(second, TIMEOUT));
     let mut foreign = File::create(directory.path().join("foreign")).unwrap();
     while foreign.write_all(&[1; 4096]).is_ok() {}

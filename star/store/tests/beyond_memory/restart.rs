@@ -31,7 +31,8 @@ fn a_store_that_is_filled_and_churned_always_starts_again() {
         let entries_max = [None, Some(1_024), Some(4_096)][pick(0, 3) as usize];
         let commit_lag = [0, 50, 3_000][pick(1, 3) as usize];
         let mut server = Stopped::new(Settings { entries_max, commit_lag, ..SMALL }).start();
-        let (file_bytes, mut next) = (server.store.file_bytes(), 0);
+        let file_bytes = server.store.file_bytes();
+        let mut next = 0;
         for round in 0..4 {
             for number in 0..pick(10 + round, 100) {
                 server.try_set(&format!("large-{number}"), next + 1, 9_000);

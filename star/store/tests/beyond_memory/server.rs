@@ -87,9 +87,10 @@ impl Stopped {
         let Settings { capacity_bytes, entries_max, slack_bytes, commit_lag, scrubs } = self.settings;
         let options = Options { entries_max, ..common::options(&self.directory.path().join("store"), capacity_bytes) };
         let mut journal = JournalOptions::new(self.journal_path());
-        (journal.segment_bytes, journal.slack_bytes) = (slack_bytes / 2, slack_bytes);
-        (journal.scrub_bytes_per_second, journal.scrub_interval) =
-            (if scrubs { 1 << 30 } else { 0 }, Duration::from_millis(200));
+        journal.segment_bytes = slack_bytes / 2;
+        journal.slack_bytes = slack_bytes;
+        journal.scrub_bytes_per_second = if scrubs { 1 << 30 } else { 0 };
+        journal.scrub_interval = Duration::from_millis(200);
         let journal = Journal::open(journal).expect("its own journal");
         let mut store = MappedStore::rebuild(&options, &journal, |store| replay(store, &journal, commit_lag))
             .expect("a server that ran starts again");
@@ -118,7 +119,8 @@ fn replay(mut store: MappedStore, journal: &Journal, commit_lag: usize) -> Resul
     };
     for line in journal.batches().flat_map(|batch| str::from_utf8(batch).expect("text").lines()) {
         let words: Vec<&str> = line.splitn(5, ' ').collect();
-        let (key, version) = (Key::new(words[1]), words[2].parse()?);
+        let key = Key::new(words[1]);
+        let version = words[2].parse()?;
         if words[0].parse::<u64>()? <= covered[usize::from(key.star(STARS).0)] {
             continue;
         }

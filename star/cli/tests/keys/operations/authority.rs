@@ -17,7 +17,8 @@ fn new_key() -> KeyPair {
 
 impl Authority {
     pub(super) fn new(name: &str) -> Self {
-        let (mut params, key) = (CertificateParams::default(), new_key());
+        let mut params = CertificateParams::default();
+        let key = new_key();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Self { certificate: params.self_signed(&key).expect("a certificate").pem(), issuer: Issuer::new(params, key) }
@@ -25,7 +26,8 @@ impl Authority {
 
     /// Writes `server.crt` and `server.key` for `name`. The certificate expires when `year` begins.
     pub(super) fn issue(&self, directory: &std::path::Path, name: &str, year: i32) {
-        let (mut params, key) = (CertificateParams::new([name.to_owned()]).expect("a name"), new_key());
+        let mut params = CertificateParams::new([name.to_owned()]).expect("a name");
+        let key = new_key();
         params.not_after = date_time_ymd(year, 1, 1);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");

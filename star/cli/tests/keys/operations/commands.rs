@@ -12,7 +12,8 @@ use crate::keys::cluster::KeysCluster;
 #[test]
 fn an_export_brings_back_revoked_keys_and_needs_the_same_folder() {
     let cluster = KeysCluster::closed(1, "");
-    let (app, reader) = (cluster.add_key("app", &["--write", ""]), cluster.add_key("reader", &["--read", "k"]));
+    let app = cluster.add_key("app", &["--write", ""]);
+    let reader = cluster.add_key("reader", &["--read", "k"]);
     cluster.run(&["set", "k", "v"]).expect(0);
     let listed = cluster.keys(&["list", "--json"]).stdout;
     assert_eq!(cluster.keys(&["export", "saved", "--json"]).json()["keys"], 2);
@@ -32,14 +33,16 @@ fn an_export_brings_back_revoked_keys_and_needs_the_same_folder() {
     assert_reads(&cluster, &reader, "v");
     assert_fails(&cluster.run_as(Some(&reader), &["set", "k", "w"]), "may not");
 
-    let (other, saved) = (KeysCluster::closed(1, ""), cluster.path().join("saved"));
+    let other = KeysCluster::closed(1, "");
+    let saved = cluster.path().join("saved");
     assert_fails(&other.run(&["keys", "import", saved.to_str().expect("UTF-8")]), "another key folder");
 }
 
 #[test]
 fn adding_a_server_without_the_folder_says_what_is_missing() {
     let cluster = KeysCluster::closed(1, "");
-    let (machine, addr) = (TempDir::new().expect("a directory"), free_addr());
+    let machine = TempDir::new().expect("a directory");
+    let addr = free_addr();
     let mut add = star(machine.path(), &["server", "add", "x", &addr, "--connect", &cluster.place.addrs[0]]);
     add.env("STAR_STORE__DIRECTORY", machine.path().join("shm"));
     let _adding = Process::spawn(add.stderr(cluster.open_log("x")));
@@ -52,7 +55,8 @@ fn a_server_is_added_with_only_an_address_and_the_folder_and_takes_over() {
     let cluster = KeysCluster::closed(1, "");
     let key = cluster.add_key("app", &["--write", ""]);
     cluster.run(&["set", "k", "v"]).expect(0);
-    let (machine, addr) = (TempDir::new().expect("a directory"), free_addr());
+    let machine = TempDir::new().expect("a directory");
+    let addr = free_addr();
     let mut add = star(machine.path(), &["server", "add", "x", &addr, "--connect", &cluster.place.addrs[0]]);
     add.env("STAR_STORE__DIRECTORY", machine.path().join("shm"));
     copy_folder(&cluster.folder(), &machine.path().join("keys"));
@@ -90,7 +94,8 @@ fn a_server_is_added_with_the_configuration_of_the_cluster() {
 #[test]
 fn keys_and_revocations_survive_a_recovery() {
     let mut cluster = KeysCluster::closed(3, "[control]\nlease_ttl_ms = \"3s\"");
-    let (key, revoked) = (cluster.add_key("app", &["--write", ""]), cluster.add_key("gone", &["--write", ""]));
+    let key = cluster.add_key("app", &["--write", ""]);
+    let revoked = cluster.add_key("gone", &["--write", ""]);
     cluster.keys(&["revoke", "gone"]);
     cluster.run(&["set", "k", "v"]).expect(0);
     let recover = ["server", "recover", "--name", "a", "--others-stopped"];
@@ -124,7 +129,8 @@ fn star_up_with_a_folder_is_closed() {
 #[test]
 fn backup_restore_model_and_shell_need_only_a_key_file() {
     let cluster = KeysCluster::closed(1, "");
-    let (admin, shop) = (cluster.add_key("root", &["--admin"]), cluster.add_key("shop", &["--write", "shop/"]));
+    let admin = cluster.add_key("root", &["--admin"]);
+    let shop = cluster.add_key("shop", &["--write", "shop/"]);
     let machine = TempDir::new().expect("a directory");
     let command = |key: &Path, args: &[&str]| {
         let mut command = star(machine.path(), args);

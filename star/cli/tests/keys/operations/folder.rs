@@ -105,7 +105,8 @@ fn an_unrelated_directory_named_keys_is_ignored() {
 #[test]
 fn certificates_of_your_own_ca_are_checked_and_replaced_while_running() {
     const NAME: &str = "star.example.test";
-    let (mut cluster, authority) = (KeysCluster::stopped(2, ""), Authority::new("Company CA"));
+    let mut cluster = KeysCluster::stopped(2, "");
+    let authority = Authority::new("Company CA");
     let own = cluster.path().join("keys-a");
     fs::write(cluster.path().join("company.crt"), &authority.certificate).expect("a file");
     cluster.keys(&["init", "--ca", "company.crt", "--server-name", NAME]);

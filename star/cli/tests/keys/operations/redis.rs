@@ -59,7 +59,8 @@ fn with_tls() -> (KeysCluster, RedisServer, u16) {
         "[control]\nbackend = \"redis\"\nredis_url = \"rediss://127.0.0.1:{port}\"\n\
          redis_ca_file = \"redis-ca.crt\"\nredis_password_file = \"redis.password\""
     );
-    let (cluster, authority) = (KeysCluster::stopped(1, &settings), Authority::new("Redis CA"));
+    let cluster = KeysCluster::stopped(1, &settings);
+    let authority = Authority::new("Redis CA");
     authority.issue(cluster.path(), "127.0.0.1", 2200);
     let wrong_password = format!("not-the-{PASSWORD}");
     for (name, content) in [

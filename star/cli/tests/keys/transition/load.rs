@@ -52,7 +52,8 @@ impl Shared {
             // Open connections outlast a change of certificates, so one client keeps making new ones.
             let wanted = self.state().key.clone();
             if number == 0 || wanted != key {
-                (client, key) = (connect(&wanted)?, wanted);
+                client = connect(&wanted)?;
+                key = wanted;
             }
             for step in round * REQUESTS_PER_ROUND..(round + 1) * REQUESTS_PER_ROUND {
                 self.request(&client, number, step)?;
@@ -64,7 +65,8 @@ impl Shared {
     }
 
     fn request(&self, client: &BlockingClient, number: usize, step: usize) -> Result<(), ClientError> {
-        let (key, call) = (&format!("key-{}", (step * 7 + number) % KEYS), Clock.now());
+        let key = &format!("key-{}", (step * 7 + number) % KEYS);
+        let call = Clock.now();
         let (op, value, version) = if step.is_multiple_of(3) {
             let value = format!("{number}-{step}").into_bytes();
             (Op::Write, Some(value.clone()), Some(client.set(key, value)?))
@@ -72,7 +74,9 @@ impl Shared {
             let (value, version) = client.get(key)?.map(|object| (object.value.to_vec(), object.version)).unzip();
             (Op::Read, value, version)
         };
-        let (client, value, ret) = (number as _, value.as_deref(), Some(Clock.now()));
+        let client = number as _;
+        let value = value.as_deref();
+        let ret = Some(Clock.now());
         self.state().history.add(&Done { client, op, key, value, version, if_version: None, call, ret, ok: true });
         Ok(())
     }
@@ -89,7 +93,8 @@ impl Load {
         let shared = Arc::<Shared>::default();
         shared.state().key = key.map(Path::to_owned);
         let start = |number| {
-            let (shared, addrs) = (Arc::clone(&shared), addrs.to_vec());
+            let shared = Arc::clone(&shared);
+            let addrs = addrs.to_vec();
             std::thread::spawn(move || {
                 if let Err(error) = shared.run(number, &addrs) {
                     shared.state().failures.push(format!("client {number}: {error}"));
