@@ -11,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use rustix::process::Signal;
 use star::{BlockingClient, Options};
 use star_core::{
     Clock, Key, Time,
@@ -26,8 +25,7 @@ use star_history::{
     Done, History, Op,
     linearizable::{Verdict, versions, wgl},
 };
-
-use crate::support::{Place, Running, pause, signal, wait_until};
+use star_test_support::{Cluster, Place, Signal, pause, wait_until};
 
 /// Enough keys for every star to have some.
 const KEYS: usize = 32;
@@ -56,7 +54,8 @@ impl Connection {
         let mut fixed = [0; FIXED_BYTES];
         self.0.read_exact(&mut fixed)?;
         let length = |at: usize| u32::from_le_bytes(fixed[at..at + 4].try_into().expect("four bytes")) as usize;
-        let (mut header, mut tail) = (vec![0; length(4)], vec![0; length(8)]);
+        let mut header = vec![0; length(4)];
+        let mut tail = vec![0; length(8)];
         self.0.read_exact(&mut header)?;
         self.0.read_exact(&mut tail)?;
         Ok(Response::decode(&header, tail.into()).expect("an answer"))
@@ -83,9 +82,12 @@ impl Clients {
 
     /// Writes a new value, and returns whether that was acknowledged.
     fn write(&self, key: &str) -> bool {
-        let (value, call) = (self.writes.fetch_add(1, Relaxed).to_string(), Clock.now());
+        let value = self.writes.fetch_add(1, Relaxed).to_string();
+        let call = Clock.now();
         let version = self.writer.set(key, value.clone()).ok();
-        let (value, ret, ok) = (Some(value.as_bytes()), version.map(|_| Clock.now()), version.is_some());
+        let value = Some(value.as_bytes());
+        let ret = version.map(|_| Clock.now());
+        let ok = version.is_some();
         self.add(&Done { client: 0, op: Op::Write, key, value, version, if_version: None, call, ret, ok });
         ok
     }
@@ -103,7 +105,8 @@ impl Clients {
             ResponseBody::Error(_) => return Ok(()),
             other => panic!("{other:?}"),
         };
-        let (value, ret) = (version.map(|_| &answer.value[..]), Some(Clock.now()));
+        let value = version.map(|_| &answer.value[..]);
+        let ret = Some(Clock.now());
         self.add(&Done { client: 1, op: Op::Read, key, value, version, if_version: None, call, ret, ok: true });
         Ok(())
     }
@@ -139,14 +142,15 @@ fn wait_for_reader_threads(addrs: &[String]) {
 
 fn survives_faults(io: &str) -> ReaderIo {
     let place = Place::new(3).with(&format!("[server]\nreaders = 2\nreader_io = \"{io}\""));
-    let mut servers = Running::serve(&place);
+    let mut servers = Cluster::serve(&place);
     let writer = BlockingClient::connect(&place.addrs, Options::default()).expect("the servers run");
     let clients = Arc::new(Clients { history: Mutex::default(), writer, writes: AtomicU64::new(0) });
     clients.write_all_keys();
     // One writer, and a reader at each server. They end when `running` is dropped, also if the test fails.
     let running = Arc::new(());
     let start = |addr: Option<String>| {
-        let (clients, running) = (Arc::clone(&clients), Arc::downgrade(&running));
+        let clients = Arc::clone(&clients);
+        let running = Arc::downgrade(&running);
         std::thread::spawn(move || {
             for number in (0..usize::MAX).take_while(|_| running.strong_count() > 0) {
                 match &addr {
@@ -159,26 +163,26 @@ fn survives_faults(io: &str) -> ReaderIo {
     };
     let threads: Vec<_> = place.addrs.iter().cloned().map(Some).chain([None]).map(start).collect();
 
-    for (server, addr) in servers.0.iter().zip(&place.addrs) {
+    for (name, addr) in place.names.iter().zip(&place.addrs) {
         wait_for_reader_threads(&place.addrs);
         let at_reader_thread = |number| clients.read(addr, number..=number).expect("the server answers");
         let mut waiting: Vec<Connection> = (0..KEYS).map(at_reader_thread).collect();
-        signal(server.id(), Signal::STOP);
+        servers.signal(name, Signal::STOP);
         // These writes need views without the paused server. From then on, everything in its store is stale.
         clients.write_all_keys();
         let begin_read = |(number, connection): (usize, &mut Connection)| connection.begin_read(&key(number));
         let calls: io::Result<Vec<Time>> = waiting.iter_mut().enumerate().map(begin_read).collect();
-        signal(server.id(), Signal::CONT);
+        servers.signal(name, Signal::CONT);
         for (number, call) in calls.expect("the sockets take them").into_iter().enumerate() {
             clients.finish_read(&mut waiting[number], &key(number), call).expect("the server answers");
         }
     }
     wait_for_reader_threads(&place.addrs);
 
-    servers.kill_last();
+    servers.kill("c");
     clients.write_all_keys();
     wait_for_reader_threads(&place.addrs[..2]);
-    servers.start_last(&place);
+    servers.start("c", &[]);
     wait_for_reader_threads(&place.addrs);
 
     drop(running);

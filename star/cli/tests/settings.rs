@@ -2,11 +2,12 @@
 
 use std::fs;
 
-use crate::support::{Place, Run, Running, star};
+use star_test_support::{Cluster, Place, Run, star};
 
 #[test]
 fn the_file_comes_from_the_flag_the_variable_the_working_directory_or_the_machine() {
-    let (home, work) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+    let home = tempfile::tempdir().expect("a directory");
+    let work = tempfile::tempdir().expect("a directory");
     for name in ["flag", "variable", "machine"] {
         fs::write(home.path().join(name), format!("cluster.name = '{name}'")).expect("a file");
     }
@@ -28,7 +29,7 @@ fn the_file_comes_from_the_flag_the_variable_the_working_directory_or_the_machin
 #[test]
 fn a_tilde_in_an_argument_is_the_home_directory_unless_the_literal_path_exists() {
     let place = Place::new(1);
-    let _running = Running::serve(&place);
+    let _running = Cluster::serve(&place);
     let home = tempfile::tempdir().expect("a directory");
     let run = |args: &[&str]| Run::of(&star(place.path(), args).env("HOME", home.path()).output().expect("it runs"));
     fs::write(home.path().join("in"), "from home").expect("a file");

@@ -40,9 +40,8 @@ fn run(cells: &[Cell], seed: u64) {
                 let outcome = catch_unwind(AssertUnwindSafe(|| verdict::run(&template, *cell, seed)));
                 let outcome = outcome.unwrap_or_else(|_| Err("the test panicked".to_owned()));
                 let mut results = results.lock().unwrap();
-                let text = outcome
-                    .clone()
-                    .unwrap_or_else(|why| format!("FAILED: {why}\n{}", cluster::log_tails(&template.place)));
+                let text =
+                    outcome.clone().unwrap_or_else(|why| format!("FAILED: {why}\n{}", template.place.log_tails()));
                 println!("[{}/{}] {cell} ({:.1?}): {text}", results.len() + 1, cells.len(), begin.elapsed());
                 results.push((*cell, outcome));
             }
@@ -74,7 +73,8 @@ fn a_seeded_sample_of_the_matrix() {
 #[test]
 #[ignore = "takes most of an hour: make damage"]
 fn every_cell_of_the_matrix() {
-    let (seed, filter) = (number_from("DAMAGE_SEED", 1), env::var("DAMAGE_CELLS").unwrap_or_default());
+    let seed = number_from("DAMAGE_SEED", 1);
+    let filter = env::var("DAMAGE_CELLS").unwrap_or_default();
     let matches = |cell: &Cell| {
         let name = cell.to_string();
         filter.split_terminator('/').all(|wanted| name.split('/').any(|part| part == wanted))

@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use star_core::security::{KeyFile, Refusal};
+use star_test_support::wait_until;
 
-use crate::{
-    keys::{
-        certificates::{Authority, CLIENT, Identity},
-        cluster::Cluster,
-        connection::{Codec, Connection, auth, get, outcome, set},
-    },
-    support::wait_until,
+use crate::keys::{
+    certificates::{Authority, CLIENT, Identity},
+    cluster::KeysCluster,
+    connection::{Codec, Connection, auth, get, outcome, set},
 };
 
 /// The value of the objects that every port has at the start.
@@ -32,7 +30,7 @@ pub(crate) struct Port {
 }
 
 pub(crate) struct Server {
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: KeysCluster,
     pub(crate) authority: Authority,
     pub(crate) ports: Vec<Port>,
     identity: Identity,
@@ -41,7 +39,7 @@ pub(crate) struct Server {
 impl Server {
     pub(crate) fn start(writers: usize, reader_io: &str, settings: &str) -> Self {
         let threads = format!("[server]\nwriters = {writers}\nreaders = 1\nreader_io = \"{reader_io}\"");
-        let cluster = Cluster::closed(1, &format!("{SETTINGS}\n\n{threads}\n\n{settings}"));
+        let cluster = KeysCluster::closed(1, &format!("{SETTINGS}\n\n{threads}\n\n{settings}"));
         let authority = Authority::load(&cluster.folder());
         let mut server = Self { identity: authority.server(), cluster, authority, ports: Vec::new() };
         let mut addrs = Vec::new();
@@ -56,7 +54,8 @@ impl Server {
                 && addrs.len() == writers
         });
         for addr in addrs {
-            let (shop, other) = (server.create_object(&addr, "shop/"), server.create_object(&addr, "other/"));
+            let shop = server.create_object(&addr, "shop/");
+            let other = server.create_object(&addr, "other/");
             server.ports.push(Port { addr, shop, other });
         }
         server
@@ -64,7 +63,8 @@ impl Server {
 
     /// Writes an object under `prefix` that this port serves, and returns its key.
     fn create_object(&self, addr: &str, prefix: &str) -> String {
-        let (mut connection, mut number) = (self.as_server(addr), 0);
+        let mut connection = self.as_server(addr);
+        let mut number = 0;
         wait_until("the port serves a key", || {
             number += 1;
             outcome(&connection.ask(Codec::Json, &set(&format!("{prefix}{number}"), ORIGINAL))) == "OK"
