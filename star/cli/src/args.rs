@@ -82,7 +82,12 @@ impl From<TransportArg> for star::Transport {
 
 /// Parses this program's command line, and expands `~` in every path. A shell leaves it in `--flag=~/file` and in quotes.
 pub fn parse<T: Parser>() -> T {
-    let mut command = expanding_home(T::command());
+    parse_with(|command| command)
+}
+
+/// Parses the command line like [`parse`], after `adjust` has changed its definition.
+pub(crate) fn parse_with<T: Parser>(adjust: impl FnOnce(Command) -> Command) -> T {
+    let mut command = adjust(expanding_home(T::command()));
     T::from_arg_matches(&command.get_matches_mut()).unwrap_or_else(|error| error.format(&mut command).exit())
 }
 

@@ -76,6 +76,7 @@ pub(crate) struct LabArgs {
 }
 
 /// What to do.
+// A visible command also needs a group in `help.rs`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run a cluster on this machine, one process per server

@@ -18,6 +18,7 @@ pub mod decoders;
 pub mod error;
 pub mod faults;
 mod fetch;
+mod help;
 mod interrupt;
 mod judgement;
 mod laboratory;
@@ -40,7 +41,7 @@ pub fn main() -> ExitCode {
     let (json, ended) = if laboratory::is_asked_for_help() {
         (false, laboratory::run())
     } else {
-        let cli: command_line::Cli = args::parse();
+        let cli: command_line::Cli = args::parse_with(help::with_groups);
         (cli.global.json, commands::run(cli))
     };
     match ended {

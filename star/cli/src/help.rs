@@ -1,0 +1,99 @@
+//! The layout of `star --help`, which lists the commands in groups. clap itself has only one heading for them.
+
+use std::fmt::Write;
+
+use clap::Command;
+
+struct Group {
+    heading: &'static str,
+    commands: &'static [&'static str],
+}
+
+const GROUPS: [Group; 5] = [
+    Group { heading: "Servers", commands: &["up", "serve", "s3"] },
+    Group {
+        heading: "Objects",
+        commands: &["set", "get", "stat", "del", "ls", "cp", "sync", "watch", "model", "shell"],
+    },
+    Group {
+        heading: "Administration",
+        commands: &["status", "server", "keys", "config", "backup", "restore", "store"],
+    },
+    Group { heading: "Help", commands: &["completions", "man", "help"] },
+    Group { heading: "Benchmarks and tests", commands: &["bench", "compare", "chaos", "demo", "check", "fault"] },
+];
+
+/// The description of `help`. clap adds that command only when it parses the arguments.
+const HELP_ABOUT: &str = "Print this message or the help of the given subcommand(s)";
+
+/// Makes the help of `star` list its commands in groups.
+///
+/// Scripts find the commands as in any help of clap: below `Commands:`, with an indentation of two spaces. So the headings of the
+/// groups are indented too, and begin with a capital letter.
+pub(crate) fn with_groups(star: Command) -> Command {
+    let header = star.get_styles().get_header();
+    let literal = star.get_styles().get_literal();
+    let width = GROUPS.iter().flat_map(|group| group.commands).map(|name| name.len()).max().unwrap_or_default();
+    let mut template = format!("{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{header}Commands:{header:#}\n");
+    for Group { heading, commands } in GROUPS {
+        let _ = writeln!(template, "  {header}{heading}:{header:#}");
+        for name in commands {
+            let description = star.find_subcommand(name).map_or_else(|| HELP_ABOUT.to_owned(), describe);
+            let _ = writeln!(template, "  {literal}{name:width$}{literal:#}  {description}");
+        }
+        template.push('\n');
+    }
+    let _ = write!(template, "{header}Options:{header:#}\n{{options}}{{after-help}}");
+    star.help_template(template)
+}
+
+fn describe(command: &Command) -> String {
+    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    command.get_visible_aliases().fold(about, |text, alias| format!("{text} [alias: {alias}]"))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::command_line::Cli;
+
+    fn built() -> Command {
+        let mut star = with_groups(Cli::command());
+        star.build();
+        star
+    }
+
+    fn visible(star: &Command) -> impl Iterator<Item = &Command> {
+        star.get_subcommands().filter(|command| !command.is_hide_set())
+    }
+
+    #[test]
+    fn every_visible_command_is_in_exactly_one_group() {
+        let star = built();
+        let mut defined: Vec<_> = visible(&star).map(Command::get_name).collect();
+        let mut grouped: Vec<_> = GROUPS.iter().flat_map(|group| group.commands).copied().collect();
+        defined.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, defined);
+    }
+
+    #[test]
+    fn the_help_has_every_description_and_option() {
+        let mut star = built();
+        for help in [star.render_help().to_string(), star.render_long_help().to_string()] {
+            let (_, rest) = help.split_once("\nCommands:\n").expect("a list of commands");
+            let (commands, options) = rest.split_once("\nOptions:\n").expect("a list of options");
+            assert!(commands.lines().all(|line| line.is_empty() || line.starts_with("  ")), "{help}");
+            for command in visible(&star) {
+                let start = format!("  {} ", command.get_name());
+                let description = commands.lines().find_map(|line| line.strip_prefix(&start)).map(str::trim);
+                assert_eq!(description, Some(describe(command).as_str()), "{help}");
+            }
+            for text in ["--config", "--json", "--help", "--version", "\nExamples:\n"] {
+                assert!(options.contains(text), "{text}: {help}");
+            }
+        }
+    }
+}
