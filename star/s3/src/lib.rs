@@ -22,6 +22,8 @@ mod body;
 pub mod decoders;
 mod error;
 mod http;
+#[doc(hidden)]
+pub mod http_server;
 mod lifecycle;
 mod server;
 mod store;

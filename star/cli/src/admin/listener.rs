@@ -1,18 +1,15 @@
 //! Binds the admin port, and serves its connections.
 
 use std::{
-    convert::Infallible,
-    io,
-    net::{SocketAddr, TcpListener},
+    future, io,
+    net::{SocketAddr, TcpListener, TcpStream},
     rc::Rc,
     time::Duration,
 };
 
-use hyper::{server::conn::http1, service::service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
 use star_core::config::AdminConfig;
-use tokio::{net::TcpStream, task::JoinSet, time::sleep};
-use tokio_io_timeout::TimeoutWriter;
+use star_s3::http_server::{self, Acceptor, Connection};
+use tokio::{task::spawn_local, time::sleep};
 use tracing::{debug, info, warn};
 
 use super::{
@@ -24,6 +21,7 @@ const CONNECTIONS_MAX: usize = 256;
 /// Also ends an idle connection, so that such connections cannot keep out probes for long.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_EVERY: Duration = Duration::from_secs(2);
+const ACCEPT_RETRY_AFTER: Duration = Duration::from_millis(200);
 const PORTS_TRIED: u16 = 10;
 
 pub(super) struct Listener {
@@ -72,34 +70,27 @@ impl Listener {
         }
         let Ok(listener) = socket else { return };
         listener.local_addr().iter().for_each(|addr| info!("the admin port is open at http://{addr}"));
-        let mut connections = JoinSet::new();
+        let acceptor = Acceptor::new(listener, CONNECTIONS_MAX, ACCEPT_RETRY_AFTER);
         loop {
-            tokio::select! {
-                accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                    Ok((stream, peer)) => drop(connections.spawn_local(serve_connection(Rc::clone(&state), stream, peer))),
-                    // Most likely the process has no free file descriptor.
-                    Err(_) => sleep(RETRY_EVERY / 10).await,
-                },
-                Some(_) = connections.join_next() => {}
-            }
+            let Connection { socket, peer, slot, .. } = acceptor.accept().await;
+            let state = Rc::clone(&state);
+            spawn_local(async move {
+                if let Err(error) = serve_connection(&state, socket, peer).await {
+                    debug!(%peer, %error, "a connection to the admin port failed");
+                }
+                drop(slot);
+            });
         }
     }
 }
 
-async fn serve_connection(state: Rc<State>, stream: TcpStream, peer: SocketAddr) {
-    stream.set_nodelay(true).ok();
-    let mut stream = TimeoutWriter::new(stream);
-    stream.set_timeout(Some(IDLE_TIMEOUT));
-    let service = service_fn(|request| async {
+async fn serve_connection(state: &State, socket: TcpStream, peer: SocketAddr) -> io::Result<()> {
+    let stream = http_server::register(socket, IDLE_TIMEOUT)?;
+    let respond = |request| async {
         let mut request = Request::new(request, peer.ip());
         let response = state.route(&mut request).await.unwrap_or_else(Into::into);
         request.discard_body();
-        Ok::<_, Infallible>(response)
-    });
-    let mut builder = http1::Builder::new();
-    // With `half_close`, a cancelled upload runs to its error, and releases its chunks.
-    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).half_close(true);
-    if let Err(error) = builder.serve_connection(TokioIo::new(Box::pin(stream)), service).await {
-        debug!(%peer, %error, "a connection to the admin port failed");
-    }
+        response
+    };
+    http_server::serve(stream, &http_server::options(HEADER_TIMEOUT), respond, future::pending()).await
 }

@@ -1,24 +1,25 @@
 //! A thread that serves connections. It has its own client, so no request changes threads.
 
-use std::{cell::Cell, convert::Infallible, io, pin::pin, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, io, net::TcpStream, rc::Rc, sync::Arc, time::Duration};
 
-use hyper::{server::conn::http1, service::service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use star_client::{ClientError, Options, StarClient};
 use star_core::{Clock, Time};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
     sync::mpsc,
     task::JoinSet,
     time::timeout,
 };
-use tokio_io_timeout::TimeoutWriter;
 use tracing::debug;
 
 use super::{Shared, accept::Accepted, budget::Budget, metrics::ThreadMetrics};
-use crate::{api, http::Request, store::Store};
+use crate::{
+    api,
+    http::Request,
+    http_server::{self, Connection},
+    store::Store,
+};
 
 /// The limit of a connection's buffer.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
@@ -77,25 +78,22 @@ impl Worker {
     /// Serves connections until no more can come.
     pub(super) async fn run(self: Rc<Self>, mut accepted: mpsc::UnboundedReceiver<Accepted>) {
         let mut connections = JoinSet::new();
-        while let Some(Accepted { socket, slot }) = accepted.recv().await {
+        while let Some(Accepted { connection: Connection { socket, slot, .. }, thread_count }) = accepted.recv().await {
             while connections.try_join_next().is_some() {}
             let worker = Rc::clone(&self);
             connections.spawn_local(async move {
                 worker.record(|metrics| metrics.connections += 1);
                 worker.serve_socket(socket).await.unwrap_or_else(|error| debug!(%error, "a connection failed"));
                 worker.record(|metrics| metrics.connections -= 1);
-                drop(slot);
+                drop((slot, thread_count));
             });
         }
         timeout(STOP_WITHIN, async { while connections.join_next().await.is_some() {} }).await.ok();
     }
 
-    async fn serve_socket(self: &Rc<Self>, socket: std::net::TcpStream) -> io::Result<()> {
-        socket.set_nodelay(true)?;
-        let (mut socket, idle_timeout) =
-            (TimeoutWriter::new(TcpStream::from_std(socket)?), self.shared.settings.idle_timeout);
-        socket.set_timeout(Some(idle_timeout));
-        let socket = Box::pin(socket);
+    async fn serve_socket(self: &Rc<Self>, socket: TcpStream) -> io::Result<()> {
+        let idle_timeout = self.shared.settings.idle_timeout;
+        let socket = http_server::register(socket, idle_timeout)?;
         match &self.shared.certificate {
             Some(certificate) => {
                 self.serve_http(timeout(idle_timeout, certificate.acceptor().accept(socket)).await??).await
@@ -105,19 +103,9 @@ impl Worker {
     }
 
     async fn serve_http(self: &Rc<Self>, stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
-        let service = service_fn(|request| async {
-            Ok::<_, Infallible>(hyper::Response::from(api::respond(Rc::clone(self), request).await))
-        });
-        let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(self.shared.settings.idle_timeout);
-        // With `half_close`, a client that disconnects does not cancel an operation between two of its writes.
-        builder.half_close(true).max_buf_size(BUFFER_BYTES_MAX).max_headers(HEADERS_MAX);
-        let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
-        tokio::select! {
-            biased;
-            ended = &mut connection => return ended.map_err(io::Error::other),
-            () = self.shared.stopping() => connection.as_mut().graceful_shutdown(),
-        }
-        connection.await.map_err(io::Error::other)
+        let mut options = http_server::options(self.shared.settings.idle_timeout);
+        options.max_buf_size(BUFFER_BYTES_MAX).max_headers(HEADERS_MAX);
+        let respond = |request| async { hyper::Response::from(api::respond(Rc::clone(self), request).await) };
+        http_server::serve(stream, &options, respond, self.shared.stopping()).await
     }
 }
