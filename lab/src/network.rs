@@ -25,16 +25,16 @@ pub(crate) struct Rate {
 }
 
 impl FromStr for Rate {
-    type Err = String;
+    type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.to_ascii_lowercase();
         let in_unit = |unit: &str, megabits: f64| Some(text.strip_suffix(unit)?.trim().parse::<f64>().ok()? * megabits);
         in_unit("mbit", 1.0)
             .or_else(|| in_unit("gbit", 1000.0))
             .filter(|megabits| (10.0..=100_000.0).contains(megabits))
             .map(|megabits| Self { megabits: megabits.round() as u32 })
-            .ok_or_else(|| "expected a rate from 10mbit to 100gbit, such as 200mbit".to_owned())
+            .ok_or("expected a rate from 10mbit to 100gbit, such as 200mbit")
     }
 }
 

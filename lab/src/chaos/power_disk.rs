@@ -4,7 +4,7 @@ use std::{
     ffi::OsStr,
     fs::{self, File},
     os::unix::process::CommandExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::Command,
 };
 
@@ -64,7 +64,7 @@ impl PowerDisk {
         fs::create_dir(disk.path())?;
         File::create(disk.image())?.set_len(IMAGE_BYTES)?;
         run(Command::new("mkfs.ext4").args(MKFS_ARGS).arg(disk.image())).map_err(|why| cannot_mount(&why))?;
-        disk.mount().map_err(|why| cannot_mount(&why))?;
+        run(&mut disk.mount_command()).map_err(|why| cannot_mount(&why))?;
         Ok(disk)
     }
 
@@ -88,11 +88,13 @@ impl PowerDisk {
     pub(super) fn restore_power(&self) -> Result<(), CliError> {
         let failed = |why| CliError::new(format!("cannot remount the file system after a power failure: {why}"));
         run(Command::new("umount").arg(self.path())).map_err(failed)?;
-        self.mount().map_err(failed)
+        run(&mut self.mount_command()).map_err(failed)
     }
 
-    fn mount(&self) -> Result<(), String> {
-        run(Command::new("mount").args(MOUNT_ARGS).args([self.image(), self.path()].iter().map(|path| path as &Path)))
+    fn mount_command(&self) -> Command {
+        let mut command = Command::new("mount");
+        command.args(MOUNT_ARGS).arg(self.image()).arg(self.path());
+        command
     }
 }
 

@@ -98,11 +98,11 @@ impl S3Run {
     }
 
     /// Runs blocking requests. A gateway that has exited is reported in place of their error.
-    async fn on_thread(&mut self, work: fn(&Workload, &Http) -> Result<(), String>) -> Result<(), CliError> {
+    async fn on_thread(&mut self, work: fn(&Workload, &Http) -> Result<(), CliError>) -> Result<(), CliError> {
         let (workload, http) = (Arc::clone(&self.workload), self.http.clone());
         let result = spawn_blocking(move || work(&workload, &http)).await?;
         self.gateways.iter_mut().try_for_each(Gateway::check_running)?;
-        result.map_err(CliError::new)
+        result
     }
 }
 

@@ -6,6 +6,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use anyhow::{Context, bail};
 use star_core::Clock;
 
 use super::{
@@ -86,21 +87,21 @@ impl Record {
         }
     }
 
-    fn interpret(&mut self, request: Request, response: &Response) -> Result<Event, String> {
+    fn interpret(&mut self, request: Request, response: &Response) -> anyhow::Result<Event> {
         let event = match (request, response.status) {
-            (Request::Get, 200) => Event::Found(body::identify(&response.body).ok_or("no client wrote this body")?),
+            (Request::Get, 200) => Event::Found(body::identify(&response.body).context("no client wrote this body")?),
             (Request::Put(id, condition), 200) => Event::Put(id, condition),
             (Request::Put(_, condition), 412) => Event::Rejected(condition),
             (Request::Delete, 204) => Event::Delete,
             (Request::Get | Request::Put(_, Condition::IfMatch(_)), 404) if response.text().contains("NoSuchKey") => {
                 Event::NotFound
             }
-            (_, status) => return Err(format!("unexpected status {status}: {}", response.text())),
+            (_, status) => bail!("unexpected status {status}: {}", response.text()),
         };
         if let Event::Found(id) | Event::Put(id, _) = event {
             let etag = self.etags.entry(id).or_insert_with(|| response.etag.clone());
             if etag.is_empty() || *etag != response.etag {
-                return Err(format!("body {id} has the ETags {etag:?} and {:?}", response.etag));
+                bail!("body {id} has the ETags {etag:?} and {:?}", response.etag);
             }
         }
         Ok(event)

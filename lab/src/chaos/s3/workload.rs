@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use star_cli::error::CliError;
 use star_core::Clock;
 use star_history::random::Random;
 
@@ -58,17 +59,17 @@ impl Workload {
     }
 
     /// Creates the buckets, and waits until every gateway has them.
-    pub(super) fn prepare(&self, http: &Http) -> Result<(), String> {
+    pub(super) fn prepare(&self, http: &Http) -> Result<(), CliError> {
         let setup = [("/plain", &[][..]), ("/versioned", &[]), ("/versioned?versioning", VERSIONING)];
         let probes = (0..http.hosts.len()).map(|gateway| (gateway, "HEAD", "/versioned", &[][..]));
         for (gateway, method, path, body) in setup.map(|(path, body)| (0, "PUT", path, body)).into_iter().chain(probes)
         {
+            let failed = |why: String| CliError::new(format!("{method} {path} failed at S3 gateway {gateway}: {why}"));
             self.retry(|| match http.send(gateway, method, path, None, body) {
                 Ok(response) if response.status == 200 => Ok(()),
-                Ok(response) => Err(format!("status {}: {}", response.status, response.text())),
-                Err(error) => Err(error.to_string()),
-            })
-            .map_err(|why| format!("{method} {path} failed at S3 gateway {gateway}: {why}"))?;
+                Ok(response) => Err(failed(format!("status {}: {}", response.status, response.text()))),
+                Err(error) => Err(failed(error.to_string())),
+            })?;
         }
         Ok(())
     }
@@ -102,11 +103,11 @@ impl Workload {
     }
 
     /// Reads every key through every gateway.
-    pub(super) fn read_all(&self, http: &Http) -> Result<(), String> {
+    pub(super) fn read_all(&self, http: &Http) -> Result<(), CliError> {
         let paths: Vec<_> = self.recorder.lock().history.keys().cloned().collect();
         for path in &paths {
             for gateway in 0..http.hosts.len() {
-                let failed = || format!("gateway {gateway} does not return {path} after the faults");
+                let failed = || CliError::new(format!("gateway {gateway} does not return {path} after the faults"));
                 self.retry(|| self.recorder.send(http, gateway, path, Request::Get).map(drop).ok_or_else(failed))?;
             }
         }
@@ -118,7 +119,7 @@ impl Workload {
         self.large_at.fetch_update(Relaxed, Relaxed, |at| (at <= now.0).then(|| (now + self.large_every).0)).is_ok()
     }
 
-    fn retry(&self, attempt: impl Fn() -> Result<(), String>) -> Result<(), String> {
+    fn retry(&self, attempt: impl Fn() -> Result<(), CliError>) -> Result<(), CliError> {
         let deadline = Clock.now() + RETRY_FOR;
         loop {
             match attempt() {

@@ -2,13 +2,19 @@
 
 use std::net::IpAddr;
 
-use hyper::http::{request::Parts, uri::Authority};
+use hyper::{
+    StatusCode,
+    http::{request::Parts, uri::Authority},
+};
+
+use super::http::Error;
 
 /// The console sends this with each API request. Another origin could do so only after a preflight request, which is refused.
 const API_HEADER: &str = "x-star-console";
 
-/// Returns why a request is refused. `hosts` is `[admin] hosts`.
-pub(super) fn check(request: &Parts, hosts: &[String]) -> Result<(), String> {
+/// Fails with status 403 if the request is refused. `hosts` is `[admin] hosts`.
+pub(super) fn check(request: &Parts, hosts: &[String]) -> Result<(), Error> {
+    let refuse = |why: &str| Err(Error::new(StatusCode::FORBIDDEN, why));
     let header = |name| request.headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let (path, host) = (request.uri.path(), header("host").unwrap_or_default());
     // Prometheus and load balancers use any DNS name.
@@ -16,7 +22,7 @@ pub(super) fn check(request: &Parts, hosts: &[String]) -> Result<(), String> {
         header("accept-language").is_some() || header("user-agent").is_some_and(|it| it.starts_with("Mozilla"));
     let is_monitor = matches!(path, "/metrics" | "/livez" | "/readyz") && !is_browser;
     if !is_monitor && !host.parse().is_ok_and(|authority: Authority| is_own(authority.host(), hosts)) {
-        return Err(format!(
+        return refuse(&format!(
             "the host name {host:?} is not allowed. Use an IP address, or add the name to [admin] hosts"
         ));
     }
@@ -24,10 +30,10 @@ pub(super) fn check(request: &Parts, hosts: &[String]) -> Result<(), String> {
     let is_same_site = is_link || matches!(header("sec-fetch-site"), None | Some("none" | "same-origin"));
     let is_host = |origin: &str| origin.split_once("://").is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(host));
     if !is_same_site || !header("origin").is_none_or(is_host) {
-        return Err("requests from other web pages are refused. A reverse proxy must pass on the Host header".into());
+        return refuse("requests from other web pages are refused. A reverse proxy must pass on the Host header");
     }
     if path.starts_with("/api/") && header(API_HEADER).is_none() {
-        return Err("this path is only for the console. Programs use a Star client, or S3".into());
+        return refuse("this path is only for the console. Programs use a Star client, or S3");
     }
     Ok(())
 }

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::anyhow;
 use star_core::config::AdminConfig;
 use star_s3::http_server::{self, Acceptor, Connection};
 use tokio::{task::spawn_local, time::sleep};
@@ -48,9 +49,9 @@ impl Listener {
     }
 
     /// Returns the bound address, or why there is none.
-    pub(super) fn bound(&self) -> Result<SocketAddr, String> {
+    pub(super) fn bound(&self) -> anyhow::Result<SocketAddr> {
         let describe = |error: &io::Error| {
-            format!(
+            anyhow!(
                 "no metrics and no console until {} can be bound: {error}. Free that port, or set [admin] listen",
                 self.addr
             )

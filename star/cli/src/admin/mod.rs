@@ -75,7 +75,7 @@ pub(crate) struct AdminPort {
     /// The console's address, if it is served.
     pub(crate) console_url: Option<String>,
     /// Why the port is not open yet.
-    pub(crate) bind_error: Option<String>,
+    pub(crate) bind_error: Option<anyhow::Error>,
     has_started: Arc<AtomicBool>,
     running: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
 }
@@ -138,7 +138,7 @@ struct State {
     options: Options,
     has_started: Arc<AtomicBool>,
     cluster: Cache<ClusterStatus>,
-    readiness: Cache<Result<(), String>>,
+    readiness: Cache<anyhow::Result<()>>,
     console: Console,
 }
 
@@ -157,7 +157,7 @@ impl State {
 
     async fn route(&self, request: &mut Request) -> Result<Response, Error> {
         let settings = &self.options.config.admin;
-        browser::check(&request.head, &settings.hosts).map_err(|why| Error::new(StatusCode::FORBIDDEN, why))?;
+        browser::check(&request.head, &settings.hosts)?;
         match (request.head.method.as_str(), request.head.uri.path()) {
             ("GET" | "HEAD", "/metrics") => Ok(metrics::respond(self).await),
             ("GET" | "HEAD", "/livez") => probes::liveness(self).await,

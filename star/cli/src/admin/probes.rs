@@ -2,6 +2,7 @@
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
+use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use futures_util::future::{select_ok, try_join_all};
 use star_core::{
@@ -38,10 +39,10 @@ pub(super) async fn readiness(state: &State) -> Result<Response, Error> {
     let check = async {
         let seeds = state.seeds();
         if !state.has_started.load(Relaxed) || seeds.is_empty() {
-            return Err("the process is starting".to_owned());
+            bail!("the process is starting");
         }
         let any = select_ok(seeds.iter().map(|(_, addr)| Box::pin(check_server(state, addr))));
-        let timed_out = |_| format!("the checks took more than {READY_WITHIN:?}");
+        let timed_out = |_| anyhow!("the checks took more than {READY_WITHIN:?}");
         tokio::time::timeout(READY_WITHIN, any).await.map_err(timed_out)?.map(drop)
     };
     match &*state.readiness.get(check).await {
@@ -50,38 +51,38 @@ pub(super) async fn readiness(state: &State) -> Result<Response, Error> {
     }
 }
 
-async fn check_server(state: &State, addr: &str) -> Result<(), String> {
+async fn check_server(state: &State, addr: &str) -> anyhow::Result<()> {
     let first = check_write_thread(state.client(addr)).await?;
     let records = first.cluster.iter().flat_map(|cluster| &cluster.servers);
     let others = records.filter(|record| record.machine == first.name && record.standing == Standing::Active);
     try_join_all(others.map(|record| check_write_thread(state.client(&record.addr)))).await.map(drop)
 }
 
-async fn check_write_thread(client: TcpClient) -> Result<ServerStatus, String> {
-    let status = status::ask_through(&client).await.map_err(|error| error.to_string())?;
+async fn check_write_thread(client: TcpClient) -> anyhow::Result<ServerStatus> {
+    let status = status::ask_through(&client).await?;
     let result = match status.readiness() {
-        _ if status.record().is_some_and(|record| record.standing != Standing::Active) => Err("is drained".to_owned()),
-        _ if status.journal.is_some_and(|journal| journal.is_tight) => Err("its disk is nearly full".to_owned()),
+        _ if status.record().is_some_and(|record| record.standing != Standing::Active) => Err(anyhow!("is drained")),
+        _ if status.journal.is_some_and(|journal| journal.is_tight) => Err(anyhow!("its disk is nearly full")),
         Readiness::Ready { .. } => read_and_write(&client, &status).await,
-        other => Err(other.to_string()),
+        other => Err(anyhow!("{other}")),
     };
-    result.map_err(|why| format!("server {}: {why}", status.name))?;
+    result.map_err(|why| anyhow!("server {}: {why}", status.name))?;
     Ok(status)
 }
 
 /// The write's condition never holds, so it changes no object. It still needs the leader, and the disks of all members.
-async fn read_and_write(client: &TcpClient, status: &ServerStatus) -> Result<(), String> {
-    let served = status.stars.iter().find(|star| star.serving).ok_or("serves no star")?.id;
+async fn read_and_write(client: &TcpClient, status: &ServerStatus) -> anyhow::Result<()> {
+    let served = status.stars.iter().find(|star| star.serving).context("serves no star")?.id;
     let stars = status.cluster.as_ref().map_or(1, |cluster| cluster.stars.len() as u16);
     let mut keys = (0..1 << 20).map(|number| Key::new(format!("{SYSTEM_PREFIX}ready{number}")));
-    let key = keys.find(|key| key.star(stars) == served).ok_or("reports an unknown star")?;
+    let key = keys.find(|key| key.star(stars) == served).context("reports an unknown star")?;
     let (condition, request_id) = (Condition::IfVersion(Version(1)), RequestId::Unnamed);
     let body = RequestBody::Set { key: key.clone(), encoding: Encoding::Raw, condition, request_id };
     let write = Request { body, value: Bytes::new() };
     for (what, request) in [("read", RequestBody::Get { key }.into()), ("write", write)] {
         match client.call(&request).await.map(|response| response.body) {
-            Ok(ResponseBody::Error(failure)) => return Err(format!("a {what} failed: {failure}")),
-            Err(error) => return Err(format!("a {what} failed: {error}")),
+            Ok(ResponseBody::Error(failure)) => bail!("a {what} failed: {failure}"),
+            Err(error) => bail!("a {what} failed: {error}"),
             Ok(_) => {}
         }
     }

@@ -35,15 +35,12 @@ fn with_end(records: &[u8], count: u64) -> Vec<u8> {
     [&bytes[..], &xxhash_rust::xxh3::xxh3_64(&bytes).to_le_bytes()].concat()
 }
 
-fn verify(bytes: &[u8]) -> Result<(), String> {
-    let skip_all = || {
-        let mut reader = Reader::new(bytes, "it")?;
-        while let Some(header) = reader.next()? {
-            reader.skip_value(&header)?;
-        }
-        Ok(())
-    };
-    skip_all().map_err(|error: CliError| error.message())
+fn verify(bytes: &[u8]) -> Result<(), CliError> {
+    let mut reader = Reader::new(bytes, "it")?;
+    while let Some(header) = reader.next()? {
+        reader.skip_value(&header)?;
+    }
+    Ok(())
 }
 
 /// Reads all objects, and checks that reads by position give the same values.
@@ -111,9 +108,9 @@ fn an_abandoned_object_is_skipped() {
 #[test]
 fn truncation_and_bit_flips_anywhere_are_rejected() {
     let intact = backup(&sample_objects());
-    assert_eq!(verify(&intact), Ok(()));
+    verify(&intact).expect("an intact backup");
     for end in 0..intact.len() {
-        let error = verify(&intact[..end]).expect_err("a truncated backup");
+        let error = verify(&intact[..end]).expect_err("a truncated backup").message();
         assert!(error.contains(if end < 8 { "is not a Star backup" } else { "is truncated" }), "{end}: {error}");
     }
     for at in 0..intact.len() {
@@ -124,7 +121,7 @@ fn truncation_and_bit_flips_anywhere_are_rejected() {
         }
     }
     let twice = [&intact[..], &intact].concat();
-    assert!(verify(&twice).expect_err("two backups in one file").contains("trailing data"));
+    assert!(verify(&twice).expect_err("two backups in one file").message().contains("trailing data"));
     let newer = [b"STARBAK3", &intact[8..]].concat();
-    assert!(verify(&newer).expect_err("a newer format").contains("does not support"));
+    assert!(verify(&newer).expect_err("a newer format").message().contains("does not support"));
 }

@@ -37,14 +37,15 @@ impl AttributeArgs {
     }
 }
 
-fn parse_ttl(text: &str) -> Result<Duration, String> {
-    let ttl = parse_duration(text)?;
-    if ttl.is_zero() { Err("the object would expire at once; omit --ttl to keep it".to_owned()) } else { Ok(ttl) }
+fn parse_ttl(text: &str) -> anyhow::Result<Duration> {
+    let ttl = parse_duration(text).map_err(anyhow::Error::msg)?;
+    anyhow::ensure!(!ttl.is_zero(), "the object would expire at once; omit --ttl to keep it");
+    Ok(ttl)
 }
 
-fn parse_attribute(text: &str) -> Result<(String, String), String> {
+fn parse_attribute(text: &str) -> anyhow::Result<(String, String)> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err("expected NAME=VALUE, for example author=kim".to_owned()),
+        _ => anyhow::bail!("expected NAME=VALUE, for example author=kim"),
     }
 }

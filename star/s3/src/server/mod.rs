@@ -84,7 +84,8 @@ impl Gateway {
             settings.threads = thread::available_parallelism().map_or(1, NonZero::get).min(AUTOMATIC_THREADS_MAX);
         }
         settings.domains.iter_mut().for_each(|domain| domain.make_ascii_lowercase());
-        let certificate = settings.tls.clone().map(Certificate::load).transpose().map_err(StartError::Certificate)?;
+        let certificate = settings.tls.clone().map(Certificate::load).transpose();
+        let certificate = certificate.map_err(|error| StartError::Certificate(error.to_string()))?;
         let (uploads, downloads) = (Budget::new(BUDGET_BYTES), Budget::new(BUDGET_BYTES));
         let shared = Arc::new(Shared {
             settings,

@@ -104,9 +104,9 @@ impl S3Args {
     }
 }
 
-fn parse_bucket(text: &str) -> Result<String, String> {
+fn parse_bucket(text: &str) -> Result<String, star_s3::S3Error> {
     let name = text.trim();
-    star_s3::check_bucket_name(name).map(|()| name.to_owned()).map_err(|error| error.to_string())
+    star_s3::check_bucket_name(name).map(|()| name.to_owned())
 }
 
 fn parse_name(text: &str) -> Result<String, &'static str> {
@@ -116,8 +116,8 @@ fn parse_name(text: &str) -> Result<String, &'static str> {
     is_valid.then(|| name.to_owned()).ok_or("expected only letters, digits, '-', '_' and '.'")
 }
 
-fn parse_duration(text: &str) -> Result<Duration, String> {
-    let duration = star_core::config::units::parse_duration(text)?;
-    let is_valid = (Duration::from_millis(1)..=DURATION_MAX).contains(&duration);
-    is_valid.then_some(duration).ok_or_else(|| "expected 1ms to 365d".to_owned())
+fn parse_duration(text: &str) -> anyhow::Result<Duration> {
+    let duration = star_core::config::units::parse_duration(text).map_err(anyhow::Error::msg)?;
+    anyhow::ensure!((Duration::from_millis(1)..=DURATION_MAX).contains(&duration), "expected 1ms to 365d");
+    Ok(duration)
 }
