@@ -23,10 +23,17 @@ pub(crate) fn run(input: &[u8]) -> bool {
         assert_eq!((id, buffer.len()), (read.id, 0));
         assert_eq!(Request::decode(&header, tail), Ok(RequestBody::Get { key: star_core::Key::new(read.key) }.into()));
     }
-    whole.1.is_none() && !whole.0.is_empty()
+    whole.error.is_none() && !whole.frames.is_empty()
 }
 
-fn decode(input: &[u8], read_bytes: usize) -> (Vec<Frame>, Option<FrameError>) {
+/// The frames of a stream, up to its first error.
+#[derive(Debug, PartialEq)]
+struct Decoded {
+    frames: Vec<Frame>,
+    error: Option<FrameError>,
+}
+
+fn decode(input: &[u8], read_bytes: usize) -> Decoded {
     let (mut decoder, mut buffer, mut frames) = (Decoder::new(FRAME_BYTES_MAX), BytesMut::new(), Vec::new());
     let held_bytes_max = FRAME_BYTES_MAX as usize + frame::FIXED_BYTES;
     for read in input.chunks(read_bytes) {
@@ -35,12 +42,12 @@ fn decode(input: &[u8], read_bytes: usize) -> (Vec<Frame>, Option<FrameError>) {
             match decoder.decode(&mut buffer) {
                 Ok(Some(frame)) => frames.push(frame),
                 Ok(None) => break,
-                Err(error) => return (frames, Some(error)),
+                Err(error) => return Decoded { frames, error: Some(error) },
             }
         }
         assert!(buffer.len() + decoder.wanted_bytes(&buffer) <= held_bytes_max);
     }
-    (frames, None)
+    Decoded { frames, error: None }
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {

@@ -79,12 +79,18 @@ pub struct Recovery {
     last: LastView,
     /// The epoch in which the star resumes.
     epoch: u8,
-    /// The log with which the star has resumed, and whether that came from a copy.
-    resumed: Option<(Log, bool)>,
+    resumed: Option<Resumed>,
     /// For the properties only: the last epoch before the disaster.
     latest: u8,
     /// For the properties only: the acknowledged writes, if a holder of the last view has survived with its journal.
     held: Option<Log>,
+}
+
+/// The log with which the star has resumed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Resumed {
+    log: Log,
+    is_from_copy: bool,
 }
 
 /// The state of the model.
@@ -214,7 +220,8 @@ impl Model for Disaster {
                 Phase::Recovering(recovery)
             }
             (Phase::Recovering(mut recovery), Step::Resume(source)) => {
-                recovery.resumed = Some(source.map_or((Log::default(), false), |id| (recovery.journals[id].log, true)));
+                let log = source.map_or_else(Log::default, |id| recovery.journals[id].log);
+                recovery.resumed = Some(Resumed { log, is_from_copy: source.is_some() });
                 Phase::Recovering(recovery)
             }
             _ => return None,
@@ -235,7 +242,7 @@ impl Model for Disaster {
                 resumed(phase).is_none_or(|(recovery, _)| recovery.epoch > recovery.latest)
             }),
             Property::always("no star starts empty", |_, phase| {
-                !matches!(phase, Phase::Recovering(Recovery { resumed: Some((_, false)), .. }))
+                !matches!(phase, Phase::Recovering(Recovery { resumed: Some(Resumed { is_from_copy: false, .. }), .. }))
             }),
             Property::always("a star with a surviving holder resumes", |model: &Self, phase| {
                 let Phase::Recovering(recovery) = phase else { return true };
@@ -255,5 +262,5 @@ impl Model for Disaster {
 
 fn resumed(phase: &Phase) -> Option<(&Recovery, Log)> {
     let Phase::Recovering(recovery) = phase else { return None };
-    Some((recovery, recovery.resumed?.0))
+    Some((recovery, recovery.resumed?.log))
 }

@@ -19,7 +19,10 @@ const BATCH_BYTES_MAX: usize = 512 << 10;
 const IN_FLIGHT_MAX: usize = 16;
 
 /// The new version of each key. It becomes a dictionary in the order of the writes.
-pub(crate) struct Versions(Arc<[(String, Bytes)]>, Vec<Version>);
+pub(crate) struct Versions {
+    objects: Arc<[(String, Bytes)]>,
+    versions: Vec<Version>,
+}
 
 impl<'py> IntoPyObject<'py> for Versions {
     type Target = PyDict;
@@ -27,7 +30,7 @@ impl<'py> IntoPyObject<'py> for Versions {
     type Error = PyErr;
 
     fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
-        self.0.iter().zip(self.1).map(|((key, _), version)| (key, version.0)).into_py_dict(py)
+        self.objects.iter().zip(self.versions).map(|((key, _), version)| (key, version.0)).into_py_dict(py)
     }
 }
 
@@ -45,7 +48,7 @@ pub(crate) async fn set_many(client: StarClient, objects: Arc<[(String, Bytes)]>
                 (range, written)
             });
         }
-        let Some(done) = in_flight.join_next().await else { return Ok(Versions(objects, versions)) };
+        let Some(done) = in_flight.join_next().await else { return Ok(Versions { objects, versions }) };
         let (range, written) = done.expect("request tasks neither panic nor are aborted");
         versions[range].copy_from_slice(&written?);
     }

@@ -15,21 +15,27 @@ const VALUE_TRAILER: usize = b"\r\n".len();
 
 #[derive(Debug, Default)]
 pub(super) struct Memcached {
-    /// The requests in flight, oldest first: the id, and whether it is a read.
-    in_flight: VecDeque<(u64, bool)>,
+    /// The requests in flight, oldest first.
+    in_flight: VecDeque<InFlight>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct InFlight {
+    id: u64,
+    is_read: bool,
 }
 
 impl Dialect for Memcached {
     fn get(&mut self, id: u64, key: &Key, out: &mut Vec<u8>) {
         write!(out, "mg {} v\r\n", key.as_str()).expect("writing to a Vec cannot fail");
-        self.in_flight.push_back((id, true));
+        self.in_flight.push_back(InFlight { id, is_read: true });
     }
 
     fn set(&mut self, id: u64, key: &Key, value: &[u8], _: RequestId, out: &mut Vec<u8>) {
         write!(out, "set {} 0 0 {}\r\n", key.as_str(), value.len()).expect("writing to a Vec cannot fail");
         out.extend_from_slice(value);
         out.extend_from_slice(b"\r\n");
-        self.in_flight.push_back((id, false));
+        self.in_flight.push_back(InFlight { id, is_read: false });
     }
 
     fn answer(&mut self, buffer: &mut BytesMut, _out: &mut Vec<u8>) -> Result<Option<Answer>, String> {
@@ -42,7 +48,7 @@ impl Dialect for Memcached {
         if length.is_some_and(|length| buffer.len() < end + 2 + length + VALUE_TRAILER) {
             return Ok(None);
         }
-        let (id, is_read) = *self.in_flight.front().ok_or("a reply without a request")?;
+        let InFlight { id, is_read } = *self.in_flight.front().ok_or("a reply without a request")?;
         let (outcome, value) = match (text, length) {
             (_, Some(length)) if is_read => {
                 buffer.advance(end + 2);

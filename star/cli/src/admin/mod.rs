@@ -48,8 +48,15 @@ pub(crate) struct Options {
     pub(crate) own_servers: Vec<(String, String)>,
     pub(crate) default_port: DefaultPort,
     pub(crate) s3_metrics: Option<Arc<star_s3::Metrics>>,
-    /// The id and secret of the gateway's admin key, which the servers do not know.
-    pub(crate) s3_key: Option<(String, Secret)>,
+    /// The gateway's admin key, which the servers do not know.
+    pub(crate) s3_key: Option<Login>,
+}
+
+/// The key with which a user signs in to the console.
+#[derive(PartialEq)]
+pub(crate) struct Login {
+    pub(crate) id: String,
+    pub(crate) secret: Secret,
 }
 
 /// The port to use if `[admin] listen` names none.
@@ -77,7 +84,13 @@ pub(crate) struct AdminPort {
     /// Why the port is not open yet.
     pub(crate) bind_error: Option<anyhow::Error>,
     has_started: Arc<AtomicBool>,
-    running: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
+    running: Option<Running>,
+}
+
+struct Running {
+    /// Dropping this stops the thread.
+    stop: oneshot::Sender<()>,
+    thread: JoinHandle<()>,
 }
 
 impl AdminPort {
@@ -94,8 +107,13 @@ impl AdminPort {
         let (stop, stopped) = oneshot::channel();
         let (runtime, has_started) = (connection::runtime()?, Arc::clone(&port.has_started));
         let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
-            let (cluster, readiness, console) = Default::default();
-            let state = Rc::new(State { options, has_started, cluster, readiness, console });
+            let state = Rc::new(State {
+                options,
+                has_started,
+                cluster: Cache::default(),
+                readiness: Cache::default(),
+                console: Console::default(),
+            });
             LocalSet::new().block_on(&runtime, async {
                 tokio::select! {
                     () = listener.serve(state) => {}
@@ -105,7 +123,7 @@ impl AdminPort {
             // A DNS lookup may still block.
             runtime.shutdown_background();
         })?;
-        port.running = Some((stop, thread));
+        port.running = Some(Running { stop, thread });
         Ok(port)
     }
 
@@ -117,7 +135,7 @@ impl AdminPort {
 
 impl Drop for AdminPort {
     fn drop(&mut self) {
-        if let Some((stop, thread)) = self.running.take() {
+        if let Some(Running { stop, thread }) = self.running.take() {
             drop(stop);
             thread.join().ok();
         }

@@ -18,7 +18,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const CACHED_FOR: Duration = Duration::from_millis(250);
 
 /// A result that concurrent requests share, so that many HTTP requests cause few requests to the servers.
-pub(super) struct Cache<T>(Mutex<Option<(Time, Rc<T>)>>);
+pub(super) struct Cache<T>(Mutex<Option<Cached<T>>>);
+
+struct Cached<T> {
+    value: Rc<T>,
+    expires: Time,
+}
 
 impl<T> Default for Cache<T> {
     fn default() -> Self {
@@ -29,11 +34,11 @@ impl<T> Default for Cache<T> {
 impl<T> Cache<T> {
     pub(super) async fn get(&self, compute: impl Future<Output = T>) -> Rc<T> {
         let mut entry = self.0.lock().await;
-        if let Some((_, value)) = entry.as_ref().filter(|(expires, _)| Clock.now() < *expires) {
-            return Rc::clone(value);
+        if let Some(cached) = entry.as_ref().filter(|cached| Clock.now() < cached.expires) {
+            return Rc::clone(&cached.value);
         }
         let value = Rc::new(compute.await);
-        *entry = Some((Clock.now() + CACHED_FOR, Rc::clone(&value)));
+        *entry = Some(Cached { value: Rc::clone(&value), expires: Clock.now() + CACHED_FOR });
         value
     }
 }

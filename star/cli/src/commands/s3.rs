@@ -36,7 +36,7 @@ fn admin_options(global: &GlobalArgs, args: &S3Args, config: &Config, key: Optio
     let port = if args.until_stdin_closes { DefaultPort::OptIn } else { DefaultPort::From }(admin::GATEWAY_PORT);
     admin::Options {
         s3_metrics: config.admin.request_metrics.then(Arc::default),
-        s3_key: key.map(|key| (key.id.clone(), key.secret.clone())),
+        s3_key: key.map(|key| admin::Login { id: key.id.clone(), secret: key.secret.clone() }),
         ..admin::Options::new(global, config, port)
     }
 }

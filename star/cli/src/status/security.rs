@@ -33,8 +33,14 @@ fn machines(lines: &[ServerLine]) -> impl Iterator<Item = (&str, Option<&Securit
     own.filter(|own| !own.name.contains('.')).map(|own| (own.name.as_str(), own.security.as_ref()))
 }
 
-/// Returns the addresses from which clients without a key are connected, and those from which they were recently.
-pub(crate) fn anonymous_clients(lines: &[ServerLine]) -> (Option<String>, Option<String>) {
+/// The IP addresses of clients without a key, as lists for a message.
+pub(crate) struct AnonymousClients {
+    pub(crate) connected: Option<String>,
+    /// Those that were connected recently, but are not now.
+    pub(crate) recent: Option<String>,
+}
+
+pub(crate) fn anonymous_clients(lines: &[ServerLine]) -> AnonymousClients {
     let mut all = BTreeMap::<IpAddr, usize>::new();
     for client in machines(lines).filter_map(|(_, status)| status).flat_map(|status| &status.anonymous) {
         *all.entry(client.ip).or_default() += client.connections;
@@ -46,7 +52,7 @@ pub(crate) fn anonymous_clients(lines: &[ServerLine]) -> (Option<String>, Option
             if ips.len() > ADDRESSES_MAX { format!(" and {} more", ips.len() - ADDRESSES_MAX) } else { String::new() };
         (!ips.is_empty()).then(|| ips[..ips.len().min(ADDRESSES_MAX)].join(", ") + &more)
     };
-    (list(true), list(false))
+    AnonymousClients { connected: list(true), recent: list(false) }
 }
 
 impl<'a> Summary<'a> {
@@ -86,7 +92,7 @@ impl<'a> Summary<'a> {
                 rotating.join(" ")
             ));
         }
-        let (connected, recent) = anonymous_clients(self.lines);
+        let AnonymousClients { connected, recent } = anonymous_clients(self.lines);
         sentences.extend(connected.map(|ips| format!("connected without a key: {ips}")));
         sentences.extend(recent.map(|ips| format!("connected without a key in the last ten minutes: {ips}")));
         let mut refused = BTreeMap::<&str, u64>::new();

@@ -12,7 +12,7 @@ use crate::{
     },
     error::{Code, Result, ensure},
     http::{Request, Response, conditions::Preconditions, text::hex, xml::Element},
-    store::{Completed, Name, Object, Part, Upload, UploadState},
+    store::{Completed, EqualParts, Name, Object, Part, Upload, UploadState},
 };
 
 /// The least size of every part but the last.
@@ -130,11 +130,11 @@ fn describe(request: &Request, upload: &Upload, parts: &[Part]) -> Result<Object
     let has_size = request.number_header("x-amz-mp-object-size")?.is_none_or(|expected| expected == size);
     ensure!(has_size, InvalidRequest, "the parts have {size} bytes, unlike x-amz-mp-object-size");
     object.info.size = size;
-    object.meta.parts = sizes.chunk_by(u64::eq).map(|equal| (equal[0], equal.len() as u16)).collect();
-    if let Some((algorithm, is_full)) = upload.checksum {
+    object.meta.parts =
+        sizes.chunk_by(u64::eq).map(|equal| EqualParts { size: equal[0], count: equal.len() as u16 }).collect();
+    if let Some(method) = upload.checksum {
         let values = parts.iter().map(|part| part.object.meta.checksum.as_ref().map_or("", |checksum| &checksum.value));
-        object.meta.checksum =
-            Some(Checksum::of_parts(algorithm, is_full, &values.clone().zip(sizes).collect::<Vec<_>>()));
+        object.meta.checksum = Some(Checksum::of_parts(method, &values.clone().zip(sizes).collect::<Vec<_>>()));
         object.meta.part_checksums = values.map(str::to_owned).collect();
     }
     for algorithm in

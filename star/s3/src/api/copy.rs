@@ -107,13 +107,17 @@ pub(super) async fn part(call: &Rc<Call>, target: &Target) -> Result<Response> {
             .ok_or_else(|| Code::InvalidArgument.because("the source's range must be bytes=FIRST-LAST"))
     };
     let range = call.request.header("x-amz-copy-source-range").map(parse).transpose()?;
-    let (mut source, _) = open(call, range.map_or((..).into(), |(first, last)| (first..=last).into())).await?;
+    let (mut source, _) = open(call, range.clone().map_or((..).into(), Into::into)).await?;
     let size = source.object.info.size;
-    ensure!(range.is_none_or(|(_, last)| last < size), InvalidRange, "the range is outside the source's {size} bytes");
+    ensure!(
+        range.is_none_or(|range| *range.end() < size),
+        InvalidRange,
+        "the range is outside the source's {size} bytes"
+    );
     let (call, name, mut part) = (Rc::clone(call), target.name.clone(), Object::default());
     let work = async move {
         let received =
-            transfer(&call, &mut source, &name, upload.checksum.map(|(algorithm, _)| algorithm), &mut part).await?;
+            transfer(&call, &mut source, &name, upload.checksum.map(|method| method.algorithm), &mut part).await?;
         call.store().put_part(&name, (&upload, number), &received.staged, &mut part).await?;
         Ok(result("CopyPartResult", &source, &part))
     };

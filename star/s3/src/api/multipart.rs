@@ -4,7 +4,7 @@ use super::{Call, acl::owner, attributes::with_checksum, call::Target, headers, 
 use crate::{
     body::{
         Source,
-        checksum::{Algorithm, kind},
+        checksum::{Algorithm, Method, kind},
     },
     error::{Code, Result, ensure},
     http::{Response, text::iso_time, xml::Element},
@@ -21,16 +21,20 @@ pub(super) async fn create(call: &Call, Target { bucket, name }: &Target) -> Res
     let algorithm = call.request.header("x-amz-checksum-algorithm").map(Algorithm::parse).transpose()?;
     let checksum = match (algorithm, call.request.header("x-amz-checksum-type")) {
         (None, None) => None,
-        (Some(algorithm), None) => Some((algorithm, algorithm == Algorithm::Crc64Nvme)),
-        (Some(algorithm), Some("FULL_OBJECT")) if algorithm.crc().is_some() => Some((algorithm, true)),
-        (Some(algorithm), Some("COMPOSITE")) if algorithm != Algorithm::Crc64Nvme => Some((algorithm, false)),
+        (Some(algorithm), None) => Some(Method { algorithm, is_full: algorithm == Algorithm::Crc64Nvme }),
+        (Some(algorithm), Some("FULL_OBJECT")) if algorithm.crc().is_some() => {
+            Some(Method { algorithm, is_full: true })
+        }
+        (Some(algorithm), Some("COMPOSITE")) if algorithm != Algorithm::Crc64Nvme => {
+            Some(Method { algorithm, is_full: false })
+        }
         _ => return Err(Code::InvalidRequest.because("the checksum's type does not suit its algorithm")),
     };
     let id = call.store().create_upload(name, headers::new_object(&call.request, bucket)?, checksum).await?;
     let result = Element::new("InitiateMultipartUploadResult").field("Bucket", name.bucket()).field("Key", name.key());
     Ok(Response::xml(&result.field("UploadId", id))
         .with_optional("x-amz-checksum-algorithm", algorithm.map(Algorithm::name))
-        .with_optional("x-amz-checksum-type", checksum.map(|(_, is_full)| kind(is_full))))
+        .with_optional("x-amz-checksum-type", checksum.map(|method| kind(method.is_full))))
 }
 
 pub(super) async fn upload_and_number(call: &Call, target: &Target) -> Result<(Upload, u64)> {
@@ -42,7 +46,7 @@ pub(super) async fn upload_and_number(call: &Call, target: &Target) -> Result<(U
 pub(super) async fn put_part(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
     let ((upload, number), mut part) = (upload_and_number(call, target).await?, Object::default());
     let received =
-        put::receive(call, &target.name, source, upload.checksum.map(|(algorithm, _)| algorithm), &mut part).await?;
+        put::receive(call, &target.name, source, upload.checksum.map(|method| method.algorithm), &mut part).await?;
     call.store().put_part(&target.name, (&upload, number), &received.staged, &mut part).await?;
     Ok(put::written(&part))
 }
@@ -74,8 +78,8 @@ pub(super) async fn list_parts(call: &Call, Target { bucket, name }: &Target) ->
         .field("UploadId", &upload.id)
         .with_all([owner("Initiator"), owner("Owner")])
         .field("StorageClass", "STANDARD")
-        .optional("ChecksumAlgorithm", upload.checksum.map(|(algorithm, _)| algorithm.name()))
-        .optional("ChecksumType", upload.checksum.map(|(_, is_full)| kind(is_full)))
+        .optional("ChecksumAlgorithm", upload.checksum.map(|method| method.algorithm.name()))
+        .optional("ChecksumType", upload.checksum.map(|method| kind(method.is_full)))
         .field("PartNumberMarker", after)
         .field("NextPartNumberMarker", parts.last().map_or(0, |part| part.number))
         .field("MaxParts", limit)

@@ -18,8 +18,14 @@ pub struct AccessKey {
     pub(crate) id: String,
     pub(super) secret: Secret,
     pub(crate) rights: Rights,
-    /// The last scope of a version 4 signature, and the key that was derived for it.
-    derived: Mutex<Option<(String, hmac::Key)>>,
+    derived: Mutex<Option<DerivedKey>>,
+}
+
+/// The signing key for the scope of the last version 4 signature.
+#[derive(Debug)]
+struct DerivedKey {
+    scope: String,
+    key: hmac::Key,
 }
 
 impl AccessKey {
@@ -31,16 +37,14 @@ impl AccessKey {
     /// Returns the signing key for `date/region/s3/aws4_request`.
     pub(super) fn signing_key(&self, scope: &str) -> hmac::Key {
         let mut derived = self.derived.lock();
-        derived.take_if(|(cached, _)| cached != scope);
+        derived.take_if(|cached| cached.scope != scope);
         let derive = || {
             let new = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
             let first = new(format!("AWS4{}", self.secret.expose()).as_bytes());
-            (
-                scope.to_owned(),
-                scope.split('/').fold(first, |key, part| new(hmac::sign(&key, part.as_bytes()).as_ref())),
-            )
+            let key = scope.split('/').fold(first, |key, part| new(hmac::sign(&key, part.as_bytes()).as_ref()));
+            DerivedKey { scope: scope.to_owned(), key }
         };
-        derived.get_or_insert_with(derive).1.clone()
+        derived.get_or_insert_with(derive).key.clone()
     }
 }
 

@@ -24,27 +24,30 @@ impl Algorithm {
         found.ok_or_else(|| S3Error::unsupported(format_args!("the checksum algorithm {name:?}")))
     }
 
-    fn names(self) -> (&'static str, &'static str) {
-        match self {
-            Self::Crc32 => ("ChecksumCRC32", "x-amz-checksum-crc32"),
-            Self::Crc32c => ("ChecksumCRC32C", "x-amz-checksum-crc32c"),
-            Self::Crc64Nvme => ("ChecksumCRC64NVME", "x-amz-checksum-crc64nvme"),
-            Self::Sha1 => ("ChecksumSHA1", "x-amz-checksum-sha1"),
-            Self::Sha256 => ("ChecksumSHA256", "x-amz-checksum-sha256"),
-            Self::Sha512 => ("ChecksumSHA512", "x-amz-checksum-sha512"),
-        }
-    }
-
     pub(crate) fn name(self) -> &'static str {
         self.element().trim_start_matches("Checksum")
     }
 
     pub(crate) fn element(self) -> &'static str {
-        self.names().0
+        match self {
+            Self::Crc32 => "ChecksumCRC32",
+            Self::Crc32c => "ChecksumCRC32C",
+            Self::Crc64Nvme => "ChecksumCRC64NVME",
+            Self::Sha1 => "ChecksumSHA1",
+            Self::Sha256 => "ChecksumSHA256",
+            Self::Sha512 => "ChecksumSHA512",
+        }
     }
 
     pub(crate) fn header(self) -> &'static str {
-        self.names().1
+        match self {
+            Self::Crc32 => "x-amz-checksum-crc32",
+            Self::Crc32c => "x-amz-checksum-crc32c",
+            Self::Crc64Nvme => "x-amz-checksum-crc64nvme",
+            Self::Sha1 => "x-amz-checksum-sha1",
+            Self::Sha256 => "x-amz-checksum-sha256",
+            Self::Sha512 => "x-amz-checksum-sha512",
+        }
     }
 
     pub(crate) fn crc(self) -> Option<CrcAlgorithm> {
@@ -74,7 +77,7 @@ impl Checksum {
     }
 
     /// Returns the checksum of an object from the checksums and sizes of its parts.
-    pub(crate) fn of_parts(algorithm: Algorithm, is_full: bool, parts: &[(&str, u64)]) -> Self {
+    pub(crate) fn of_parts(Method { algorithm, is_full }: Method, parts: &[(&str, u64)]) -> Self {
         let decoded = parts.iter().map(|(value, size)| (STANDARD.decode(value).unwrap_or_default(), *size));
         let value = if let Some(crc) = algorithm.crc().filter(|_| is_full) {
             let number = |bytes: Vec<u8>| bytes.into_iter().fold(0, |number, byte| number << 8 | u64::from(byte));
@@ -87,6 +90,27 @@ impl Checksum {
             format!("{}-{}", hasher.finish().value, parts.len())
         };
         Self { algorithm, value }
+    }
+}
+
+/// How a multipart upload computes the checksum of its object. It is stored as an array.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(from = "(Algorithm, bool)", into = "(Algorithm, bool)")]
+pub(crate) struct Method {
+    pub(crate) algorithm: Algorithm,
+    /// Whether the checksum covers all bytes instead of the parts' checksums.
+    pub(crate) is_full: bool,
+}
+
+impl From<(Algorithm, bool)> for Method {
+    fn from((algorithm, is_full): (Algorithm, bool)) -> Self {
+        Self { algorithm, is_full }
+    }
+}
+
+impl From<Method> for (Algorithm, bool) {
+    fn from(Method { algorithm, is_full }: Method) -> Self {
+        (algorithm, is_full)
     }
 }
 

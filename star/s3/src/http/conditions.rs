@@ -1,5 +1,7 @@
 //! Conditional headers and ranges.
 
+use std::ops::RangeInclusive;
+
 use star_client::ByteRange;
 
 use super::{Request, text::parse_http_time};
@@ -58,12 +60,12 @@ pub(crate) fn parse_range(text: &str) -> Option<ByteRange> {
     match text.strip_prefix("bytes=")?.trim().split_once('-')? {
         ("", length) => Some(ByteRange::last(length.parse().ok()?)),
         (first, "") => Some((first.parse::<u64>().ok()?..).into()),
-        _ => parse_closed_range(text).map(|(first, last)| (first..=last).into()),
+        _ => parse_closed_range(text).map(Into::into),
     }
 }
 
 /// Parses `bytes=FIRST-LAST`.
-pub(crate) fn parse_closed_range(text: &str) -> Option<(u64, u64)> {
+pub(crate) fn parse_closed_range(text: &str) -> Option<RangeInclusive<u64>> {
     let (first, last) = text.strip_prefix("bytes=")?.trim().split_once('-')?;
-    first.parse().ok().zip(last.parse().ok()).filter(|(first, last)| first <= last)
+    Some(first.parse().ok()?..=last.parse().ok()?).filter(|range| !range.is_empty())
 }

@@ -151,7 +151,7 @@ impl Rule {
     }
 
     /// Removes the noncurrent versions that have expired, and then a delete marker that is alone.
-    pub(super) fn prune(&self, key: &str, versions: &mut Vec<Entry>, (now_ms, day_ms): (u64, u64)) {
+    pub(super) fn prune(&self, key: &str, versions: &mut Vec<Entry>, now_ms: u64, day_ms: u64) {
         let covers = |entry: &Entry| {
             self.covers(key, entry.content.as_ref().map_or(0, |content| content.size), &entry.labels.tags)
         };

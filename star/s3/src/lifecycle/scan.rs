@@ -75,7 +75,7 @@ impl Scan<'_> {
         if rule.expires_versions() && bucket.is_versioned() {
             let prune = async |name: &Name, _| {
                 let change = |versions: &mut Vec<Entry>| {
-                    rule.prune(name.key(), versions, (now_ms, day_ms));
+                    rule.prune(name.key(), versions, now_ms, day_ms);
                     Ok(())
                 };
                 store.change_versions(name, change).await

@@ -24,7 +24,7 @@ pub(crate) use self::{
     buckets::{Bucket, Versioning},
     listing::{Listed, Query, VersionRow},
     names::{Name, Records},
-    object::{Labels, Object, Tags},
+    object::{EqualParts, Labels, Object, Tags},
     read::Found,
     retention::{DefaultRetention, Mode, Retention},
     uploads::{Completed, Part, Upload, UploadState},

@@ -38,8 +38,8 @@ pub(crate) struct Labels {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Meta {
-    /// The size and time of the object that this describes. A native client may have copied the attribute to another.
-    of: (u64, u64),
+    /// The object that this describes. A native client may have copied the attribute to another.
+    of: SizeAndTime,
     pub(crate) etag: String,
     /// Whether a native client wrote the bytes. The time may then be that of a file, or none.
     #[serde(skip_serializing_if = "is_default")]
@@ -49,9 +49,9 @@ pub(crate) struct Meta {
     pub(crate) headers: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) checksum: Option<Checksum>,
-    /// The sizes of the parts, each with the number of consecutive parts that have it.
+    /// The sizes of the parts, run-length encoded.
     #[serde(skip_serializing_if = "is_default")]
-    pub(crate) parts: Vec<(u64, u16)>,
+    pub(crate) parts: Vec<EqualParts>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) part_checksums: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
@@ -61,6 +61,53 @@ pub(crate) struct Meta {
     /// The version's content that this object is a copy of.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) content_id: Option<String>,
+}
+
+/// The size and modification time of an object. It is stored as an array.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(u64, u64)", into = "(u64, u64)")]
+struct SizeAndTime {
+    size: u64,
+    /// 0 if the object has no time.
+    modified_ms: u64,
+}
+
+impl SizeAndTime {
+    fn of(info: &ObjectInfo) -> Self {
+        Self { size: info.size, modified_ms: info.modified_ms.unwrap_or(0) }
+    }
+}
+
+impl From<(u64, u64)> for SizeAndTime {
+    fn from((size, modified_ms): (u64, u64)) -> Self {
+        Self { size, modified_ms }
+    }
+}
+
+impl From<SizeAndTime> for (u64, u64) {
+    fn from(SizeAndTime { size, modified_ms }: SizeAndTime) -> Self {
+        (size, modified_ms)
+    }
+}
+
+/// Consecutive parts of the same size. It is stored as an array.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(u64, u16)", into = "(u64, u16)")]
+pub(crate) struct EqualParts {
+    pub(crate) size: u64,
+    pub(crate) count: u16,
+}
+
+impl From<(u64, u16)> for EqualParts {
+    fn from((size, count): (u64, u16)) -> Self {
+        Self { size, count }
+    }
+}
+
+impl From<EqualParts> for (u64, u16) {
+    fn from(EqualParts { size, count }: EqualParts) -> Self {
+        (size, count)
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,10 +122,11 @@ impl Object {
     pub(crate) fn new(key: &str, mut info: ObjectInfo) -> Self {
         let stored =
             info.attributes.metadata.remove(ATTRIBUTE).and_then(|text| serde_json::from_str::<Meta>(&text).ok());
-        let of = (info.size, info.modified_ms.unwrap_or(0));
+        let of = SizeAndTime::of(&info);
         let meta = stored.filter(|meta| meta.of == of).unwrap_or_else(|| {
             // Clients do not compare the entity tag of a multipart object with its bytes.
-            let etag = hex(fast_md5::digest(format!("{key} {} {} {}", info.version.0, of.0, of.1).as_bytes())) + "-1";
+            let identity = format!("{key} {} {} {}", info.version.0, of.size, of.modified_ms);
+            let etag = hex(fast_md5::digest(identity.as_bytes())) + "-1";
             Meta { of, etag, is_native: true, ..Meta::default() }
         });
         Self { info, meta }
@@ -99,7 +147,7 @@ impl Object {
     /// Returns the options that store this description. The details of parts are left out if they do not fit.
     pub(crate) fn options(&self) -> WriteOptions {
         let (Self { info, mut meta }, mut options) = (self.clone(), WriteOptions::default());
-        meta.of = (info.size, info.modified_ms.unwrap_or(0));
+        meta.of = SizeAndTime::of(&info);
         let space = Attributes::BYTES_MAX.saturating_sub(info.attributes.bytes() + ATTRIBUTE.len());
         let mut text = encode(&meta);
         while text.len() > space && !meta.parts.is_empty() {
@@ -108,7 +156,8 @@ impl Object {
             }
             text = encode(&meta);
         }
-        (options.encoding, options.attributes, options.modified_ms) = (info.encoding, info.attributes, Some(meta.of.1));
+        (options.encoding, options.attributes, options.modified_ms) =
+            (info.encoding, info.attributes, Some(meta.of.modified_ms));
         options.expiry = info.expires_ms.map_or(Expiry::Never, Expiry::AtMs);
         options.metadata(ATTRIBUTE, text)
     }
@@ -129,7 +178,7 @@ impl Object {
 
     /// Returns the offsets of its parts; none unless it is known to have parts.
     pub(crate) fn parts(&self) -> Vec<Range<u64>> {
-        let sizes = self.meta.parts.iter().flat_map(|(size, count)| std::iter::repeat_n(*size, usize::from(*count)));
+        let sizes = self.meta.parts.iter().flat_map(|equal| std::iter::repeat_n(equal.size, usize::from(equal.count)));
         let ranges = sizes.scan(0_u64, |end, size| Some(std::mem::replace(end, end.checked_add(size)?)..*end));
         ranges.take(super::Part::NUMBER_MAX as usize).collect()
     }

@@ -6,7 +6,7 @@ use star_core::Clock;
 
 use super::{Backoff, Listed, Name, Object, Query, Records, Store, encode, listing::PAGE_ENTRIES, written};
 use crate::{
-    body::checksum::{Algorithm, Checksum},
+    body::checksum::{Checksum, Method},
     error::{Code, Result, S3Error, ensure},
     http::text::{DAY_MS, random_id},
 };
@@ -46,8 +46,7 @@ pub(crate) struct Upload {
     began_ms: u64,
     /// The future object's headers, metadata and labels.
     pub(crate) object: Object,
-    /// The algorithm, and whether the object's checksum covers all bytes instead of the parts' checksums.
-    pub(crate) checksum: Option<(Algorithm, bool)>,
+    pub(crate) checksum: Option<Method>,
     pub(crate) state: UploadState,
 }
 
@@ -71,12 +70,7 @@ impl Part {
 
 impl Store {
     /// Returns the new upload's id. Ids sort by time.
-    pub(crate) async fn create_upload(
-        &self,
-        name: &Name,
-        object: Object,
-        checksum: Option<(Algorithm, bool)>,
-    ) -> Result<String> {
+    pub(crate) async fn create_upload(&self, name: &Name, object: Object, checksum: Option<Method>) -> Result<String> {
         let began_ms = Clock.unix_ms();
         let mut upload =
             Upload { id: format!("{began_ms:012x}{}", random_id()), began_ms, object, checksum, ..Upload::default() };

@@ -8,15 +8,15 @@ use star::{Credentials, StarClient, Transport};
 use star_core::security::{KeyError, KeyFile, KeyRecord, Rights, Secret};
 
 use super::{Error, Request, State};
-use crate::connection;
+use crate::{admin::Login, connection};
 
 const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
 
 pub(super) enum Caller {
     /// A user of this machine, where the cluster has no keys.
     Anonymous,
-    /// The id and secret of a client key. They have not been verified.
-    Key(String, Secret),
+    /// A client key. It has not been verified.
+    Key(Login),
     /// The holder of the gateway's admin key.
     GatewayAdmin,
 }
@@ -32,7 +32,7 @@ impl Caller {
         match presented_key(request) {
             None => Err(Error::new(StatusCode::UNAUTHORIZED, "this cluster has keys: sign in")),
             key if key == *s3_key => Ok(Self::GatewayAdmin),
-            Some((id, secret)) if has_folder => Ok(Self::Key(id, secret)),
+            Some(login) if has_folder => Ok(Self::Key(login)),
             Some(_) => Err(Error::wrong_key()),
         }
     }
@@ -42,8 +42,8 @@ impl Caller {
         let mut options = connection::options(&state.options.config, GIVE_UP_AFTER, Transport::Tcp);
         options.network.credentials = match self {
             Self::Anonymous => Credentials::none(),
-            Self::Key(id, secret) => {
-                Credentials::key(key_file(state, id, secret).map_err(|error| Error::unavailable(error.to_string()))?)
+            Self::Key(login) => {
+                Credentials::key(key_file(state, login).map_err(|error| Error::unavailable(error.to_string()))?)
             }
             Self::GatewayAdmin => state.credentials(),
         };
@@ -53,13 +53,14 @@ impl Caller {
 }
 
 /// Decodes `ID:SECRET` in base64. It is not in `Authorization`, which a reverse proxy may use for its own login.
-fn presented_key(request: &Request) -> Option<(String, Secret)> {
+fn presented_key(request: &Request) -> Option<Login> {
     let text = String::from_utf8(STANDARD.decode(request.header("x-star-key")?).ok()?).ok()?;
-    text.split_once(':').map(|(id, secret)| (id.to_owned(), Secret::new(secret)))
+    text.split_once(':').map(|(id, secret)| Login { id: id.to_owned(), secret: Secret::new(secret) })
 }
 
-fn key_file(state: &State, id: &str, secret: &Secret) -> Result<KeyFile, KeyError> {
+fn key_file(state: &State, login: &Login) -> Result<KeyFile, KeyError> {
     let mut key = KeyRecord::generate("console", Rights::default())?;
-    (key.id, key.secret) = (id.to_owned(), secret.clone());
+    key.id.clone_from(&login.id);
+    key.secret = login.secret.clone();
     state.options.config.key_folder().read()?.key_file(&key, Vec::new())
 }

@@ -7,9 +7,9 @@ use super::{Caller, Error, State, keys};
 pub(super) async fn get(state: &State, caller: &Caller) -> Result<Value, Error> {
     let client = caller.connect(state).await?;
     let mut writable = Vec::new();
-    if let Caller::Key(id, _) = caller {
+    if let Caller::Key(login) = caller {
         let (_, keyring) = keys::open(state).await?;
-        writable.extend(keyring.keys.into_iter().filter(|key| key.id == *id).flat_map(|key| key.rights.write));
+        writable.extend(keyring.keys.into_iter().filter(|key| key.id == login.id).flat_map(|key| key.rights.write));
     }
     // A key with limited rights may not list the buckets.
     let buckets = Box::pin(star_s3::bucket_names(&client)).await.unwrap_or_default();

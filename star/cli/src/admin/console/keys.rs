@@ -52,11 +52,11 @@ async fn authorize<'a>(state: &'a State, caller: &Caller) -> Result<(Admin<'a>, 
     let (admin, keyring) = open(state).await?;
     let is_admin = match caller {
         Caller::Anonymous => false,
-        Caller::Key(id, secret) => {
+        Caller::Key(login) => {
             keyring
                 .keys
                 .iter()
-                .find(|key| key.id == *id && key.secret == *secret)
+                .find(|key| key.id == login.id && key.secret == login.secret)
                 .ok_or_else(Error::wrong_key)?
                 .rights
                 .admin

@@ -123,14 +123,17 @@ fn identity(found: &Metadata) -> Identity {
 
 enum Child {
     /// A folder, whose path ends with `/`.
-    Folder(String, Identity),
+    Folder {
+        path: String,
+        identity: Identity,
+    },
     Other(Entry),
 }
 
 impl Child {
     fn path(&self) -> &str {
         match self {
-            Self::Folder(path, _) | Self::Other(Entry { path, .. }) => path,
+            Self::Folder { path, .. } | Self::Other(Entry { path, .. }) => path,
         }
     }
 }
@@ -150,7 +153,7 @@ impl Walk {
         for child in children {
             let entry = match child {
                 Child::Other(entry) => entry,
-                Child::Folder(mut path, identity) => {
+                Child::Folder { mut path, identity } => {
                     self.above.push(identity);
                     let visited = self.children(&path).map(|children| self.visit(children));
                     self.above.pop();
@@ -189,7 +192,7 @@ impl Walk {
                     Kind::Unsupported("it is a loop: it leads to a directory above itself")
                 }
                 Ok(found) => {
-                    children.push(Child::Folder(path + "/", identity(&found)));
+                    children.push(Child::Folder { path: path + "/", identity: identity(&found) });
                     continue;
                 }
                 Err(error) => Kind::Unreadable(error),

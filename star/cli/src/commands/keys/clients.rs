@@ -18,13 +18,17 @@ use super::{
 use crate::{atomic_file::AtomicFile, error::CliError, output};
 
 /// A file that only its owner can read, or stdout for `-`. It is opened before the cluster is changed.
-struct PrivateOutput(PathBuf, Option<AtomicFile>);
+struct PrivateOutput {
+    path: PathBuf,
+    /// `None` for stdout.
+    file: Option<AtomicFile>,
+}
 
 impl PrivateOutput {
     /// An existing file is replaced only if `may_replace` accepts its content.
     fn open(path: &Path, may_replace: impl Fn(&[u8]) -> bool) -> Result<Self, CliError> {
         if path == Path::new("-") {
-            return Ok(Self(path.to_owned(), None));
+            return Ok(Self { path: path.to_owned(), file: None });
         }
         if path.is_file() && !may_replace(&read_small(path)?) {
             let why = format!("{} exists, and has other content", path.display());
@@ -38,7 +42,7 @@ impl PrivateOutput {
             std::io::Result::Ok(file)
         };
         let file = create().map_err(|error| CliError::usage(format!("cannot write {}: {error}", path.display())))?;
-        Ok(Self(path.to_owned(), Some(file)))
+        Ok(Self { path: path.to_owned(), file: Some(file) })
     }
 
     /// Writes the content. Unless that goes to stdout, it then prints the command's result.
@@ -49,7 +53,7 @@ impl PrivateOutput {
         mut fields: serde_json::Value,
         text: &str,
     ) -> Result<(), CliError> {
-        let Self(path, file) = self;
+        let Self { path, file } = self;
         let content = [content, b"\n"].concat();
         let Some(mut file) = file else { return Ok(std::io::stdout().write_all(&content)?) };
         let written = file.write_all(&content).and_then(|()| file.finish());

@@ -71,9 +71,15 @@ pub(super) enum Outcome {
     Restored,
     Unchanged,
     /// The key holds a different object, of this version.
-    Different(String, Version),
+    Different {
+        key: String,
+        version: Version,
+    },
     /// The key holds a damaged object of this version, which is not the backup's.
-    Damaged(String, Version),
+    Damaged {
+        key: String,
+        version: Version,
+    },
 }
 
 /// The next step for a key.
@@ -91,9 +97,11 @@ pub(super) fn next_step(wanted: &ObjectHeader, found: Found, mode: Mode) -> Step
         _ if !mode.selects(found) => Step::Done(Outcome::Unchanged),
         Found::SameBytes(_) => Step::Compare,
         Found::Equal(has) if has >= version || mode.generation.is_none() => Step::Done(Outcome::Unchanged),
-        Found::Different(has) if !mode.overwrites => Step::Done(Outcome::Different(wanted.key.clone(), has)),
+        Found::Different(has) if !mode.overwrites => {
+            Step::Done(Outcome::Different { key: wanted.key.clone(), version: has })
+        }
         Found::Damaged(has) if has != version && !mode.overwrites => {
-            Step::Done(Outcome::Damaged(wanted.key.clone(), has))
+            Step::Done(Outcome::Damaged { key: wanted.key.clone(), version: has })
         }
         Found::Equal(has) | Found::Different(has) | Found::Damaged(has) => Step::Write(has),
         Found::Nothing => Step::Write(Version(0)),

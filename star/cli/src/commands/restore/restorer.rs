@@ -204,8 +204,8 @@ impl<'g> Restorer<'g> {
         match outcome {
             Outcome::Restored => self.totals.restored += 1,
             Outcome::Unchanged => self.totals.unchanged += 1,
-            Outcome::Different(key, version) => self.report_conflict(&key, version, "holds a different object")?,
-            Outcome::Damaged(key, version) => {
+            Outcome::Different { key, version } => self.report_conflict(&key, version, "holds a different object")?,
+            Outcome::Damaged { key, version } => {
                 self.report_conflict(&key, version, "holds a damaged object that differs from the backup")?;
             }
         }

@@ -129,7 +129,7 @@ async fn check_new_server(config: &Config, state: &ClusterState, name: &str, add
     }
     let is_loopback = addr.to_socket_addrs().is_ok_and(|mut all| all.all(|addr| addr.ip().is_loopback()));
     let is_remote = |server: &&ServerRecord| {
-        route(&server.addr).is_some_and(|(own, peer)| own.ip() != peer.ip() && !peer.ip().is_loopback())
+        route(&server.addr).is_some_and(|Route { own, peer }| own.ip() != peer.ip() && !peer.ip().is_loopback())
     };
     if let Some(remote) = others().filter(|_| is_loopback).find(is_remote) {
         let why = format!("server {} at {} cannot reach the loopback address {addr}", remote.name, remote.addr);
@@ -164,18 +164,24 @@ fn inherit_zone(config: &mut Config, state: &ClusterState, name: &str) {
     }
 }
 
-/// Returns this machine's address on the route to `addr`, and the resolved `addr`.
-fn route(addr: &str) -> Option<(SocketAddr, SocketAddr)> {
+struct Route {
+    /// This machine's address on the route.
+    own: SocketAddr,
+    peer: SocketAddr,
+}
+
+/// Resolves `addr`, and looks up the route to it.
+fn route(addr: &str) -> Option<Route> {
     // Connecting a datagram socket only looks up the route.
     let connect = |any: &str| UdpSocket::bind(any).and_then(|socket| socket.connect(addr).map(|()| socket));
     let socket = connect("0.0.0.0:0").or_else(|_| connect("[::]:0")).ok()?;
-    socket.local_addr().ok().zip(socket.peer_addr().ok())
+    Some(Route { own: socket.local_addr().ok()?, peer: socket.peer_addr().ok()? })
 }
 
 /// Returns this machine's address on the route to the cluster, with the cluster's port.
 fn default_addr(cluster: &[String]) -> Result<String, CliError> {
-    let route = cluster.first().and_then(|addr| route(addr)).filter(|(own, peer)| own.ip() != peer.ip());
-    route.map(|(own, peer)| SocketAddr::new(own.ip(), peer.port()).to_string()).ok_or_else(|| {
+    let route = cluster.first().and_then(|addr| route(addr)).filter(|Route { own, peer }| own.ip() != peer.ip());
+    route.map(|Route { own, peer }| SocketAddr::new(own.ip(), peer.port()).to_string()).ok_or_else(|| {
         CliError::usage("cannot derive the new server's address").hint("name it: star server add NAME HOST:PORT")
     })
 }
