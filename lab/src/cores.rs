@@ -19,7 +19,8 @@ impl Cores {
 
     /// Gives the last core of `all` to the load generator, and the rest to the servers.
     fn split(all: CpuSet) -> Option<Self> {
-        let (mut servers, mut load) = (all, CpuSet::new());
+        let mut servers = all;
+        let mut load = CpuSet::new();
         let last = (0..CpuSet::MAX_CPU).rev().find(|core| all.is_set(*core))?;
         servers.unset(last);
         load.set(last);

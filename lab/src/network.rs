@@ -74,7 +74,8 @@ impl Network {
         let mut network = Self { bridge: bridge.clone(), namespaces: Vec::new(), ports: Vec::new(), hosts: Vec::new() };
         ip(None, &format!("addr add {subnet}.1/24 dev {bridge}\nlink set {bridge} up"))?;
         for number in 0..servers {
-            let (namespace, port) = (format!("star{pid}-{number}"), format!("s{pid}-{number}"));
+            let namespace = format!("star{pid}-{number}");
+            let port = format!("s{pid}-{number}");
             let address = format!("{subnet}.{}", number + 2);
             ip(None, &format!("netns add {namespace}"))?;
             network.namespaces.push(namespace.clone());
@@ -115,7 +116,8 @@ impl Network {
                     let other = &self.namespaces[to];
                     ip(Some(namespace), &format!("link add to{to} type veth peer name to{from} netns {other}"))?;
                 }
-                let (source, destination) = (&self.hosts[from].ip, &self.hosts[to].ip);
+                let source = &self.hosts[from].ip;
+                let destination = &self.hosts[to].ip;
                 ip(Some(namespace), &format!("link set to{to} up\naddr add {source} peer {destination} dev to{to}"))?;
                 limit_egress(Some(namespace), &format!("to{to}"), rate)?;
             }

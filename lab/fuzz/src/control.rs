@@ -42,7 +42,8 @@ fn machine() -> Machine {
 
 /// Decodes each part as a call and as each kind of response. The calls of clients are applied to one state machine.
 pub(crate) fn messages(input: &[u8]) -> bool {
-    let (mut machine, mut is_valid) = (machine(), true);
+    let mut machine = machine();
+    let mut is_valid = true;
     for part in parts::split(input) {
         let envelope = match from_postcard(part) {
             Ok(Envelope::ForPlane(_, inner)) => from_postcard(inner),

@@ -34,7 +34,9 @@ struct Decoded {
 }
 
 fn decode(input: &[u8], read_bytes: usize) -> Decoded {
-    let (mut decoder, mut buffer, mut frames) = (Decoder::new(FRAME_BYTES_MAX), BytesMut::new(), Vec::new());
+    let mut decoder = Decoder::new(FRAME_BYTES_MAX);
+    let mut buffer = BytesMut::new();
+    let mut frames = Vec::new();
     let held_bytes_max = FRAME_BYTES_MAX as usize + frame::FIXED_BYTES;
     for read in input.chunks(read_bytes) {
         buffer.extend_from_slice(read);

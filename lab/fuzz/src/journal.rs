@@ -59,7 +59,8 @@ fn correct_log_header(file: &mut File, at: usize) -> Option<()> {
 
 /// Returns the end of the batch, if that is in the file.
 fn correct_batch(file: &mut File, at: usize, salt: Option<u64>, previous: &mut u64) -> Option<usize> {
-    let (number, length) = (file.word(at + 8)?, file.word(at + 16)?);
+    let number = file.word(at + 8)?;
+    let length = file.word(at + 16)?;
     let seed = salt.map_or(*previous, |salt| salt.wrapping_add(number));
     *previous = file.slice(at + 40, length).map_or(0, |records| xxh3_64_with_seed(records, seed));
     file.set_word(at + 24, *previous)?;
@@ -86,7 +87,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
 
 /// Writes a value, a snapshot that references it, a checkpoint, and batches in several log files.
 fn write(journal: Journal) {
-    let (encoding, version) = (StoredEncoding::Raw, Version(1));
+    let encoding = StoredEncoding::Raw;
+    let version = Version(1);
     let digest = Object { value: b"value", encoding, version }.digest();
     let stored = Stored { spot: Cursor::default().take(6), value_bytes: 5, digest };
     journal.values().write(stored.spot, b"bvalue").expect("the directory is writable");

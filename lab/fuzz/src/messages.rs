@@ -113,7 +113,8 @@ pub(crate) fn json_seeds() -> Vec<Vec<u8>> {
 
 pub(crate) fn trailer(input: &[u8]) -> bool {
     let Some((data, trailer)) = Trailer::split(input) else { return false };
-    let (info, runs) = (trailer.info(Version(1)), trailer.runs());
+    let info = trailer.info(Version(1));
+    let runs = trailer.runs();
     let encoded = NewTrailer::new(info.clone(), runs.clone()).append_to(data);
     let (same_data, again) = Trailer::split(&encoded).expect("the trailer is valid");
     assert_eq!((same_data, &again.info(Version(1)), &again.runs()), (data, &info, &runs));
@@ -132,7 +133,8 @@ pub(crate) fn trailer_seeds() -> Vec<Vec<u8>> {
 /// Returns the metadata of an object of five bytes.
 pub(crate) fn info() -> ObjectInfo {
     let mut info = ObjectInfo::plain(Version(3), 5, Encoding::Raw);
-    (info.modified_ms, info.expires_ms) = (Some(1 << 40), Some(1 << 50));
+    info.modified_ms = Some(1 << 40);
+    info.expires_ms = Some(1 << 50);
     info.attributes.content_type = Some("text/plain".into());
     info.attributes.metadata.insert("owner".into(), "me".into());
     info

@@ -20,7 +20,8 @@ pub(crate) fn npy_seeds() -> Vec<Vec<u8>> {
         file[at..at + new.len()].copy_from_slice(new);
         file
     };
-    let (matrix, strings) = (npy(Datatype::Fp16, &[2, 3], &[60; 12]), npy(Datatype::Bytes, &[1], b"\x04\0\0\0a\0\0\0"));
+    let matrix = npy(Datatype::Fp16, &[2, 3], &[60; 12]);
+    let strings = npy(Datatype::Bytes, &[1], b"\x04\0\0\0a\0\0\0");
     vec![replaced(matrix.clone(), b"False", b"True "), replaced(strings.clone(), b"|S4", b"<U1"), matrix, strings]
 }
 

@@ -56,7 +56,8 @@ impl Cluster {
     /// Delivers inputs, and the messages that they cause.
     fn deliver(&mut self, mut inputs: VecDeque<(ServerId, Input<Message, Control>)>) {
         while let Some((id, input)) = inputs.pop_front() {
-            let (node, mut effects) = (&mut self.nodes[usize::from(id.0)], Vec::new());
+            let node = &mut self.nodes[usize::from(id.0)];
+            let mut effects = Vec::new();
             node.step(NOW, input, &mut effects);
             node.end_turn(NOW, &mut effects);
             for (number, batch) in node.store_mut().take_written() {

@@ -101,8 +101,10 @@ fn correct_checksums(file: &mut File) {
 
 /// Corrects the checksum of a block with a small value, and returns the block's end.
 fn correct_block(file: &mut File, at: usize) -> Option<usize> {
-    let (shape, version) = (file.word(at)?, file.word(at + 8)?);
-    let (key_bytes, value_bytes) = (shape >> 32 & 0xffff, shape & 0xffff_ffff);
+    let shape = file.word(at)?;
+    let version = file.word(at + 8)?;
+    let key_bytes = shape >> 32 & 0xffff;
+    let value_bytes = shape & 0xffff_ffff;
     let key = Key::new(str::from_utf8(file.slice(at + 24, key_bytes)?).ok().filter(|key| !key.is_empty())?);
     let value_at = at + 24 + key.len().next_multiple_of(8);
     let words = [shape, version, key.hash(), xxh3_64(file.slice(value_at, value_bytes)?)];

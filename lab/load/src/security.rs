@@ -168,7 +168,9 @@ impl Tls {
         text: &str,
         is_done: impl Fn(&str) -> bool,
     ) -> io::Result<String> {
-        let (mut request, mut encrypted, mut reply) = (text.as_bytes().to_vec(), Vec::new(), BytesMut::new());
+        let mut request = text.as_bytes().to_vec();
+        let mut encrypted = Vec::new();
+        let mut reply = BytesMut::new();
         while !is_done(&String::from_utf8_lossy(&reply)) {
             self.encrypt(&mut request, &mut encrypted)?;
             socket.write_all(&encrypted).await?;

@@ -51,7 +51,8 @@ pub(crate) async fn run(shared: &Shared, mut sockets: Uring, mut clients: Vec<Cl
         added.map_err(|_| BenchError::Ring(io::Error::other("too many sockets; use fewer clients")))?;
     }
     let mut ready: Vec<usize> = (0..clients.len()).collect();
-    let (mut answers, mut yielded) = (Vec::new(), shared.clock.now());
+    let mut answers = Vec::new();
+    let mut yielded = shared.clock.now();
     loop {
         let now = shared.clock.now();
         for number in ready.drain(..) {
@@ -67,7 +68,8 @@ pub(crate) async fn run(shared: &Shared, mut sockets: Uring, mut clients: Vec<Cl
             clients.iter_mut().for_each(Client::leave);
             return Ok(());
         }
-        let (mut failure, mut received_at) = (None, None);
+        let mut failure = None;
+        let mut received_at = None;
         let mut handle_event = |event: Event<'_>| {
             let (Event::Came(slot, _) | Event::Unsent(slot, _) | Event::Over(slot, ..)) = event;
             let client = &mut clients[slot / per_client];

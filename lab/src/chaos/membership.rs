@@ -93,7 +93,8 @@ impl Chaos<'_> {
         {
             return leader;
         }
-        let (status, order) = (self.cluster.processes.status().await, self.any_order());
+        let status = self.cluster.processes.status().await;
+        let order = self.any_order();
         let is_voter = |index: &&usize| is_working_voter(&status, &self.cluster.servers[**index].name);
         *order.iter().find(is_voter).unwrap_or(&order[0])
     }

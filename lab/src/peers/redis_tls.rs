@@ -52,7 +52,8 @@ struct Certificates {
 
 impl Certificates {
     fn generate() -> Result<Self, rcgen::Error> {
-        let (ca_key, mut ca_params) = (KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, CertificateParams::default());
+        let ca_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        let mut ca_params = CertificateParams::default();
         ca_params.distinguished_name.push(DnType::CommonName, "Benchmark CA");
         ca_params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         let ca = ca_params.self_signed(&ca_key)?;

@@ -75,7 +75,8 @@ impl<W: Write> Writer<W> {
         let trailer =
             if is_plain(info) { Vec::new() } else { NewTrailer::new(info.clone(), Vec::new()).append_to(&[]) };
         self.records += 1;
-        (self.size, self.written) = (info.size, 0);
+        self.size = info.size;
+        self.written = 0;
         self.write(&info.version.0.to_le_bytes())?;
         self.write(&[u8::from(info.encoding == Encoding::Json)])?;
         self.write(&(key.len() as u32).to_le_bytes())?;
@@ -177,7 +178,8 @@ pub(crate) struct Reader<R> {
 
 impl<R: Read> Reader<R> {
     pub(crate) fn new(input: R, name: &str) -> Result<Self, CliError> {
-        let (name, position) = (name.to_owned(), MAGIC.len() as u64);
+        let name = name.to_owned();
+        let position = MAGIC.len() as u64;
         let mut reader =
             Self { input, name: name.clone(), checksum: Xxh3::new(), records: 0, position, is_format_1: false };
         let mut magic = [0; MAGIC.len()];
@@ -246,7 +248,8 @@ impl<R: Read> Reader<R> {
     pub(crate) fn skip_value(&mut self, header: &ObjectHeader) -> Result<Option<ValuePosition>, CliError> {
         let size = header.info.size;
         let position = ValuePosition { start: self.position, size, has_marks: !self.is_format_1 };
-        let (mut buffer, mut offset) = (vec![0; rest_of_block(0, size)], 0);
+        let mut buffer = vec![0; rest_of_block(0, size)];
+        let mut offset = 0;
         while offset < size {
             let length = rest_of_block(offset, size);
             if !self.read_block(&mut buffer[..length])? {

@@ -15,7 +15,8 @@ pub type Object = (String, ObjectInfo, Bytes);
 
 /// Returns the objects of a backup. Like a restore, it loads only values of at most `value_bytes_max`, and skips the others.
 pub fn read_backup(file: &[u8], value_bytes_max: u64) -> Result<Vec<Object>, CliError> {
-    let (mut reader, mut objects) = (Reader::new(file, "the backup")?, Vec::new());
+    let mut reader = Reader::new(file, "the backup")?;
+    let mut objects = Vec::new();
     while let Some(header) = reader.next()? {
         if header.info.size > value_bytes_max {
             reader.skip_value(&header)?;

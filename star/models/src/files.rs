@@ -30,7 +30,8 @@ struct Input<'a> {
 impl Input<'_> {
     /// Reads a piece of at most `bytes_max` bytes. It is empty at the end of the file.
     fn read(&mut self, bytes_max: usize) -> Result<Bytes, ModelError> {
-        let (mut piece, length) = (Vec::new(), bytes_max.min(PIECE_BYTES) as u64);
+        let mut piece = Vec::new();
+        let length = bytes_max.min(PIECE_BYTES) as u64;
         self.reader.by_ref().take(length).read_to_end(&mut piece).map_err(|error| self.content.unreadable(&error))?;
         self.hash.update(&piece);
         self.bytes += piece.len() as u64;
@@ -118,7 +119,8 @@ impl Models {
             }
             // With an attribute, older servers refuse the stream at once. Without one, the writer would buffer it for a single SET.
             let options = WriteOptions::default().content_type("application/octet-stream");
-            let (mut writer, mut left) = (self.client.writer(&key(part), options), part_bytes);
+            let mut writer = self.client.writer(&key(part), options);
+            let mut left = part_bytes;
             while !piece.is_empty() {
                 writer.append(&piece).await?;
                 report(input.bytes);

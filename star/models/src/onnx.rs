@@ -72,7 +72,8 @@ pub(crate) fn summarize(file: impl Read + Seek, bytes: u64) -> io::Result<Summar
 
 impl<R: Read + Seek> Parser<R> {
     fn varint(&mut self) -> io::Result<u64> {
-        let (mut number, mut byte) = (0, [0]);
+        let mut number = 0;
+        let mut byte = [0];
         for shift in (0..64).step_by(7) {
             self.input.read_exact(&mut byte)?;
             self.position += 1;
@@ -93,10 +94,13 @@ impl<R: Read + Seek> Parser<R> {
 
     /// Reads a message that ends at the offset `end`. Returns whether it has a type that is no tensor.
     fn message(&mut self, kind: Message, end: u64, depth: usize) -> io::Result<bool> {
-        let (mut first, mut second, mut is_non_tensor) = (String::new(), String::new(), false);
+        let mut first = String::new();
+        let mut second = String::new();
+        let mut is_non_tensor = false;
         while self.position < end {
             let tag = self.varint()?;
-            let (field, is_delimited) = (tag >> 3, tag & 7 == 2);
+            let field = tag >> 3;
+            let is_delimited = tag & 7 == 2;
             let bytes = match tag & 7 {
                 0 => self.varint().map(|_| 0)?,
                 1 => 8,

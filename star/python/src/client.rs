@@ -117,7 +117,8 @@ impl Client {
             "shm" => Transport::Shm,
             _ => return Err(PyValueError::new_err(format!("transport must be auto, tcp or shm, not {transport:?}"))),
         };
-        let (give_up_after, in_place_from_bytes) = (duration("timeout", timeout)?, IN_PLACE_FROM_BYTES);
+        let give_up_after = duration("timeout", timeout)?;
+        let in_place_from_bytes = IN_PLACE_FROM_BYTES;
         let mut options = Options { give_up_after, transport, in_place_from_bytes, ..Options::default() };
         // The Python side applies `STAR_KEY_FILE`.
         options.network.credentials = key_file.map_or_else(Credentials::none, Credentials::key_file);
@@ -155,7 +156,8 @@ impl Client {
         }
         let timeout =
             |seconds: f64| if seconds == f64::INFINITY { Ok(Duration::MAX) } else { duration("wait", seconds) };
-        let (key, timeout) = (key.to_owned(), wait.map(timeout).transpose()?);
+        let key = key.to_owned();
+        let timeout = wait.map(timeout).transpose()?;
         let found = self.run(py, async move |client| {
             let found = match (client.get_ref(&key).await?, timeout) {
                 (None, Some(timeout)) => {
@@ -218,7 +220,8 @@ impl Client {
     /// Starts a stream into `key`. The key does not change until the writer is committed.
     #[pyo3(signature = (key, **options))]
     fn writer(&self, py: Python<'_>, key: String, options: Option<&Bound<'_, PyDict>>) -> PyResult<Writer> {
-        let (client, (options, condition)) = (self.open()?, write_options(options)?);
+        let client = self.open()?;
+        let (options, condition) = write_options(options)?;
         let writer = py.detach(|| client.writer(&key, options)).map_err(|error| raise(&error))?;
         Ok(Writer::new(key, writer, condition))
     }

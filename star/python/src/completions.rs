@@ -63,7 +63,8 @@ impl Completions {
     where
         T: for<'py> IntoPyObject<'py> + Send + 'static,
     {
-        let (shared, mut state) = (Arc::clone(&self.shared), lock(&self.shared.state));
+        let shared = Arc::clone(&self.shared);
+        let mut state = lock(&self.shared.state);
         state.last += 1;
         let number = state.last;
         let (runtime, _) = self.driver.as_ref().expect("only `drop` clears the driver");

@@ -27,7 +27,8 @@ pub(crate) struct ObjectInfo {
 impl ObjectInfo {
     /// Describes an object, or without one a common prefix.
     pub(crate) fn new(key: String, object: Option<star_core::object::ObjectInfo>) -> Self {
-        let (is_prefix, object) = (object.is_none(), object.unwrap_or_default());
+        let is_prefix = object.is_none();
+        let object = object.unwrap_or_default();
         let time = |ms: Option<u64>| UNIX_EPOCH.checked_add(Duration::from_millis(ms?));
         Self {
             key,

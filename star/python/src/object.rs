@@ -117,7 +117,8 @@ impl Object {
     }
 
     unsafe fn __getbuffer__(slf: &Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
-        let (start, bytes) = (slf.get().object().as_ptr(), slf.get().object().len());
+        let start = slf.get().object().as_ptr();
+        let bytes = slf.get().object().len();
         // SAFETY: the bytes are valid and immutable while the object lives, and the view holds a reference to it.
         unsafe { fill_buffer_view(slf.as_any(), view, flags, start.cast_mut(), bytes, true) }
     }

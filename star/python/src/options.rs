@@ -28,7 +28,9 @@ pub(crate) fn condition(if_version: Option<u64>, if_absent: bool) -> PyResult<Co
 
 /// Converts all keyword arguments of a write.
 pub(crate) fn write_options(arguments: Option<&Bound<'_, PyDict>>) -> PyResult<(WriteOptions, Condition)> {
-    let (mut options, mut if_version, mut if_absent) = (WriteOptions::default(), None, false);
+    let mut options = WriteOptions::default();
+    let mut if_version = None;
+    let mut if_absent = false;
     for (name, value) in arguments.into_iter().flatten() {
         match name.extract::<&str>()? {
             "if_version" => if_version = value.extract()?,

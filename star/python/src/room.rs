@@ -42,8 +42,10 @@ pub(crate) struct Room {
 
 impl Room {
     pub(crate) fn new(client: Arc<BlockingClient>, key: &str, mut room: star_client::Room) -> PyResult<Self> {
-        let (window, bytes) = (Window::new(&mut room)?, room.len());
-        let (open, views) = (Mutex::new(Some(room)), AtomicUsize::new(0));
+        let window = Window::new(&mut room)?;
+        let bytes = room.len();
+        let open = Mutex::new(Some(room));
+        let views = AtomicUsize::new(0);
         Ok(Self { client, key: key.to_owned(), window, bytes, open, views, process: OwnerProcess::current() })
     }
 

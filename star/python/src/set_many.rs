@@ -37,12 +37,14 @@ impl<'py> IntoPyObject<'py> for Versions {
 /// Writes each object on its own. After an error some may have been written.
 pub(crate) async fn set_many(client: StarClient, objects: Arc<[(String, Bytes)]>) -> Result<Versions, ClientError> {
     let mut versions = vec![Version(0); objects.len()];
-    let (mut next, mut in_flight) = (0, JoinSet::new());
+    let mut next = 0;
+    let mut in_flight = JoinSet::new();
     loop {
         while next < objects.len() && in_flight.len() < IN_FLIGHT_MAX {
             let range = next_batch(&objects, next);
             next = range.end;
-            let (client, objects) = (client.clone(), Arc::clone(&objects));
+            let client = client.clone();
+            let objects = Arc::clone(&objects);
             in_flight.spawn(async move {
                 let written = write_batch(&client, &objects[range.clone()]).await;
                 (range, written)

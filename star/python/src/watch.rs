@@ -99,8 +99,8 @@ impl Watch {
     /// Returns the next event, or `None` if none arrives within `timeout` seconds.
     #[pyo3(signature = (timeout=None))]
     fn next(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<Option<Event>> {
-        let (subscription, timeout) =
-            (self.subscription()?, timeout.map(|seconds| duration("timeout", seconds)).transpose()?);
+        let subscription = self.subscription()?;
+        let timeout = timeout.map(|seconds| duration("timeout", seconds)).transpose()?;
         wait(py, &self.client, async |_| {
             let next = async { subscription.lock().await.next().await.map(Event::from) };
             tokio::time::timeout(timeout.unwrap_or(Duration::MAX), next).await.ok().transpose()

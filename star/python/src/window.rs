@@ -38,7 +38,8 @@ impl Window {
         }
         // SAFETY: `sysconf` has no preconditions.
         let offset = room.as_ptr().addr() % unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
-        let (first_page, pages_bytes) = (room.as_mut_ptr().wrapping_sub(offset), offset + room.len());
+        let first_page = room.as_mut_ptr().wrapping_sub(offset);
+        let pages_bytes = offset + room.len();
         // SAFETY: with an old size of 0, `mremap` creates a second mapping of the same shared pages, and leaves the first as it is.
         let pages = checked(unsafe { libc::mremap(first_page.cast(), 0, pages_bytes, libc::MREMAP_MAYMOVE) })?;
         Ok(Self { pages, pages_bytes, offset })

@@ -106,7 +106,8 @@ class Supervisor:
         """Starts the server, and waits until it serves."""
         caller_lock = self.lock_data(data) if data else None
         temporary = self.make_temporary()
-        log, config = temporary / "log", temporary / "config.toml"
+        log = temporary / "log"
+        config = temporary / "config.toml"
         # Naming an empty file keeps the server from reading the user's or the machine's.
         config.touch()
         # A durable store has the layout of `star up --data`.

@@ -43,7 +43,8 @@ class Subscription:
     """One native watch, whose events go to all mailboxes with a matching prefix."""
 
     def __init__(self, operations: Operations, prefix: str, siblings: list[Subscription]) -> None:
-        self.prefix, self._siblings = prefix, siblings
+        self.prefix = prefix
+        self._siblings = siblings
         self._mailboxes: dict[str, set[Mailbox]] = {}
         self._prefix_lengths: Counter[int] = Counter()
         self.started = operations.start(lambda client: client.watch(prefix))
@@ -110,7 +111,8 @@ class AsyncWatch:
     """
 
     def __init__(self, subscribe: Callable[[str], Subscription], prefix: str) -> None:
-        self._subscribe, self._mailbox = subscribe, Mailbox(prefix)
+        self._subscribe = subscribe
+        self._mailbox = Mailbox(prefix)
         self._subscription: Subscription | None = None
         self._is_closed = False
 
@@ -153,7 +155,9 @@ class AsyncWatch:
 
     async def aclose(self) -> None:
         """Ends the watch."""
-        subscription, self._subscription, self._is_closed = self._subscription, None, True
+        subscription = self._subscription
+        self._subscription = None
+        self._is_closed = True
         if subscription is not None:
             subscription.remove(self._mailbox)
 

@@ -29,7 +29,8 @@ def parts(array: NDArray[Any]) -> list[Buffer]:
 
     if isinstance(array, list | tuple) and any(issubclass(kind, np.ma.MaskedArray) for kind in set(map(type, array))):
         raise TypeError("set_array cannot store the masks of the arrays in this list: use set_object(key, array)")
-    source, array = array, np.asanyarray(array)
+    source = array
+    array = np.asanyarray(array)
     if _lost_column_types(source, array):
         raise TypeError(
             f"set_array would convert the values of this {type(source).__name__} to {array.dtype}: "

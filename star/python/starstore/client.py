@@ -39,7 +39,8 @@ class Client(_native.Client):
     ) -> Self:
         key_file = os.path.abspath(key_file) if key_file else None
         self = super().__new__(cls, list(addresses), timeout, transport, key_file)
-        self._arguments, self._key_file = (addresses or tuple(self._addresses()), timeout, transport), key_file
+        self._arguments = (addresses or tuple(self._addresses()), timeout, transport)
+        self._key_file = key_file
         return self
 
     def __reduce__(self) -> tuple[type[Client], tuple[Any, ...]]:
@@ -65,7 +66,8 @@ class Client(_native.Client):
 
     def keys(self, prefix: str = "") -> Iterator[str]:
         """Yields the keys that start with `prefix`, in order. They are fetched 1000 at a time."""
-        after, more = None, True
+        after = None
+        more = True
         while more:
             page, more = self.page(prefix, after)
             yield from page

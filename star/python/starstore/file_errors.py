@@ -15,7 +15,9 @@ class FileConflictError(ConflictError, FileExistsError):
 
     def __init__(self, key: str, version: int) -> None:
         super().__init__(key, version)
-        self.errno, self.strerror, self.filename = errno.EEXIST, os.strerror(errno.EEXIST), key
+        self.errno = errno.EEXIST
+        self.strerror = os.strerror(errno.EEXIST)
+        self.filename = key
 
     def __reduce__(self) -> tuple[type[FileConflictError], tuple[str, int]]:
         return type(self), (self.key, self.version)

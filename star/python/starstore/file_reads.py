@@ -92,8 +92,12 @@ class RangeFile(RawFile):
 
     def __init__(self, client: Client, key: str, version: int, size: int, block_size: int) -> None:
         super().__init__(size)
-        self.client, self.key, self.version, self.block_size = client, key, version, block_size
-        self._start, self._block = 0, memoryview(b"")
+        self.client = client
+        self.key = key
+        self.version = version
+        self.block_size = block_size
+        self._start = 0
+        self._block = memoryview(b"")
 
     def _request(self, length: int) -> bytes:
         try:
@@ -107,7 +111,9 @@ class RangeFile(RawFile):
             # Sequential reads double the range to save requests. After a seek it starts small again to save bytes.
             ahead = 2 * len(self._block) if offset == len(self._block) else 0
             block = self._request(min(max(length, ahead), self.block_size))
-            self._start, self._block, offset = self.at, memoryview(block), 0
+            self._block = memoryview(block)
+            self._start = self.at
+            offset = 0
         return self._block[offset : offset + length]
 
     def readall(self) -> bytes:
@@ -130,7 +136,11 @@ class ReadFile(io.BufferedReader):
 
     def __init__(self, raw: RawFile, client: Client, key: str, version: int, block_size: int) -> None:
         super().__init__(raw, min(BUFFER_BYTES, block_size))
-        self.client, self.path, self.version, self.size, self.blocksize = client, key, version, raw.size, block_size
+        self.client = client
+        self.path = key
+        self.version = version
+        self.size = raw.size
+        self.blocksize = block_size
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _reopen, (self.client, self.path, self.version, self.blocksize, self.tell())
@@ -165,7 +175,8 @@ def read_range(client: Client, key: str, start: int | None, end: int | None) -> 
     """Returns `value[start:end]` of one version of `key`, or `None` if it has no object."""
     known, found = client.try_get(key)
     if not known and not start and end is None:
-        known, found = True, client.get(key)
+        known = True
+        found = client.get(key)
     if known:
         return None if found is None else bytes(memoryview(found)[start:end])
     start = start or 0

@@ -45,7 +45,11 @@ class NewFile(io.BufferedIOBase):
         block_size: int = BUFFER_BYTES,
         **options: Unpack[WriteOptions],
     ) -> None:
-        self.client, self.key, self.path, self.autocommit, self.blocksize = client, key, key, autocommit, block_size
+        self.client = client
+        self.key = key
+        self.path = key
+        self.autocommit = autocommit
+        self.blocksize = block_size
         self.is_new = is_new or options.get("if_absent", False)
         self.mode = "xb" if is_new else "wb"
         #: Whether the program has called `close`, `commit` or `discard`, or has been told of a failure.
@@ -113,7 +117,8 @@ class NewFile(io.BufferedIOBase):
     def write(self, data: Any) -> int:  # noqa: ANN401
         """Writes the bytes of any buffer, and returns their number. A failure discards the file."""
         self._check_open()
-        view, self._last_writer = _bytes_of(data), os.getpid()
+        view = _bytes_of(data)
+        self._last_writer = os.getpid()
         # Not `_guarded`, which would take most of the time of a small write.
         try:
             if isinstance(self._buffer, io.BytesIO) and self._buffer.tell() + len(view) > self.blocksize:
@@ -161,7 +166,10 @@ class NewFile(io.BufferedIOBase):
 
     def discard(self) -> None:
         """Closes the file without storing it."""
-        buffer, writer, self._buffer, self._writer = self._buffer, self._writer, None, None
+        buffer = self._buffer
+        writer = self._writer
+        self._buffer = None
+        self._writer = None
         self._mark_closed()
         if buffer is not None:
             buffer.close()
@@ -187,7 +195,8 @@ class NewFile(io.BufferedIOBase):
                 _log.warning("%r was not stored, because it was never closed. Use a `with` block", self.key)
 
     def _mark_closed(self) -> None:
-        self.is_finished, self._earlier_error = True, None
+        self.is_finished = True
+        self._earlier_error = None
         super().close()
 
     def _check_open(self) -> None:
@@ -245,7 +254,8 @@ class CompressedFile(io.BufferedIOBase):
     """Writes through a compressor, and closes the file with it. Most compressors leave their file open."""
 
     def __init__(self, compressor: IO[bytes], file: NewFile) -> None:
-        self._compressor, self._file = compressor, file
+        self._compressor = compressor
+        self._file = file
 
     def writable(self) -> bool:
         """Returns `True`."""

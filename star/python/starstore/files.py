@@ -221,7 +221,8 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def cp_file(self, path1: str, path2: str, **options: Any) -> None:  # noqa: ANN401
         """Copies a file with its content type and metadata."""
-        source, target = self._strip_protocol(path1), self._strip_protocol(path2)
+        source = self._strip_protocol(path1)
+        target = self._strip_protocol(path2)
         if "_pairs" in options:
             options["_pairs"].append((source, target))
         else:

@@ -52,7 +52,8 @@ def encode(dtype: np.dtype[Any], fortran_order: bool, shape: tuple[int, ...], cl
         body = text.encode("latin-1")
         version = 1 if len(body) + ALIGN < 1 << 16 else 2
     except UnicodeEncodeError:
-        body, version = text.encode(), 3
+        body = text.encode()
+        version = 3
     length_bytes = 2 if version == 1 else 4
     body += b" " * (-(8 + length_bytes + len(body) + 1) % ALIGN) + b"\n"
     head = MAGIC + bytes([version, 0]) + len(body).to_bytes(length_bytes, "little") + body
@@ -96,7 +97,8 @@ def parse(text: str, data_offset: int, version: int) -> Header:
     fields = evaluate(text, version)
     if not isinstance(fields, dict) or fields.keys() != {"descr", "fortran_order", "shape"}:
         raise ValueError("its header does not have exactly the keys descr, fortran_order and shape")
-    shape, fortran_order = fields["shape"], fields["fortran_order"]
+    shape = fields["shape"]
+    fortran_order = fields["fortran_order"]
     if not isinstance(fortran_order, bool):
         raise ValueError("its fortran_order is neither True nor False")
     check_shape(shape)

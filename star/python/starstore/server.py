@@ -108,7 +108,9 @@ def serve(
         # learn where the shared memory is.
         next(Client((answer["address"],), timeout).keys("starstore-is-ready"), None)
         store = PrivateStore((answer["address"],), timeout)
-        store.address, store.log_file, store._supervisor = answer["address"], Path(answer["log"]), supervisor
+        store.address = answer["address"]
+        store.log_file = Path(answer["log"])
+        store._supervisor = supervisor
     except BaseException:
         _stop(supervisor)
         raise

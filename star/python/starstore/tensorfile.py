@@ -77,7 +77,8 @@ def encode(tensors: dict[str, Source], tied: dict[str, str], metadata: dict[str,
     """Returns the pieces of a file in which every tensor is aligned. `tied` maps further names to stored ones."""
     # Gaps are forbidden, so the order provides the alignment: lengths with the largest power of two come first.
     order = sorted(tensors, key=lambda name: -math.gcd(len(tensors[name].data), ALIGN))
-    offsets, end = {}, 0
+    offsets = {}
+    end = 0
     for name in order:
         offsets[name] = [end, end + len(tensors[name].data)]
         end = offsets[name][1]

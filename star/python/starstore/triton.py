@@ -87,7 +87,8 @@ class Inputs:
             raise FormatError(f"object {key!r} for input {name!r} is not an array: write it with set_array()") from None
         if array.dtype.kind in "SU":  # Strings are Python objects in Triton.
             array = (np.char.encode(array, "utf-8") if array.dtype.kind == "U" else array).astype(object)
-        kind, dims = self._inputs[name]["data_type"], [int(size) for size in self._inputs[name]["dims"]]
+        kind = self._inputs[name]["data_type"]
+        dims = [int(size) for size in self._inputs[name]["dims"]]
         wanted = np.dtype(pb.triton_string_to_numpy(kind))
         if array.dtype != wanted:
             raise FormatError(f"input {name!r} is {wanted}, and the array {key!r} is {array.dtype}: use astype()")

@@ -41,7 +41,8 @@ pub fn xml(input: &[u8]) -> bool {
 /// An `aws-chunked` body. The result must not depend on how it arrives, and no input is correctly signed.
 pub fn chunks(input: &[u8]) -> bool {
     let decode = |step: usize, chain| {
-        let (mut decoder, mut data) = (chunked::Decoder::new(chain), Vec::new());
+        let mut decoder = chunked::Decoder::new(chain);
+        let mut data = Vec::new();
         for mut piece in input.chunks(step).map(Bytes::copy_from_slice) {
             while let Some(bytes) = decoder.decode(&mut piece).ok()? {
                 data.extend(bytes);
@@ -59,7 +60,8 @@ pub fn chunks(input: &[u8]) -> bool {
 pub fn form(input: &[u8]) -> bool {
     form::Decoder::new(&String::from_utf8_lossy(input)).ok();
     let decode = |step: usize| {
-        let (mut decoder, mut file) = (form::Decoder::new("multipart/form-data; boundary=b").ok()?, Vec::new());
+        let mut decoder = form::Decoder::new("multipart/form-data; boundary=b").ok()?;
+        let mut file = Vec::new();
         for piece in input.chunks(step) {
             decoder.push(piece);
             if decoder.read_fields().ok()? {

@@ -85,7 +85,8 @@ pub async fn create_bucket(client: &StarClient, name: &str) -> Result<(), S3Erro
 
 /// Returns the names of all buckets.
 pub async fn bucket_names(client: &StarClient) -> Result<Vec<String>, S3Error> {
-    let (store, mut names) = (store::Store::new(client.clone()), Vec::new());
+    let store = store::Store::new(client.clone());
+    let mut names = Vec::new();
     for name in store.bucket_names().await? {
         // Records of a deleted bucket may remain.
         names.extend(store.find_bucket(&name).await?.map(|_| name));

@@ -74,13 +74,16 @@ mod tests {
 
     #[test]
     fn replies_match_requests_in_order() {
-        let (mut memcached, mut out, key) = (Memcached::default(), Vec::new(), Key::new("k"));
+        let mut memcached = Memcached::default();
+        let mut out = Vec::new();
+        let key = Key::new("k");
         memcached.set(1, &key, b"v\r\nw", RequestId::Unnamed, &mut out);
         memcached.get(2, &key, &mut out);
         memcached.get(3, &key, &mut out);
         memcached.set(4, &key, b"", RequestId::Unnamed, &mut out);
         assert_eq!(out, b"set k 0 0 4\r\nv\r\nw\r\nmg k v\r\nmg k v\r\nset k 0 0 0\r\n\r\n");
-        let (mut buffer, mut answers) = (BytesMut::new(), Vec::new());
+        let mut buffer = BytesMut::new();
+        let mut answers = Vec::new();
         // Byte by byte: a reply may be split anywhere.
         for byte in b"STORED\r\nVA 4\r\nv\r\nw\r\nEN\r\nSERVER_ERROR out of memory\r\n" {
             buffer.extend_from_slice(&[*byte]);

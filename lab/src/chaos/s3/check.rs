@@ -68,7 +68,8 @@ pub(super) fn check(operations: &[Operation]) -> Result<(), Failure> {
         timeline.extend(operation.ret.map(|ret| (ret, true, index)));
     }
     timeline.sort_unstable();
-    let (mut states, mut open) = (VecDeque::from([State::default()]), Vec::new());
+    let mut states = VecDeque::from([State::default()]);
+    let mut open = Vec::new();
     for (_, is_return, index) in timeline {
         if is_return {
             states = linearize(&operations, &open, states, index)?;
@@ -87,7 +88,8 @@ fn linearize(
     mut queue: VecDeque<State>,
     returning: usize,
 ) -> Result<VecDeque<State>, Failure> {
-    let (mut visited, mut reached) = (States::default(), States::default());
+    let mut visited = States::default();
+    let mut reached = States::default();
     for _ in 0..STATES_MAX {
         let Some(mut state) = queue.pop_front() else {
             return if reached.0.is_empty() { Err(Failure::Violation(returning)) } else { Ok(reached.into_queue()) };
@@ -120,7 +122,8 @@ fn linearize(
 
 /// Ends each unknown PUT with the first GET that returned its body, and replaces bodies that no other operation names.
 fn resolve_unknown_puts(operations: &[Operation]) -> Vec<Operation> {
-    let (mut first_read, mut named) = (BTreeMap::new(), BTreeSet::new());
+    let mut first_read = BTreeMap::new();
+    let mut named = BTreeSet::new();
     for operation in operations {
         match (operation.event, operation.ret) {
             (Event::Found(body), Some(ret)) => {

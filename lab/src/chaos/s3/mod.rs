@@ -63,7 +63,9 @@ impl S3Run {
         };
         run.on_thread(Workload::prepare).await?;
         for client in 0..CLIENTS as usize {
-            let (workload, http, random) = (Arc::clone(&run.workload), run.http.clone(), run.random.fork());
+            let workload = Arc::clone(&run.workload);
+            let http = run.http.clone();
+            let random = run.random.fork();
             run.clients.spawn_blocking(move || workload.run_client(&http, client, random));
         }
         Ok(run)
@@ -99,7 +101,8 @@ impl S3Run {
 
     /// Runs blocking requests. A gateway that has exited is reported in place of their error.
     async fn on_thread(&mut self, work: fn(&Workload, &Http) -> Result<(), CliError>) -> Result<(), CliError> {
-        let (workload, http) = (Arc::clone(&self.workload), self.http.clone());
+        let workload = Arc::clone(&self.workload);
+        let http = self.http.clone();
         let result = spawn_blocking(move || work(&workload, &http)).await?;
         self.gateways.iter_mut().try_for_each(Gateway::check_running)?;
         result

@@ -113,7 +113,8 @@ impl S3Report {
             let numbers = [puts, conditional_puts, rejected, deletes, found, not_found, large, unknown];
             table.add_row(std::iter::once((*bucket).to_owned()).chain(numbers.map(output::count)));
         }
-        let (faults, failed) = (self.gateway_faults.values().sum::<u64>(), self.failed_requests.values().sum::<u64>());
+        let faults = self.gateway_faults.values().sum::<u64>();
+        let failed = self.failed_requests.values().sum::<u64>();
         output::line(format!("\n{table}\n{faults} faults of gateways, {} failed requests", output::count(failed)))?;
         if self.linearizable {
             output::line(format!("{GOOD}✓{GOOD:#} the S3 history is linearizable"))?;

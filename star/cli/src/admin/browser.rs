@@ -16,7 +16,8 @@ const API_HEADER: &str = "x-star-console";
 pub(super) fn check(request: &Parts, hosts: &[String]) -> Result<(), Error> {
     let refuse = |why: &str| Err(Error::new(StatusCode::FORBIDDEN, why));
     let header = |name| request.headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    let (path, host) = (request.uri.path(), header("host").unwrap_or_default());
+    let path = request.uri.path();
+    let host = header("host").unwrap_or_default();
     // Prometheus and load balancers use any DNS name.
     let is_browser =
         header("accept-language").is_some() || header("user-agent").is_some_and(|it| it.starts_with("Mozilla"));
@@ -51,7 +52,8 @@ mod tests {
     #[test]
     fn each_check_alone_refuses_a_foreign_request() {
         let api = (API_HEADER, "1");
-        let (cross_site, page) = (("sec-fetch-site", "cross-site"), ("sec-fetch-dest", "document"));
+        let cross_site = ("sec-fetch-site", "cross-site");
+        let page = ("sec-fetch-dest", "document");
         for (path, host, headers, is_allowed) in [
             ("/api/objects", "127.0.0.1:9700", &[api, ("origin", "http://127.0.0.1:9700")][..], true),
             ("/api/objects", "Star.Example", &[api, ("origin", "https://star.example")], true),

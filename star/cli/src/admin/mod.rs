@@ -72,7 +72,8 @@ pub(crate) enum DefaultPort {
 
 impl Options {
     pub(crate) fn new(global: &GlobalArgs, config: &Config, default_port: DefaultPort) -> Self {
-        let (global, config) = (global.clone(), config.clone());
+        let global = global.clone();
+        let config = config.clone();
         Self { global, config, own_servers: Vec::new(), default_port, s3_metrics: None, s3_key: None }
     }
 }
@@ -105,7 +106,8 @@ impl AdminPort {
             Err(why) => port.bind_error = Some(why),
         }
         let (stop, stopped) = oneshot::channel();
-        let (runtime, has_started) = (connection::runtime()?, Arc::clone(&port.has_started));
+        let runtime = connection::runtime()?;
+        let has_started = Arc::clone(&port.has_started);
         let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
             let state = Rc::new(State {
                 options,

@@ -76,7 +76,8 @@ async fn read_and_write(client: &TcpClient, status: &ServerStatus) -> anyhow::Re
     let stars = status.cluster.as_ref().map_or(1, |cluster| cluster.stars.len() as u16);
     let mut keys = (0..1 << 20).map(|number| Key::new(format!("{SYSTEM_PREFIX}ready{number}")));
     let key = keys.find(|key| key.star(stars) == served).context("reports an unknown star")?;
-    let (condition, request_id) = (Condition::IfVersion(Version(1)), RequestId::Unnamed);
+    let condition = Condition::IfVersion(Version(1));
+    let request_id = RequestId::Unnamed;
     let body = RequestBody::Set { key: key.clone(), encoding: Encoding::Raw, condition, request_id };
     let write = Request { body, value: Bytes::new() };
     for (what, request) in [("read", RequestBody::Get { key }.into()), ("write", write)] {

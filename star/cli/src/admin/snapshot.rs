@@ -51,7 +51,8 @@ impl State {
     /// Returns what `star status` shows.
     pub(super) async fn cluster(&self) -> Rc<ClusterStatus> {
         let gather = async {
-            let (mut known, credentials) = (self.seeds(), self.credentials());
+            let mut known = self.seeds();
+            let credentials = self.credentials();
             let mut cluster = status::gather_with(&known, REQUEST_TIMEOUT, &credentials).await;
             // A server that has not joined knows no others.
             if status::newest(&cluster.servers).is_none()

@@ -10,7 +10,9 @@ fn object(key: &str, version: u64, encoding: Encoding, value: &[u8]) -> (ObjectH
 fn sample_objects() -> Objects {
     let mut described = object("d", 9, Encoding::Json, b"4");
     let info = &mut described.0.info;
-    (info.modified_ms, info.expires_ms, info.attributes.content_type) = (Some(5), Some(6), Some("a/b".into()));
+    info.modified_ms = Some(5);
+    info.expires_ms = Some(6);
+    info.attributes.content_type = Some("a/b".into());
     info.attributes.metadata.insert("name".into(), "value".into());
     let plain =
         [("a", 1, Encoding::Raw, &b"one"[..]), ("ä/b", 7, Encoding::Json, b"[2]"), ("c", 2, Encoding::Raw, b"")];

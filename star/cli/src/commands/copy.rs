@@ -147,9 +147,11 @@ fn run(
     }
     transfer::run(async {
         let client = connection::transfer_client(global, &args.connect).await?;
-        let (interrupt, progress) = (Interrupt::on_signals()?, value::stream_progress(None, "copying"));
+        let interrupt = Interrupt::on_signals()?;
+        let progress = value::stream_progress(None, "copying");
         let report = Report::new(global.json, args, progress.clone());
-        let (dry_run, follow_symlinks) = (args.dry_run, args.follow_symlinks);
+        let dry_run = args.dry_run;
+        let follow_symlinks = args.follow_symlinks;
         let context =
             Context { client, options, compare, dry_run, follow_symlinks, progress, interrupt: interrupt.clone() };
         let mut queue = Queue::new(Arc::new(context), usize::from(args.jobs), report);

@@ -48,7 +48,8 @@ impl ManArgs {
 }
 
 fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
-    let (man, mut page) = (Man::new(command.clone()).source(format!("Star {}", star_core::VERSION)), Vec::new());
+    let man = Man::new(command.clone()).source(format!("Star {}", star_core::VERSION));
+    let mut page = Vec::new();
     man.render_title(&mut page)?;
     man.render_name_section(&mut page)?;
     // The library's own synopsis omits the values of options, and it fills the examples into one paragraph.
@@ -68,7 +69,8 @@ fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
 
 /// Converts help text. An indented line is an example or a term, and two spaces separate it from its explanation.
 fn section(title: &str, text: &str) -> Roff {
-    let (mut roff, mut is_in_list) = (Roff::new(), false);
+    let mut roff = Roff::new();
+    let mut is_in_list = false;
     roff.control("SH", [title]).control("na", []).control("nh", []);
     for line in text.lines().filter(|line| !line.is_empty()) {
         let was_in_list = std::mem::replace(&mut is_in_list, line.starts_with(' '));

@@ -283,7 +283,8 @@ struct Totals {
 
 impl Totals {
     fn summary(&self) -> String {
-        let (restored, unchanged) = (output::objects(self.restored), output::count(self.unchanged));
+        let restored = output::objects(self.restored);
+        let unchanged = output::count(self.unchanged);
         let expired =
             if self.expired > 0 { format!(", {} expired", output::count(self.expired)) } else { String::new() };
         format!("{restored} restored, {unchanged} unchanged{expired}")

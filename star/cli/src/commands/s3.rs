@@ -117,7 +117,8 @@ impl Backend {
         buckets: &[String],
     ) -> Result<Gateway, CliError> {
         let Self { addrs, options, keys, metrics } = self;
-        let (options, mut settings) = (connection::without_frame_limit(options), args.settings());
+        let options = connection::without_frame_limit(options);
+        let mut settings = args.settings();
         settings.metrics = metrics;
         if !buckets.is_empty() {
             let client = StarClient::connect(&addrs, options.clone()).await?;

@@ -113,7 +113,10 @@ mod tests {
     #[test]
     fn damage_repairs_and_scrub_passes_are_shown_by_server() {
         let mut damaged = JournalUsage::default();
-        (damaged.damaged_values, damaged.repairs, damaged.scrub_passes, damaged.scrub_age_s) = (2, 3, 1, 61);
+        damaged.damaged_values = 2;
+        damaged.repairs = 3;
+        damaged.scrub_passes = 1;
+        damaged.scrub_age_s = 61;
         let journals = vec![JournalHealth::new("a", JournalUsage::default()), JournalHealth::new("b", damaged)];
         let lines = Health { unserved: Vec::new(), journals }.lines();
         assert_eq!(lines.len(), 3, "{lines:?}");

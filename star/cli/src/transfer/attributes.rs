@@ -27,7 +27,8 @@ impl AttributeArgs {
         let mut options = self.ttl.map_or_else(WriteOptions::default, |ttl| WriteOptions::default().ttl(ttl));
         options.attributes.content_type.clone_from(&self.content_type);
         options.attributes.metadata.extend(self.metadata.iter().cloned());
-        let (bytes, limit) = (options.attributes.bytes(), Attributes::BYTES_MAX);
+        let bytes = options.attributes.bytes();
+        let limit = Attributes::BYTES_MAX;
         if bytes > limit {
             let error =
                 CliError::usage(format!("the content type and attributes have {bytes} bytes; the limit is {limit}"));

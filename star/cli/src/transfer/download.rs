@@ -40,7 +40,8 @@ impl Download {
     /// Opens a range of an object. Returns `None` if the key has no object.
     pub(crate) async fn open(client: &StarClient, key: &str, range: ByteRange) -> Result<Option<Self>, ClientError> {
         let Some(reader) = client.reader(key, range).await? else { return Ok(None) };
-        let (info, range) = (reader.info().clone(), reader.range());
+        let info = reader.info().clone();
+        let range = reader.range();
         Ok(Some(Self { info, range, memory_bytes: memory_bytes(client), source: Source::Reader(Box::new(reader)) }))
     }
 
@@ -121,7 +122,8 @@ impl Download {
         progress: &ProgressBar,
         interrupt: &Interrupt,
     ) -> Result<(), CliError> {
-        let (path, name) = (path.to_owned(), output::printable(&path.to_string_lossy()));
+        let name = output::printable(&path.to_string_lossy());
+        let path = path.to_owned();
         let failed = |error: io::Error| CliError::from(error).context(format!("cannot write {name}"));
         let written = interrupt.guard(async {
             let target = blocking(move || AtomicFile::create_with_mode(&path, 0o666)).await.map_err(failed)?;
@@ -140,9 +142,11 @@ impl Download {
 
     /// Returns whether a file has exactly these bytes.
     pub(crate) async fn equals(mut self, file: File) -> Result<bool, CliError> {
-        let (file, mut offset) = (Arc::new(file), 0);
+        let file = Arc::new(file);
+        let mut offset = 0;
         while let Some(bytes) = self.next().await? {
-            let (file, length) = (Arc::clone(&file), bytes.len());
+            let file = Arc::clone(&file);
+            let length = bytes.len();
             let compared = blocking(move || {
                 let mut own = vec![0; length];
                 file.read_exact_at(&mut own, offset).map(|()| own == bytes)

@@ -58,7 +58,8 @@ impl Upload<'_> {
 
     /// Stores the input with its options, in chunks if it is long. Also returns its length.
     pub(crate) async fn stream(self, mut input: Input) -> Result<(CasOutcome, u64), CliError> {
-        let (mut writer, mut length) = (self.client.writer(self.key, self.options), 0);
+        let mut writer = self.client.writer(self.key, self.options);
+        let mut length = 0;
         let copied = self.interrupt.guard(async {
             while let Some(piece) = input.next().await? {
                 writer.append(&piece).await?;

@@ -13,7 +13,8 @@ pub(super) fn with_checksum(element: Element, checksum: Option<&Checksum>) -> El
 }
 
 pub(super) async fn get(call: &Call, target: &Target) -> Result<Response> {
-    let (object, mut root) = (call.find(target).await?.object, Element::new("GetObjectAttributesResponse"));
+    let object = call.find(target).await?.object;
+    let mut root = Element::new("GetObjectAttributesResponse");
     let wanted = call.request.joined("x-amz-object-attributes");
     for name in wanted.split(',').map(str::trim).collect::<std::collections::BTreeSet<_>>() {
         root = match name {

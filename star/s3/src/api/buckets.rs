@@ -9,7 +9,8 @@ use crate::{
 };
 
 pub(super) async fn create(call: &Call, source: &mut Source) -> Result<Response> {
-    let (name, has_object_lock) = (&call.request.bucket, call.request.is_true("x-amz-bucket-object-lock-enabled"));
+    let name = &call.request.bucket;
+    let has_object_lock = call.request.is_true("x-amz-bucket-object-lock-enabled");
     let configuration = call.read_xml(source).await?;
     let region = configuration.text_of("LocationConstraint").filter(|region| !region.is_empty());
     ensure!(region.is_none_or(|region| region.len() <= 64), InvalidArgument, "the region's name is too long");
@@ -31,9 +32,11 @@ pub(super) async fn create(call: &Call, source: &mut Source) -> Result<Response>
 
 pub(super) async fn list(call: &Call) -> Result<Response> {
     let request = &call.request;
-    let (prefix, after) = (request.parameter("prefix"), request.parameter("continuation-token").unwrap_or_default());
+    let prefix = request.parameter("prefix");
+    let after = request.parameter("continuation-token").unwrap_or_default();
     let limit = request.number_parameter("max-buckets")?.unwrap_or(u64::MAX).max(1);
-    let (mut buckets, mut token) = (Element::new("Buckets"), None);
+    let mut buckets = Element::new("Buckets");
+    let mut token = None;
     for name in call.store().bucket_names().await? {
         let is_wanted = name.as_str() > after && name.starts_with(prefix.unwrap_or_default());
         if is_wanted

@@ -97,7 +97,8 @@ impl Call {
             Some(_) => Digests::new(false, None).expect_md5(&self.request)?,
             None => Digests::of_request(&self.request, false, None)?,
         };
-        let (mut payload, mut document) = (Payload::new(&self.request, &self.identity, source)?, Vec::new());
+        let mut payload = Payload::new(&self.request, &self.identity, source)?;
+        let mut document = Vec::new();
         let _memory = self.worker.shared.uploads.reserve(payload.length.unwrap_or(XML_BYTES_MAX)).await?;
         loop {
             let bytes = payload.length.unwrap_or(document.len() as u64);

@@ -49,7 +49,9 @@ pub(super) async fn upload(call: &Rc<Call>, target: &Target, source: &mut Source
     let list = call.read_xml(source).await?;
     let mut upload = call.store().upload(&target.name, upload_id(call)).await?;
     let named = parse(list)?;
-    let (early, call, name) = (put::announce(target, &mut upload.object), Rc::clone(call), target.name.clone());
+    let early = put::announce(target, &mut upload.object);
+    let call = Rc::clone(call);
+    let name = target.name.clone();
     let work = async move {
         let Completed { etag, checksum, version_id } = match Box::pin(complete(&call, &name, upload, &named)).await {
             Ok(completed) => completed,
@@ -124,8 +126,8 @@ fn select(stored: Vec<Part>, named: &Named) -> Result<Vec<Part>> {
 
 /// Describes the object, and compares it with the size and checksum that the client expects.
 fn describe(request: &Request, upload: &Upload, parts: &[Part]) -> Result<Object> {
-    let (mut object, sizes) =
-        (upload.object.clone(), parts.iter().map(|part| part.object.info.size).collect::<Vec<_>>());
+    let mut object = upload.object.clone();
+    let sizes = parts.iter().map(|part| part.object.info.size).collect::<Vec<_>>();
     let size = sizes.iter().sum();
     let has_size = request.number_header("x-amz-mp-object-size")?.is_none_or(|expected| expected == size);
     ensure!(has_size, InvalidRequest, "the parts have {size} bytes, unlike x-amz-mp-object-size");

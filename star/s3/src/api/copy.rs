@@ -49,8 +49,8 @@ async fn transfer(
     copy: &mut Object,
 ) -> Result<Received> {
     let mut reader = source.reader.take().expect("the source was opened with a range");
-    let (length, digests) =
-        (reader.range().end - reader.range().start, Digests::new(!call.settings().fast_etags, algorithm));
+    let length = reader.range().end - reader.range().start;
+    let digests = Digests::new(!call.settings().fast_etags, algorithm);
     let mut sink = Sink::new(call, name, Some(length), digests).await?;
     while let Some(bytes) = reader.next_bytes().await? {
         sink.write(&bytes).await?;
@@ -75,15 +75,16 @@ pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response>
         Some(_) => Err(Code::InvalidArgument.because(format!("{header} must be COPY or REPLACE"))),
     };
     let algorithm = request.header("x-amz-checksum-algorithm").map(Algorithm::parse).transpose()?;
-    let (mut copy, (mut source, source_name)) =
-        (headers::new_object(request, &target.bucket)?, open(call, (..).into()).await?);
+    let mut copy = headers::new_object(request, &target.bucket)?;
+    let (mut source, source_name) = open(call, (..).into()).await?;
     let Object { info, meta } = source.object.clone();
     if !replaces("x-amz-metadata-directive")? {
         let changes = source_name.as_ref() != Some(&target.name)
             || algorithm.is_some()
             || request.header("x-amz-storage-class").is_some();
         ensure!(changes, InvalidRequest, "a copy of an object to itself must replace its metadata");
-        (copy.info.attributes, copy.meta.headers) = (info.attributes, meta.headers);
+        copy.info.attributes = info.attributes;
+        copy.meta.headers = meta.headers;
     }
     if !replaces("x-amz-tagging-directive")? {
         copy.meta.labels.tags = meta.labels.tags;
@@ -91,7 +92,9 @@ pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response>
     copy.info.encoding = info.encoding;
     copy.check_size()?;
     let algorithm = algorithm.or(meta.checksum.map(|checksum| checksum.algorithm));
-    let (early, call, name) = (put::announce(target, &mut copy), Rc::clone(call), target.name.clone());
+    let early = put::announce(target, &mut copy);
+    let call = Rc::clone(call);
+    let name = target.name.clone();
     let work = async move {
         let received = transfer(&call, &mut source, &name, algorithm, &mut copy).await?;
         call.store().put(&name, &received.staged, &mut copy, Preconditions::of(&call.request)).await?;
@@ -114,7 +117,9 @@ pub(super) async fn part(call: &Rc<Call>, target: &Target) -> Result<Response> {
         InvalidRange,
         "the range is outside the source's {size} bytes"
     );
-    let (call, name, mut part) = (Rc::clone(call), target.name.clone(), Object::default());
+    let call = Rc::clone(call);
+    let name = target.name.clone();
+    let mut part = Object::default();
     let work = async move {
         let received =
             transfer(&call, &mut source, &name, upload.checksum.map(|method| method.algorithm), &mut part).await?;

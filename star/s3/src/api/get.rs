@@ -20,12 +20,15 @@ use crate::{
 };
 
 pub(super) async fn object(call: &Call, target: &Target) -> Result<Response> {
-    let (request, Target { bucket, name }) = (&call.request, target);
-    let (part, asked) = (request.number_parameter("partNumber")?, request.header("range").and_then(parse_range));
+    let request = &call.request;
+    let Target { bucket, name } = target;
+    let part = request.number_parameter("partNumber")?;
+    let asked = request.header("range").and_then(parse_range);
     ensure!(part.and(asked).is_none(), InvalidRequest, "a request has a Range or a partNumber, not both");
 
     // The range can depend on the object, so the first reader may be for the wrong one.
-    let (mut range, mut backoff) = (asked, Backoff::default());
+    let mut range = asked;
+    let mut backoff = Backoff::default();
     let Found { object, reader, .. } = loop {
         backoff.wait().await?;
         let read = (request.method == Method::GET).then(|| range.unwrap_or((..).into()));
@@ -95,7 +98,8 @@ impl AsRef<[u8]> for Reserved {
 }
 
 async fn body(call: &Call, mut reader: ObjectReader) -> Result<Body> {
-    let (shared, length) = (&call.worker.shared, reader.range().end - reader.range().start);
+    let shared = &call.worker.shared;
+    let length = reader.range().end - reader.range().start;
     // A range pins its whole value or chunk.
     let reservation = Arc::new(match call.worker.pins.try_reserve(reader.info().size) {
         Some(pinned) => pinned,

@@ -72,8 +72,8 @@ impl<'a> Page<'a> {
 pub(super) async fn objects(call: &Call, bucket: &Bucket) -> Result<Response> {
     let request = &call.request;
     let is_v2 = request.parameter("list-type") == Some("2");
-    let (token, start) =
-        (request.parameter("continuation-token"), request.parameter(if is_v2 { "start-after" } else { "marker" }));
+    let token = request.parameter("continuation-token");
+    let start = request.parameter(if is_v2 { "start-after" } else { "marker" });
     let decode = |token| String::from_utf8(URL_SAFE_NO_PAD.decode(token).ok()?).ok();
     let invalid = || Code::InvalidArgument.because("the continuation token is not valid");
     let resumed = token.filter(|token| !token.is_empty()).map(|token| decode(token).ok_or_else(invalid)).transpose()?;
@@ -82,7 +82,8 @@ pub(super) async fn objects(call: &Call, bucket: &Bucket) -> Result<Response> {
     page.has_plain_prefix = !is_v2
         && !page.query.prefix.contains(|found: char| "%+".contains(found) || found.is_control() && found != '\n');
     let rows = call.store().list_objects(page.query).await?;
-    let (start, last) = (start.map(|start| page.text(start)), page.last(&rows).map(|(key, _)| key));
+    let start = start.map(|start| page.text(start));
+    let last = page.last(&rows).map(|(key, _)| key);
     let root = Element::new("ListBucketResult").field("Name", &bucket.name).field("MaxKeys", page.size());
     let root = if is_v2 {
         root.field("KeyCount", rows.len().min(page.size()))

@@ -82,7 +82,8 @@ fn parse_default(rule: &Element) -> Result<DefaultRetention> {
         Code::MalformedXML.because("DefaultRetention needs the mode GOVERNANCE or COMPLIANCE, and either Days or Years")
     };
     let default = rule.child("DefaultRetention").ok_or_else(malformed)?;
-    let (days, years) = (default.parsed::<i64>("Days")?, default.parsed::<i64>("Years")?);
+    let days = default.parsed::<i64>("Days")?;
+    let years = default.parsed::<i64>("Years")?;
     let (mode, count) = default.text_of("Mode").and_then(Mode::parse).zip(days.xor(years)).ok_or_else(malformed)?;
     let default = DefaultRetention { mode, count: count.try_into().unwrap_or(0), is_in_years: years.is_some() };
     ensure!(
@@ -106,7 +107,8 @@ pub(super) async fn configure(call: &Call, configuration: &Element) -> Result<Re
             InvalidBucketState,
             "object lock needs versioning. Enable that first"
         );
-        (bucket.has_object_lock, bucket.default_retention) = (true, default);
+        bucket.has_object_lock = true;
+        bucket.default_retention = default;
         Ok(())
     };
     call.store().update_bucket(&call.request.bucket, change).await.map(|_| Response::default())

@@ -39,11 +39,16 @@ use crate::{
 };
 
 pub(crate) async fn respond(worker: Rc<Worker>, request: hyper::Request<Incoming>) -> Response {
-    let ((head, incoming), settings) = (request.into_parts(), &worker.shared.settings);
+    let (head, incoming) = request.into_parts();
+    let settings = &worker.shared.settings;
     let mut source = Source::new(incoming, &head.headers, settings.idle_timeout);
-    let (id, method, uri) = (format!("{:016X}", random_number()), head.method.clone(), head.uri.clone());
+    let id = format!("{:016X}", random_number());
+    let method = head.method.clone();
+    let uri = head.uri.clone();
     let mut cors_headers = hyper::HeaderMap::new();
-    let (start, mut operation, mut code) = (Clock.now(), metrics::OTHER, None);
+    let start = Clock.now();
+    let mut operation = metrics::OTHER;
+    let mut code = None;
     let handle = async {
         let request = Request::new(head, &settings.domains)?;
         if request.method == Method::OPTIONS {

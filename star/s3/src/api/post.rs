@@ -30,7 +30,8 @@ use crate::{
 };
 
 pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &mut Source) -> Result<Response> {
-    let (mut form, length) = (Decoder::new(request.header("content-type").unwrap_or_default())?, source.remaining());
+    let mut form = Decoder::new(request.header("content-type").unwrap_or_default())?;
+    let length = source.remaining();
     let read_fields = async {
         while !form.read_fields()? {
             form.push(&source.next().await?.ok_or_else(|| malformed("it ends before its file"))?);
@@ -93,7 +94,8 @@ pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &m
 }
 
 fn success(fields: &Fields, name: &Name, object: &Object, location: &str) -> Response {
-    let (response, etag) = (put::written(object).with("location", location), object.quoted_etag());
+    let response = put::written(object).with("location", location);
+    let etag = object.quoted_etag();
     let redirect = fields.get("success_action_redirect").or(fields.get("redirect"));
     if let Some(url) = redirect.filter(|url| url.starts_with("http://") || url.starts_with("https://")) {
         let separator = if url.contains('?') { '&' } else { '?' };

@@ -73,7 +73,8 @@ impl Keys {
 
     /// Sets the cluster's keys. Each removes a fixed key with its id, which would otherwise outlast its revocation.
     pub fn replace(&self, keys: Vec<AccessKey>) {
-        let (keys, mut state) = (by_id(keys), self.0.write());
+        let keys = by_id(keys);
+        let mut state = self.0.write();
         state.fixed.retain(|id, _| !keys.contains_key(id));
         state.of_cluster = keys;
     }
@@ -88,11 +89,13 @@ impl Keys {
     /// Runs `verify`. If the key is unknown or unconfirmed, runs it again after the next whole poll: the key may just have been added.
     pub(crate) async fn with_current<T>(&self, mut verify: impl FnMut(&Self) -> Result<T>) -> Result<T> {
         const WAIT_MAX: Duration = Duration::from_secs(3);
-        let (result, confirmations) = (verify(self), || self.0.read().confirmations);
+        let result = verify(self);
+        let confirmations = || self.0.read().confirmations;
         if !result.as_ref().is_err_and(|error| [Code::InvalidAccessKeyId, Code::SlowDown].contains(&error.code)) {
             return result;
         }
-        let (before, deadline) = (confirmations(), Clock.now() + WAIT_MAX);
+        let before = confirmations();
+        let deadline = Clock.now() + WAIT_MAX;
         while before > 0 && confirmations() < before + 2 && Clock.now() < deadline {
             tokio::time::sleep(Duration::from_millis(25)).await;
         }

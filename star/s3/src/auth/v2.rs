@@ -19,7 +19,8 @@ pub(super) fn verify_header(request: &Request, keys: &Keys, now_ms: u64) -> Resu
     let fields = request.header("authorization").and_then(|value| value.strip_prefix("AWS ")?.rsplit_once(':'));
     let (id, signature) =
         fields.ok_or_else(|| Code::InvalidArgument.because("Authorization must be `AWS KEY:SIGNATURE`"))?;
-    let (date, own_date) = (request.header("date"), request.header("x-amz-date"));
+    let date = request.header("date");
+    let own_date = request.header("x-amz-date");
     check_skew(own_date.or(date).and_then(parse_http_time), now_ms)?;
     verify(request, keys, (id, signature), date.filter(|_| own_date.is_none()).unwrap_or_default())
 }

@@ -88,11 +88,14 @@ impl Decoder {
     /// Checks that the body was complete, and returns the trailer's headers.
     pub(crate) fn finish(&self) -> Result<Vec<(String, String)>> {
         ensure!(self.state == State::Trailer, IncompleteBody, "the body ends before its last chunk");
-        let (mut headers, mut canonical, mut signature) = (Vec::new(), String::new(), "");
+        let mut headers = Vec::new();
+        let mut canonical = String::new();
+        let mut signature = "";
         for line in str::from_utf8(&self.text).map_err(|_| malformed())?.lines().filter(|line| !line.trim().is_empty())
         {
             let (name, value) = line.split_once(':').ok_or_else(malformed)?;
-            let (name, value) = (name.trim().to_ascii_lowercase(), value.trim());
+            let name = name.trim().to_ascii_lowercase();
+            let value = value.trim();
             if name == "x-amz-trailer-signature" {
                 signature = value;
             } else {

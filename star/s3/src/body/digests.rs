@@ -42,7 +42,8 @@ impl Digests {
         if let Some(text) = request.header("content-md5") {
             let bytes = STANDARD.decode(text).unwrap_or_default();
             ensure!(bytes.len() == 16, InvalidDigest, "Content-MD5 must be 16 bytes in base64");
-            (self.md5, self.declared_md5) = (Some(Md5::new()), Some(bytes));
+            self.md5 = Some(Md5::new());
+            self.declared_md5 = Some(bytes);
         }
         Ok(self)
     }
@@ -78,7 +79,8 @@ impl Digests {
 
     /// Returns the entity tag and the checksum.
     pub(crate) fn finish(self, trailer: &[(String, String)]) -> Result<(String, Option<Checksum>)> {
-        let (md5, checksum) = (self.md5.map(|md5| md5.finalize().to_vec()), self.hasher.map(Hasher::finish));
+        let md5 = self.md5.map(|md5| md5.finalize().to_vec());
+        let checksum = self.hasher.map(Hasher::finish);
         ensure!(
             self.declared_md5.is_none() || self.declared_md5 == md5,
             BadDigest,

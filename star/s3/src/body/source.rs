@@ -52,13 +52,15 @@ impl Source {
         if self.has_ended {
             return Ok(None);
         }
-        (self.awaits_continue, self.has_failed) = (false, true);
+        self.awaits_continue = false;
+        self.has_failed = true;
         let frame = timeout(self.idle_timeout, self.incoming.frame()).await;
         let frame = frame.map_err(|_| {
             Code::RequestTimeout.because(format!("no byte of the body arrived for {:?}", self.idle_timeout))
         })?;
         let frame = frame.transpose().map_err(|_| Code::IncompleteBody.because("the body was cut off"))?;
-        (self.has_ended, self.has_failed) = (frame.is_none() || self.incoming.is_end_stream(), false);
+        self.has_ended = frame.is_none() || self.incoming.is_end_stream();
+        self.has_failed = false;
         let bytes = frame.map(|frame| frame.into_data().unwrap_or_default());
         Ok(bytes.inspect(|bytes| self.received_bytes += bytes.len() as u64))
     }

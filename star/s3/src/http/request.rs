@@ -63,7 +63,8 @@ impl Request {
         let (bucket, key) =
             in_host.map(|bucket| (bucket, &*path)).or_else(|| path.split_once('/')).unwrap_or((&path, ""));
         ensure!(!bucket.is_empty() || key.is_empty(), InvalidBucketName, "the bucket's name is empty");
-        let (bucket, key) = (bucket.to_owned(), key.to_owned());
+        let bucket = bucket.to_owned();
+        let key = key.to_owned();
         Ok(Self { method, uri, headers, query, bucket, key, is_virtual_host: in_host.is_some() })
     }
 

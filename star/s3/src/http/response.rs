@@ -118,7 +118,8 @@ impl Response {
 impl From<Response> for hyper::Response<Body> {
     fn from(Response { status, headers, body }: Response) -> Self {
         let mut response = Self::new(body);
-        (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        *response.status_mut() = status;
+        *response.headers_mut() = headers;
         response
     }
 }

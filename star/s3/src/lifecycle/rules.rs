@@ -43,9 +43,11 @@ pub(crate) fn parse(configuration: &Element) -> Result<Vec<Rule>> {
         MalformedXML,
         "there must be 1 to {RULES_MAX} rules"
     );
-    let (mut ids, mut rules) = (BTreeSet::new(), Vec::new());
+    let mut ids = BTreeSet::new();
+    let mut rules = Vec::new();
     for element in &configuration.children {
-        let (rule, status) = (Rule::parse(element)?, element.required("Status")?);
+        let rule = Rule::parse(element)?;
+        let status = element.required("Status")?;
         ensure!(["Enabled", "Disabled"].contains(&status), MalformedXML, "Status must be Enabled or Disabled");
         ensure!(
             rule.id.len() <= 255 && ids.insert(rule.id.clone()),
@@ -87,7 +89,8 @@ impl Rule {
             let date = action.text_of("Date").map(|text| {
                 midnight(text).ok_or_else(|| Code::InvalidArgument.because("Date must be a midnight in UTC"))
             });
-            (rule.days, rule.date_ms) = (positive(action, "Days")?, date.transpose()?);
+            rule.days = positive(action, "Days")?;
+            rule.date_ms = date.transpose()?;
             ensure!(rule.days.and(rule.date_ms).is_none(), MalformedXML, "Expiration has Days or a Date, not both");
             rule.removes_markers = action.parsed("ExpiredObjectDeleteMarker")?.unwrap_or(false);
         }
@@ -155,13 +158,15 @@ impl Rule {
         let covers = |entry: &Entry| {
             self.covers(key, entry.content.as_ref().map_or(0, |content| content.size), &entry.labels.tags)
         };
-        let (mut replaced_ms, mut newer) = (versions.last().map_or(0, |newest| newest.added_ms), 0);
+        let mut replaced_ms = versions.last().map_or(0, |newest| newest.added_ms);
+        let mut newer = 0;
         for index in (0..versions.len().saturating_sub(1)).rev() {
             let entry = &versions[index];
             let is_old = self.noncurrent_days.is_some_and(|days| after_days(replaced_ms, days, day_ms) <= now_ms);
             let is_expired =
                 is_old && newer >= self.newer_versions && covers(entry) && entry.check_unlocked(false).is_ok();
-            (replaced_ms, newer) = (entry.added_ms, newer + u64::from(entry.content.is_some()));
+            replaced_ms = entry.added_ms;
+            newer += u64::from(entry.content.is_some());
             if is_expired {
                 versions.remove(index);
             }

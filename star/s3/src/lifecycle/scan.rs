@@ -36,11 +36,13 @@ async fn scan_bucket(store: &Store, name: &str, day: Duration, interval: Duratio
     let Some(bucket) = store.find_bucket(name).await? else { return Ok(()) };
     let Some(configuration) = &bucket.lifecycle else { return Ok(()) };
     // One gateway scans in each interval. The record's time is the servers', so that a gateway's wrong clock deletes nothing early.
-    let (key, options) = (Records::Expiry.key(name, ""), WriteOptions::default().ttl(interval * 9 / 10));
+    let key = Records::Expiry.key(name, "");
+    let options = WriteOptions::default().ttl(interval * 9 / 10);
     let CasOutcome::Written(_) = store.client.put(&key, "", options, Condition::IfAbsent).await? else { return Ok(()) };
     let Some(cluster_ms) = store.client.stat(&key).await?.and_then(|info| info.modified_ms) else { return Ok(()) };
-    let (now_ms, day_ms, mut rights) =
-        (cluster_ms.min(Clock.unix_ms()), (day.as_millis() as u64).max(1), Rights::default());
+    let now_ms = cluster_ms.min(Clock.unix_ms());
+    let day_ms = (day.as_millis() as u64).max(1);
+    let mut rights = Rights::default();
     rights.admin = true;
     for rule in &rules::parse(configuration)? {
         let query = Query {

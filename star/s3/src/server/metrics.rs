@@ -65,7 +65,8 @@ impl Metrics {
         let mut timer = tokio::time::interval(Duration::from_secs(1));
         loop {
             timer.tick().await;
-            let (operations, mut traffic) = (self.totals().operations, Traffic::default());
+            let operations = self.totals().operations;
+            let mut traffic = Traffic::default();
             READS.into_iter().for_each(|name| traffic.reads.add(&operations[name].latency));
             WRITES.into_iter().for_each(|name| traffic.writes.add(&operations[name].latency));
             traffic.errors =

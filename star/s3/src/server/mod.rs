@@ -86,7 +86,8 @@ impl Gateway {
         settings.domains.iter_mut().for_each(|domain| domain.make_ascii_lowercase());
         let certificate = settings.tls.clone().map(Certificate::load).transpose();
         let certificate = certificate.map_err(|error| StartError::Certificate(error.to_string()))?;
-        let (uploads, downloads) = (Budget::new(BUDGET_BYTES), Budget::new(BUDGET_BYTES));
+        let uploads = Budget::new(BUDGET_BYTES);
+        let downloads = Budget::new(BUDGET_BYTES);
         let shared = Arc::new(Shared {
             settings,
             keys,
@@ -103,8 +104,10 @@ impl Gateway {
         for index in 0..shared.settings.threads {
             let (sender, accepted) = mpsc::unbounded_channel();
             workers.push(sender);
-            let (shared, addrs, options, report) =
-                (Arc::clone(&shared), addrs.to_vec(), options.clone(), report.clone());
+            let shared = Arc::clone(&shared);
+            let addrs = addrs.to_vec();
+            let options = options.clone();
+            let report = report.clone();
             gateway.spawn(format!("s3-{index}"), async move || {
                 let worker = Worker::connect(shared, &addrs, options).await;
                 report.send(worker.as_ref().err().cloned()).ok();

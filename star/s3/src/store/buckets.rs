@@ -157,7 +157,8 @@ impl Store {
             let version = self.update_bucket(name, close).await?;
             let objects = self.client.list(&format!("{name}/"), None, 1).await?;
             ensure!(objects.keys.is_empty(), BucketNotEmpty, "the bucket has objects. Delete them first");
-            let (histories, mut after) = (Records::Histories.key(name, ""), None);
+            let histories = Records::Histories.key(name, "");
+            let mut after = None;
             while let Some(key) = self.client.list(&histories, after.as_deref(), 1).await?.keys.pop() {
                 let history = self.history(&Name::listed(name, &key[histories.len()..])).await?;
                 ensure!(

@@ -53,7 +53,8 @@ pub(crate) struct History {
 
 impl Store {
     pub(crate) async fn history(&self, name: &Name) -> Result<History> {
-        let (key, mut backoff) = (name.history(), Backoff::default());
+        let key = name.history();
+        let mut backoff = Backoff::default();
         loop {
             backoff.wait().await?;
             let (revision, record): (_, Record) = self.read_record(&key).await?.unwrap_or_default();
@@ -61,7 +62,8 @@ impl Store {
                 self.complete_change(name, revision, record).await?;
                 continue;
             }
-            let (mut versions, object) = (record.versions, self.stat(name.as_str()).await?);
+            let mut versions = record.versions;
+            let object = self.stat(name.as_str()).await?;
             if self.has_revision(name, revision).await? {
                 versions.extend(unrecorded(&versions, revision, object.as_ref()));
                 return Ok(History { revision, versions, object });

@@ -58,10 +58,12 @@ impl Store {
 
     /// Lists the keys that follow `root` in the keys of Star.
     async fn scan(&self, root: &str, query: Query<'_>) -> Result<Vec<Listed<ObjectInfo>>> {
-        let (mut rows, wanted) = (Vec::<Listed<ObjectInfo>>::new(), Name::listed(&query.bucket.name, query.prefix));
+        let mut rows = Vec::<Listed<ObjectInfo>>::new();
+        let wanted = Name::listed(&query.bucket.name, query.prefix);
         for part in query.rights.readable_under(wanted.as_str()) {
             let part = &part[query.bucket.name.len() + 1..];
-            let (prefix, mut after) = ([root, part].concat(), [root, query.after].concat());
+            let prefix = [root, part].concat();
+            let mut after = [root, query.after].concat();
             while rows.len() < query.limit {
                 let count = PAGE_ENTRIES.min((query.limit - rows.len()) as u32);
                 let page = self.client.scan(&prefix, query.delimiter, Some(&after), count).await?;

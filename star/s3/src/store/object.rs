@@ -146,7 +146,8 @@ impl Object {
 
     /// Returns the options that store this description. The details of parts are left out if they do not fit.
     pub(crate) fn options(&self) -> WriteOptions {
-        let (Self { info, mut meta }, mut options) = (self.clone(), WriteOptions::default());
+        let Self { info, mut meta } = self.clone();
+        let mut options = WriteOptions::default();
         meta.of = SizeAndTime::of(&info);
         let space = Attributes::BYTES_MAX.saturating_sub(info.attributes.bytes() + ATTRIBUTE.len());
         let mut text = encode(&meta);
@@ -156,8 +157,9 @@ impl Object {
             }
             text = encode(&meta);
         }
-        (options.encoding, options.attributes, options.modified_ms) =
-            (info.encoding, info.attributes, Some(meta.of.modified_ms));
+        options.encoding = info.encoding;
+        options.attributes = info.attributes;
+        options.modified_ms = Some(meta.of.modified_ms);
         options.expiry = info.expires_ms.map_or(Expiry::Never, Expiry::AtMs);
         options.metadata(ATTRIBUTE, text)
     }

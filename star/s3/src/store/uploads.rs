@@ -93,11 +93,14 @@ impl Store {
 
     /// Returns `false` if the record has changed since it was read. A completion is recorded in any case, and deletes the parts.
     pub(crate) async fn set_upload_state(&self, name: &Name, upload: &mut Upload, state: UploadState) -> Result<bool> {
-        let (mut options, mut condition) = (WriteOptions::default(), Condition::IfVersion(upload.version));
-        (options.modified_ms, options.expiry) = (Some(upload.began_ms), Expiry::AtMs(upload.began_ms + LIFETIME_MS));
+        let mut options = WriteOptions::default();
+        let mut condition = Condition::IfVersion(upload.version);
+        options.modified_ms = Some(upload.began_ms);
+        options.expiry = Expiry::AtMs(upload.began_ms + LIFETIME_MS);
         let is_completed = matches!(state, UploadState::Completed(_));
         if is_completed {
-            (options.expiry, condition) = (Expiry::AtMs(Clock.unix_ms() + RESULT_LIFETIME_MS), Condition::Always);
+            options.expiry = Expiry::AtMs(Clock.unix_ms() + RESULT_LIFETIME_MS);
+            condition = Condition::Always;
             options = options.content_type(COMPLETED);
         }
         upload.state = state;
@@ -135,7 +138,8 @@ impl Store {
         staged: &Staged,
         part: &mut Object,
     ) -> Result<()> {
-        (part.info.size, part.info.modified_ms) = (staged.size(), Some(Clock.unix_ms()));
+        part.info.size = staged.size();
+        part.info.modified_ms = Some(Clock.unix_ms());
         part.info.expires_ms = Some(upload.began_ms + LIFETIME_MS);
         let key = self.client.colocated_key(format!("{}{number:05}", name.parts(&upload.id)), name.as_str())?;
         staged.commit(&key, part.options(), Condition::Always).await?;
@@ -168,15 +172,15 @@ impl Store {
         query: Query<'_>,
         after_id: Option<&str>,
     ) -> Result<Vec<Listed<(String, u64)>>> {
-        let (root, mut rows) = (Records::Uploads.key(&query.bucket.name, ""), Vec::<Listed<_>>::new());
+        let root = Records::Uploads.key(&query.bucket.name, "");
+        let mut rows = Vec::<Listed<_>>::new();
         let mut after = Name::listed(&query.bucket.name, query.after).upload(after_id.unwrap_or("~"));
         loop {
             let page = self.client.scan(&[&root, query.prefix].concat(), "", Some(&after), PAGE_ENTRIES).await?;
             for entry in page.entries {
                 after = entry.key;
-                let (Some((key, id)), Some(info)) = (after[root.len()..].rsplit_once('\0'), entry.object) else {
-                    continue;
-                };
+                let Some((key, id)) = after[root.len()..].rsplit_once('\0') else { continue };
+                let Some(info) = entry.object else { continue };
                 match query.common_prefix(key) {
                     _ if info.attributes.content_type.as_deref() == Some(COMPLETED) || !query.shows(key) => {}
                     Some(common) if common <= rows.last().map_or(query.after, |(last, _)| last) => {}

@@ -50,7 +50,8 @@ impl Entry {
 
     /// Completes the description of its content.
     pub(super) fn describe(&self, mut object: Object) -> Object {
-        (object.meta.version_id, object.meta.labels) = (Some(self.id.clone()), self.labels.clone());
+        object.meta.version_id = Some(self.id.clone());
+        object.meta.labels = self.labels.clone();
         object.meta.content_id = self.content_id().map(str::to_owned);
         object
     }

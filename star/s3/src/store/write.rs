@@ -56,9 +56,12 @@ impl Store {
         conditions: Preconditions<'_>,
     ) -> Result<()> {
         // Versioning may have been enabled during the upload.
-        let (bucket, now_ms) = (self.bucket(name.bucket()).await?, Clock.unix_ms());
-        (object.info.size, object.info.modified_ms) = (staged.size(), Some(now_ms));
-        let (proposed, labels) = (object.meta.version_id.take(), &mut object.meta.labels);
+        let bucket = self.bucket(name.bucket()).await?;
+        let now_ms = Clock.unix_ms();
+        object.info.size = staged.size();
+        object.info.modified_ms = Some(now_ms);
+        let proposed = object.meta.version_id.take();
+        let labels = &mut object.meta.labels;
         labels.retention = labels.retention.or(bucket.default_retention.map(|default| default.starting_at(now_ms)));
         if bucket.is_versioned() {
             let id = proposed

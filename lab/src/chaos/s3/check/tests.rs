@@ -56,10 +56,12 @@ fn has_order(rest: &[Operation], object: Option<BodyId>) -> bool {
 
 #[test]
 fn the_check_agrees_with_brute_force() {
-    let (mut random, mut passed) = (Random::new(1), 0);
+    let mut random = Random::new(1);
+    let mut passed = 0;
     for _ in 0..20_000 {
         let operation = |body| {
-            let (other, call) = (random.below(7), random.below(12));
+            let other = random.below(7);
+            let call = random.below(12);
             let condition = *random.pick(&[IfNoneMatch, IfMatch(other)]);
             let events = [Put(body, Always), Put(body, condition), Delete, Found(other), NotFound, Rejected(condition)];
             match events[random.weighted(&[3, 2, 2, 1, 2, 2])] {

@@ -23,7 +23,8 @@ pub(super) enum Caller {
 
 impl Caller {
     pub(super) fn of(state: &State, request: &Request) -> Result<Self, Error> {
-        let (has_folder, s3_key) = (state.options.config.key_folder().exists(), &state.options.s3_key);
+        let has_folder = state.options.config.key_folder().exists();
+        let s3_key = &state.options.s3_key;
         if !has_folder && s3_key.is_none() {
             // An admin port that is opened for Prometheus must not bypass the firewall of the servers' ports.
             let why = "a cluster without keys shows its objects only on its own machine. Use an SSH tunnel, or see `star keys`";

@@ -36,7 +36,8 @@ impl Tickets {
 }
 
 pub(super) async fn issue(state: &State, caller: Caller, request: &Request) -> Result<Value, Error> {
-    let (key, mut random) = (request.required("key")?, [0; 16]);
+    let key = request.required("key")?;
+    let mut random = [0; 16];
     caller.connect(state).await?.stat(&key).await?.ok_or_else(deleted)?;
     File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut random)).map_err(CliError::from)?;
     let token = format!("{:032x}", u128::from_le_bytes(random));

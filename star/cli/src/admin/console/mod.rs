@@ -42,7 +42,8 @@ pub(super) struct Console {
 }
 
 pub(super) async fn route(state: &State, request: &mut Request) -> Result<Response, Error> {
-    let (method, uri) = (request.head.method.clone(), request.head.uri.clone());
+    let method = request.head.method.clone();
+    let uri = request.head.uri.clone();
     let caller = Caller::of(state, request);
     let result = match (method.as_str(), uri.path()) {
         ("GET" | "HEAD", path) if let Some((_, kind, text)) = ASSETS.into_iter().find(|asset| asset.0 == path) => {

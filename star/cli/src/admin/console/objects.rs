@@ -10,7 +10,8 @@ const PAGE_ENTRIES: u32 = 200;
 const PREVIEW_BYTES: u64 = 4096;
 
 pub(super) async fn list(client: &StarClient, request: &Request) -> Result<Value, Error> {
-    let (prefix, after) = (request.parameter("prefix").unwrap_or_default(), request.parameter("after"));
+    let prefix = request.parameter("prefix").unwrap_or_default();
+    let after = request.parameter("after");
     let page = client.scan(&prefix, "/", after.as_deref(), PAGE_ENTRIES).await?;
     let entries = page.entries.iter().map(|entry| json!({"key": entry.key, "object": entry.object.as_ref().map(info)}));
     Ok(json!({"entries": entries.collect::<Value>(), "more": page.more}))
@@ -21,7 +22,8 @@ pub(super) async fn describe(client: &StarClient, request: &Request) -> Result<V
     let Some(reader) = client.reader(&request.required("key")?, 0..PREVIEW_BYTES).await? else {
         return Ok(Value::Null);
     };
-    let (mut description, is_partial) = (info(reader.info()), reader.info().size > PREVIEW_BYTES);
+    let mut description = info(reader.info());
+    let is_partial = reader.info().size > PREVIEW_BYTES;
     description["metadata"] = json!(reader.info().attributes.metadata);
     description["is_partial"] = is_partial.into();
     description["preview"] = as_text(&reader.read_all().await?, is_partial).into();
@@ -29,7 +31,9 @@ pub(super) async fn describe(client: &StarClient, request: &Request) -> Result<V
 }
 
 pub(super) async fn upload(client: &StarClient, request: &mut Request) -> Result<Value, Error> {
-    let (key, condition, mut options) = (request.required("key")?, condition(request)?, WriteOptions::default());
+    let key = request.required("key")?;
+    let condition = condition(request)?;
+    let mut options = WriteOptions::default();
     options.attributes.content_type = request.header("content-type").map(str::to_owned);
     let mut writer = client.writer(&key, options);
     let copied = async {

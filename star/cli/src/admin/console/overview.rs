@@ -7,11 +7,13 @@ use super::State;
 use crate::status::{self, ServerLine};
 
 pub(super) async fn get(state: &State) -> Value {
-    let (cluster, charts) = (state.cluster().await, &state.console.charts);
+    let cluster = state.cluster().await;
+    let charts = &state.console.charts;
     charts.update(state, &cluster).await;
     let records = status::newest(&cluster.servers);
     let server = |line: &ServerLine| {
-        let (own, record) = (line.own.as_ref(), records.and_then(|records| records.server_named(&line.name)));
+        let own = line.own.as_ref();
+        let record = records.and_then(|records| records.server_named(&line.name));
         let journal = own.and_then(|own| own.journal);
         json!({
             "name": line.name,

@@ -26,7 +26,8 @@ impl Exposition {
     }
 
     pub(super) fn add_histogram(&mut self, name: &str, help: &str, labels: Labels<'_>, histogram: &Histogram) {
-        let (labels, mut total) = (self.labels(labels), 0);
+        let labels = self.labels(labels);
+        let mut total = 0;
         let lines = self.family(name, help, "histogram");
         let bounds = Histogram::BOUNDS_US.iter().map(|us| (*us as f64 / 1e6).to_string()).chain(["+Inf".to_owned()]);
         for (bound, count) in bounds.zip(histogram.counts) {

@@ -17,7 +17,8 @@ use super::{
 use crate::status::{self, ClusterStatus};
 
 pub(super) async fn respond(state: &State) -> Response {
-    let (Options { config, own_servers, s3_metrics, .. }, mut out) = (&state.options, Exposition::default());
+    let Options { config, own_servers, s3_metrics, .. } = &state.options;
+    let mut out = Exposition::default();
     out.common.push(("cluster", config.cluster.name.clone()));
     add_process(&mut out);
     if let Some(metrics) = s3_metrics {
@@ -30,7 +31,8 @@ pub(super) async fn respond(state: &State) -> Response {
         for (line, requests) in
             join_all(own.map(async |line| (line, state.request_metrics(line, u64::MAX).await))).await
         {
-            let (Some(status), (name, writer)) = (&line.own, split(&line.name)) else { continue };
+            let Some(status) = &line.own else { continue };
+            let (name, writer) = split(&line.name);
             out.common.truncate(1);
             out.common.push(("server", name.to_owned()));
             if name == line.name {
@@ -96,7 +98,8 @@ fn add_cluster(out: &mut Exposition, cluster: &ClusterStatus, config: &Config) {
         let is_up = active().filter(|line| split(&line.name).0 == *server).all(|line| line.own.is_some());
         out.add_with("star_cluster_server_up", "Whether a server responds.", &[("server", server)], u8::from(is_up));
     }
-    let (stars, voters) = (config.cluster.stars, &health.voters);
+    let stars = config.cluster.stars;
+    let voters = &health.voters;
     let unserved = (0..stars).filter(|star| !cluster.is_served(*star)).count();
     out.add("star_cluster_servers", "Servers that are not drained.", servers.len());
     out.add("star_cluster_servers_may_fail", "How many servers may fail without an outage.", health.servers_may_fail);

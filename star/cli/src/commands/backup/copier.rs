@@ -34,7 +34,8 @@ fn is_streamed(entry: &ListEntry) -> bool {
 
 impl<W: Write + Send + 'static> Copier<W> {
     pub(super) fn new(client: &StarClient, sink: Sink<W>) -> Self {
-        let (fetcher, progress) = (Fetcher::new(client), value::waiting("reading", None));
+        let fetcher = Fetcher::new(client);
+        let progress = value::waiting("reading", None);
         Self { client: client.clone(), fetcher, sink, totals: Totals::default(), progress, damage: None }
     }
 

@@ -43,7 +43,9 @@ impl Listing {
     }
 
     fn request(&mut self, after: Option<String>) {
-        let (client, prefix, only_keys) = (self.client.clone(), self.prefix.clone(), self.lacks_descriptions);
+        let client = self.client.clone();
+        let prefix = self.prefix.clone();
+        let only_keys = self.lacks_descriptions;
         self.next = Some(tokio::spawn(async move {
             if !only_keys {
                 match client.scan(&prefix, "", after.as_deref(), PAGE_KEYS).await {

@@ -119,7 +119,8 @@ impl Confined {
                     format!("{name:?} in the target is not a directory"),
                 ));
             }
-            (parent, rest) = (folder, below);
+            parent = folder;
+            rest = below;
         }
         Ok((parent, rest))
     }
@@ -181,7 +182,8 @@ mod tests {
     #[test]
     fn no_operation_leaves_the_root() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (root, outside) = (directory.path().join("root"), directory.path().join("file"));
+        let root = directory.path().join("root");
+        let outside = directory.path().join("file");
         fs::create_dir(&root).and_then(|()| fs::write(&outside, "precious")).expect("a file");
         std::os::unix::fs::symlink("..", root.join("up")).expect("a link");
         for path in ["../file", "up/file", "a/../../file", outside.to_str().expect("UTF-8")] {

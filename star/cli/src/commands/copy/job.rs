@@ -137,7 +137,8 @@ impl Job {
         match self {
             Self::Upload { path, follow, state, key, existing } => {
                 let open = || {
-                    let (path, follow) = (path.clone(), *follow);
+                    let path = path.clone();
+                    let follow = *follow;
                     blocking(move || open_regular(&path, follow))
                 };
                 if let Some(info) = existing

@@ -35,7 +35,8 @@ struct Totals {
 
 impl Report {
     pub(super) fn new(json: bool, args: &CommonArgs, progress: ProgressBar) -> Self {
-        let (verbose, dry_run) = (args.verbose || args.dry_run, args.dry_run);
+        let verbose = args.verbose || args.dry_run;
+        let dry_run = args.dry_run;
         Self {
             json,
             verbose,
@@ -58,7 +59,8 @@ impl Report {
         self.is_stdout_taken |= !self.dry_run && matches!(job, Job::DownloadAs { path, .. } if is_stdout(path));
         self.show_totals();
         if self.verbose {
-            let (source, target) = (job.subject(), job.target());
+            let source = job.subject();
+            let target = job.target();
             let line = json!({"action": "copy", "source": source, "target": target, "size": bytes});
             self.print(&line, &format!("copy {source} -> {target}"));
         }

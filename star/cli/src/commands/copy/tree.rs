@@ -80,7 +80,8 @@ impl Tree {
             };
             let existing =
                 if queue.context.compare == Compare::Never { None } else { objects.find(&entry.path).await? };
-            let (path, key) = (self.root.join(&entry.path), self.key(&entry.path));
+            let path = self.root.join(&entry.path);
+            let key = self.key(&entry.path);
             queue.push(Job::Upload { path, follow, state, key, existing }).await?;
         }
         Ok(())

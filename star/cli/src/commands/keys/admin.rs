@@ -252,7 +252,8 @@ pub(super) fn security(server: &ServerLine) -> Option<&SecurityStatus> {
 
 /// Reads a certificate or an export; `-` is stdin.
 pub(super) fn read_small(path: &Path) -> Result<Vec<u8>, CliError> {
-    let (mut bytes, source) = (Vec::new(), if path == Path::new("-") { Path::new("/dev/stdin") } else { path });
+    let mut bytes = Vec::new();
+    let source = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
     let read = File::open(source).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
     read.map_err(|error| CliError::usage(format!("cannot read {}: {error}", path.display())))?;
     Ok(bytes)

@@ -177,11 +177,13 @@ pub(super) async fn revoke_all(admin: &Admin<'_>) -> Result<(), CliError> {
 }
 
 pub(super) async fn export(admin: &Admin<'_>, path: &Path) -> Result<(), CliError> {
-    let (keyring, secret) = (admin.read().await?.1, &admin.contents.secret);
+    let keyring = admin.read().await?.1;
+    let secret = &admin.contents.secret;
     // An empty list may be the result of a loss, and the file the last copy of the keys.
     let may_replace =
         |bytes: &[u8]| Keyring::decrypt(bytes, secret).is_ok_and(|old| old.keys.is_empty() || !keyring.keys.is_empty());
-    let (file, count) = (PrivateOutput::open(path, may_replace)?, keyring.keys.len());
+    let file = PrivateOutput::open(path, may_replace)?;
+    let count = keyring.keys.len();
     file.finish(admin, &keyring.encrypt(secret), json!({"keys": count}), &format!("saved {} in", keys(count)))
 }
 

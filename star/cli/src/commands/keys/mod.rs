@@ -121,7 +121,9 @@ pub(crate) fn run(global: &GlobalArgs, args: &KeysArgs) -> CliResult {
         match &args.what {
             What::Add { name, read, write, admin: is_admin, output } => {
                 let mut rights = Rights::default();
-                (rights.read, rights.write, rights.admin) = (read.clone(), write.clone(), *is_admin);
+                rights.read = read.clone();
+                rights.write = write.clone();
+                rights.admin = *is_admin;
                 clients::add(&admin, name, rights, output.as_deref()).await
             }
             What::List => clients::list(&admin).await,

@@ -18,7 +18,8 @@ pub(super) enum Step {
 }
 
 pub(super) async fn run(admin: &Admin<'_>, step: Step) -> Result<(), CliError> {
-    let (folder, own) = (&admin.folder, &admin.certificates);
+    let folder = &admin.folder;
+    let own = &admin.certificates;
     let due = match (folder.has_next_ca(), own.trusted.len()) {
         (true, 2..) => Step::Switch,
         (false, 2..) => Step::Finish,

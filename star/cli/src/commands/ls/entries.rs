@@ -14,7 +14,10 @@ use crate::{
 /// Prints at most `limit` entries.
 pub(super) async fn print(global: &GlobalArgs, args: &LsArgs, client: &StarClient, limit: usize) -> CliResult {
     let delimiter = args.delimiter.as_deref().unwrap_or_default();
-    let (mut after, mut left, mut more, mut all) = (None::<String>, limit, true, Vec::new());
+    let mut after = None::<String>;
+    let mut left = limit;
+    let mut more = true;
+    let mut all = Vec::new();
     while more && left > 0 {
         let page = client.scan(&args.prefix, delimiter, after.as_deref(), left.min(PAGE_KEYS) as u32).await?;
         left = left.saturating_sub(page.entries.len());
@@ -45,7 +48,9 @@ fn long_line(entry: &ListEntry, human_readable: bool) -> String {
 }
 
 fn print_json(args: &LsArgs, entries: Vec<ListEntry>, more: bool) -> std::io::Result<()> {
-    let (mut objects, mut keys, mut prefixes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut objects = Vec::new();
+    let mut keys = Vec::new();
+    let mut prefixes = Vec::new();
     for entry in entries {
         match entry.object {
             Some(info) if args.long => objects.push(JsonInfo::new(entry.key, info)),

@@ -19,7 +19,8 @@ use crate::{
 
 /// Returns the named journals and those of their servers' other write threads, each once.
 pub(super) fn directories<'p>(named: impl Iterator<Item = &'p PathBuf>) -> Result<Vec<PathBuf>, CliError> {
-    let (mut directories, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut directories = Vec::new();
+    let mut seen = BTreeSet::new();
     for path in named {
         let failed = |error| unreadable(&path.display().to_string(), &error);
         if !path.metadata().map_err(failed)?.is_dir() {

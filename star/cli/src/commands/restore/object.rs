@@ -160,7 +160,8 @@ async fn upload(
     options.attributes = info.attributes.clone();
     options.expiry = info.expires_ms.map_or(Expiry::Never, Expiry::AtMs);
     options.modified_ms = Some(info.modified_ms.unwrap_or(0));
-    let (mut writer, mut offset) = (client.writer(key, options), 0);
+    let mut writer = client.writer(key, options);
+    let mut offset = 0;
     while offset < info.size {
         let piece = value.read_at(offset)?;
         writer.append(&piece).await?;
@@ -202,8 +203,10 @@ async fn compare_version(
     value: &impl Source,
     mode: Mode,
 ) -> Result<Option<Found>, CliError> {
-    let (version, mut is_equal) = (reader.info().version, is_same_description(reader.info(), wanted));
-    let (mut ours, mut offset) = (Bytes::new(), 0);
+    let version = reader.info().version;
+    let mut is_equal = is_same_description(reader.info(), wanted);
+    let mut ours = Bytes::new();
+    let mut offset = 0;
     // Only a read of all its bytes shows that an object is not damaged.
     while is_equal || mode.only_damaged {
         let mut theirs = match reader.next_bytes().await {

@@ -140,10 +140,12 @@ impl<'g> Restorer<'g> {
 
     /// Compares a batch with the cluster, and starts its writes.
     async fn start_batch(&mut self) -> Result<(), CliError> {
-        let (batch, bytes) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.batch_bytes));
+        let batch = std::mem::take(&mut self.batch);
+        let bytes = std::mem::take(&mut self.batch_bytes);
         let mut found = self.compare_values(&batch).await?;
         self.compare_descriptions(&batch, &mut found).await?;
-        let (client, mode) = (self.client.clone(), self.mode);
+        let client = self.client.clone();
+        let mode = self.mode;
         self.in_flight_bytes += bytes;
         self.in_flight.spawn(async move { Ok((bytes, put_all(client, batch, found, mode).await?)) });
         Ok(())
@@ -172,7 +174,8 @@ impl<'g> Restorer<'g> {
 
     /// Decides about the objects with equal bytes, with at most one listing. Those that it misses are compared one by one later.
     async fn compare_descriptions(&mut self, batch: &Batch, found: &mut [Found]) -> Result<(), CliError> {
-        let (mut previous, mut has_listed) = (self.last_key.as_deref(), false);
+        let mut previous = self.last_key.as_deref();
+        let mut has_listed = false;
         for ((wanted, _), found) in batch.iter().zip(found) {
             let after = previous.replace(wanted.key.as_str());
             let Found::SameBytes(version) = *found else { continue };
@@ -241,7 +244,8 @@ fn not_restored(wanted: &ObjectHeader, error: CliError) -> CliError {
 }
 
 async fn put_all(client: StarClient, batch: Batch, found: Vec<Found>, mode: Mode) -> Result<Vec<Outcome>, CliError> {
-    let (mut writes, mut outcomes) = (JoinSet::new(), Vec::with_capacity(batch.len()));
+    let mut writes = JoinSet::new();
+    let mut outcomes = Vec::with_capacity(batch.len());
     for ((wanted, value), found) in batch.into_iter().zip(found).filter(|(_, found)| mode.selects(*found)) {
         if let Step::Done(outcome) = next_step(&wanted, found, mode) {
             outcomes.push(outcome);

@@ -51,7 +51,8 @@ impl AdminKey {
         if let Some(key) = Self::explicit()? {
             return Ok(Some(key));
         }
-        let (id, secret) = (variable(AWS_ID)?, variable(AWS_SECRET)?);
+        let id = variable(AWS_ID)?;
+        let secret = variable(AWS_SECRET)?;
         if id.as_deref().is_some_and(is_client_key) {
             // It may be limited to some prefixes, or revoked.
             warn!("{AWS_ID} is a key of `star keys add`, so it does not become the admin key; {ID} sets that");

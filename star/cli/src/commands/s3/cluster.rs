@@ -43,7 +43,8 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     };
     let (listener, endpoint) = listen::bind(args)?;
     let admin = admin_options(global, args, &config, key.as_ref());
-    let (metrics, admin) = (admin.s3_metrics.clone(), AdminPort::start(admin)?);
+    let metrics = admin.s3_metrics.clone();
+    let admin = AdminPort::start(admin)?;
     let start = async {
         let addrs = wait_until_served(global, &config).await?;
         let options = Options { network: config.client_options(), ..Options::default() };
@@ -53,7 +54,8 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         } else if !config.client.key_file.as_os_str().is_empty() {
             check_admin(&StarClient::connect(&addrs, options.clone()).await?).await?;
         }
-        let (region, buckets) = (args.region.clone(), args.buckets.clone());
+        let region = args.region.clone();
+        let buckets = args.buckets.clone();
         let gateway = Backend { addrs, options, keys, metrics }.start_gateway(listener, args, &buckets).await?;
         Ok((gateway, Report { endpoint, region, key, buckets, directory: None, is_temporary: false }))
     };
@@ -62,8 +64,11 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
 
 /// Waits until every star is served, and returns the addresses of the servers, beginning with those that are up.
 async fn wait_until_served(global: &GlobalArgs, config: &Config) -> Result<Vec<String>, CliError> {
-    let (known, credentials) = (connection::servers(&global.connect, config), config.client_credentials());
-    let (mut log_at, mut served_since, mut refused_since) = (Time::ZERO, None, None);
+    let known = connection::servers(&global.connect, config);
+    let credentials = config.client_credentials();
+    let mut log_at = Time::ZERO;
+    let mut served_since = None;
+    let mut refused_since = None;
     loop {
         let mut cluster = status::gather_with(&known, STATUS_TIMEOUT, &credentials).await;
         let now = Clock.now();

@@ -24,7 +24,8 @@ const VALID_FOR_MIN: Duration = Duration::from_secs(1);
 
 /// Loads the keys, and spawns the task that keeps them current.
 pub(super) async fn follow(config: Config, keys: Keys) -> Result<(), CliError> {
-    let (folder, plane) = (config.key_folder().read()?, star::control_plane(&config)?);
+    let folder = config.key_folder().read()?;
+    let plane = star::control_plane(&config)?;
     let mut poller = Poller { config, keys, folder, plane, document: None, reload_at: Clock.now() + RELOAD_EVERY };
     while let Err(error) = poller.poll().await {
         if !error.is_plane_unreachable() {
@@ -78,7 +79,8 @@ impl Poller {
             && let Ok(plane) = star::control_plane(&self.config)
         {
             info!("reloaded the key folder");
-            (self.folder, self.plane) = (folder, plane);
+            self.folder = folder;
+            self.plane = plane;
         }
     }
 

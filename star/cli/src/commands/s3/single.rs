@@ -55,7 +55,8 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     let key = given_key.map_or_else(|| data.generated_key(), Ok)?;
     let mut admin = admin_options(global, args, &config, Some(&key));
     admin.own_servers.push((config::SERVER_NAME.to_owned(), addr.clone()));
-    let (metrics, admin) = (admin.s3_metrics.clone(), AdminPort::start(admin)?);
+    let metrics = admin.s3_metrics.clone();
+    let admin = AdminPort::start(admin)?;
     let server = StarServer::start_on(server_listener, ServerOptions::from_config(&config, config::SERVER_NAME)?)?;
 
     let start = async {
@@ -76,7 +77,8 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         data.set_initialized()?;
         // The report names the key file, so the server must accept that by then.
         wait_for(&client, |status| status.security.as_ref().is_some_and(|it| it.keys_revision >= revision.0)).await;
-        let (region, directory) = (args.region.clone(), Some(data.path().to_owned()));
+        let region = args.region.clone();
+        let directory = Some(data.path().to_owned());
         Ok((gateway, Report { endpoint, region, key: Some(key), buckets, directory, is_temporary }))
     };
     process.serve(global.json, admin, start, failure(&server))

@@ -45,7 +45,8 @@ pub(super) struct AddArgs {
 }
 
 pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
-    let (runtime, name) = (connection::runtime()?, args.name.as_str());
+    let runtime = connection::runtime()?;
+    let name = args.name.as_str();
     let zone: Vec<_> = args.zone.iter().map(|zone| ("server.zone".to_owned(), zone.clone())).collect();
     let mut config = settings::load_with(global, &zone)?;
     let mut description = None;
@@ -79,7 +80,8 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
         config = settings::load_with(global, &zone)?;
     }
     if let Some(state) = &state {
-        let (cluster, stars) = (state.name(), state.stars.len());
+        let cluster = state.name();
+        let stars = state.stars.len();
         output::note(format!(
             "server {name} is joining {cluster}, which has {stars} stars; `star status` shows the progress"
         ));

@@ -64,7 +64,8 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
         )
         .hint("see docs/operate/redis.md"));
     }
-    let (name, mut survivors) = (&args.name, vec![args.name.clone()]);
+    let name = &args.name;
+    let mut survivors = vec![args.name.clone()];
     for other in &args.keep {
         if !survivors.contains(other) {
             survivors.push(other.clone());
@@ -100,8 +101,11 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
 
     let mut request = RecoveryRequest::default();
     request.survivors = survivors.iter().map(|name| ServerInfo::new(name, addr(name).unwrap_or_default())).collect();
-    (request.writers, request.accepts_loss) = (config.server.writers, args.lose_objects);
-    (request.recorded, request.local_copies, request.now_ms) = (local.recorded, local.copies, Clock.unix_ms());
+    request.writers = config.server.writers;
+    request.accepts_loss = args.lose_objects;
+    request.recorded = local.recorded;
+    request.local_copies = local.copies;
+    request.now_ms = Clock.unix_ms();
     let plan = plan_recovery(&state, document.revision, &request);
     let was_removed = |name: &&String| state.server_named(name).is_some_and(|one| one.standing == Standing::Removed);
     for name in survivors.iter().filter(was_removed) {

@@ -31,7 +31,8 @@ struct Line<'a, T> {
 }
 
 fn line<'a, T>(stored: &'a StoredObject<'_>, object: T) -> Line<'a, T> {
-    let (info, attributes) = (&stored.info, &stored.info.attributes);
+    let info = &stored.info;
+    let attributes = &stored.info.attributes;
     Line {
         object,
         modified_ms: info.modified_ms,
@@ -46,7 +47,8 @@ pub(super) fn print_object(
     object: &StoredObject<'_>,
     is_uncommitted: bool,
 ) -> Result<(), CliError> {
-    let (key, info) = (object.key.as_str(), &object.info);
+    let key = object.key.as_str();
+    let info = &object.info;
     if !global.json {
         return Ok(output::data_line(format!("{}\t{}\t{}", info.version.0, info.size, output::key_field(key)))?);
     }
@@ -110,7 +112,8 @@ mod tests {
     fn a_streamed_object_is_one_json_line() {
         let mut info = ObjectInfo::plain(Version(0), 4, Encoding::Raw);
         info.expires_ms = Some(7);
-        let (key, head) = (Key::new("k"), NewTrailer::new(info, vec![Run::new(1.into(), 4, 2)]).append_to(&[]));
+        let key = Key::new("k");
+        let head = NewTrailer::new(info, vec![Run::new(1.into(), 4, 2)]).append_to(&[]);
         let object = StoredObject::new(&SameChunks, &key, Version(3), StoredEncoding::Extended, head.into());
         let mut out = Vec::new();
         stream(&mut out, &object.expect("a trailer"), true).expect("all chunks exist");

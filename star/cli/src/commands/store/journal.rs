@@ -212,7 +212,8 @@ pub(super) fn stat(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult {
     let Recovered { cluster, runs, .. } = opened.metadata()?;
     let (snapshots, snapshot_bytes) =
         journal.snapshots().fold((0, 0), |(count, sum), (_, bytes)| (count + 1, sum + bytes));
-    let (batches, incarnation) = (journal.batches().count() as u64, runs.iter().max());
+    let batches = journal.batches().count() as u64;
+    let incarnation = runs.iter().max();
     // Only damage is worth a replay. A deleted snapshot is in no list of damage.
     let stars = cluster.as_ref().map_or(0, |cluster| cluster.stars.len() as u16);
     let is_suspect = !journal.is_incomplete() && (!damage.is_empty() || journal.check_snapshots(stars).is_err());
@@ -274,7 +275,10 @@ fn start_time(incarnation: Incarnation) -> String {
 pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult {
     let OfflineJournal { path, journal, damage } = opened;
     let mut damage: Vec<String> = damage.iter().map(ToString::to_string).collect();
-    let (mut objects, mut stars, mut values, mut is_replayed) = (None, Vec::new(), Vec::new(), true);
+    let mut objects = None;
+    let mut stars = Vec::new();
+    let mut values = Vec::new();
+    let mut is_replayed = true;
     if !journal.is_incomplete() {
         match opened.contents() {
             Ok(contents) => {
@@ -292,7 +296,8 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
             }
         }
     }
-    let (path, batches) = (path.display().to_string(), journal.batches().count() as u64);
+    let path = path.display().to_string();
+    let batches = journal.batches().count() as u64;
     if global.json {
         output::json_line(&json!({
             "journal": path,

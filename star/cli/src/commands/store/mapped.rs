@@ -21,13 +21,15 @@ const DAMAGES_NAMED: usize = 20;
 
 pub(super) fn stat(global: &GlobalArgs, path: &Path) -> CliResult {
     let file = StoreFile::open(path)?;
-    let (stat, now) = (file.stat(), Clock.now());
+    let stat = file.stat();
+    let now = Clock.now();
     if global.json {
         output::json_line(&json_of(file.path(), &stat, now))?;
         return Ok(Exit::Done);
     }
     let share = |part: u64, whole: u64| format!("{:.1} %", part as f64 * 100.0 / whole as f64);
-    let (used, capacity) = (output::bytes(stat.used_bytes), output::bytes(stat.capacity_bytes));
+    let used = output::bytes(stat.used_bytes);
+    let capacity = output::bytes(stat.capacity_bytes);
     output::line(format!("{}", file.path().display()))?;
     output::line(format!("  format {}, cluster {}, {} stars", stat.format, stat.cluster, stat.stars))?;
     output::line(format!("  written by {}", writer(&stat)))?;
@@ -153,7 +155,9 @@ fn damage_json(damage: &Damage) -> Value {
 pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult {
     let file = StoreFile::open(path)?;
     let lookup = file.lookup();
-    let (mut written, mut evicted, mut exit) = (Ok(()), 0, Exit::Done);
+    let mut written = Ok(());
+    let mut evicted = 0;
+    let mut exit = Exit::Done;
     file.dump(|found| {
         if !found.key.as_str().starts_with(prefix) {
             return true;

@@ -28,7 +28,8 @@ impl Journals {
         let opened = directories.iter().map(|path| OfflineJournal::new(path).map_err(open_error));
         let opened = opened.collect::<Result<Vec<_>, _>>()?;
         let stars = stars_of(&opened)?;
-        let (mut sources, mut skipped) = (Vec::new(), Vec::new());
+        let mut sources = Vec::new();
+        let mut skipped = Vec::new();
         for journal in &opened {
             match journal.replay(stars) {
                 Ok((node, recovered)) => sources.push(Source::new(journal.name(), node, recovered, journal.has_end())),

@@ -88,7 +88,8 @@ fn for_each_file(
 ) -> CliResult {
     let is_named = !args.files.is_empty();
     let files = if is_named { args.files.clone() } else { files_of_cluster(global)? };
-    let (mut exit, mut last_error) = (Exit::Done, None);
+    let mut exit = Exit::Done;
+    let mut last_error = None;
     for file in files {
         let result = if file.is_dir() {
             match journal::OfflineJournal::new(&file) {

@@ -121,7 +121,8 @@ impl Report {
                 "skipped_journals": skipped,
             }));
         }
-        let (objects, bytes) = (output::objects(*objects), output::bytes(*value_bytes));
+        let objects = output::objects(*objects);
+        let bytes = output::bytes(*value_bytes);
         output::line(format!("{file} has {objects}, {bytes} of values"))?;
         losses.iter().flat_map(loss_lines).try_for_each(output::line)?;
         for key in unreadable {

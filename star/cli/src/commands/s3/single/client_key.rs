@@ -18,7 +18,8 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// Writes the key file with the server's current address. Returns a revision of the keyring that has the key.
 pub(super) async fn write(config: &Config, data: &DataDirectory) -> Result<Revision, CliError> {
-    let (folder, plane) = (config.key_folder().read()?, star::control_plane(config)?);
+    let folder = config.key_folder().read()?;
+    let plane = star::control_plane(config)?;
     let (revision, key) = loop {
         match find_or_add(&plane, &folder.secret).await {
             Err(error) if error.is_plane_unreachable() => warn!(error = error.message(), "waiting for the server"),

@@ -82,7 +82,8 @@ impl DataDirectory {
 
     /// Returns the path of the key folder. The first start creates it atomically.
     pub(super) fn key_folder(&self) -> Result<PathBuf, CliError> {
-        let (path, new) = (self.path.join(KEY_FOLDER), self.path.join(NEW_KEY_FOLDER));
+        let path = self.path.join(KEY_FOLDER);
+        let new = self.path.join(NEW_KEY_FOLDER);
         if KeyFolder::new(&path).exists() {
             return Ok(path);
         }

@@ -48,7 +48,9 @@ impl LocalData {
             Err(error) => return Ok(without_copies(&error)),
         };
         if let Some(other) = recovered.cluster.as_ref().filter(|recorded| recorded.cluster != state.cluster) {
-            let (path, ours, theirs) = (path.display(), &other.cluster, &state.cluster);
+            let path = path.display();
+            let ours = &other.cluster;
+            let theirs = &state.cluster;
             return Err(CliError::new(format!(
                 "the journal {path} belongs to cluster {ours}, but the control directory belongs to {theirs}"
             ))

@@ -28,7 +28,8 @@ pub(super) fn check_stopped(
         };
         servers.into_iter().filter(|(_, addr)| !addr.is_empty()).map(ask).collect::<JoinSet<_>>().join_all().await
     });
-    let (mut running, mut silent) = (BTreeSet::new(), BTreeSet::new());
+    let mut running = BTreeSet::new();
+    let mut silent = BTreeSet::new();
     for (name, addr, response) in responses {
         match response {
             // Another cluster may have taken over the address of a lost server.

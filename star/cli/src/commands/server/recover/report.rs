@@ -34,8 +34,8 @@ pub(super) fn print(
 
 /// Describes what happens to each server and star.
 pub(super) fn lines(survivors: &[String], plan: &RecoveryPlan, accepts_loss: bool) -> Vec<String> {
-    let (me, removed) =
-        (&survivors[0], if plan.removed.is_empty() { "none".to_owned() } else { plan.removed.join(", ") });
+    let me = &survivors[0];
+    let removed = if plan.removed.is_empty() { "none".to_owned() } else { plan.removed.join(", ") };
     let mut lines = vec![format!("keep: {}", survivors.join(", ")), format!("remove: {removed}")];
     if !plan.unknown.is_empty() {
         let unknown = plan.unknown.join(", ");
