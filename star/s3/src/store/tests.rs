@@ -114,4 +114,6 @@ fn the_stored_forms_stay_readable() {
     assert_eq!(encode(&decode::<Record>("", history.as_bytes()).unwrap()), history);
     let meta = r#"{"of":[3,1],"etag":"e","headers":{"expires":"0"},"checksum":{"algorithm":"Crc32","value":"v"},"parts":[[3,1]],"part_checksums":["v"],"version_id":"null","content_id":"c.0"}"#;
     assert_eq!(encode(&decode::<object::Meta>("", meta.as_bytes()).unwrap()), meta);
+    let method = r#"["Crc32",true]"#;
+    assert_eq!(encode(&decode::<crate::body::checksum::Method>("", method.as_bytes()).unwrap()), method);
 }
