@@ -112,11 +112,8 @@ mod tests {
 
     #[test]
     fn damage_repairs_and_scrub_passes_are_shown_by_server() {
-        let mut damaged = JournalUsage::default();
-        damaged.damaged_values = 2;
-        damaged.repairs = 3;
-        damaged.scrub_passes = 1;
-        damaged.scrub_age_s = 61;
+        let damaged =
+            JournalUsage { damaged_values: 2, repairs: 3, scrub_passes: 1, scrub_age_s: 61, ..JournalUsage::default() };
         let journals = vec![JournalHealth::new("a", JournalUsage::default()), JournalHealth::new("b", damaged)];
         let lines = Health { unserved: Vec::new(), journals }.lines();
         assert_eq!(lines.len(), 3, "{lines:?}");
