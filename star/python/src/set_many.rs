@@ -19,7 +19,10 @@ const BATCH_BYTES_MAX: usize = 512 << 10;
 const IN_FLIGHT_MAX: usize = 16;
 
 /// The new version of each key. It becomes a dictionary in the order of the writes.
-pub(crate) struct Versions(Arc<[(String, Bytes)]>, Vec<Version>);
+pub(crate) struct Versions {
+    objects: Arc<[(String, Bytes)]>,
+    versions: Vec<Version>,
+}
 
 impl<'py> IntoPyObject<'py> for Versions {
     type Target = PyDict;
@@ -27,25 +30,27 @@ impl<'py> IntoPyObject<'py> for Versions {
     type Error = PyErr;
 
     fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
-        self.0.iter().zip(self.1).map(|((key, _), version)| (key, version.0)).into_py_dict(py)
+        self.objects.iter().zip(self.versions).map(|((key, _), version)| (key, version.0)).into_py_dict(py)
     }
 }
 
 /// Writes each object on its own. After an error some may have been written.
 pub(crate) async fn set_many(client: StarClient, objects: Arc<[(String, Bytes)]>) -> Result<Versions, ClientError> {
     let mut versions = vec![Version(0); objects.len()];
-    let (mut next, mut in_flight) = (0, JoinSet::new());
+    let mut next = 0;
+    let mut in_flight = JoinSet::new();
     loop {
         while next < objects.len() && in_flight.len() < IN_FLIGHT_MAX {
             let range = next_batch(&objects, next);
             next = range.end;
-            let (client, objects) = (client.clone(), Arc::clone(&objects));
+            let client = client.clone();
+            let objects = Arc::clone(&objects);
             in_flight.spawn(async move {
                 let written = write_batch(&client, &objects[range.clone()]).await;
                 (range, written)
             });
         }
-        let Some(done) = in_flight.join_next().await else { return Ok(Versions(objects, versions)) };
+        let Some(done) = in_flight.join_next().await else { return Ok(Versions { objects, versions }) };
         let (range, written) = done.expect("request tasks neither panic nor are aborted");
         versions[range].copy_from_slice(&written?);
     }

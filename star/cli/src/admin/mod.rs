@@ -48,8 +48,15 @@ pub(crate) struct Options {
     pub(crate) own_servers: Vec<(String, String)>,
     pub(crate) default_port: DefaultPort,
     pub(crate) s3_metrics: Option<Arc<star_s3::Metrics>>,
-    /// The id and secret of the gateway's admin key, which the servers do not know.
-    pub(crate) s3_key: Option<(String, Secret)>,
+    /// The gateway's admin key, which the servers do not know.
+    pub(crate) s3_key: Option<Login>,
+}
+
+/// The key with which a user signs in to the console.
+#[derive(PartialEq)]
+pub(crate) struct Login {
+    pub(crate) id: String,
+    pub(crate) secret: Secret,
 }
 
 /// The port to use if `[admin] listen` names none.
@@ -65,7 +72,8 @@ pub(crate) enum DefaultPort {
 
 impl Options {
     pub(crate) fn new(global: &GlobalArgs, config: &Config, default_port: DefaultPort) -> Self {
-        let (global, config) = (global.clone(), config.clone());
+        let global = global.clone();
+        let config = config.clone();
         Self { global, config, own_servers: Vec::new(), default_port, s3_metrics: None, s3_key: None }
     }
 }
@@ -75,9 +83,15 @@ pub(crate) struct AdminPort {
     /// The console's address, if it is served.
     pub(crate) console_url: Option<String>,
     /// Why the port is not open yet.
-    pub(crate) bind_error: Option<String>,
+    pub(crate) bind_error: Option<anyhow::Error>,
     has_started: Arc<AtomicBool>,
-    running: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
+    running: Option<Running>,
+}
+
+struct Running {
+    /// Dropping this stops the thread.
+    stop: oneshot::Sender<()>,
+    thread: JoinHandle<()>,
 }
 
 impl AdminPort {
@@ -92,10 +106,16 @@ impl AdminPort {
             Err(why) => port.bind_error = Some(why),
         }
         let (stop, stopped) = oneshot::channel();
-        let (runtime, has_started) = (connection::runtime()?, Arc::clone(&port.has_started));
+        let runtime = connection::runtime()?;
+        let has_started = Arc::clone(&port.has_started);
         let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
-            let (cluster, readiness, console) = Default::default();
-            let state = Rc::new(State { options, has_started, cluster, readiness, console });
+            let state = Rc::new(State {
+                options,
+                has_started,
+                cluster: Cache::default(),
+                readiness: Cache::default(),
+                console: Console::default(),
+            });
             LocalSet::new().block_on(&runtime, async {
                 tokio::select! {
                     () = listener.serve(state) => {}
@@ -105,7 +125,7 @@ impl AdminPort {
             // A DNS lookup may still block.
             runtime.shutdown_background();
         })?;
-        port.running = Some((stop, thread));
+        port.running = Some(Running { stop, thread });
         Ok(port)
     }
 
@@ -117,7 +137,7 @@ impl AdminPort {
 
 impl Drop for AdminPort {
     fn drop(&mut self) {
-        if let Some((stop, thread)) = self.running.take() {
+        if let Some(Running { stop, thread }) = self.running.take() {
             drop(stop);
             thread.join().ok();
         }
@@ -138,7 +158,7 @@ struct State {
     options: Options,
     has_started: Arc<AtomicBool>,
     cluster: Cache<ClusterStatus>,
-    readiness: Cache<Result<(), String>>,
+    readiness: Cache<anyhow::Result<()>>,
     console: Console,
 }
 
@@ -157,7 +177,7 @@ impl State {
 
     async fn route(&self, request: &mut Request) -> Result<Response, Error> {
         let settings = &self.options.config.admin;
-        browser::check(&request.head, &settings.hosts).map_err(|why| Error::new(StatusCode::FORBIDDEN, why))?;
+        browser::check(&request.head, &settings.hosts)?;
         match (request.head.method.as_str(), request.head.uri.path()) {
             ("GET" | "HEAD", "/metrics") => Ok(metrics::respond(self).await),
             ("GET" | "HEAD", "/livez") => probes::liveness(self).await,

@@ -27,7 +27,8 @@ impl AttributeArgs {
         let mut options = self.ttl.map_or_else(WriteOptions::default, |ttl| WriteOptions::default().ttl(ttl));
         options.attributes.content_type.clone_from(&self.content_type);
         options.attributes.metadata.extend(self.metadata.iter().cloned());
-        let (bytes, limit) = (options.attributes.bytes(), Attributes::BYTES_MAX);
+        let bytes = options.attributes.bytes();
+        let limit = Attributes::BYTES_MAX;
         if bytes > limit {
             let error =
                 CliError::usage(format!("the content type and attributes have {bytes} bytes; the limit is {limit}"));
@@ -37,14 +38,15 @@ impl AttributeArgs {
     }
 }
 
-fn parse_ttl(text: &str) -> Result<Duration, String> {
-    let ttl = parse_duration(text)?;
-    if ttl.is_zero() { Err("the object would expire at once; omit --ttl to keep it".to_owned()) } else { Ok(ttl) }
+fn parse_ttl(text: &str) -> anyhow::Result<Duration> {
+    let ttl = parse_duration(text).map_err(anyhow::Error::msg)?;
+    anyhow::ensure!(!ttl.is_zero(), "the object would expire at once; omit --ttl to keep it");
+    Ok(ttl)
 }
 
-fn parse_attribute(text: &str) -> Result<(String, String), String> {
+fn parse_attribute(text: &str) -> anyhow::Result<(String, String)> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err("expected NAME=VALUE, for example author=kim".to_owned()),
+        _ => anyhow::bail!("expected NAME=VALUE, for example author=kim"),
     }
 }

@@ -12,7 +12,7 @@ use crate::{
     },
     error::{Code, Result, ensure},
     http::{Request, Response, conditions::Preconditions, text::hex, xml::Element},
-    store::{Completed, Name, Object, Part, Upload, UploadState},
+    store::{Completed, EqualParts, Name, Object, Part, Upload, UploadState},
 };
 
 /// The least size of every part but the last.
@@ -49,7 +49,9 @@ pub(super) async fn upload(call: &Rc<Call>, target: &Target, source: &mut Source
     let list = call.read_xml(source).await?;
     let mut upload = call.store().upload(&target.name, upload_id(call)).await?;
     let named = parse(list)?;
-    let (early, call, name) = (put::announce(target, &mut upload.object), Rc::clone(call), target.name.clone());
+    let early = put::announce(target, &mut upload.object);
+    let call = Rc::clone(call);
+    let name = target.name.clone();
     let work = async move {
         let Completed { etag, checksum, version_id } = match Box::pin(complete(&call, &name, upload, &named)).await {
             Ok(completed) => completed,
@@ -124,17 +126,17 @@ fn select(stored: Vec<Part>, named: &Named) -> Result<Vec<Part>> {
 
 /// Describes the object, and compares it with the size and checksum that the client expects.
 fn describe(request: &Request, upload: &Upload, parts: &[Part]) -> Result<Object> {
-    let (mut object, sizes) =
-        (upload.object.clone(), parts.iter().map(|part| part.object.info.size).collect::<Vec<_>>());
+    let mut object = upload.object.clone();
+    let sizes = parts.iter().map(|part| part.object.info.size).collect::<Vec<_>>();
     let size = sizes.iter().sum();
     let has_size = request.number_header("x-amz-mp-object-size")?.is_none_or(|expected| expected == size);
     ensure!(has_size, InvalidRequest, "the parts have {size} bytes, unlike x-amz-mp-object-size");
     object.info.size = size;
-    object.meta.parts = sizes.chunk_by(u64::eq).map(|equal| (equal[0], equal.len() as u16)).collect();
-    if let Some((algorithm, is_full)) = upload.checksum {
+    object.meta.parts =
+        sizes.chunk_by(u64::eq).map(|equal| EqualParts { size: equal[0], count: equal.len() as u16 }).collect();
+    if let Some(method) = upload.checksum {
         let values = parts.iter().map(|part| part.object.meta.checksum.as_ref().map_or("", |checksum| &checksum.value));
-        object.meta.checksum =
-            Some(Checksum::of_parts(algorithm, is_full, &values.clone().zip(sizes).collect::<Vec<_>>()));
+        object.meta.checksum = Some(Checksum::of_parts(method, &values.clone().zip(sizes).collect::<Vec<_>>()));
         object.meta.part_checksums = values.map(str::to_owned).collect();
     }
     for algorithm in

@@ -18,8 +18,14 @@ pub struct AccessKey {
     pub(crate) id: String,
     pub(super) secret: Secret,
     pub(crate) rights: Rights,
-    /// The last scope of a version 4 signature, and the key that was derived for it.
-    derived: Mutex<Option<(String, hmac::Key)>>,
+    derived: Mutex<Option<DerivedKey>>,
+}
+
+/// The signing key for the scope of the last version 4 signature.
+#[derive(Debug)]
+struct DerivedKey {
+    scope: String,
+    key: hmac::Key,
 }
 
 impl AccessKey {
@@ -31,16 +37,14 @@ impl AccessKey {
     /// Returns the signing key for `date/region/s3/aws4_request`.
     pub(super) fn signing_key(&self, scope: &str) -> hmac::Key {
         let mut derived = self.derived.lock();
-        derived.take_if(|(cached, _)| cached != scope);
+        derived.take_if(|cached| cached.scope != scope);
         let derive = || {
             let new = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
             let first = new(format!("AWS4{}", self.secret.expose()).as_bytes());
-            (
-                scope.to_owned(),
-                scope.split('/').fold(first, |key, part| new(hmac::sign(&key, part.as_bytes()).as_ref())),
-            )
+            let key = scope.split('/').fold(first, |key, part| new(hmac::sign(&key, part.as_bytes()).as_ref()));
+            DerivedKey { scope: scope.to_owned(), key }
         };
-        derived.get_or_insert_with(derive).1.clone()
+        derived.get_or_insert_with(derive).key.clone()
     }
 }
 
@@ -69,7 +73,8 @@ impl Keys {
 
     /// Sets the cluster's keys. Each removes a fixed key with its id, which would otherwise outlast its revocation.
     pub fn replace(&self, keys: Vec<AccessKey>) {
-        let (keys, mut state) = (by_id(keys), self.0.write());
+        let keys = by_id(keys);
+        let mut state = self.0.write();
         state.fixed.retain(|id, _| !keys.contains_key(id));
         state.of_cluster = keys;
     }
@@ -84,11 +89,13 @@ impl Keys {
     /// Runs `verify`. If the key is unknown or unconfirmed, runs it again after the next whole poll: the key may just have been added.
     pub(crate) async fn with_current<T>(&self, mut verify: impl FnMut(&Self) -> Result<T>) -> Result<T> {
         const WAIT_MAX: Duration = Duration::from_secs(3);
-        let (result, confirmations) = (verify(self), || self.0.read().confirmations);
+        let result = verify(self);
+        let confirmations = || self.0.read().confirmations;
         if !result.as_ref().is_err_and(|error| [Code::InvalidAccessKeyId, Code::SlowDown].contains(&error.code)) {
             return result;
         }
-        let (before, deadline) = (confirmations(), Clock.now() + WAIT_MAX);
+        let before = confirmations();
+        let deadline = Clock.now() + WAIT_MAX;
         while before > 0 && confirmations() < before + 2 && Clock.now() < deadline {
             tokio::time::sleep(Duration::from_millis(25)).await;
         }

@@ -71,9 +71,15 @@ pub(super) enum Outcome {
     Restored,
     Unchanged,
     /// The key holds a different object, of this version.
-    Different(String, Version),
+    Different {
+        key: String,
+        version: Version,
+    },
     /// The key holds a damaged object of this version, which is not the backup's.
-    Damaged(String, Version),
+    Damaged {
+        key: String,
+        version: Version,
+    },
 }
 
 /// The next step for a key.
@@ -91,9 +97,11 @@ pub(super) fn next_step(wanted: &ObjectHeader, found: Found, mode: Mode) -> Step
         _ if !mode.selects(found) => Step::Done(Outcome::Unchanged),
         Found::SameBytes(_) => Step::Compare,
         Found::Equal(has) if has >= version || mode.generation.is_none() => Step::Done(Outcome::Unchanged),
-        Found::Different(has) if !mode.overwrites => Step::Done(Outcome::Different(wanted.key.clone(), has)),
+        Found::Different(has) if !mode.overwrites => {
+            Step::Done(Outcome::Different { key: wanted.key.clone(), version: has })
+        }
         Found::Damaged(has) if has != version && !mode.overwrites => {
-            Step::Done(Outcome::Damaged(wanted.key.clone(), has))
+            Step::Done(Outcome::Damaged { key: wanted.key.clone(), version: has })
         }
         Found::Equal(has) | Found::Different(has) | Found::Damaged(has) => Step::Write(has),
         Found::Nothing => Step::Write(Version(0)),
@@ -152,7 +160,8 @@ async fn upload(
     options.attributes = info.attributes.clone();
     options.expiry = info.expires_ms.map_or(Expiry::Never, Expiry::AtMs);
     options.modified_ms = Some(info.modified_ms.unwrap_or(0));
-    let (mut writer, mut offset) = (client.writer(key, options), 0);
+    let mut writer = client.writer(key, options);
+    let mut offset = 0;
     while offset < info.size {
         let piece = value.read_at(offset)?;
         writer.append(&piece).await?;
@@ -194,8 +203,10 @@ async fn compare_version(
     value: &impl Source,
     mode: Mode,
 ) -> Result<Option<Found>, CliError> {
-    let (version, mut is_equal) = (reader.info().version, is_same_description(reader.info(), wanted));
-    let (mut ours, mut offset) = (Bytes::new(), 0);
+    let version = reader.info().version;
+    let mut is_equal = is_same_description(reader.info(), wanted);
+    let mut ours = Bytes::new();
+    let mut offset = 0;
     // Only a read of all its bytes shows that an object is not damaged.
     while is_equal || mode.only_damaged {
         let mut theirs = match reader.next_bytes().await {
