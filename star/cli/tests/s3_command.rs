@@ -58,7 +58,7 @@ impl Gateway {
 
     fn ready(mut self) -> Self {
         wait_until("the gateway is ready", || {
-            assert!(!self.process.has_last_ended(), "{}", self.log());
+            assert!(!self.process.has_exited(), "{}", self.log());
             fs::read(&self.stdout).unwrap().ends_with(b"\n")
         });
         self

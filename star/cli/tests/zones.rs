@@ -98,7 +98,8 @@ impl Drop for SetOnDrop<'_> {
 #[test]
 fn twenty_four_servers_lose_one_of_three_zones_and_no_write() {
     const STARS: u16 = 16;
-    let place = cluster(24, &format!("replicas = 3\nstars = {STARS}")).with("[control]\nlease_ttl_ms = 3000");
+    let place =
+        Place::new(24).with_cluster(&format!("replicas = 3\nstars = {STARS}")).with("[control]\nlease_ttl_ms = 3000");
     // The first five servers, which found the control plane, span the zones.
     let zone = |server: usize| server % 3;
     let mut running = Cluster::serve_with(&place, |name, command| {
