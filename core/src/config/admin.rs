@@ -47,7 +47,8 @@ impl AdminConfig {
         };
         let is_host = |host: &str| is_name(host) || host.parse::<std::net::IpAddr>().is_ok();
         let is_port = |port: &str| port.parse::<u16>().is_ok();
-        let (listen, (host, port)) = (&self.listen, split(&self.listen));
+        let listen = &self.listen;
+        let (host, port) = split(&self.listen);
         let is_address = is_host(host)
             && port.is_none_or(|port| listen.ends_with(&format!(":{port}")))
             && !["true", "false", "on", "none"].contains(&host);

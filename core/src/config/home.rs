@@ -59,7 +59,8 @@ pub(super) fn expand_settings(
                 return Err((key, format!("cannot expand {}: {reason}", path.display())));
             }
             (Some(literal), Some(expanded)) if has_data(&expanded) && !super::paths::is_same(&literal, &expanded) => {
-                let (literal, expanded) = (literal.display(), expanded.display());
+                let literal = literal.display();
+                let expanded = expanded.display();
                 let reason = format!(
                     "both {expanded} and {literal} have data, because earlier releases did not expand ~; set the \
                      absolute path of the one to use"

@@ -37,7 +37,8 @@ pub(super) struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     pub(super) fn new(probes: &'a [Probe<'a>]) -> Self {
         let state = newest_state(probes.iter().filter_map(|probe| probe.status));
-        let (mut answers, mut foreign) = (BTreeMap::new(), Vec::new());
+        let mut answers = BTreeMap::new();
+        let mut foreign = Vec::new();
         for (name, own) in probes.iter().filter_map(|probe| Some((probe.name, probe.status?))) {
             if own.cluster.as_ref().zip(state).is_some_and(|(its, ours)| its.cluster != ours.cluster) {
                 foreign.push(name);

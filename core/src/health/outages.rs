@@ -43,7 +43,8 @@ fn founding(cluster: &Cluster<'_>) -> Option<Problem> {
 
 fn no_majority(cluster: &Cluster<'_>, quorum: &Quorum<'_>) -> Option<Problem> {
     let missing: Vec<&str> = quorum.voters.iter().copied().filter(|name| !cluster.votes(name)).collect();
-    let (total, working) = (quorum.voters.len(), quorum.voters.len() - missing.len());
+    let total = quorum.voters.len();
+    let working = quorum.voters.len() - missing.len();
     let needed = quorum.majority().saturating_sub(working);
     // Without the cluster's state, the other voters' addresses are unknown, so they may not have been probed.
     let were_probed = cluster.state.is_some() || cluster.probes.len() >= total;

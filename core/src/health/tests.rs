@@ -31,7 +31,8 @@ fn cluster(servers: &str, voters: &str, stars: &[&str]) -> Case {
     }
     for (members, star) in stars.iter().zip(0..) {
         let members: Vec<_> = members.split_whitespace().map(|name| state.server_named(name).unwrap().id).collect();
-        let (leader, epoch) = (members.first().copied().unwrap_or_default(), Epoch(1));
+        let leader = members.first().copied().unwrap_or_default();
+        let epoch = Epoch(1);
         state.stars.push(View { star: StarId(star), epoch, founded: epoch, members, leader, ..View::default() });
     }
     let voters: Vec<String> = voters.split_whitespace().map(Into::into).collect();
@@ -380,7 +381,9 @@ fn stale_and_foreign_responses_do_not_decide() {
     // c is cut off. It still takes itself for the leader of old voters, and for a member of the star.
     let stale = cluster("a b c d", "a b d", &["a b d"]).no_lease("c").status("c", |own| {
         let plane = own.plane.as_mut().unwrap();
-        (plane.role, plane.leader, plane.voters) = ("member".into(), Some("c".into()), vec!["c".into()]);
+        plane.role = "member".into();
+        plane.leader = Some("c".into());
+        plane.voters = vec!["c".into()];
         own.cluster.as_mut().unwrap().stars[0].members = vec![ServerId(2)];
     });
     let health = stale.assess();

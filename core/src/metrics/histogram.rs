@@ -46,13 +46,16 @@ impl Histogram {
 
     /// Estimates a quantile (0 to 1) in seconds by linear interpolation, as Prometheus does. Returns `None` if the histogram is empty.
     pub fn quantile(&self, quantile: f64) -> Option<f64> {
-        let (mut rank, mut lower) = (quantile * self.count() as f64, 0.0);
+        let mut rank = quantile * self.count() as f64;
+        let mut lower = 0.0;
         for (count, upper) in self.counts.into_iter().zip(Self::BOUNDS_US) {
-            let (count, upper) = (count as f64, upper as f64 / 1e6);
+            let count = count as f64;
+            let upper = upper as f64 / 1e6;
             if count > 0.0 && rank <= count {
                 return Some(lower + (upper - lower) * rank / count);
             }
-            (rank, lower) = (rank - count, upper);
+            rank = rank - count;
+            lower = upper;
         }
         (self.count() > 0).then_some(lower)
     }

@@ -53,7 +53,8 @@ impl History {
 
     /// Adds the growth of `totals` since the last call to the current interval. Call it once a second.
     pub fn sample(&mut self, unix_s: u64, totals: &Traffic) {
-        let (current, mut growth) = (Self::interval_of(unix_s), *totals);
+        let current = Self::interval_of(unix_s);
+        let mut growth = *totals;
         growth.combine(&std::mem::replace(&mut self.totals, *totals), u64::saturating_sub);
         if growth != Traffic::default() {
             self.intervals.entry(current).or_default().add(&growth);

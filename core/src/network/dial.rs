@@ -114,7 +114,8 @@ async fn connect(addr: &str, limit: Duration) -> Result<TcpStream, DialError> {
 
 /// Sends the first message of the handshake. Returns false if the response is a JSON error, as from a server without TLS.
 async fn offer_tls(connection: &mut ClientConnection, socket: &mut TcpStream) -> io::Result<bool> {
-    let (mut hello, mut first) = (Vec::new(), [tls::HANDSHAKE_BYTE]);
+    let mut hello = Vec::new();
+    let mut first = [tls::HANDSHAKE_BYTE];
     connection.write_tls(&mut hello)?;
     tokio::io::AsyncWriteExt::write_all(socket, &hello).await?;
     socket.peek(&mut first).await?;
@@ -123,7 +124,8 @@ async fn offer_tls(connection: &mut ClientConnection, socket: &mut TcpStream) ->
 
 /// Waits for the server's response to the key or certificate. It sends nothing else before it has received a frame.
 async fn await_confirmation(session: &mut Session, socket: &mut TcpStream) -> Result<(), DialError> {
-    let (mut decoder, mut buffer) = (Decoder::new(login::FRAME_BYTES_MAX), BytesMut::new());
+    let mut decoder = Decoder::new(login::FRAME_BYTES_MAX);
+    let mut buffer = BytesMut::new();
     loop {
         if poll_fn(|context| session.poll_read(context, socket, &mut buffer, usize::MAX)).await? == 0 {
             return Err(DialError::Unreachable("it closed the connection after the TLS handshake".into()));

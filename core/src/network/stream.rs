@@ -69,7 +69,8 @@ impl Stream {
 
     /// Returns both halves.
     pub fn split(&mut self) -> (StreamReader<'_>, StreamWriter<'_>) {
-        let ((reader, writer), tls) = (self.socket.split(), self.tls.as_ref());
+        let (reader, writer) = self.socket.split();
+        let tls = self.tls.as_ref();
         (StreamReader { socket: reader, tls }, StreamWriter { socket: writer, tls })
     }
 

@@ -162,8 +162,10 @@ mod tests {
     #[test]
     fn internal_keys_are_in_the_star_of_their_object() {
         for (star, stars) in [(0, 1), (5, 8), (1000, 1024)] {
-            let (run, star) = (RunId(u128::MAX - 7), StarId(star));
-            let (chunk, hold) = (run.chunk_key(3, star, stars), run.hold_key(star, stars));
+            let run = RunId(u128::MAX - 7);
+            let star = StarId(star);
+            let chunk = run.chunk_key(3, star, stars);
+            let hold = run.hold_key(star, stars);
             assert_eq!((chunk.star(stars), hold.star(stars)), (star, star));
             assert_eq!((RunId::of_chunk(chunk.as_str()), RunId::of_chunk(hold.as_str())), (Some(run), None));
             assert!(is_internal(hold.as_str()) && !is_internal("\u{10FFFF}c"));

@@ -34,7 +34,8 @@ impl NewTrailer {
 
     /// Returns the stored value: `data`, then this trailer.
     pub fn append_to(&self, data: &[u8]) -> Vec<u8> {
-        let (info, mut variable) = (&self.info, Vec::new());
+        let info = &self.info;
+        let mut variable = Vec::new();
         to_postcard(&(&info.attributes, &self.runs), &mut variable);
         variable.extend(self.fence.iter().flat_map(|fence| u128::from(*fence).to_le_bytes()));
         let numbers = [info.size, info.modified_ms.unwrap_or(0), info.expires_ms.unwrap_or(0)].map(u64::to_le_bytes);

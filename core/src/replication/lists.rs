@@ -86,7 +86,8 @@ impl List {
         let too_long = refuse_range("prefix", &prefix).or_else(|| refuse_range("after", after.as_deref()?));
         too_long.map_or(Ok(()), Err)?;
         let stars = stars_of_list(stars, count)?;
-        let (limit, kind) = (limit.min(LIST_KEYS_MAX), ListKind::Keys);
+        let limit = limit.min(LIST_KEYS_MAX);
+        let kind = ListKind::Keys;
         Ok(Self { token, within: vec![prefix.clone()], prefix, after, limit, stars, kind, waits_for: BTreeSet::new() })
     }
 
@@ -124,7 +125,8 @@ impl List {
             (&self.prefix, &self.within, delimiter),
             self.after.as_deref(),
         );
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         while entries.len() < self.limit as usize
             && bytes < PAGE_BYTES_MAX
             && let Some(name) = names.next()

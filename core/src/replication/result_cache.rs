@@ -56,7 +56,8 @@ impl<T: CachedResult> ResultCache<T> {
         if self.order.back().is_some_and(|last| last.seq() >= result.seq()) {
             return;
         }
-        let (order, evicted) = (&self.order, self.evicted);
+        let order = &self.order;
+        let evicted = self.evicted;
         let number = evicted + order.len() as u64;
         let rehash = |number: &u64| T::hash(order[(*number - evicted) as usize].id()).unwrap_or(0);
         if let Some(hash) = T::hash(result.id()) {

@@ -29,7 +29,8 @@ pub struct RetransmitTimer<T> {
 impl<T: PartialEq> RetransmitTimer<T> {
     /// Restarts the timer and the backoff after progress.
     pub fn touch(&mut self, now: Time) {
-        (self.started_at, self.repeats) = (now, 0);
+        self.started_at = now;
+        self.repeats = 0;
     }
 
     /// Whether the replica must retransmit now; if so, backs off. `is_idle` means that it waits for nothing.

@@ -21,7 +21,8 @@ impl AnonymousClients {
     pub(super) fn close(&mut self, ip: IpAddr, now: Time) {
         let is_full = self.0.len() > IDLE_MAX;
         let Some((open, closed)) = self.0.get_mut(&ip) else { return };
-        (*open, *closed) = (*open - 1, now);
+        *open = *open - 1;
+        *closed = now;
         if *open == 0 && is_full {
             self.0.remove(&ip);
         }

@@ -30,7 +30,8 @@ fn params(common_name: &str, names: Vec<String>, days: u32) -> Result<Certificat
     let mut params = CertificateParams::new(names).map_err(failed)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
-    (params.not_before, params.not_after) = (now - DAY * BACKDATED_DAYS, now + DAY * days);
+    params.not_before = now - DAY * BACKDATED_DAYS;
+    params.not_after = now + DAY * days;
     // Strict verifiers, such as Python's, require it.
     params.use_authority_key_identifier_extension = true;
     Ok(params)

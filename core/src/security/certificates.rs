@@ -129,7 +129,8 @@ impl Certificates {
             .with_client_cert_verifier(clients)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&own))));
         // A client takes any byte on an idle connection for its end, and a resumed session would skip a changed CA.
-        (config.send_tls13_tickets, config.session_storage) = (0, Arc::new(NoServerSessionStorage {}));
+        config.send_tls13_tickets = 0;
+        config.session_storage = Arc::new(NoServerSessionStorage {});
         config.alpn_protocols =
             [Purpose::Client, Purpose::Peer, Purpose::Control].map(|one| one.alpn().to_vec()).into();
         Ok(Self {

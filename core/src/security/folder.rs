@@ -196,7 +196,8 @@ impl KeyFolder {
         if !self.has_next_ca() {
             self.write(NEXT_CA_KEY, Authority::generate()?.private_pem().expose())?;
         }
-        let (next, trusted) = (self.authority(NEXT_CA_KEY)?, self.text(CA_CERTIFICATE)?);
+        let next = self.authority(NEXT_CA_KEY)?;
+        let trusted = self.text(CA_CERTIFICATE)?;
         if tls::parse_certificates(trusted.as_bytes())?.iter().any(|certificate| next.owns(certificate)) {
             return Ok(());
         }
@@ -206,7 +207,8 @@ impl KeyFolder {
     /// The second step: the new CA signs the servers' certificates.
     pub fn switch_ca(&self) -> Result<(), KeyError> {
         self.add_next_ca()?;
-        let (next, current) = (self.0.join(NEXT_CA_KEY), self.0.join(CA_KEY));
+        let next = self.0.join(NEXT_CA_KEY);
+        let current = self.0.join(CA_KEY);
         fs::rename(next, &current)
             .and_then(|()| sync_parent(&current))
             .map_err(|error| KeyError::io("replace", &current, &error))
@@ -214,8 +216,8 @@ impl KeyFolder {
 
     /// The last step: only the CA that signs remains trusted.
     pub fn remove_old_cas(&self) -> Result<(), KeyError> {
-        let (authority, all) =
-            (self.authority(CA_KEY)?, tls::parse_certificates(self.text(CA_CERTIFICATE)?.as_bytes())?);
+        let authority = self.authority(CA_KEY)?;
+        let all = tls::parse_certificates(self.text(CA_CERTIFICATE)?.as_bytes())?;
         let own = all.iter().find(|certificate| authority.owns(certificate));
         let own = own.ok_or_else(|| KeyError(format!("{CA_KEY} belongs to no certificate in {CA_CERTIFICATE}")))?;
         self.write(CA_CERTIFICATE, &to_pem(own))

@@ -96,8 +96,8 @@ impl KeyRecord {
                 "a key may have at most {PREFIXES_MAX} prefixes, of at most {KEY_BYTES_LIMIT} bytes each"
             )));
         }
-        let (id, secret) =
-            (format!("STAR{}", hex(&random::<8>()).to_uppercase()), Secret::new(hex(&random::<32>()[..20])));
+        let id = format!("STAR{}", hex(&random::<8>()).to_uppercase());
+        let secret = Secret::new(hex(&random::<32>()[..20]));
         Ok(Self { name: name.to_owned(), id, secret, rights, created_ms: Clock.unix_ms() })
     }
 }
@@ -140,7 +140,8 @@ impl Keyring {
     pub fn encrypt(&self, secret: &ClusterSecret) -> Vec<u8> {
         let nonce: [u8; NONCE_LEN] = *random::<16>().first_chunk().expect("a nonce is shorter");
         let mut keys = serde_json::to_vec(&self.keys).expect("keys are valid JSON");
-        let (cipher, data) = (secret.cipher(), associated_data(self.is_required));
+        let cipher = secret.cipher();
+        let data = associated_data(self.is_required);
         cipher.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), data, &mut keys).expect("a short text");
         let keys = STANDARD.encode([&nonce[..], &keys].concat());
         serde_json::to_vec(&Document { format: FORMAT, required: self.is_required, keys })
@@ -175,8 +176,8 @@ mod tests {
     #[test]
     fn a_document_hides_its_keys_and_any_change_of_it_is_noticed() {
         let key = KeyRecord::generate("shop", Rights { write: vec!["shop/".into()], ..Rights::default() }).unwrap();
-        let (keyring, secret) =
-            (Keyring { is_required: Some(true), keys: vec![key.clone()] }, ClusterSecret::generate());
+        let keyring = Keyring { is_required: Some(true), keys: vec![key.clone()] };
+        let secret = ClusterSecret::generate();
         let document = keyring.encrypt(&secret);
         let text = String::from_utf8(document.clone()).unwrap();
         assert!(!text.contains(key.secret.expose()) && !text.contains("shop/") && Keyring::claims_required(&document));

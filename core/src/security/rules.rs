@@ -62,8 +62,11 @@ fn check_request(record: &KeyRecord, body: &mut RequestBody) -> Decision {
         }
         RequestBody::List { prefix, .. } if rights.may_read(prefix) => Ok(()),
         RequestBody::List { prefix, after, limit, stars } => {
-            let (within, prefix) = (readable(rights, prefix)?, prefix.clone());
-            let (after, limit, stars) = (after.take(), *limit, std::mem::take(stars));
+            let within = readable(rights, prefix)?;
+            let prefix = prefix.clone();
+            let after = after.take();
+            let limit = *limit;
+            let stars = std::mem::take(stars);
             *body = RequestBody::Object(Box::new(ObjectRequest::ListWithin {
                 within,
                 prefix,
@@ -95,8 +98,12 @@ fn check_object_request(record: &KeyRecord, request: &mut ObjectRequest) -> Deci
         ObjectRequest::Read { key, .. } | ObjectRequest::ReadChunk { key, .. } => check_read(rights, key.as_str()),
         ObjectRequest::Scan { prefix, .. } if rights.may_read(prefix) => Ok(()),
         ObjectRequest::Scan { prefix, after, delimiter, limit, stars } => {
-            let (within, prefix, delimiter) = (readable(rights, prefix)?, prefix.clone(), Some(delimiter.clone()));
-            let (after, limit, stars) = (after.take(), *limit, std::mem::take(stars));
+            let within = readable(rights, prefix)?;
+            let prefix = prefix.clone();
+            let delimiter = Some(delimiter.clone());
+            let after = after.take();
+            let limit = *limit;
+            let stars = std::mem::take(stars);
             *request = ObjectRequest::ListWithin { within, prefix, after, delimiter, limit, stars };
             Ok(())
         }

@@ -107,7 +107,8 @@ impl Session {
                 encrypted.is_empty() || self.connection.read_tls(&mut encrypted)? == 0 || encrypted.is_empty();
             let state =
                 self.connection.process_new_packets().map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
-            let (mut left, mut reader) = (state.plaintext_bytes_to_read(), self.connection.reader());
+            let mut left = state.plaintext_bytes_to_read();
+            let mut reader = self.connection.reader();
             while left > 0 {
                 let bytes = reader.fill_buf()?;
                 plain.extend_from_slice(bytes);

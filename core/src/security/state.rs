@@ -207,7 +207,8 @@ impl Security {
 
     /// Counts a refusal. `key` is the name of a valid key: what a stranger sends is never logged.
     pub(crate) fn count(&self, refusal: Refusal, from: Option<IpAddr>, key: Option<&str>) {
-        let (now, mut refusals) = (Clock.now(), self.refusals.lock());
+        let now = Clock.now();
+        let mut refusals = self.refusals.lock();
         let (count, logged) = &mut refusals[refusal as usize];
         *count += 1;
         if logged.is_none_or(|logged| now.since(logged) >= LOG_EVERY) {
@@ -233,7 +234,9 @@ impl Security {
             ..SecurityStatus::default()
         };
         if let Some(Certificates { trusted, issuer, expires_s, folder, .. }) = policy.certificates.as_deref() {
-            (status.trusted, status.issuer, status.folder) = (trusted.clone(), issuer.clone(), folder.clone());
+            status.trusted = trusted.clone();
+            status.issuer = issuer.clone();
+            status.folder = folder.clone();
             status.certificate_expires_s = *expires_s;
         }
         Some(status)

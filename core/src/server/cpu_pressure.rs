@@ -50,7 +50,8 @@ impl CpuPressure {
         }
         let times = if self.writes >= WRITES_MIN { times() } else { None };
         let (after, before) = times.zip(self.times).unwrap_or_default();
-        let (ran, waited) = (after.ran.saturating_sub(before.ran), after.waited.saturating_sub(before.waited));
+        let ran = after.ran.saturating_sub(before.ran);
+        let waited = after.waited.saturating_sub(before.waited);
         // Hysteresis: each change moves connections between threads, so the state is harder to enter than to stay in.
         let slack: u32 = if self.is_starved { 2 } else { 1 };
         *self = Self {
@@ -69,11 +70,14 @@ mod tests {
 
     /// Returns (busy, starved) after these periods. Each is (percent run, percent waited, reads, writes).
     fn after(periods: &[(u32, u32, u64, u64)]) -> (bool, bool) {
-        let (mut times, mut now) = (SchedTimes::default(), Time::ZERO);
+        let mut times = SchedTimes::default();
+        let mut now = Time::ZERO;
         let mut pressure = CpuPressure { times: Some(times), ..CpuPressure::default() };
         for &(ran, waited, reads, writes) in periods {
             times = SchedTimes { ran: times.ran + PERIOD * ran / 100, waited: times.waited + PERIOD * waited / 100 };
-            (pressure.reads, pressure.writes, now) = (reads, writes, now + PERIOD);
+            pressure.reads = reads;
+            pressure.writes = writes;
+            now = now + PERIOD;
             pressure.tick(now, || Some(times));
         }
         (pressure.is_busy, pressure.is_starved)
@@ -90,7 +94,8 @@ mod tests {
 
     #[test]
     fn a_load_near_the_threshold_keeps_the_state_and_an_idle_period_clears_it() {
-        let (starved, near) = ((30, 60, 1000, 1000), (40, 20, 4000, 1000));
+        let starved = (30, 60, 1000, 1000);
+        let near = (40, 20, 4000, 1000);
         assert_eq!(after(&[near, near]), (true, false));
         assert_eq!(after(&[starved, near]), (true, true));
         assert_eq!(after(&[starved, (0, 0, 0, 0)]), (false, false));

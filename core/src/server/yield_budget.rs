@@ -43,8 +43,10 @@ mod tests {
 
     /// Runs turns; the yield after turn `n` would take `takes(n)`. Returns the number of yields, their total time, and the elapsed time.
     fn run(turns: u32, takes: impl Fn(u32) -> Duration) -> (u32, Duration, Duration) {
-        let (mut yield_budget, mut now) = (YieldBudget::default(), Time::ZERO);
-        let (mut yields, mut lost) = (0, Duration::ZERO);
+        let mut yield_budget = YieldBudget::default();
+        let mut now = Time::ZERO;
+        let mut yields = 0;
+        let mut lost = Duration::ZERO;
         for turn in 0..turns {
             now = now + TURN;
             yield_budget.try_yield(now, || {

@@ -170,7 +170,8 @@ impl MemoryStore {
             self.entries.values().filter_map(|slot| slot.object.map(|(place, _)| place)).collect();
         self.places.retain(|place, _| published.contains(place));
         self.used_bytes = self.places.values().map(|placed| placed.value.len() as u64).sum();
-        (self.lease_until, self.serving) = (Time::ZERO, BTreeSet::new());
+        self.lease_until = Time::ZERO;
+        self.serving = BTreeSet::new();
         self
     }
 
@@ -362,13 +363,15 @@ impl Store for MemoryStore {
 
     fn note_progress(&mut self, star: StarId, ready: Seq, committed: Seq) {
         if let Some(note) = self.notes.get_mut(&star) {
-            (note.ready, note.committed) = (ready, committed);
+            note.ready = ready;
+            note.committed = committed;
         }
     }
 
     fn note_bounds(&mut self, star: StarId, version_floor: Version, youngest: u64) {
         if let Some(note) = self.notes.get_mut(&star) {
-            (note.version_floor, note.youngest) = (version_floor, youngest);
+            note.version_floor = version_floor;
+            note.youngest = youngest;
         }
     }
 

@@ -40,7 +40,8 @@ impl StarClient {
 
     /// Asks a server for the object's beginning while polling the mapped store. For a large object, polling continues briefly.
     async fn await_local(&self, key: KeyRef<'_>, loads_left: &mut usize) -> Result<LocalRead, ClientError> {
-        let (servers, owned_key) = (&self.inner.servers, key.to_key());
+        let servers = &self.inner.servers;
+        let owned_key = key.to_key();
         let mut request = pin!(self.read_object(&owned_key, ReadPart::BytesOrRuns((..FIRST_BYTES).into()), None));
         let response = loop {
             if let Ok(response) = timeout(POLL_INTERVAL, request.as_mut()).await {

@@ -84,11 +84,13 @@ impl StarClient {
     }
 
     async fn load_chunks(&self, server: &Arc<Server>, key: KeyRef<'_>, chunks: &[Chunk]) -> bool {
-        let (mut left, mut loads) = (chunks.iter(), JoinSet::new());
+        let mut left = chunks.iter();
+        let mut loads = JoinSet::new();
         loop {
             for Chunk { run, index, key: chunk_key, .. } in left.by_ref().take(LOADS_IN_FLIGHT - loads.len()).cloned() {
                 let request = ObjectRequest::ReadChunk { key: key.to_key(), run, index, range: (0..0).into() };
-                let (client, server) = (self.clone(), Arc::clone(server));
+                let client = self.clone();
+                let server = Arc::clone(server);
                 loads.spawn(async move { client.load_value(&server, request, &chunk_key).await });
             }
             match loads.join_next().await {
@@ -101,7 +103,8 @@ impl StarClient {
 
     /// Sends a read, and returns whether the value of `key` is no longer evicted.
     async fn load_value(&self, server: &Server, request: ObjectRequest, key: &Key) -> bool {
-        let (request, deadline) = (request.into(), Clock.now() + self.inner.options.give_up_after);
+        let request = request.into();
+        let deadline = Clock.now() + self.inner.options.give_up_after;
         let is_evicted = || matches!(self.inner.servers.evicted(key.into()), Some(Evicted::Value));
         let has_space = |store: Capacity| store.used_bytes < store.capacity_bytes / 4 * 3;
         let mut reads = 0;

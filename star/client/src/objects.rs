@@ -58,8 +58,10 @@ impl StarClient {
         options: WriteOptions,
         condition: Condition,
     ) -> Result<CasOutcome, ClientError> {
-        let (key, value) = (Key::new(key), value.into());
-        let (encoding, is_plain) = (options.encoding, options.is_plain());
+        let key = Key::new(key);
+        let value = value.into();
+        let encoding = options.encoding;
+        let is_plain = options.is_plain();
         let written = if value.len() <= self.chunk_bytes() {
             self.put_head(&key, (value.clone(), Vec::new()), options, condition).await
         } else {
@@ -109,8 +111,8 @@ impl StarClient {
         options: WriteOptions,
         condition: Condition,
     ) -> Result<CasOutcome, ClientError> {
-        let (mut upload, mut rest) =
-            (Upload::begin(self.clone(), key.clone(), self.chunk_bytes()).await?, value.clone());
+        let mut upload = Upload::begin(self.clone(), key.clone(), self.chunk_bytes()).await?;
+        let mut rest = value.clone();
         while !rest.is_empty() && upload.ready().await.is_ok() {
             upload.send(rest.split_to(upload.chunk_bytes().min(rest.len())));
         }
@@ -200,7 +202,8 @@ impl StarClient {
     ///
     /// This is not a transaction. Objects that are written meanwhile may stay, and after an error some objects may be deleted.
     pub async fn delete_prefix(&self, prefix: &str) -> Result<u64, ClientError> {
-        let (mut after, mut count) = (None::<String>, 0);
+        let mut after = None::<String>;
+        let mut count = 0;
         loop {
             let page = self.list(prefix, after.as_deref(), u32::MAX).await?;
             count += self.delete_many(&page.keys).await?;
@@ -216,7 +219,8 @@ impl StarClient {
         let mut count = 0;
         for batch in keys.chunks(DELETES_IN_FLIGHT) {
             let delete = |key: &String| {
-                let (client, key) = (self.clone(), key.clone());
+                let client = self.clone();
+                let key = key.clone();
                 async move { client.delete(&key, Condition::Always).await }
             };
             for outcome in batch.iter().map(delete).collect::<JoinSet<_>>().join_all().await {

@@ -86,7 +86,8 @@ impl<P: ControlPlane> AgentTask<P> {
         events: UnboundedSender<ControlEvent>,
         report: ReportChannels,
     ) -> Self {
-        let (name, ttl) = (me.name.as_str().into(), config.lease.ttl);
+        let name = me.name.as_str().into();
+        let ttl = config.lease.ttl;
         Self { plane, name, ttl, agent: Agent::new(me, config), events, report }
     }
 
@@ -111,7 +112,8 @@ impl<P: ControlPlane> AgentTask<P> {
     pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), AgentError> {
         tokio::pin!(stop);
         let mut leave = self.report.leave.clone();
-        let (mut is_stopped, mut is_leaving) = (false, false);
+        let mut is_stopped = false;
+        let mut is_leaving = false;
         // Dropping this future aborts the calls in flight.
         let mut calls = JoinSet::new();
         let mut input = Input::Look;
@@ -158,7 +160,9 @@ impl<P: ControlPlane> AgentTask<P> {
         call: Call,
         limit: Option<Duration>,
     ) -> impl Future<Output = (u64, Result<Answer, AgentError>)> + Send + 'static + use<P> {
-        let (plane, name, ttl) = (self.plane.clone(), Arc::clone(&self.name), self.ttl);
+        let plane = self.plane.clone();
+        let name = Arc::clone(&self.name);
+        let ttl = self.ttl;
         async move {
             let answer = execute(&plane, &name, ttl, call);
             let answer = match limit {

@@ -120,12 +120,14 @@ impl Chain {
 
     /// Advances by one batch with these records, and returns its header.
     pub(crate) fn next<'r>(&mut self, records: impl Iterator<Item = &'r [u8]>) -> [u8; HEAD_BYTES] {
-        let (mut hasher, mut length) = (self.hasher(self.number + 1), 0);
+        let mut hasher = self.hasher(self.number + 1);
+        let mut length = 0;
         for records in records {
             hasher.update(records);
             length += records.len() as u64;
         }
-        (self.number, self.sum) = (self.number + 1, hasher.digest());
+        self.number = self.number + 1;
+        self.sum = hasher.digest();
         let mut head = [0; HEAD_BYTES];
         head[..8].copy_from_slice(&MAGIC);
         for (place, word) in [self.number, length, self.sum].into_iter().enumerate() {
@@ -202,7 +204,8 @@ pub(crate) fn prefix(bytes: &[u8], block: usize, chain: Chain) -> Scan {
 pub fn scan(bytes: &[u8], block: usize, chain: Chain) -> Scan {
     let mut scan = prefix(bytes, block, chain);
     // The last valid header. In a chained sequence it has the seed of the next batch.
-    let (mut previous, mut at) = (scan.chain, scan.end);
+    let mut previous = scan.chain;
+    let mut at = scan.end;
     while at < bytes.len() {
         let head = chain.head(&bytes[at..]).filter(|head| head.number > previous.number);
         let Some(head) = head.filter(|head| chain.salt.is_some() || scan.is_plausible(*head, bytes, at, block)) else {
@@ -224,8 +227,9 @@ pub fn scan(bytes: &[u8], block: usize, chain: Chain) -> Scan {
 
 impl Scan {
     fn add(&mut self, head: Head, records: Range<usize>, block: usize) {
-        (self.end, self.chain, self.last_head) =
-            (records.end.next_multiple_of(block), self.chain.after(head), head.number);
+        self.end = records.end.next_multiple_of(block);
+        self.chain = self.chain.after(head);
+        self.last_head = head.number;
         self.batches.push(Found { number: head.number, records });
     }
 
@@ -243,12 +247,15 @@ impl Scan {
 
 /// Checks the batches in the next `bytes` of a reader, with bounded memory. Returns the offset of the first bad one.
 pub(crate) fn verify(reader: &mut impl Read, bytes: u64, block: usize, mut chain: Chain) -> io::Result<Option<u64>> {
-    let (mut at, mut padding, mut buffer) = (0, 0, vec![0; 16 * BLOCK]);
+    let mut at = 0;
+    let mut padding = 0;
+    let mut buffer = vec![0; 16 * BLOCK];
     while at < bytes {
         reader.read_exact(&mut buffer[..padding + HEAD_BYTES])?;
         let head = chain.head(&buffer[padding..]).filter(|head| head.number == chain.number + 1);
         let Some(head) = head else { return Ok(Some(at)) };
-        let (mut hasher, mut rest) = (chain.hasher(head.number), head.length);
+        let mut hasher = chain.hasher(head.number);
+        let mut rest = head.length;
         while rest > 0 {
             let chunk = &mut buffer[..rest.min(16 * BLOCK)];
             reader.read_exact(chunk)?;
@@ -260,7 +267,8 @@ pub(crate) fn verify(reader: &mut impl Read, bytes: u64, block: usize, mut chain
         }
         let length = HEAD_BYTES + head.length;
         padding = length.next_multiple_of(block) - length;
-        (chain, at) = (chain.after(head), at + (length + padding) as u64);
+        chain = chain.after(head);
+        at = at + (length + padding) as u64;
     }
     Ok(None)
 }
@@ -273,7 +281,9 @@ mod tests {
 
     /// Batches of 0, 37, 74 … bytes, and where each begins.
     fn journal(count: usize) -> (Vec<u8>, Vec<Vec<u8>>, Vec<usize>) {
-        let (mut bytes, mut chain, mut begins) = (Vec::new(), Chain::default(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut chain = Chain::default();
+        let mut begins = Vec::new();
         let batches: Vec<Vec<u8>> = (0..count).map(|number| vec![number as u8 + 1; number * 37]).collect();
         for records in &batches {
             begins.push(bytes.len());

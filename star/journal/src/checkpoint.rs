@@ -58,7 +58,8 @@ impl Records {
 
     /// Saves these records in a file of their own, which is kept as long as the log files before `file`. The caller syncs the directory.
     pub(crate) fn save(&self, directory: &Directory, file: u64) -> io::Result<()> {
-        let (name, mut bytes) = (Name::SavedCheckpoint(file), Vec::new());
+        let name = Name::SavedCheckpoint(file);
+        let mut bytes = Vec::new();
         self.encode(&mut bytes);
         let file = directory.create_new(name)?;
         file.write_all_at(&bytes, 0)?;
@@ -84,7 +85,8 @@ impl Checkpoint {
             let valid = (0..2).filter_map(|slot| Some((Records::decode(bytes.get(slots[slot]..)?)?, 1 - slot)));
             valid.max_by_key(|(records, _)| (records.batch, records.ends_batch)).unzip()
         };
-        let ((mark, next_mark), (records, next_records)) = (latest(WATERMARK_SLOTS), latest(RECORD_SLOTS));
+        let (mark, next_mark) = latest(WATERMARK_SLOTS);
+        let (records, next_records) = latest(RECORD_SLOTS);
         let watermark = mark.iter().chain(&records).map(|slot| slot.batch).max().unwrap_or_default();
         Ok(Self { watermark, records, next: [next_mark, next_records].map(Option::unwrap_or_default) })
     }

@@ -32,7 +32,8 @@ impl Contents {
         if let Some(map) = file.map() {
             return Ok(Self { bytes: Bytes::Mapped(map), unreadable: Vec::new(), stat });
         }
-        let (mut bytes, mut unreadable) = (vec![0; stat.bytes as usize], Vec::new());
+        let mut bytes = vec![0; stat.bytes as usize];
+        let mut unreadable = Vec::new();
         for (start, chunk) in (0..).step_by(CHUNK_BYTES).zip(bytes.chunks_mut(CHUNK_BYTES)) {
             if file.read_exact_at(chunk, start as u64).is_ok() {
                 continue;

@@ -100,7 +100,8 @@ pub(crate) struct Directory {
 
 impl Directory {
     pub(crate) fn open(fs: Arc<dyn FileSystem>, path: &Path) -> io::Result<Self> {
-        let (handle, path) = (fs.open(path, Mode::Read)?, path.to_owned());
+        let handle = fs.open(path, Mode::Read)?;
+        let path = path.to_owned();
         let guard = DirectoryGuard { inner: fs, path: path.clone(), handle: Arc::clone(&handle) };
         Ok(Self { fs: Arc::new(guard), path, handle })
     }
@@ -135,7 +136,8 @@ impl Directory {
 
     /// Fsyncs all ancestors on the same file system, so that a newly created directory survives a crash.
     pub(crate) fn sync_parents(&self) -> io::Result<()> {
-        let (device, path) = (self.handle.stat()?.device, std::path::absolute(&self.path)?);
+        let device = self.handle.stat()?.device;
+        let path = std::path::absolute(&self.path)?;
         for parent in path.ancestors().skip(1) {
             let parent = match self.fs.open(parent, Mode::Read) {
                 // This user cannot have created it.
@@ -221,7 +223,8 @@ impl Directory {
     /// Re-creates a file that was deleted or replaced while open: copies it from the descriptor `open`, and syncs the copy.
     /// A file that now has its name is renamed to `*.replaced`.
     pub(crate) fn restore(&self, name: Name, open: &dyn File) -> io::Result<Arc<dyn File>> {
-        let (copy, bytes) = (self.create_new(name)?, open.stat()?.bytes);
+        let copy = self.create_new(name)?;
+        let bytes = open.stat()?.bytes;
         let mut buffer = vec![0; bytes.min(1 << 20) as usize];
         for at in (0..bytes).step_by(1 << 20) {
             let chunk = &mut buffer[..(bytes - at).min(1 << 20) as usize];

@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn a_disk_is_degraded_from_the_first_slow_batch_to_the_next_fast_one() {
-        let (health, at) = (DiskHealth::default(), |ms: u64| Time(ms * 1_000_000));
+        let health = DiskHealth::default();
+        let at = |ms: u64| Time(ms * 1_000_000);
         health.begin(at(100));
         assert_eq!((health.since(at(1_099)), health.since(at(1_100))), (None, Some(at(100))));
         assert_eq!(health.end(at(2_000)), Duration::from_millis(1_900));
@@ -120,7 +121,8 @@ mod tests {
 
     #[test]
     fn a_flapping_disk_must_be_fast_for_longer_each_time() {
-        let (health, mut now) = (DiskHealth::default(), Time(1));
+        let health = DiskHealth::default();
+        let mut now = Time(1);
         let mut batch = |took: Duration| {
             health.begin(now);
             now = now + took;
@@ -146,7 +148,8 @@ mod tests {
 
     #[test]
     fn a_nearly_full_disk_is_degraded() {
-        let (health, at) = (DiskHealth::default(), |ms: u64| Time(ms * 1_000_000));
+        let health = DiskHealth::default();
+        let at = |ms: u64| Time(ms * 1_000_000);
         health.set_nearly_full(Some(at(5)));
         assert_eq!((health.since(at(6)), health.take_change(at(6))), (Some(at(5)), None));
         health.set_nearly_full(None);

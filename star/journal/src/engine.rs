@@ -53,7 +53,9 @@ impl std::fmt::Debug for Engine {
 
 impl Engine {
     pub(crate) fn spawn(shared: Shared, checkpoint: CheckpointFile) -> io::Result<Self> {
-        let (shared, (snapshots, commands), (scrubber, stop)) = (Arc::new(shared), mpsc::channel(), mpsc::channel());
+        let shared = Arc::new(shared);
+        let (snapshots, commands) = mpsc::channel();
+        let (scrubber, stop) = mpsc::channel();
         shared.count_neighbours();
         let wal_writer = WalWriter::new(Arc::clone(&shared), checkpoint);
         let snapshot_writer = SnapshotWriter::new(Arc::clone(&shared));
@@ -93,7 +95,8 @@ impl Engine {
 
     /// Writes a turn on the calling thread, if all earlier turns are written and the journal is on a memory file system.
     fn write_at_once(&self, turn: u64, records: &[u8]) -> bool {
-        let (shared, gauges) = (&*self.shared, &self.shared.gauges);
+        let shared = &*self.shared;
+        let gauges = &self.shared.gauges;
         let is_next = gauges.ackable.load(Ordering::Acquire) + 1 == turn && shared.options.sync_within.is_none();
         let is_usual = || {
             shared.backlog() <= shared.backlog_max()
@@ -143,7 +146,8 @@ impl Engine {
 
     /// Returns the time at which the disk became too slow or too full for other servers to wait for it.
     pub fn degraded_since(&self) -> Option<Time> {
-        let (now, health) = (Clock.now(), &self.shared.health);
+        let now = Clock.now();
+        let health = &self.shared.health;
         let directory = self.shared.directory.path.display();
         if let Some(is_slow) = health.take_change(now) {
             if is_slow {
@@ -159,8 +163,9 @@ impl Engine {
     /// Returns the journal's size and health. The caller adds the counts of damaged and repaired values.
     pub fn usage(&self) -> JournalUsage {
         let Shared { gauges, retention, values, health, .. } = &*self.shared;
-        let (now, value_bytes, scrub_passes) =
-            (Clock.now(), values.bytes(), gauges.scrub_passes.load(Ordering::Acquire));
+        let now = Clock.now();
+        let value_bytes = values.bytes();
+        let scrub_passes = gauges.scrub_passes.load(Ordering::Acquire);
         let scrub_age = now.since(Time(gauges.scrubbed_at.load(Ordering::Relaxed)));
         let retention = retention.lock();
         JournalUsage {
@@ -316,7 +321,8 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        (self.snapshots, self.scrubber) = (None, None);
+        self.snapshots = None;
+        self.scrubber = None;
         self.shared.waiting.lock().is_last = true;
         self.shared.has_work.notify_all();
         for thread in self.running.drain(..) {

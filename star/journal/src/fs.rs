@@ -95,7 +95,10 @@ pub(crate) trait File: Debug + Send + Sync {
         while !buffer.is_empty() {
             match self.read_at(buffer, at) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                Ok(read) => (buffer, at) = (&mut buffer[read..], at + read as u64),
+                Ok(read) => {
+                    buffer = &mut buffer[read..];
+                    at = at + read as u64;
+                }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
@@ -135,7 +138,8 @@ fn stat_of(found: &fs::Metadata) -> Stat {
 
 impl FileSystem for Os {
     fn open(&self, path: &Path, mode: Mode) -> io::Result<Arc<dyn File>> {
-        let (mut options, direct) = (OpenOptions::new(), OFlags::DIRECT.bits() as i32);
+        let mut options = OpenOptions::new();
+        let direct = OFlags::DIRECT.bits() as i32;
         match mode {
             Mode::Read => options.read(true),
             Mode::ReadDirect => options.read(true).custom_flags(direct),

@@ -29,8 +29,8 @@ impl Journal {
             file => Some(file.map_err(JournalError::io("open", &lock_path))?),
         };
         file.iter().try_for_each(|file| lock(&directory, &**file, true))?;
-        let (given_up, listing) =
-            (directory.read_text(Name::DamagedMarker).map_err(JournalError::io("read", path))?, list()?);
+        let given_up = directory.read_text(Name::DamagedMarker).map_err(JournalError::io("read", path))?;
+        let listing = list()?;
         let journal = Self::load(JournalOptions::new(path.to_owned()), directory, file, listing)?;
         let damage = journal.damage.iter().map(|damage| JournalError::Damaged {
             path: damage.path.clone(),
@@ -94,7 +94,8 @@ impl Journal {
     pub fn restore_to(&self, store: &mut impl Store) -> Result<(), JournalError> {
         for entry in self.objects().flat_map(|(_, objects)| objects) {
             let entry = entry?;
-            let (Entry { key, encoding, version, .. }, path) = (&entry, &self.options.directory);
+            let Entry { key, encoding, version, .. } = &entry;
+            let path = &self.options.directory;
             let value = self.value_of(&entry).map_err(|fault| match fault {
                 ValueFault::Inaccessible(why) => JournalError::io("read", path)(std::io::Error::other(why)),
                 _ => JournalError::Damaged { path: path.clone(), what: format!("the value of {key:?} cannot be read") },

@@ -199,7 +199,8 @@ impl IoPool {
         let (sender, receiver) = mpsc::channel();
         let receiver = Arc::new(Mutex::new(receiver));
         for _ in 0..threads {
-            let (work, receiver) = (Arc::clone(&self.work), Arc::clone(&receiver));
+            let work = Arc::clone(&self.work);
+            let receiver = Arc::clone(&receiver);
             let work = move || while take(&receiver).is_some_and(|job| run(&work, job)) {};
             match std::thread::Builder::new().name("values".into()).spawn(work) {
                 Ok(thread) => self.running.lock().push(thread),

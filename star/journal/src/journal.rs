@@ -82,8 +82,11 @@ impl Journal {
         lock: Option<Arc<dyn File>>,
         listing: Listing,
     ) -> Result<Self, JournalError> {
-        let (mut logs, mut snapshots, mut value_files) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut checkpoint, mut checkpoints) = (Checkpoint::default(), Vec::new());
+        let mut logs = Vec::new();
+        let mut snapshots = Vec::new();
+        let mut value_files = Vec::new();
+        let mut checkpoint = Checkpoint::default();
+        let mut checkpoints = Vec::new();
         for name in &listing.names {
             let path = directory.path_of(*name);
             let failed = JournalError::io("read", &path);

@@ -76,7 +76,8 @@ pub(crate) struct Retention {
 impl Retention {
     pub(crate) fn new(options: &JournalOptions, stars: u16, damaged: BTreeSet<u64>, last_old_values: u32) -> Self {
         let spare_max = (options.slack_bytes / options.segment_bytes).max(1) as usize;
-        let (stars, slack_bytes) = (vec![Star::default(); stars.into()], options.slack_bytes);
+        let stars = vec![Star::default(); stars.into()];
+        let slack_bytes = options.slack_bytes;
         Self { stars, damaged, spare_max, slack_bytes, last_old_values, ..Self::default() }
     }
 
@@ -97,12 +98,15 @@ impl Retention {
 
     pub(crate) fn found_snapshot(&mut self, star: StarId, needed_from: u64, file: Stat, values: BTreeSet<u32>) {
         let star = self.star(star);
-        (star.snapshot, star.needed_from, star.values) = (Some(file), needed_from, values);
+        star.snapshot = Some(file);
+        star.needed_from = needed_from;
+        star.values = values;
     }
 
     /// Records that a star's next record references `bytes` of a value file.
     pub(crate) fn log_value(&mut self, star: StarId, file: u32, bytes: u64) {
-        let (serial, star) = (self.serial, self.star(star));
+        let serial = self.serial;
+        let star = self.star(star);
         star.logged.insert(file, serial);
         star.logged_bytes += bytes;
     }
@@ -133,17 +137,21 @@ impl Retention {
     /// Discards all snapshots, also the one in flight. New ones need only log files that do not exist yet.
     pub(crate) fn forget_snapshots(&mut self) {
         self.stars.iter_mut().for_each(|star| star.snapshot = None);
-        (self.serial_min, self.current_min) = (self.serial, self.current + 1);
+        self.serial_min = self.serial;
+        self.current_min = self.current + 1;
     }
 
     pub(crate) fn suspend(&mut self, star: StarId) {
         let star = self.star(star);
-        (star.is_suspended, star.requested) = (true, None);
+        star.is_suspended = true;
+        star.requested = None;
     }
 
     pub(crate) fn request(&mut self, star: StarId) {
-        let (serial, star) = (self.serial, self.star(star));
-        (star.is_suspended, star.requested) = (false, Some(serial));
+        let serial = self.serial;
+        let star = self.star(star);
+        star.is_suspended = false;
+        star.requested = Some(serial);
     }
 
     pub(crate) fn is_request_met(&self, star: StarId) -> bool {

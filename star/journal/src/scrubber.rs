@@ -53,7 +53,8 @@ impl Scrubber {
 
     /// Runs until the engine closes or fails.
     pub(crate) fn run(mut self) {
-        let (rate, interval) = (self.shared.options.scrub_bytes_per_second, self.shared.options.scrub_interval);
+        let rate = self.shared.options.scrub_bytes_per_second;
+        let interval = self.shared.options.scrub_interval;
         let mut pause = interval.min(FIRST_PAUSE);
         while self.wait(pause).is_ok() {
             self.pass_time = Duration::ZERO;
@@ -76,7 +77,8 @@ impl Scrubber {
                 self.shared.keep_ballast();
                 self.next_check = Clock.now() + CHECK_INTERVAL;
             }
-            let (now, until_check) = (Clock.now(), self.next_check.since(Clock.now()));
+            let now = Clock.now();
+            let until_check = self.next_check.since(Clock.now());
             let rest = pause.saturating_sub(now.since(begun));
             if self.stop.recv_timeout(rest.min(until_check)) != Err(RecvTimeoutError::Timeout)
                 || self.shared.has_failed()
@@ -129,7 +131,8 @@ impl Scrubber {
 
     fn verify_log(&mut self, extent: Extent) -> io::Result<Option<u64>> {
         let directory = self.shared.directory.clone();
-        let (fs, path) = (&*directory.fs, directory.path_of(Name::Log(extent.number)));
+        let fs = &*directory.fs;
+        let path = directory.path_of(Name::Log(extent.number));
         let mut bytes = vec![0; FIRST_BATCH.min(extent.end as usize)];
         Uncached::open(fs, &path, 0..bytes.len() as u64, |bytes| self.pace(bytes))?.read_exact(&mut bytes)?;
         let Decoded::Intact(header) = Header::decode(&bytes, extent.number) else { return Ok(Some(0)) };
@@ -164,7 +167,8 @@ pub(crate) fn check_files(shared: &Shared) {
         shared.write_empty_batch(|waiting| waiting.has_lost_file = true);
     }
     let retention = shared.retention.lock();
-    let (sealed, snapshots) = (retention.sealed.clone(), retention.trusted_snapshots());
+    let sealed = retention.sealed.clone();
+    let snapshots = retention.trusted_snapshots();
     drop(retention);
     for extent in sealed.into_iter().filter(|extent| differs(Name::Log(extent.number), extent.stat)) {
         report_log(shared, extent.number, CHANGED);

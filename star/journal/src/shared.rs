@@ -170,7 +170,8 @@ impl Shared {
 
     /// Changes the retention state, and updates the gauges that mirror it.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Retention) -> T) -> T {
-        let (mut retention, gauges) = (self.retention.lock(), &self.gauges);
+        let mut retention = self.retention.lock();
+        let gauges = &self.gauges;
         let result = change(&mut retention);
         gauges.sealed_bytes.store(retention.sealed_bytes(), Ordering::Relaxed);
         gauges.held_bytes.store(retention.held_bytes(), Ordering::Relaxed);
@@ -227,7 +228,8 @@ impl Shared {
     ) -> io::Result<T> {
         let is_full =
             |error: &io::Error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-        let (mut has_waited, directory) = (false, self.directory.path.display());
+        let mut has_waited = false;
+        let directory = self.directory.path.display();
         loop {
             match attempt() {
                 Err(error) if is_full(&error) && self.remove_spare().is_ok_and(|removed| removed) => {}
@@ -291,14 +293,15 @@ impl Shared {
 
     /// Frees the log files that no star needs, and marks the journal complete once every star has a snapshot.
     pub(crate) fn reclaim(&self) -> io::Result<()> {
-        let (_reclaiming, directory) = (self.reclaiming.lock(), &self.directory);
+        let _reclaiming = self.reclaiming.lock();
+        let directory = &self.directory;
         // Checked first: the files that these snapshots supersede must be gone before the journal is marked complete.
         let is_complete = self.retention.lock().has_all_snapshots();
         while !self.has_failed()
             && let Some((extent, is_reusable)) = self.update(Retention::pop_unneeded)
         {
-            let (path, spare) =
-                (directory.path_of(Name::Log(extent.number)), directory.path_of(Name::Spare(extent.number)));
+            let path = directory.path_of(Name::Log(extent.number));
+            let spare = directory.path_of(Name::Spare(extent.number));
             let is_spare = if is_reusable {
                 if_found(directory.fs.rename(&path, &spare)).map(|renamed| renamed.is_some())
             } else {

@@ -68,7 +68,10 @@ impl SnapshotFile {
             batches.truncate(index);
         }
         needed_from = needed_from.filter(|file| *file <= NUMBER_MAX);
-        let (mut state, mut objects, mut count, mut value_ends) = (None, Vec::new(), 0, BTreeMap::new());
+        let mut state = None;
+        let mut objects = Vec::new();
+        let mut count = 0;
+        let mut value_ends = BTreeMap::new();
         for Found { number, records } in batches {
             if number == 1 {
                 state = Some(records);

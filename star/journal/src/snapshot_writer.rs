@@ -94,7 +94,8 @@ impl SnapshotWriter {
     fn end(&mut self, values: Option<(BTreeSet<u32>, Option<Spot>)>) {
         let Some(in_flight) = self.in_flight.take() else { return };
         let Shared { directory, gauges, .. } = &*self.shared;
-        let (name, was_urgent) = (Name::Snapshot(in_flight.ticket.star), gauges.has_urgent.load(Ordering::Relaxed));
+        let name = Name::Snapshot(in_flight.ticket.star);
+        let was_urgent = gauges.has_urgent.load(Ordering::Relaxed);
         let installed = values.map_or(Ok(false), |(referenced, last)| self.install(in_flight, referenced, last));
         self.shared.retention.lock().replacing = None;
         if !matches!(installed, Ok(true)) {
@@ -114,8 +115,10 @@ impl SnapshotWriter {
 
     /// Makes a snapshot durable, after everything that it depends on. Returns false if it was discarded meanwhile.
     fn install(&self, in_flight: InFlight, referenced: BTreeSet<u32>, last: Option<Spot>) -> io::Result<bool> {
-        let (InFlight { ticket, turn, file }, shared) = (in_flight, &*self.shared);
-        let (file, deadline) = (file?, Clock.now() + TIMEOUT);
+        let InFlight { ticket, turn, file } = in_flight;
+        let shared = &*self.shared;
+        let file = file?;
+        let deadline = Clock.now() + TIMEOUT;
         if !shared.wait_for(turn, TIMEOUT) {
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,

@@ -54,7 +54,8 @@ impl Shared {
 
     /// Writes the ballast file if it is missing, the disk has space, and the journal is large enough for deletes to free some.
     pub(crate) fn keep_ballast(&self) {
-        let (segment_bytes, directory) = (self.options.segment_bytes, &self.directory);
+        let segment_bytes = self.options.segment_bytes;
+        let directory = &self.directory;
         let bytes = segment_bytes / BALLAST_DIVISOR;
         if self.gauges.has_ballast.load(Relaxed)
             || self.backlog() + self.values.bytes() < segment_bytes
@@ -78,7 +79,8 @@ impl Shared {
 /// Counts the other journals in the parent directory of `own` that are on the same device.
 pub(crate) fn neighbours(fs: &dyn FileSystem, own: &Path) -> Option<u64> {
     let device_of = |journal: &Path| fs.stat(&journal.join("lock")).ok().map(|lock| lock.device);
-    let (device, all) = (device_of(own)?, fs.list(own.parent()?).ok()?);
+    let device = device_of(own)?;
+    let all = fs.list(own.parent()?).ok()?;
     let is_archive = |path: &Path| path.extension().is_some_and(|end| end.as_encoded_bytes().starts_with(b"damaged-"));
     Some(all.iter().filter(|path| *path != own && !is_archive(path) && device_of(path) == Some(device)).count() as u64)
 }

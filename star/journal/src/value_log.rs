@@ -292,7 +292,8 @@ impl ValueLog {
         encoding: StoredEncoding,
         stored: Stored,
     ) -> Result<(), ValueFault> {
-        let (spot, mut record) = (stored.spot, self.buffer_for(key, stored)?);
+        let spot = stored.spot;
+        let mut record = self.buffer_for(key, stored)?;
         let path = self.directory.path_of(Name::Values(spot.file));
         let open = || Uncached::open(&*self.directory.fs, &path, spot.at.into()..stored.end(key.len()), |_| Ok(()));
         match self.open_with(open).and_then(|mut file| file.read_exact(&mut record)) {
@@ -389,8 +390,10 @@ impl ValueLog {
     }
 
     fn restore(&self, number: u32) -> bool {
-        let (name, mut state) = (Name::Values(number), self.state.lock());
-        let (open, bytes) = (state.open_file(number), state.files.get(&number).map_or(0, |known| known.bytes));
+        let name = Name::Values(number);
+        let mut state = self.state.lock();
+        let open = state.open_file(number);
+        let bytes = state.files.get(&number).map_or(0, |known| known.bytes);
         drop(state);
         let open = open.filter(|open| open.stat().is_ok_and(|stat| stat.bytes >= bytes));
         let is_saved = open.is_some_and(|open| self.directory.restore(name, &*open).is_ok());
@@ -433,12 +436,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let files =
             ValueLog::open(Directory::open(Arc::new(crate::fs::Os), directory.path()).unwrap(), &[], 0).unwrap();
-        let (key, mut cursor) = (Key::new("key"), Cursor::after(files.last()));
+        let key = Key::new("key");
+        let mut cursor = Cursor::after(files.last());
         let object = Object { value: &[7; 5_000], encoding: StoredEncoding::Json, version: Version(3) };
         let record = [b"key", object.value].concat();
         let digest = object.digest();
         let store = |cursor: &mut Cursor| Stored { spot: cursor.take(record.len()), value_bytes: 5_000, digest };
-        let (first, second) = (store(&mut cursor), store(&mut cursor));
+        let first = store(&mut cursor);
+        let second = store(&mut cursor);
         files.write(first.spot, &record).unwrap();
         assert!(files.is_written(first.spot) && !files.is_written(second.spot));
         files.write(second.spot, &record).unwrap();

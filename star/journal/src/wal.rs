@@ -92,7 +92,8 @@ impl Log {
         let unsure = unsure.map_or(0..0, |(first, last)| first.records.start - batch::HEAD_BYTES..last.records.end);
         let bytes = last.contents[unsure.clone()].to_vec();
         let written = if last.has_remains { last.end } else { last.contents.len() } as u64;
-        let (end, chain) = (last.end as u64, last.chain);
+        let end = last.end as u64;
+        let chain = last.chain;
         drop(last);
         file.write_all_at(&bytes, unsure.start as u64)?;
         file.set_len(written)?;
@@ -174,11 +175,13 @@ impl Log {
 
     /// Re-creates the file from its open descriptor, if it was deleted or replaced.
     pub(crate) fn restore(&mut self) -> io::Result<()> {
-        let (name, open) = (Name::Log(self.number), self.file.stat()?);
+        let name = Name::Log(self.number);
+        let open = self.file.stat()?;
         if !if_found(self.directory.fs.stat(&self.directory.path_of(name)))?
             .is_some_and(|named| named.is_same_file(&open))
         {
-            (self.file, self.direct) = (self.directory.restore(name, &*self.file)?, None);
+            self.file = self.directory.restore(name, &*self.file)?;
+            self.direct = None;
         }
         Ok(())
     }
@@ -237,14 +240,16 @@ impl Log {
                 let _ = self.grow();
             }
         }
-        (self.chain, self.end) = (chain, end);
+        self.chain = chain;
+        self.end = end;
         self.record_turn(last_turn);
         Ok(())
     }
 
     /// Copies the parts of a batch into one buffer, whose address and length are block-aligned for direct I/O.
     fn gather<'p>(&mut self, parts: impl Iterator<Item = &'p [u8]>, bytes: usize) {
-        let (block, Self { batch, begin, .. }) = (self.block, self);
+        let block = self.block;
+        let Self { batch, begin, .. } = self;
         let bytes = bytes.next_multiple_of(block);
         batch.clear();
         batch.reserve(bytes + block);
@@ -293,7 +298,9 @@ impl Log {
         let written = self.file.write_pair_at(&head, records, self.end);
         let is_complete = written.is_ok_and(|written| written == head.len() + records.len());
         if is_complete {
-            (self.chain, self.end, self.written) = (chain, end, self.written.max(end));
+            self.chain = chain;
+            self.end = end;
+            self.written = self.written.max(end);
             self.durable = chain.number();
             self.record_turn(turn);
         }

@@ -74,7 +74,8 @@ enum Next {
 impl WalWriter {
     pub(crate) fn new(shared: Arc<Shared>, checkpoint: CheckpointFile) -> Self {
         let is_settled = !shared.gauges.lacks_end.load(Ordering::Relaxed);
-        let (written, measured_at_bytes) = (0, 0);
+        let written = 0;
+        let measured_at_bytes = 0;
         Self {
             shared,
             checkpoint,
@@ -120,7 +121,8 @@ impl WalWriter {
     }
 
     fn next(&mut self, turns: &mut Vec<Vec<u8>>) -> Next {
-        let (begun, shared) = (Clock.now(), &*self.shared);
+        let begun = Clock.now();
+        let shared = &*self.shared;
         let mut waiting = shared.waiting.lock();
         waiting.recycle(turns);
         loop {
@@ -262,7 +264,9 @@ impl WalWriter {
         if log.is_lost() {
             self.restore(log)?;
         }
-        let (shared, directory, extent) = (&*self.shared, &self.shared.directory, log.extent()?);
+        let shared = &*self.shared;
+        let directory = &self.shared.directory;
+        let extent = log.extent()?;
         let spare = shared.retention.lock().spare.pop();
         if let Some(spare) = spare {
             let new = directory.new_path_of(Name::Log(log.number + 1));
@@ -291,7 +295,8 @@ impl WalWriter {
             return Err(error);
         }
         self.checkpoint.write_watermark(log.durable);
-        let (lately, now) = (gauges.sync_us.load(Ordering::Relaxed), health.end(Clock.now()).as_micros() as u64);
+        let lately = gauges.sync_us.load(Ordering::Relaxed);
+        let now = health.end(Clock.now()).as_micros() as u64;
         gauges.sync_us.store((7 * lately + now) / 8, Ordering::Relaxed);
         if self.is_settled && gauges.lacks_end.swap(false, Ordering::Relaxed) {
             self.mark_unsynced(options.sync_within.is_some())?;

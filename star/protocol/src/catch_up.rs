@@ -88,7 +88,8 @@ impl Replica {
     /// brought, and a catch-up that continued behind that part would never fetch them again.
     pub(crate) fn rewind_catch_up(&mut self) {
         if let Some(Since::Writes { after, objects_after }) = &mut self.catch_up.since {
-            (*after, *objects_after) = (self.committed.min(*after), self.committed.min(*objects_after));
+            *after = self.committed.min(*after);
+            *objects_after = self.committed.min(*objects_after);
         }
     }
 

@@ -264,7 +264,8 @@ impl Replica {
 
     pub(crate) fn journal_forgotten<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.write(cx, Change::OrderForgotten, &[]);
-        (self.journaled.committed, self.tally.order) = (Seq(0), Epoch(0));
+        self.journaled.committed = Seq(0);
+        self.tally.order = Epoch(0);
     }
 
     /// Records a catch-up reply that was applied.
@@ -293,7 +294,8 @@ impl Replica {
 
     pub(crate) fn journal_exact<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
         self.write(cx, Change::Exact(seq), &[]);
-        (self.journaled.committed, self.tally.order) = (seq, Epoch(0));
+        self.journaled.committed = seq;
+        self.tally.order = Epoch(0);
     }
 
     /// Records a change, preceded by the committed seq if that has changed.
@@ -334,7 +336,8 @@ impl<S: Store> StarNode<S> {
 
     /// Starts to write records, if the settings ask for a journal. See [`Journal::earlier`].
     pub(crate) fn begin_journal(&mut self, earlier: &[Incarnation]) {
-        let (is_on, earlier) = (self.config.is_durable, earlier.to_vec());
+        let is_on = self.config.is_durable;
+        let earlier = earlier.to_vec();
         self.shared.journal = Journal { is_on, turn: 1, earlier, ..Journal::default() };
         self.shared.journal.add(&Record::Run(self.config.incarnation), &[]);
     }

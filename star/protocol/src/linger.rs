@@ -39,7 +39,8 @@ impl Linger {
     }
 
     pub(crate) fn end_turn(&mut self) {
-        (self.new, self.is_urgent) = (0, false);
+        self.new = 0;
+        self.is_urgent = false;
     }
 
     /// Whether the turn may stay open. That takes at least `in_flight_min` unfinished writes of earlier turns.

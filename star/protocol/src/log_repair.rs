@@ -91,7 +91,8 @@ impl Replica {
         if self.log_repair.is_none() {
             self.begin_log_repair(cx, SalvagedEntries::default());
         }
-        let (me, first) = (cx.me(), (self.committed, Epoch(u64::MAX)));
+        let me = cx.me();
+        let first = (self.committed, Epoch(u64::MAX));
         for peer in cluster.present().filter(|peer| peer.id != me && peer.level >= 1) {
             let Some(repair) = &mut self.log_repair else { return };
             let new = Source { incarnation: peer.incarnation, after: Some(first), asked_at: None, repeats: 0 };
@@ -142,7 +143,9 @@ impl Replica {
                 Err(ValueFault::Damaged) => continue,
                 Err(_) => return, // The value may be intact, so the sender must ask again.
             };
-            let (stamp, head, value_bytes) = (entry.stamp, entry.head.clone(), value.len() as u32);
+            let stamp = entry.stamp;
+            let head = entry.head.clone();
+            let value_bytes = value.len() as u32;
             batch.writes.push(SalvagedHead { seq, epoch, stamp, head, value_bytes });
             values.extend_from_slice(&value);
         }
@@ -164,7 +167,9 @@ impl Replica {
             return;
         }
         let last = batch.writes.last().map(|write| (write.seq, write.epoch));
-        (source.after, source.asked_at, source.repeats) = (last.filter(|_| !batch.is_last), None, 0);
+        source.after = last.filter(|_| !batch.is_last);
+        source.asked_at = None;
+        source.repeats = 0;
         let mut values = values.clone();
         for SalvagedHead { seq, epoch, stamp, head, value_bytes } in batch.writes {
             repair.salvaged.insert(
@@ -221,7 +226,8 @@ impl Replica {
         if self.committed == Seq(0) {
             self.forget_objects(cx);
         }
-        let (taken_over, no_space) = (self.journaled.taken_over, cx.shared.counters.no_space);
+        let taken_over = self.journaled.taken_over;
+        let no_space = cx.shared.counters.no_space;
         for (SalvagedEntry { stamp, head, value, reference }, is_committed) in path {
             self.redo_ready(cx, stamp, head, &value, reference.as_ref());
             if cx.shared.counters.no_space > no_space {
@@ -232,10 +238,12 @@ impl Replica {
                 self.commit_to(cx, self.ready);
             }
         }
-        (self.tally.order, self.journaled.taken_over) = (goal.epoch, taken_over.max(goal.epoch));
+        self.tally.order = goal.epoch;
+        self.journaled.taken_over = taken_over.max(goal.epoch);
         if cx.config.has_bug(JournalBug::MissingFragmentSkipped) {
-            (self.committed, self.ready, self.log) =
-                (goal.ready, goal.ready, star_core::replication::log::Log::after(goal.ready));
+            self.committed = goal.ready;
+            self.ready = goal.ready;
+            self.log = star_core::replication::log::Log::after(goal.ready);
         }
         self.record_journal_progress(cx, cx.shared.cluster_mark);
         if self.log_end().covers(goal) {

@@ -194,7 +194,8 @@ impl<S: Store> StarNode<S> {
             }
             Control::Plane(plane) => self.plane = Some(plane),
             Control::Lease { until } => {
-                let (before, now) = (self.shared.lease_until, self.shared.now);
+                let before = self.shared.lease_until;
+                let now = self.shared.now;
                 // An expired lease counts when the agent gives it up, or renews it late.
                 let is_lost = before != Time::ZERO && (until == Time::ZERO || (before <= now && until > now));
                 self.shared.counters.leases_lost += u64::from(is_lost);

@@ -63,7 +63,9 @@ impl Replica {
         key: Key,
         condition: Condition,
     ) {
-        let (operation, request_id, value) = (Operation::Delete, RequestId::Unnamed, Bytes::new());
+        let operation = Operation::Delete;
+        let request_id = RequestId::Unnamed;
+        let value = Bytes::new();
         self.originate(cx, None, NewWrite { key, operation, condition, request_id, value, is_admitted: true }, None);
     }
 

@@ -61,7 +61,8 @@ const REUSED_MAX: usize = 16;
 impl PeerBatches {
     fn for_peers(&mut self, servers: &[ServerId]) -> &mut PeerBatch {
         let index = self.0.iter().position(|batch| batch.to == servers).unwrap_or_else(|| {
-            let (star, epoch) = (StarId(0), Epoch(0));
+            let star = StarId(0);
+            let epoch = Epoch(0);
             self.0.push(PeerBatch { to: servers.to_vec(), urgent: Vec::new(), star, epoch, sections: BytesMut::new() });
             self.0.len() - 1
         });
@@ -171,7 +172,8 @@ impl Replica {
         let mut peer_batches = mem::take(&mut cx.shared.peer_batches);
         let batch = peer_batches.for_peers(&self.peers);
         if batch.sections.is_empty() {
-            (batch.star, batch.epoch) = (self.star, self.view.epoch);
+            batch.star = self.star;
+            batch.epoch = self.view.epoch;
         }
         for peer in &self.peers {
             if !batch.urgent.contains(peer) && (is_for_all || self.is_ack_urgent(cx.config, *peer)) {
@@ -203,7 +205,8 @@ impl Replica {
 
     /// Sends the write batch before the turn ends.
     pub(crate) fn flush_write_batch<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        let (mut section, stamps) = (BytesMut::new(), mem::take(&mut self.stamps_due));
+        let mut section = BytesMut::new();
+        let stamps = mem::take(&mut self.stamps_due);
         self.put_section(&mut section, None);
         self.stamps_due = stamps;
         cx.effects.broadcast(&self.peers, &Message { tail: section.freeze(), ..self.message(Body::Letter) });
@@ -290,7 +293,8 @@ mod tests {
             stamp(5, Outcome::Forgotten, true),
             stamp(6, Outcome::Incomplete, false),
         ];
-        let (mut one, mut other) = (replica(3, 1 << 33), replica(1023, 2));
+        let mut one = replica(3, 1 << 33);
+        let mut other = replica(1023, 2);
         for stamp in stamps {
             one.log.push(stamp);
             one.stamps_due.push(stamp);

@@ -77,11 +77,15 @@ impl Replica {
             return;
         }
         cx.shared.journal.is_in_doubt = true;
-        let (epoch, founded) = (self.journaled.taken_over, self.view.founded);
+        let epoch = self.journaled.taken_over;
+        let founded = self.view.founded;
         // The star cannot resume from a copy that was never completed.
         let whole = self.ready >= self.catch_up.goal;
-        let (base, ready, committed) = (self.ready, self.ready, self.ready);
-        let (life, youngest) = (Incarnation(0), self.sessions.youngest());
+        let base = self.ready;
+        let ready = self.ready;
+        let committed = self.ready;
+        let life = Incarnation(0);
+        let youngest = self.sessions.youngest();
         // Each write raises the highest version by at most one.
         let highest_possible = Version(self.version_floor.round().0.saturating_add(ready.0));
         let version_floor = self.version_floor.max(highest_possible);
@@ -99,7 +103,9 @@ impl Replica {
         if let Some(record) =
             self.recorded.record.as_mut().filter(|record| self.recorded.is_from_journal && record.committed > committed)
         {
-            (record.base, record.ready, record.committed) = (committed, committed, committed);
+            record.base = committed;
+            record.ready = committed;
+            record.committed = committed;
         }
     }
 
@@ -202,7 +208,8 @@ impl Replica {
         self.commit_to(cx, record.committed);
         if self.recorded.is_from_journal && !view.may_lack_writes {
             // The journal has every write, and with them the results of requests and the highest version.
-            (self.recorded.may_resume, self.recorded.is_complete) = (false, true);
+            self.recorded.may_resume = false;
+            self.recorded.is_complete = true;
             cx.shared.counters.resumed += 1;
             return;
         }
@@ -222,7 +229,8 @@ impl Replica {
             let youngest = ClientId { born: record.youngest, draw: u32::MAX };
             self.sessions = Sessions::after(Evicted { youngest, last: record.committed });
         }
-        (self.recorded.may_resume, self.recorded.is_complete) = (false, true);
+        self.recorded.may_resume = false;
+        self.recorded.is_complete = true;
         cx.shared.counters.resumed += 1;
     }
 
@@ -263,7 +271,8 @@ impl Replica {
         if let Some(record) = self.recorded.record.as_mut().filter(is_outdated) {
             // An inexact record stays inexact until this server has installed a view.
             let life = if record.is_exact() { cx.config.incarnation } else { record.life };
-            (record.whole, record.life) = (false, life);
+            record.whole = false;
+            record.life = life;
             cx.store.note(self.star, record);
         }
     }
@@ -275,9 +284,13 @@ impl Replica {
         committed: Seq,
     ) {
         if cx.config.has_bug(Bug::WholeIgnored) {
-            let (cluster, life) = (cx.shared.cluster_mark, cx.config.incarnation);
-            let (founded, epoch) = (self.view.founded, self.view.epoch);
-            let (base, ready, whole) = (committed, committed, true);
+            let cluster = cx.shared.cluster_mark;
+            let life = cx.config.incarnation;
+            let founded = self.view.founded;
+            let epoch = self.view.epoch;
+            let base = committed;
+            let ready = committed;
+            let whole = true;
             let record = Note { cluster, life, founded, epoch, base, ready, committed, whole, ..Note::default() };
             cx.store.note(self.star, &record);
             self.recorded.record = Some(record);
@@ -295,10 +308,13 @@ impl Replica {
     /// Records that the star starts empty, and that this server has not acknowledged anything in it yet. Nothing is committed before it
     /// does.
     pub(crate) fn record_creation<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
-        let (cluster, life, founded) = (cx.shared.cluster_mark, cx.config.incarnation, view.founded);
+        let cluster = cx.shared.cluster_mark;
+        let life = cx.config.incarnation;
+        let founded = view.founded;
         let record = Note { cluster, life, founded, epoch: founded, whole: true, ..Note::default() };
         cx.store.note(self.star, &record);
-        (self.recorded.record, self.recorded.is_complete) = (Some(record), true);
+        self.recorded.record = Some(record);
+        self.recorded.is_complete = true;
     }
 
     /// Records an epoch as soon as a write may be committed in it: direct readers of the store do not wait for the end of the turn.
@@ -330,7 +346,9 @@ impl Replica {
             self.recorded.is_complete = is_holder && self.committed >= self.base;
         }
         let whole = self.recorded.is_complete;
-        let (epoch, founded, cluster) = (self.view.epoch, self.view.founded, cx.shared.cluster_mark);
+        let epoch = self.view.epoch;
+        let founded = self.view.founded;
+        let cluster = cx.shared.cluster_mark;
         let before = std::mem::replace(&mut self.recorded.last_turn, (epoch, self.ready));
         let is_late = cx.config.has_bug(Bug::ReadyNotedLate) && before.0 == epoch;
         let ready = if is_late { before.1 } else { self.ready };
@@ -339,7 +357,8 @@ impl Replica {
         };
         if let Some(record) = self.recorded.record.as_mut().filter(is_same) {
             if (record.ready, record.committed) != (ready, self.committed) {
-                (record.ready, record.committed) = (ready, self.committed);
+                record.ready = ready;
+                record.committed = self.committed;
                 cx.store.note_progress(self.star, ready, self.committed);
             }
             return;
@@ -347,16 +366,21 @@ impl Replica {
         if cx.config.has_bug(Bug::EpochNotedLate) && before.0 != epoch {
             return;
         }
-        let (version_floor, youngest) = (self.version_floor, self.sessions.youngest());
-        let (life, base, committed) = (cx.config.incarnation, self.base, self.committed);
+        let version_floor = self.version_floor;
+        let youngest = self.sessions.youngest();
+        let life = cx.config.incarnation;
+        let base = self.base;
+        let committed = self.committed;
         let record = Note { cluster, life, founded, epoch, base, ready, committed, version_floor, youngest, whole };
         cx.store.note(self.star, &record);
-        (self.recorded.record, self.recorded.is_from_journal) = (Some(record), false);
+        self.recorded.record = Some(record);
+        self.recorded.is_from_journal = false;
     }
 
     /// Records the version floor and the youngest client before a write is applied.
     pub(crate) fn record_bounds<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        let (version_floor, youngest) = (self.version_floor, self.sessions.youngest());
+        let version_floor = self.version_floor;
+        let youngest = self.sessions.youngest();
         if let Some(record) = &mut self.recorded.record
             && (record.version_floor < version_floor || record.youngest < youngest)
         {

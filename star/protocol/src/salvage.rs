@@ -237,7 +237,8 @@ impl<'a> Merged<'a> {
 
     /// Applies the salvaged entries that follow a star's prefix, and records what is missing.
     fn finish_star(&mut self, history: &View, base: Option<&Replica>, newest: Option<(&ClusterState, &View)>) {
-        let (star, sources) = (history.star, self.sources);
+        let star = history.star;
+        let sources = self.sources;
         let logs = sources.iter().filter_map(|source| source.recovered.logs.get(&star));
         let mut ends: Vec<LogEnd> = logs.map(|log| log.reached()).collect();
         let mut last = history.resumed.map_or(Seq(0), |resumed| resumed.seq);

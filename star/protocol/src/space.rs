@@ -127,7 +127,8 @@ impl Replica {
     pub(crate) fn ask_for_space<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
         let Some(write) = self.buffer.get(&id).filter(|_| !self.space.inquiries.contains_key(&id)) else { return };
         self.broadcast(cx, Body::AskSpace(write.head.clone()));
-        let (key_hash, awaited) = (write.head.key.hash(), self.peers.clone());
+        let key_hash = write.head.key.hash();
+        let awaited = self.peers.clone();
         self.space.inquiries.insert(id, Inquiry { key_hash, awaited, is_refused: false, asked_at: cx.now, repeats: 0 });
     }
 
@@ -192,7 +193,8 @@ impl Replica {
             let Some(write) = self.buffer.get(id) else { return false };
             let timeout = retransmit_timeout(cx.config.repair_after, inquiry.repeats, write.head.value_bytes);
             if write.seq.is_none() && !inquiry.awaited.is_empty() && cx.now.since(inquiry.asked_at) >= timeout {
-                (inquiry.asked_at, inquiry.repeats) = (cx.now, inquiry.repeats + 1);
+                inquiry.asked_at = cx.now;
+                inquiry.repeats = inquiry.repeats + 1;
                 cx.effects.broadcast(&inquiry.awaited, &self.message(Body::AskSpace(write.head.clone())));
             }
             true
@@ -232,7 +234,8 @@ impl Replica {
         cx: &Context<'_, S, E>,
         write: WriteId,
     ) -> ResponseBody {
-        let (star, leader) = (self.star, self.view.leader);
+        let star = self.star;
+        let leader = self.view.leader;
         let why = if self.space.disk_refusals.contains(&write) || !cx.store.has_disk_room() {
             format!(
                 "the journal disk of a replica of star {star} is nearly full. Delete objects, or free space on that disk"

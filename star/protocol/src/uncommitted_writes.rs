@@ -162,7 +162,9 @@ mod tests {
             behind: 0,
             pass_on: PassOn::No,
         };
-        let (hint, epoch, said_at) = (Hint::default(), Epoch(1), Time::ZERO);
+        let hint = Hint::default();
+        let epoch = Epoch(1);
+        let said_at = Time::ZERO;
         Buffered {
             head,
             place: None,
@@ -183,7 +185,8 @@ mod tests {
         let ids = [id(0, 7), id(0, 7 + CELLS as u64), id(CELLS as u16, 7), id(0, 8)];
         assert_eq!(ids.map(|id| cell_of(&id)), [7, 7, 7, 8]);
         for steps in 0..8_usize.pow(5) {
-            let (mut writes, mut model) = (UncommittedWrites::default(), BTreeMap::new());
+            let mut writes = UncommittedWrites::default();
+            let mut model = BTreeMap::new();
             for turn in 0..5 {
                 let step = steps / 8_usize.pow(turn) % 8;
                 let id = ids[step % 4];

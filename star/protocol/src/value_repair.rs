@@ -86,13 +86,16 @@ impl Replica {
         key: &Key,
     ) -> Option<ResponseBody> {
         // A server has no list of peers until it has registered.
-        let (summary, cluster) = (cx.store.summary(key)?, cx.shared.cluster.clone()?);
+        let summary = cx.store.summary(key)?;
+        let cluster = cx.shared.cluster.clone()?;
         if self.value_repairs.repairs.get(key).is_none_or(|repair| repair.version != summary.version) {
             let others = cluster.present().filter(|server| server.id != cx.me() && server.level >= 1);
             let mut sources: Vec<ServerId> = others.map(|server| server.id).collect();
             sources.sort_by_key(|id| (!self.view.is_member(*id), !self.view.learners.contains(id)));
-            let (version, value_bytes) = (summary.version, summary.value_bytes as u32);
-            let (sources, unanswered) = (sources.into(), Vec::new());
+            let version = summary.version;
+            let value_bytes = summary.value_bytes as u32;
+            let sources = sources.into();
+            let unanswered = Vec::new();
             let repair = Repair { version, value_bytes, sources, unanswered, lacks_space: false, at: cx.now };
             self.value_repairs.repairs.insert(key.clone(), repair);
             self.ask_for_value(cx, key);

@@ -21,7 +21,8 @@ use crate::{
 /// applied every entry of earlier terms.
 pub(crate) async fn confirm(seat: &Seat<Types>, network: &Network) -> Option<Reign> {
     let metrics = seat.raft.server_metrics().borrow().clone();
-    let (vote, membership) = (metrics.vote, metrics.membership_config.membership());
+    let vote = metrics.vote;
+    let membership = metrics.membership_config.membership();
     // The metrics may be older than a vote for another member.
     let own_vote = seat.log.lock().unwrap_or_else(PoisonError::into_inner).vote;
     if metrics.state != ServerState::Leader || own_vote.map(|own| own.leader_id) != Some(vote.leader_id) {
@@ -29,7 +30,8 @@ pub(crate) async fn confirm(seat: &Seat<Types>, network: &Network) -> Option<Rei
     }
     let mut heartbeats = JoinSet::new();
     for voter in membership.voter_ids().filter(|voter| *voter != seat.store) {
-        let (network, addr) = (network.clone(), membership.get_node(&voter)?.addr.clone());
+        let network = network.clone();
+        let addr = membership.get_node(&voter)?.addr.clone();
         let heartbeat = AppendEntriesRequest::<Types> { vote, prev_log_id: None, entries: vec![], leader_commit: None };
         heartbeats.spawn(async move {
             (voter, network.ask(&addr, Some(voter), Ask::Append(heartbeat), LATE_RESPONSE_MAX).await)

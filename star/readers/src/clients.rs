@@ -83,7 +83,9 @@ impl Clients {
             self.free.push(slot);
             return (self.return_connection)(OffloadedConnection { stream, input, output, pass });
         }
-        let (is_returning, is_due, is_stalled) = (false, false, false);
+        let is_returning = false;
+        let is_due = false;
+        let is_stalled = false;
         self.slots[slot] =
             Some(Client { input: BytesMut::from(&input[..]), output, pass, is_returning, is_due, is_stalled });
         self.mark_due(slot);

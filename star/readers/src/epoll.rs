@@ -37,7 +37,9 @@ impl Epoll {
     pub(crate) fn new(wakeup: Arc<OwnedFd>) -> io::Result<Self> {
         let interest = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         epoll::add(&interest, &wakeup, epoll::EventData::new_u64(WAKEUP), epoll::EventFlags::IN)?;
-        let (streams, unsent, leaving) = (Vec::new(), Vec::new(), Vec::new());
+        let streams = Vec::new();
+        let unsent = Vec::new();
+        let leaving = Vec::new();
         Ok(Self {
             interest,
             wakeup,

@@ -82,7 +82,8 @@ impl Readers {
         reads: &Arc<ReadStats>,
         return_connection: ReturnConnection,
     ) -> io::Result<Self> {
-        let (reader, mut threads) = (Arc::new(reader), Vec::new());
+        let reader = Arc::new(reader);
+        let mut threads = Vec::new();
         let count = thread_count(options.threads);
         for number in 0..count {
             let wakeup = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
@@ -90,7 +91,8 @@ impl Readers {
             let responder = Responder::new(Arc::clone(&reader), Arc::clone(reads), options.key_bytes_max);
             let clients = Clients::new(responder, Arc::clone(&return_connection));
             let (started, is_started) = mpsc::sync_channel(1);
-            let (options, thread_wakeup) = (options.clone(), Arc::clone(&wakeup));
+            let options = options.clone();
+            let thread_wakeup = Arc::clone(&wakeup);
             let work = move || thread::start(&options, thread_wakeup, clients, &arrivals, &started);
             let running = Some(std::thread::Builder::new().name(format!("reader-{number}")).spawn(work)?);
             threads.push(Thread { connections: Some(connections), wakeup, running });

@@ -50,7 +50,8 @@ impl Responder {
 
     /// Prefetches the first read of each input, so that the cache misses of clients with one request each overlap.
     pub(crate) fn prefetch<'a>(&self, inputs: impl Iterator<Item = &'a [u8]>) {
-        let (mut keys, mut count) = ([KeyRef::new(""); BATCH_READS], 0);
+        let mut keys = [KeyRef::new(""); BATCH_READS];
+        let mut count = 0;
         for input in inputs.take(BATCH_READS) {
             if let NextRead::Whole(read) = next_read(input) {
                 keys[count] = KeyRef::new(read.key);
@@ -63,11 +64,13 @@ impl Responder {
     /// Serves the reads at the front of `input`, which begins at a frame boundary, and appends the responses to `output`.
     /// With `rights`, it stops at the first key that they do not cover.
     pub(crate) fn answer(&mut self, input: &[u8], output: &mut Vec<u8>, rights: Option<&Rights>) -> Served {
-        let (mut used, mut answered) = (0, 0);
+        let mut used = 0;
+        let mut answered = 0;
         let needs_server = loop {
             let mut reads = [ReadFrame { id: 0, key: "", frame_bytes: 0 }; BATCH_READS];
             let mut keys = [KeyRef::new(""); BATCH_READS];
-            let (mut count, mut at) = (0, used);
+            let mut count = 0;
+            let mut at = used;
             let next = loop {
                 match next_read(&input[at..]) {
                     // The server's thread refuses and counts it.
@@ -76,7 +79,8 @@ impl Responder {
                     }
                     NextRead::Whole(read) if count < BATCH_READS => {
                         (reads[count], keys[count]) = (read, KeyRef::new(read.key));
-                        (count, at) = (count + 1, at + read.frame_bytes);
+                        count = count + 1;
+                        at = at + read.frame_bytes;
                     }
                     next => break next,
                 }
@@ -85,7 +89,8 @@ impl Responder {
                 self.reader.prefetch(&keys[..count]);
             }
             for read in &reads[..self.answer_batch(&reads[..count], &keys, output)] {
-                (used, answered) = (used + read.frame_bytes, answered + 1);
+                used = used + read.frame_bytes;
+                answered = answered + 1;
             }
             match next {
                 _ if used < at => break true,
@@ -104,7 +109,8 @@ impl Responder {
         let Self { reader, key_bytes_max, value, .. } = self;
         let before = output.len();
         let answered = reader.batch(|batch| {
-            let (mut answered, mut bytes) = (0, 0);
+            let mut answered = 0;
+            let mut bytes = 0;
             for (read, key) in reads.iter().zip(keys) {
                 // Invalid keys are left to the server's thread, which sends the error.
                 if output.len() > OUTPUT_BYTES_MAX || read.key.is_empty() || read.key.len() > *key_bytes_max {
@@ -113,7 +119,8 @@ impl Responder {
                 let Some(body) = look_up(reader, batch, *key, value) else { break };
                 encode_with(FrameKind::Response, read.id, value.len(), output, |out| to_postcard(&body, out));
                 output.extend_from_slice(value);
-                (answered, bytes) = (answered + 1, bytes + value.len());
+                answered = answered + 1;
+                bytes = bytes + value.len();
             }
             (answered, bytes)
         });
@@ -170,7 +177,8 @@ mod tests {
             group: GroupAccess::None,
             huge_pages: false,
         };
-        let (mut store, key) = (MappedStore::create(&options).expect("a store"), Key::new("k"));
+        let mut store = MappedStore::create(&options).expect("a store");
+        let key = Key::new("k");
         let place = store.place(&key, Encoding::Raw, 1).expect("free space");
         store.fill(place, 0, b"v");
         store.mark_dirty(&key).expect("free space");
@@ -178,7 +186,9 @@ mod tests {
         store.set_serving(StarId(0), true);
         let mut responder =
             Responder::new(Arc::new(Reader::open(&options.path).expect("a readable store")), Arc::default(), 10);
-        let (get, mut input, mut output) = (Request::from(RequestBody::Get { key }), Vec::new(), Vec::new());
+        let get = Request::from(RequestBody::Get { key });
+        let mut input = Vec::new();
+        let mut output = Vec::new();
         (0..40).for_each(|id| encode(FrameKind::Request, id, &get, &[], &mut input));
 
         store.set_lease(Time(u64::MAX));

@@ -35,7 +35,9 @@ impl PreparedServer {
         let addr = options.told_addr(bound);
         let incarnation = new_incarnation();
         let mut node = options.node;
-        (node.incarnation, node.name, node.listens_at) = (incarnation, options.name.clone(), Some(bound));
+        node.incarnation = incarnation;
+        node.name = options.name.clone();
+        node.listens_at = Some(bound);
         let store_options = star_objstore::Options {
             path: options.store_path.clone(),
             capacity_bytes: options.store_capacity_bytes,
@@ -59,7 +61,8 @@ impl PreparedServer {
             }
         };
         let journal::OpenedNode { node, found, facts, is_durable, failing } = opened;
-        let (store, incarnation) = (node.store(), node.config().incarnation);
+        let store = node.store();
+        let incarnation = node.config().incarnation;
         let mut limits = options.limits;
         limits.connections_max = make_room(limits.connections_max);
         let reader_options = star_readers::Options {
@@ -70,7 +73,8 @@ impl PreparedServer {
         };
         let readers = readers::start(&reader_options, store, &waker)?;
         if options.store_huge_pages {
-            let (huge_bytes, file_bytes) = (store.huge_bytes(), store.reserved_bytes());
+            let huge_bytes = store.huge_bytes();
+            let file_bytes = store.reserved_bytes();
             info!(
                 huge_bytes,
                 file_bytes, "huge pages are enabled: huge_bytes of the store file use them, the rest uses normal pages"
@@ -117,7 +121,8 @@ impl PreparedServer {
     /// Starts the server. It is listening when this returns, and joins its cluster in the background.
     pub(super) fn start(self) -> Result<Host<Node>, HostError> {
         let Self { listener, host, node, waker, readers, has_auto_readers, records_metrics } = self;
-        let (plane, retirement) = (host.plane.clone(), Retirement::for_host(&host));
+        let plane = host.plane.clone();
+        let retirement = Retirement::for_host(&host);
         let companions = move |server: &mut Server<Node>| {
             // This is the only place that sets it, so it cannot fail.
             let _ = waker.set(server.handle());

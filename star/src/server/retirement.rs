@@ -15,7 +15,8 @@ pub(super) struct Retirement {
 impl Retirement {
     /// Returns `None` unless the host is to be retired.
     pub(super) fn for_host(host: &HostOptions) -> Option<Self> {
-        let (name, stop) = (host.name.clone(), host.company.stop.clone());
+        let name = host.name.clone();
+        let stop = host.company.stop.clone();
         host.company.retires.then_some(Self { name, stop })
     }
 

@@ -129,7 +129,8 @@ impl ServerKeys {
     }
 
     async fn follow_folder(&self) {
-        let (mut exposed, path) = (None, self.folder.path().display());
+        let mut exposed = None;
+        let path = self.folder.path().display();
         loop {
             if std::mem::replace(&mut exposed, self.folder.exposed_file()) != exposed
                 && let Some(file) = &exposed
@@ -146,7 +147,8 @@ impl ServerKeys {
 
     /// Loads the folder if it has changed. After an error, the previous certificates stay in use.
     fn reload(&self) -> Result<(), String> {
-        let (mut state, path) = (self.state.borrow_mut(), self.folder.path().display());
+        let mut state = self.state.borrow_mut();
+        let path = self.folder.path().display();
         if state.loaded.is_none() && !self.folder.exists() {
             return Ok(());
         }
@@ -180,7 +182,8 @@ impl ServerKeys {
     async fn follow_plane(&self, plane: &Plane) -> String {
         let mut next_check = Time::ZERO;
         loop {
-            let (began, has_folder) = (Clock.now(), self.state.borrow().loaded.is_some());
+            let began = Clock.now();
+            let has_folder = self.state.borrow().loaded.is_some();
             if has_folder {
                 match self.poll(plane).await {
                     Ok(true) => self.security.confirm_keys(began + self.valid_for),

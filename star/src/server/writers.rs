@@ -62,7 +62,8 @@ fn divide_resources(options: &ServerOptions, threads: usize) -> ServerOptions {
     options.store_capacity_bytes /= count;
     options.store_entries_max = options.store_entries_max.map(|entries| (entries / count).max(1));
     options.readers = (star_readers::thread_count(options.readers) / threads).max(1);
-    let (node, limits) = (&mut options.node, &mut options.limits);
+    let node = &mut options.node;
+    let limits = &mut options.limits;
     let frame_bytes = limits.frame_bytes_max as usize;
     node.buffer_bytes_max = (node.buffer_bytes_max / count).max(node.value_bytes_max as u64);
     if node.copy_bytes_per_second > 0 {

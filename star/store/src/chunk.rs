@@ -44,7 +44,8 @@ impl Block {
         if self.unmarked_encoding()? != StoredEncoding::Extended {
             return None;
         }
-        let (bytes, mut wanted) = (self.shape.value_bytes(), TRAILER_BYTES_GUESS);
+        let bytes = self.shape.value_bytes();
+        let mut wanted = TRAILER_BYTES_GUESS;
         loop {
             let skipped = bytes.saturating_sub(wanted) / WORD * WORD;
             if !memory.copy((self.value_at() + skipped) / WORD, bytes - skipped, buffer) {

@@ -88,7 +88,8 @@ impl SparseFile {
         if range.is_empty() {
             return Ok(());
         }
-        let (at, bytes) = (range.start as u64, range.len() as u64);
+        let at = range.start as u64;
+        let bytes = range.len() as u64;
         match retry_on_intr(|| fallocate(&*self.file, FallocateFlags::empty(), at, bytes)) {
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.fill_holes(at..at + bytes)?,
             result => result?,
@@ -103,7 +104,8 @@ impl SparseFile {
 
     /// Writes zeros into the holes of `range`, for a file system without `fallocate`.
     fn fill_holes(&self, range: Range<u64>) -> io::Result<()> {
-        let (zeros, mut at) = (vec![0; 1 << 20], range.start);
+        let zeros = vec![0; 1 << 20];
+        let mut at = range.start;
         while at < range.end {
             at = seek(&*self.file, SeekFrom::Hole(at))?;
             let data = match seek(&*self.file, SeekFrom::Data(at)) {

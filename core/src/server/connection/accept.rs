@@ -86,7 +86,8 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         self.with(|connection| connection.access.set_tls(&session));
         if purpose != Purpose::Client {
             let decision = self.with_access(|access| access.authorize(Action::ServerFrame))?;
-            let (is_server, mut confirmation) = (decision.is_ok(), Vec::new());
+            let is_server = decision.is_ok();
+            let mut confirmation = Vec::new();
             let body = decision.map_or_else(|denial| ResponseBody::Error(denial.failure), |()| ResponseBody::Done);
             json::response(&body, &[], &mut confirmation);
             session.send(socket, &confirmation).await.ok().filter(|()| is_server)?;

@@ -148,7 +148,8 @@ impl Io {
 
     pub(super) fn flush_one(&mut self, id: ConnectionId) {
         let Some(connection) = self.get(id) else { return };
-        (connection.is_dirty, connection.batched) = (false, 0);
+        connection.is_dirty = false;
+        connection.batched = 0;
         if connection.is_blocked {
             return;
         }

@@ -31,10 +31,14 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let (mut changes, mut losses) = (0, 0);
+    let mut changes = 0;
+    let mut losses = 0;
     for seed in seeds {
         match run(seed, bug, trace) {
-            Ok(summary) => (changes, losses) = (changes + summary.voter_changes, losses + summary.lost_voters),
+            Ok(summary) => {
+                changes = changes + summary.voter_changes;
+                losses = losses + summary.lost_voters;
+            }
             Err(why) => {
                 eprintln!("seed {seed} fails: {why}");
                 return ExitCode::FAILURE;
@@ -52,7 +56,10 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
         let number = || value.parse::<u32>().map(u64::from).map_err(|_| format!("{word} needs a number"));
         match word.as_str() {
             "--seeds" => options.seeds = 0..number()?,
-            "--seed" => (options.seeds, options.trace) = (number()?..number()? + 1, true),
+            "--seed" => {
+                options.seeds = number()?..number()? + 1;
+                options.trace = true;
+            }
             "--bug" => {
                 let bug = Bug::ALL.into_iter().find(|bug| format!("{bug:?}") == value);
                 options.bug = Some(bug.ok_or_else(|| format!("--bug must be one of {:?}", Bug::ALL))?);

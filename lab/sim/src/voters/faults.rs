@@ -23,7 +23,8 @@ impl World {
         let until = (self.now + self.random.between(1, 4 * LIVE_FOR)).min(FAULTS_END);
         let is_active = |at: &usize| self.cluster.servers[*at].standing == Standing::Active;
         let has_other_active = present.iter().any(|other| *other != at && is_active(other));
-        let (store, kinds) = (self.machines[at].member.store, if target.is_some() { 5 } else { 12 });
+        let store = self.machines[at].member.store;
+        let kinds = if target.is_some() { 5 } else { 12 };
         let fault = match self.random.below(kinds) {
             0 => self.crash(at, until),
             1 => {
@@ -71,8 +72,11 @@ impl World {
 
     pub(super) fn add_server(&mut self) {
         let id = self.new_id();
-        let (name, addr, zone) = (format!("s{id}"), format!("host-{id}:7000"), *self.random.pick(&ZONES));
-        let (zone, level) = (zone.to_owned(), ServerRecord::LEVEL);
+        let name = format!("s{id}");
+        let addr = format!("host-{id}:7000");
+        let zone = *self.random.pick(&ZONES);
+        let zone = zone.to_owned();
+        let level = ServerRecord::LEVEL;
         self.cluster.servers.push(ServerRecord { name, addr, zone, level, ..ServerRecord::default() });
         let election_timeout = self.random.between(ELECTION_TIMEOUT.0, ELECTION_TIMEOUT.1);
         self.machines.push(Machine { member: Member::new(id), election_timeout, ..Machine::default() });

@@ -44,7 +44,8 @@ impl World {
         self.machines[at].announcements.retain(|_, (_, _, last)| now < *last + LIVE_FOR);
         for other in 0..self.machines.len() {
             if self.are_connected(at, other) {
-                let (store, site) = (self.machines[other].member.store, self.site(other));
+                let store = self.machines[other].member.store;
+                let site = self.site(other);
                 let known = self.machines[at].announcements.entry(store).or_insert((site.clone(), now, now));
                 if known.0 == site {
                     known.2 = now;
@@ -62,18 +63,23 @@ impl World {
             return Err(format!("an acknowledged entry is lost: {} has another at index {index}", member.store));
         }
         if count > self.acknowledged.len() {
-            (self.acknowledged, self.acknowledged_at) = (entries.to_vec(), self.now);
+            self.acknowledged = entries.to_vec();
+            self.acknowledged_at = self.now;
         }
         Ok(())
     }
 
     fn facts(&self, at: usize) -> Option<Facts> {
-        let (member, membership) = (&self.machines[at].member, self.machines[at].member.membership());
+        let member = &self.machines[at].member;
+        let membership = self.machines[at].member.membership();
         let leader = member.leader()?;
         let mut facts = Facts::default();
-        (facts.leader, facts.knows_who_runs) = (member.store, self.now >= leader.since + LIVE_FOR);
-        (facts.voter_sets, facts.members) = (membership.voter_sets.clone(), membership.members.clone());
-        (facts.cluster, facts.ttl_max) = (Some(self.cluster.clone()), (!self.has_older_release()).then_some(LEASE));
+        facts.leader = member.store;
+        facts.knows_who_runs = self.now >= leader.since + LIVE_FOR;
+        facts.voter_sets = membership.voter_sets.clone();
+        facts.members = membership.members.clone();
+        facts.cluster = Some(self.cluster.clone());
+        facts.ttl_max = (!self.has_older_release()).then_some(LEASE);
         for (store, (site, since, _)) in
             self.machines[at].announcements.iter().filter(|(_, (_, _, last))| self.now < last + LIVE_FOR)
         {

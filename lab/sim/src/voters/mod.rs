@@ -165,7 +165,8 @@ impl World {
         let membership = Rc::new(Membership { voter_sets: vec![members.keys().copied().collect()], members });
         world.acknowledged = vec![Entry { term: 0, id: 0, changes_membership: true, membership }];
         for machine in &mut world.machines {
-            (machine.member.log, machine.member.synced) = (world.acknowledged.clone(), 1);
+            machine.member.log = world.acknowledged.clone();
+            machine.member.synced = 1;
         }
         world
     }
@@ -225,8 +226,10 @@ impl World {
     }
 
     fn step(&mut self, at: usize) -> Result<(), String> {
-        let (now, machine) = (self.now, &mut self.machines[at]);
-        let (membership, member) = (machine.member.membership(), &mut machine.member);
+        let now = self.now;
+        let machine = &mut self.machines[at];
+        let membership = machine.member.membership();
+        let member = &mut machine.member;
         if machine.disk_stuck_until <= now && self.random.chance(600_000) {
             member.synced = member.log.len();
         }
@@ -234,7 +237,9 @@ impl World {
             return self.lead(at);
         }
         if member.try_lead(now) {
-            let (store, term, id) = (member.store, member.term, self.new_id());
+            let store = member.store;
+            let term = member.term;
+            let id = self.new_id();
             self.machines[at].member.append(id, None);
             self.note(|| format!("{store} leads in term {term}"));
         } else if membership.is_voter(member.store) && now >= member.contacted_at + machine.election_timeout {

@@ -99,13 +99,16 @@ impl Member {
     }
 
     pub(super) fn enter_term(&mut self, term: u64) {
-        (self.term, self.voted_for, self.role) = (term, None, Role::Follower);
+        self.term = term;
+        self.voted_for = None;
+        self.role = Role::Follower;
     }
 
     /// Starts an election, and returns the request for the other voters.
     pub(super) fn campaign(&mut self, now: u64) -> Message {
         self.enter_term(self.term + 1);
-        (self.voted_for, self.contacted_at) = (Some(self.store), now);
+        self.voted_for = Some(self.store);
+        self.contacted_at = now;
         self.role = Role::Candidate(BTreeSet::from([self.store]));
         let (last_term, log_len) = self.log_rank();
         Message::RequestVote { last_term, log_len }
@@ -135,7 +138,8 @@ impl Member {
             (Message::RequestVote { last_term, log_len }, _)
                 if (last_term, log_len) >= rank && self.voted_for.is_none_or(|store| store == from) =>
             {
-                (self.voted_for, self.contacted_at) = (Some(from), now);
+                self.voted_for = Some(from);
+                self.contacted_at = now;
                 return Some(Message::Vote);
             }
             (Message::Vote, Role::Candidate(votes)) => drop(votes.insert(from)),
@@ -143,9 +147,11 @@ impl Member {
                 let common = self.log.iter().zip(&log).take_while(|(own, other)| own.id == other.id).count();
                 let sent = log.len();
                 if common < sent {
-                    (self.log, self.synced) = (log, self.synced.min(common));
+                    self.log = log;
+                    self.synced = self.synced.min(common);
                 }
-                (self.role, self.contacted_at) = (Role::Follower, now);
+                self.role = Role::Follower;
+                self.contacted_at = now;
                 return Some(Message::Ack(self.synced.min(sent)));
             }
             (Message::Ack(count), Role::Leader(leader)) => {
@@ -191,7 +197,8 @@ impl Member {
             let mut of_this_term = (1..=self.log.len()).rev().take_while(|count| self.log[count - 1].term == self.term);
             of_this_term.find(|count| membership.has_quorum(|store| count_at(store) >= *count)).unwrap_or(0)
         };
-        let (in_memory, on_disks) = (on_quorum(self.log.len()), on_quorum(self.synced));
+        let in_memory = on_quorum(self.log.len());
+        let on_disks = on_quorum(self.synced);
         leader.committed = leader.committed.max(in_memory);
         on_disks
     }

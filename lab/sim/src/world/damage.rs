@@ -113,7 +113,9 @@ impl<S: Subject> World<S> {
     fn mount(&mut self, id: ServerId) {
         let server = self.server(id);
         if let Some((disk, lineage)) = server.faults.unmounted.take() {
-            (server.disk, server.lineage, server.document) = (disk, lineage, None);
+            server.disk = disk;
+            server.lineage = lineage;
+            server.document = None;
             server.faults.has_seen_damage = server.disk.hides_any();
             self.trace.event(self.now, &[17, id.0.into()], &[], || format!("END OF FAULT {id}: its disk is mounted"));
         }

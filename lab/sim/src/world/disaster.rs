@@ -95,7 +95,8 @@ impl<S: Subject> World<S> {
 
         let mut request = RecoveryRequest::default();
         let info = |id: &ServerId| ServerInfo::new(server_name(*id), "");
-        (request.survivors, request.now_ms) = (survivors.iter().map(info).collect(), self.now / MS);
+        request.survivors = survivors.iter().map(info).collect();
+        request.now_ms = self.now / MS;
         request.accepts_loss = self.fault_random.chance(300_000);
         let (revision, stored) = self.surviving_document(&survivors);
         let plan = plan_recovery(&stored, revision, &request);
@@ -103,7 +104,8 @@ impl<S: Subject> World<S> {
             format!("DISASTER survivors {survivors:?}, revision {revision}, floors {floors:?}, lossy: {is_lossy}")
         });
         self.disasters.count += 1;
-        (self.disasters.floors, self.disasters.accepts_loss) = (floors, request.accepts_loss);
+        self.disasters.floors = floors;
+        self.disasters.accepts_loss = request.accepts_loss;
         if is_lossy {
             self.restart_checks(plan.state.stars[0].epoch);
         }
@@ -155,7 +157,10 @@ impl<S: Subject> World<S> {
 
     fn erase(&mut self, id: ServerId) {
         let server = self.server(id);
-        (server.disk, server.document, server.left, server.backup) = (Disk::default(), None, None, None);
+        server.disk = Disk::default();
+        server.document = None;
+        server.left = None;
+        server.backup = None;
         self.disasters.with_old_data.remove(&id);
     }
 
@@ -220,7 +225,8 @@ impl<S: Subject> World<S> {
             if before.recovering(view.star).is_none() || view.is_lost() {
                 continue;
             }
-            let (star, is_reset) = (view.star, view.founded > old.founded);
+            let star = view.star;
+            let is_reset = view.founded > old.founded;
             if is_reset && !has_consent && !self.disasters.accepts_loss {
                 return Err(format!("no loss without consent: star {star} was reset after a disaster"));
             }

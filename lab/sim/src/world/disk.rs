@@ -111,7 +111,8 @@ impl Disk {
                 log.push(Some(records.to_vec()));
             } else if bug == Some(DiskBug::DamageIgnored) {
                 // Drop the snapshots too: those taken after the damaged batch would reveal the damage.
-                let (mut bytes, mut chain) = (Vec::new(), Chain::default());
+                let mut bytes = Vec::new();
+                let mut chain = Chain::default();
                 found.records[..number].iter().for_each(|records| chain.append(records, BLOCK, &mut bytes));
                 *self = Self { bytes, ..Self::default() };
                 return self.open(None, stars);
@@ -122,9 +123,11 @@ impl Disk {
                 );
             }
         }
-        let (end, chain) = (found.end, found.chain);
+        let end = found.end;
+        let chain = found.chain;
         self.bytes.resize(end, 0);
-        let (bytes, files) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.files));
+        let bytes = std::mem::take(&mut self.bytes);
+        let files = std::mem::take(&mut self.files);
         let lacks_end = self.lacks_end && bug != Some(DiskBug::MissingEndIgnored);
         *self = Self { bytes, synced: end, chain, files, lacks_end, ..Self::default() };
         (snapshots, log)
@@ -223,7 +226,8 @@ impl Disk {
 
     /// Ends a hang.
     pub(crate) fn recover(&mut self) {
-        (self.hangs, self.is_syncing) = (false, false);
+        self.hangs = false;
+        self.is_syncing = false;
     }
 
     /// Simulates a power failure. Each unsynced block may or may not survive.
@@ -253,7 +257,8 @@ impl Disk {
 
     /// Simulates a kill of the process: written data survives, queued data does not.
     pub(crate) fn close_abruptly(&mut self) {
-        let (bytes, files) = (std::mem::take(&mut self.bytes), std::mem::take(&mut self.files));
+        let bytes = std::mem::take(&mut self.bytes);
+        let files = std::mem::take(&mut self.files);
         *self = Self { synced: bytes.len(), bytes, files, lacks_end: self.lacks_end, ..Self::default() };
     }
 
@@ -311,9 +316,12 @@ impl Disk {
             return false;
         }
         let kept = &found.records[..found.records.len() - 1 - random.below(spare as u64) as usize];
-        let (mut bytes, mut chain) = (Vec::new(), Chain::default());
+        let mut bytes = Vec::new();
+        let mut chain = Chain::default();
         kept.iter().for_each(|records| chain.append(records, BLOCK, &mut bytes));
-        (self.synced, self.bytes, self.files.checkpoint) = (bytes.len(), bytes, None);
+        self.synced = bytes.len();
+        self.bytes = bytes;
+        self.files.checkpoint = None;
         true
     }
 

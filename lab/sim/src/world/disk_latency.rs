@@ -40,6 +40,7 @@ impl DiskLatency {
 
     /// Restores the normal latency and clears the slow state at once.
     pub(crate) fn recover(&mut self) {
-        (self.slowed_by, self.slow_since) = (0, None);
+        self.slowed_by = 0;
+        self.slow_since = None;
     }
 }

@@ -60,7 +60,8 @@ pub(super) fn is_object_request(token: Token) -> bool {
 impl Objects {
     /// Returns the state if the option is on. Its random numbers are separate, so that other runs do not depend on it.
     pub(super) fn new(seed: u64, world: &Settings) -> Option<Self> {
-        let (settings, mut random) = (world.objects?, Random::new(seed ^ 0x4f42_4a45_4354));
+        let settings = world.objects?;
+        let mut random = Random::new(seed ^ 0x4f42_4a45_4354);
         Some(Self {
             settings,
             clients: (0..settings.clients).map(|number| Client::new(number, random.fork())).collect(),
@@ -156,7 +157,8 @@ impl<S: Subject> World<S> {
     /// Checks a server's objects after its turn.
     pub(super) fn check_objects(&mut self, id: ServerId) -> Result<(), String> {
         self.record_expiry_times(id);
-        let (has_lost, server) = (self.may_have_lost_writes(), &self.servers[usize::from(id.0)]);
+        let has_lost = self.may_have_lost_writes();
+        let server = &self.servers[usize::from(id.0)];
         let (Some(objects), Some(node)) = (&mut self.objects, server.node.as_ref().and_then(S::as_star)) else {
             return Ok(());
         };

@@ -84,7 +84,8 @@ impl<T> Driven<T> {
 
     fn start_thread(&mut self) -> Result<(), ClientError> {
         if self.thread.is_none() {
-            let ((stop, stopped), runtime) = (oneshot::channel(), Arc::clone(&self.runtime));
+            let (stop, stopped) = oneshot::channel();
+            let runtime = Arc::clone(&self.runtime);
             let run = move || drop(runtime.block_on(stopped));
             thread::Builder::new().name("star-stream".into()).spawn(run).map_err(ClientError::unexpected)?;
             self.thread = Some(stop);

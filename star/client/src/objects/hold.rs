@@ -71,7 +71,8 @@ impl Hold {
     /// Takes a hold in the background, if this value still exists after `delay`.
     pub(super) fn take_after(client: StarClient, key: Key, runs: Vec<RunId>, mut delay: Duration) -> Self {
         let state = Arc::new(State { client, key, id: random_id(), runs, may_exist: AtomicBool::new(false) });
-        let (renewing, runtime) = (Arc::clone(&state), Handle::current());
+        let renewing = Arc::clone(&state);
+        let runtime = Handle::current();
         let renewals = runtime.spawn(async move {
             loop {
                 sleep(delay).await;

@@ -97,7 +97,9 @@ impl ObjectReader {
         range: ByteRange,
         (info, runs, buffered): (ObjectInfo, Vec<Run>, Bytes),
     ) -> Self {
-        let (client, range, ids) = (client.clone(), range.within(info.size), runs.iter().map(|run| run.id).collect());
+        let client = client.clone();
+        let range = range.within(info.size);
+        let ids = runs.iter().map(|run| run.id).collect();
         let hold = (!runs.is_empty()).then(|| Hold::take_after(client.clone(), key.clone(), ids, HOLD_AFTER));
         let unrequested = ChunkRanges::new(runs, range.clone());
         Self {
@@ -159,7 +161,8 @@ impl ObjectReader {
         if self.hold.is_none() && self.failure.is_none() {
             return Ok(std::mem::take(&mut self.buffered));
         }
-        let (mut all, bytes) = (Vec::new(), self.range.end - self.range.start);
+        let mut all = Vec::new();
+        let bytes = self.range.end - self.range.start;
         all.try_reserve_exact(usize::try_from(bytes).unwrap_or(usize::MAX)).map_err(|_| {
             let text = format!(
                 "{bytes} bytes of {:?} do not fit into memory. Read the object as a stream, or in ranges",

@@ -88,7 +88,8 @@ impl StarClient {
     ///
     /// `REPLACED` if a source no longer has the given version. If one is deleted later, the commit may fail with `INCOMPLETE`.
     pub async fn concatenate(&self, key: &str, mut sources: &[(String, Version)]) -> Result<Staged, ClientError> {
-        let (stars, mut shared) = (self.star_count()?, Vec::new());
+        let stars = self.star_count()?;
+        let mut shared = Vec::new();
         while let [(source, version), rest @ ..] = sources {
             let source = Key::new(source.as_str());
             if source.star(stars) != Key::new(key).star(stars) {

@@ -69,7 +69,8 @@ impl Upload {
     pub(super) fn send(&mut self, chunk: Bytes) {
         let id = ChunkId::new(self.key.clone(), self.run.id, self.run.chunks() as u32);
         self.run.bytes += chunk.len() as u64;
-        let (client, is_full) = (self.client.clone(), chunk.len() == self.chunk_bytes());
+        let client = self.client.clone();
+        let is_full = chunk.len() == self.chunk_bytes();
         self.in_flight.spawn(async move {
             if is_full && client.put_chunk_in_place(&id, &chunk).await.is_some() {
                 return Ok(());

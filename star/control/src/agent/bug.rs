@@ -149,7 +149,9 @@ impl Bug {
                     let copies = claims.filter(|(_, claim)| claim.whole && claim.may_be_of(view));
                     let shortest = copies.min_by_key(|(_, claim)| claim.committed).filter(|_| !view.is_lost());
                     if let (Some((id, claim)), Some(resumed)) = (shortest, &mut view.resumed) {
-                        (view.members, view.leader, resumed.seq) = (vec![id], id, claim.committed);
+                        view.members = vec![id];
+                        view.leader = id;
+                        resumed.seq = claim.committed;
                         view.learners.clear();
                     }
                 }
@@ -180,7 +182,9 @@ impl Bug {
             }
             Self::StrangerRevives => {
                 for view in after.stars.iter_mut().filter(|view| view.founded.0 > 0 && !view.is_member(id)) {
-                    let (star, epoch, founded) = (view.star, view.epoch.next(), view.founded);
+                    let star = view.star;
+                    let epoch = view.epoch.next();
+                    let founded = view.founded;
                     *view = View { star, epoch, founded, members: vec![id], leader: id, ..View::default() };
                 }
             }

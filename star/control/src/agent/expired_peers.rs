@@ -20,7 +20,9 @@ impl ExpiredPeers {
     /// Logs what has changed since the last update. `alive` are the servers that hold a lease.
     pub(super) fn update(&mut self, me: ServerId, state: &ClusterState, alive: &BTreeSet<ServerId>) {
         for server in state.servers.iter().filter(|server| server.id != me) {
-            let (id, peer, addr) = (server.id, &server.name, &server.addr);
+            let id = server.id;
+            let peer = &server.name;
+            let addr = &server.addr;
             let is_in = |view: &View| view.is_member(id) || view.learners.contains(&id);
             // A server that stops in order releases its lease, which is no failure.
             let is_expected = matches!(server.standing, Standing::Active | Standing::Draining);

@@ -164,7 +164,9 @@ impl Agent {
                 }
             }
         }
-        let (until, answered, next) = (*until, *answered, now + lease.look_every() / 10);
+        let until = *until;
+        let answered = *answered;
+        let next = now + lease.look_every() / 10;
         self.handover = if until <= now {
             Handover::Settling { until: now + lease.ttl * SETTLE_LEASES, next: now }
         } else {
@@ -247,14 +249,16 @@ mod tests {
 
     #[test]
     fn a_stopping_server_first_records_its_stop_and_joins_no_view() {
-        let (mut state, both) = (ClusterState::new("test-1", 1), BTreeSet::from([ServerId(0), ServerId(1)]));
+        let mut state = ClusterState::new("test-1", 1);
+        let both = BTreeSet::from([ServerId(0), ServerId(1)]);
         for name in ["a", "b"] {
             let record = ServerRecord { name: name.into(), incarnation: Incarnation(1), ..ServerRecord::default() };
             state = registered(&state, &record, &both).0;
         }
         // a holds the star and is stopping. b is a learner that is ready to join, and is stopping too.
         state.servers[0].standing = Standing::Stopping;
-        let (members, learners) = (vec![ServerId(0)], vec![ServerId(1)]);
+        let members = vec![ServerId(0)];
+        let learners = vec![ServerId(1)];
         state.stars[0] = View { epoch: Epoch(8), founded: Epoch(1), members, learners, ..View::default() };
         let (next, is_done) = next_handover_step(&state, ServerId(1), &[(StarId(0), Epoch(8))], &both);
         let next = next.expect("the stop is recorded");

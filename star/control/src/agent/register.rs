@@ -222,7 +222,8 @@ impl Agent {
         if before.revision != Revision::ABSENT && after == before.state {
             return self.finish_registration(now, id, before.revision, after);
         }
-        let (revision, state) = (before.revision, Arc::clone(&before.state));
+        let revision = before.revision;
+        let state = Arc::clone(&before.state);
         let pending = Pending::Set { before, after: Arc::clone(&after), id };
         self.install(Purpose::Register(pending), revision, &state, &after);
         Ok(())
@@ -251,7 +252,9 @@ impl Agent {
             return false;
         }
         if *published != before.state {
-            let (expected, after, unleased) = (before.revision, Arc::clone(published), vec![self.me.name.clone()]);
+            let expected = before.revision;
+            let after = Arc::clone(published);
+            let unleased = vec![self.me.name.clone()];
             self.ask(
                 Purpose::Register(Pending::PublishLogs(Arc::clone(&before.state))),
                 Call::Set { expected, after, unleased },
@@ -368,7 +371,8 @@ impl Agent {
                 "the cluster is named {name:?}, but cluster.name is {ours:?}: set it to {name:?}"
             )));
         }
-        let (theirs, ours) = (state.stars.len(), self.config.plan.stars);
+        let theirs = state.stars.len();
+        let ours = self.config.plan.stars;
         if theirs != usize::from(ours) {
             return Err(AgentError::Mismatch(format!(
                 "the cluster was created with {theirs} stars, which cannot be changed, but cluster.stars is {ours}: set it \

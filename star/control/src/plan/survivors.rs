@@ -67,7 +67,9 @@ fn merge_view(state: &mut ClusterState, known: &View, last: LastView) {
     let (Some(entry), Some(view)) = (entry, state.stars.get_mut(usize::from(known.star.0))) else { return };
     let history = |view: &View| -> (Epoch, Option<Resumed>) { (view.founded, view.resumed) };
     if history(known) > history(view) {
-        (view.founded, view.resumed, view.epoch) = (known.founded, known.resumed, view.epoch.next());
+        view.founded = known.founded;
+        view.resumed = known.resumed;
+        view.epoch = view.epoch.next();
     }
     // The recovery started from a document that lacked an earlier recovery.
     if known.epoch >= view.epoch {
@@ -99,7 +101,8 @@ pub(super) fn await_server(state: &mut ClusterState, record: &ServerRecord) {
         state.servers.push(ServerRecord { id, name, addr, machine, journals, ..ServerRecord::default() });
     }
     // The servers that were to take over from a draining one may be lost. Only this release can join a recovered control plane.
-    (state.servers[at].standing, state.servers[at].level) = (Standing::Active, ServerRecord::LEVEL);
+    state.servers[at].standing = Standing::Active;
+    state.servers[at].level = ServerRecord::LEVEL;
 }
 
 /// Returns what is left of a star that has had no members since the recovery.

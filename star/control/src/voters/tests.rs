@@ -19,7 +19,8 @@ fn cluster(zones: &str, voters: u64) -> Facts {
     };
     for (store, zone) in (0..).zip(zones.chars()) {
         let site = Site { name: format!("s{store}"), addr: format!("{zone}:{store}") };
-        let (name, addr) = (site.name.clone(), site.addr.clone());
+        let name = site.name.clone();
+        let addr = site.addr.clone();
         records(&mut facts).push(ServerRecord { name, addr, level: LEVEL, ..ServerRecord::default() });
         if store < voters {
             facts.members.insert(store, site.clone());

@@ -79,7 +79,8 @@ pub(super) fn count(mut rest: &[u8], ends: &mut BTreeMap<u32, u64>) -> Option<u6
     while !rest.is_empty() {
         let (head, behind) = rest.split_at_checked(HEAD_BYTES)?;
         let length = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| head[at + byte])) as usize;
-        let (key_bytes, value_bytes) = (length(9), length(13));
+        let key_bytes = length(9);
+        let value_bytes = length(13);
         let value = behind.get(key_bytes..key_bytes + value_bytes)?;
         if head[8] & STORED != 0 {
             let stored =

@@ -140,7 +140,9 @@ fn stopped_journal(fs: &SimFs) -> BTreeMap<String, Vec<u8>> {
     let records_calls = std::mem::take(&mut fs.state().records_calls);
     run(Machine::new(fs.clone()).start(None), false, |server| server.snapshot(StarId(1)));
     let mut state = fs.state();
-    (state.records_calls, state.history, state.check) = (records_calls, Vec::new(), None);
+    state.records_calls = records_calls;
+    state.history = Vec::new();
+    state.check = None;
     drop(state);
     data_files(fs, DIRECTORY)
 }
@@ -154,7 +156,8 @@ fn preserved(fs: &SimFs) {
     let history = std::mem::take(&mut fs.state().history);
     run(Machine::after_crash(fs.clone()).start(None), false, |server| churn(server, 3));
     let mut state = fs.state();
-    (state.records_calls, state.history) = (records_calls, history);
+    state.records_calls = records_calls;
+    state.history = history;
     drop(state);
     fs.promise(check);
 }
@@ -170,7 +173,8 @@ fn put_aside(fs: &SimFs) {
             data_files(fs, DIRECTORY).into_iter().chain(data_files(fs, &aside)).collect::<BTreeMap<_, _>>() == files
         }
     };
-    let (is_kept_too, is_empty) = (is_kept.clone(), |fs: &SimFs| open(fs).is_ok_and(|journal| journal.is_empty()));
+    let is_kept_too = is_kept.clone();
+    let is_empty = |fs: &SimFs| open(fs).is_ok_and(|journal| journal.is_empty());
     directory.give_up("the operator said so").unwrap();
     fs.promise(move |fs| {
         require(is_kept(fs) && (is_given_up(fs) || is_empty(fs)), "a part of the journal counts, or is lost")
@@ -198,7 +202,8 @@ const OTHERS: [(&str, Scenario); 5] = [
 fn record(scenario: Scenario, ignored_sync: Option<Site>) -> SimFs {
     let fs = SimFs::new();
     let mut state = fs.state();
-    (state.records_calls, state.ignored_sync) = (true, ignored_sync);
+    state.records_calls = true;
+    state.ignored_sync = ignored_sync;
     drop(state);
     scenario(&fs);
     fs
@@ -206,7 +211,8 @@ fn record(scenario: Scenario, ignored_sync: Option<Site>) -> SimFs {
 
 /// Crashes at every recorded moment in several ways. Returns the number of crashes, or the first failed check.
 fn crash_everywhere(fs: &SimFs) -> Result<usize, String> {
-    let (history, mut count) = (std::mem::take(&mut fs.state().history), 0);
+    let history = std::mem::take(&mut fs.state().history);
+    let mut count = 0;
     let kinds: [fn(u64) -> Crash; 7] = [
         |_| Crash::Nothing,
         |_| Crash::LastName,

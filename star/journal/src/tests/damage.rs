@@ -100,7 +100,8 @@ fn a_flipped_bit_in_the_log_costs_at_most_its_batch() {
 
 #[test]
 fn missing_short_foreign_and_unreadable_log_files_are_gaps() {
-    let (sound, other) = (journal(LETTERS), journal(LETTERS));
+    let sound = journal(LETTERS);
+    let other = journal(LETTERS);
     let cut = |fs: &SimFs, file, bytes| fs.edit(&path(file), |file| file.truncate(bytes));
     let cases: [(Spoil<'_>, &str); 14] = [
         (&|fs| remove(fs, &["log-1"]), "_ghijklmno"),
@@ -162,7 +163,8 @@ fn a_gap_follows_checkpoint_records_if_their_batch_held_a_later_turn() {
     let fs = SimFs::new();
     let engine = start(&fs);
     let mut waiting = engine.shared.waiting.lock();
-    (waiting.turns, waiting.turn) = (vec![b"a".to_vec(), b"b".to_vec()], 2);
+    waiting.turns = vec![b"a".to_vec(), b"b".to_vec()];
+    waiting.turn = 2;
     drop(waiting);
     engine.checkpoint(1, b"A");
     drop(engine);
@@ -223,7 +225,8 @@ fn with_snapshot() -> SimFs {
     for piece in 0..12 {
         let mut objects = Vec::new();
         for number in 50 * piece + 1..=50 * (piece + 1) {
-            let (key, value) = (Key::new(format!("key-{number}").as_str()), u64::to_le_bytes(number).repeat(30));
+            let key = Key::new(format!("key-{number}").as_str());
+            let value = u64::to_le_bytes(number).repeat(30);
             Entry {
                 trailer: &[],
                 key,
@@ -251,7 +254,8 @@ fn assert_corrected(fs: &SimFs) {
 
 #[test]
 fn parity_corrects_one_bad_block_in_each_group_of_a_snapshot() {
-    let (sound, file) = (with_snapshot(), path("star-0"));
+    let sound = with_snapshot();
+    let file = path("star-0");
     let bytes = sound.read(&file).unwrap().len();
     let spoiled = |spoil: &dyn Fn(&SimFs)| {
         let fs = sound.crash(Crash::Kill);
@@ -273,9 +277,11 @@ fn parity_corrects_one_bad_block_in_each_group_of_a_snapshot() {
 
 #[test]
 fn a_snapshot_beyond_correction_is_left_out_and_can_be_salvaged() {
-    let (fs, file) = (with_snapshot(), path("star-0"));
+    let fs = with_snapshot();
+    let file = path("star-0");
     [5, 20].into_iter().for_each(|block| fs.flip(&file, block * BLOCK));
-    let (journal, bytes) = (open(&fs).unwrap(), fs.read(&file));
+    let journal = open(&fs).unwrap();
+    let bytes = fs.read(&file);
     assert_eq!((journal.states().count(), journal.objects().count()), (0, 0));
     assert_eq!(journal.damage()[0].kind, DamageKind::Snapshot(StarId(0)));
     let salvaged: Vec<_> = journal.salvage().map(|(star, state, objects)| (star, state, objects.count())).collect();

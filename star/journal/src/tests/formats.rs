@@ -28,7 +28,9 @@ fn old_header(format: u8, words: [u64; 3]) -> Vec<u8> {
 
 /// Writes two log files and a snapshot as earlier releases did.
 fn old_journal(format: u8, block: usize) -> SimFs {
-    let (fs, mut chain, mut sum) = (SimFs::new(), Chain::default(), 0);
+    let fs = SimFs::new();
+    let mut chain = Chain::default();
+    let mut sum = 0;
     fs.create_directory(DIRECTORY.as_ref()).unwrap();
     for (number, letters) in [(1, "abc"), (2, "defgh")] {
         let mut bytes = old_header(format, [number, chain.number(), sum]);
@@ -39,7 +41,8 @@ fn old_journal(format: u8, block: usize) -> SimFs {
         }
         fs.edit(&path(&format!("log-{number}")), |file| file.clone_from(&bytes));
     }
-    let (mut bytes, mut chain) = (Vec::new(), Chain::default());
+    let mut bytes = Vec::new();
+    let mut chain = Chain::default();
     [&b"state"[..], &[], &1_u64.to_le_bytes()].into_iter().for_each(|records| chain.append(records, 8, &mut bytes));
     fs.edit(&path("star-0"), |file| file.clone_from(&bytes));
     fs

@@ -181,7 +181,8 @@ fn checks_and_reads_report_damaged_values_and_the_server_continues() {
 fn few_value_files_stay_open_and_those_are_saved_after_a_removal() {
     let fs = SimFs::new();
     let engine = start(&fs);
-    let (pool, others) = (engine.io_pool(), fs.state().open_files);
+    let pool = engine.io_pool();
+    let others = fs.state().open_files;
     let values: Vec<_> = (1..=40).map(|file| store(&pool, file)).collect();
     for value in &values {
         pool.fetch(value());
@@ -197,7 +198,8 @@ fn few_value_files_stay_open_and_those_are_saved_after_a_removal() {
 #[test]
 fn on_real_files_a_removed_log_is_saved_and_a_removed_directory_ends_the_server() {
     let root = tempfile::tempdir().unwrap();
-    let (directory, events) = (root.path().join("a"), Arc::new(Mutex::new(Vec::new())));
+    let directory = root.path().join("a");
+    let events = Arc::new(Mutex::new(Vec::new()));
     let options = scrubbing(JournalOptions::new(directory.clone()));
     let start = || {
         let events = Arc::clone(&events);

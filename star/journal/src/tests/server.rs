@@ -171,16 +171,24 @@ impl Machine {
         // The check reads through a copy, so that an injected error hits the engine and not the test.
         let mut last = self.promise.verify(&open(&self.fs.crash(super::sim_fs::Crash::Kill)).unwrap()).unwrap();
         let lacks_end = journal.lacks_end();
-        self.promise(|promise| (promise.is_closed, promise.may_lack_end) = (false, promise.may_lack_end || is_soon));
+        self.promise(|promise| {
+            promise.is_closed = false;
+            promise.may_lack_end = promise.may_lack_end || is_soon;
+        });
         if let Some(imported) = imported.filter(|_| journal.is_empty()) {
             self.promise(|promise| promise.may_be_incomplete = true);
             journal.import().map_err(|_| Stopped)?;
             last = imported;
         } else if journal.is_incomplete() {
-            self.promise(|promise| (promise.written, promise.acknowledged, promise.durable) = (0, 0, 0));
+            self.promise(|promise| {
+                promise.written = 0;
+                promise.acknowledged = 0;
+                promise.durable = 0;
+            });
             journal.begin().map_err(|_| Stopped)?;
         }
-        let (mut named, mut stored) = (vec![BTreeSet::new(); STARS.into()], BTreeMap::new());
+        let mut named = vec![BTreeSet::new(); STARS.into()];
+        let mut stored = BTreeMap::new();
         for (star, entry) in
             journal.objects().flat_map(|(star, objects)| objects.flatten().map(move |entry| (star, entry)))
         {
@@ -195,7 +203,11 @@ impl Machine {
         let cursor = Cursor::after(journal.values().last());
         let engine = journal.start(STARS, named, |_| {}).map_err(|_| Stopped)?;
         // A server acts on everything that it has recovered.
-        self.promise(|promise| (promise.written, promise.acknowledged, promise.durable) = (last, last, last));
+        self.promise(|promise| {
+            promise.written = last;
+            promise.acknowledged = last;
+            promise.durable = last;
+        });
         if lacks_end {
             engine.settle();
             wait_until(|| {
@@ -239,7 +251,8 @@ impl Server<'_> {
             let is_durable = self.engine.wait_for(self.turn, Duration::ZERO);
             assert!(is_durable || self.is_soon);
             self.machine.promise(|promise| {
-                (promise.acknowledged, promise.durable) = (write, if is_durable { write } else { promise.durable });
+                promise.acknowledged = write;
+                promise.durable = if is_durable { write } else { promise.durable };
             });
         }
         Ok(())
@@ -269,14 +282,18 @@ impl Server<'_> {
         self.engine.begin_snapshot(star, last.to_le_bytes().to_vec(), self.turn + 1);
         self.write(1)?;
         self.cursor = Cursor::after(self.cursor.file());
-        let (mut files, mut last_spot) = (BTreeSet::new(), None);
+        let mut files = BTreeSet::new();
+        let mut last_spot = None;
         let leaving = self.pool.files().lengths().into_keys().next();
         for write in live(star, last) {
-            let (key, value, version, encoding) = (key(write), value(write), Version(write), StoredEncoding::Raw);
+            let key = key(write);
+            let value = value(write);
+            let version = Version(write);
+            let encoding = StoredEncoding::Raw;
             let mut body = Body::Here(&value);
             if value.len() > 1_000 {
-                let (digest, record) =
-                    (Object { value: &value, encoding, version }.digest(), [key.as_str().as_bytes(), &value].concat());
+                let digest = Object { value: &value, encoding, version }.digest();
+                let record = [key.as_str().as_bytes(), &value].concat();
                 let known = self
                     .stored
                     .get(&write)
@@ -289,7 +306,8 @@ impl Server<'_> {
                 });
                 self.stored.insert(write, stored);
                 files.insert(stored.spot.file);
-                (body, last_spot) = (Body::Stored(stored), last_spot.max(Some(stored.spot)));
+                body = Body::Stored(stored);
+                last_spot = last_spot.max(Some(stored.spot));
             }
             let mut objects = Vec::new();
             Entry { trailer: &[], key, encoding, version, body }.write(&mut objects);
@@ -331,7 +349,11 @@ impl Server<'_> {
             return Err(Stopped);
         }
         let last = self.machine.promise.written + count;
-        self.machine.promise(|promise| (promise.written, promise.acknowledged, promise.durable) = (last, last, last));
+        self.machine.promise(|promise| {
+            promise.written = last;
+            promise.acknowledged = last;
+            promise.durable = last;
+        });
         Ok(())
     }
 
@@ -345,7 +367,11 @@ impl Server<'_> {
         self.engine.write(self.turn, &mut records(self.machine.promise.written + 1), 1);
         assert!(self.engine.wait_for(self.turn, TIMEOUT));
         let last = self.machine.promise.written + 1;
-        self.machine.promise(|promise| (promise.written, promise.acknowledged, promise.durable) = (last, last, last));
+        self.machine.promise(|promise| {
+            promise.written = last;
+            promise.acknowledged = last;
+            promise.durable = last;
+        });
     }
 
     /// Deletes the newest value file as another program would, and lets the engine detect that. Crashes in between are not checked.
@@ -364,7 +390,10 @@ impl Server<'_> {
         let Self { machine, pool, engine, .. } = self;
         drop((pool, engine));
         if !machine.fs.state().has_injected() {
-            machine.promise(|promise| (promise.may_lack_end, promise.is_closed) = (false, true));
+            machine.promise(|promise| {
+                promise.may_lack_end = false;
+                promise.is_closed = true;
+            });
         }
     }
 

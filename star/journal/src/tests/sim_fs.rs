@@ -106,7 +106,8 @@ impl Image {
             matches!(crash, Crash::Random(_)) && xxhash_rust::xxh3::xxh3_64(&random.to_le_bytes()) & 1 == 1
         };
         if !matches!(crash, Crash::Kill) {
-            let (count, keeps_bytes) = (image.pending.len(), matches!(crash, Crash::Bytes | Crash::LastName));
+            let count = image.pending.len();
+            let keeps_bytes = matches!(crash, Crash::Bytes | Crash::LastName);
             for (index, change) in std::mem::take(&mut image.pending).into_iter().enumerate() {
                 if matches!(crash, Crash::Names) || (matches!(crash, Crash::LastName) && index + 1 == count) || coin() {
                     change.into_iter().for_each(|part| apply(&mut image.durable, part));
@@ -119,7 +120,8 @@ impl Image {
                 });
                 inode.cache = Arc::clone(&inode.disk);
             }
-            (image.names, image.boot) = (image.durable.clone(), image.boot + 1);
+            image.names = image.durable.clone();
+            image.boot = image.boot + 1;
         }
         SimFs(Arc::new(Mutex::new(State { image, ..State::default() })))
     }
@@ -138,7 +140,9 @@ impl Image {
     }
 
     fn create(&mut self, path: &Path, is_directory: bool) -> io::Result<usize> {
-        let (key, inode, empty) = (self.key(path)?, self.inodes.len(), Arc::<Vec<u8>>::default());
+        let key = self.key(path)?;
+        let inode = self.inodes.len();
+        let empty = Arc::<Vec<u8>>::default();
         self.inodes.push(Arc::new(Inode { is_directory, cache: Arc::clone(&empty), disk: empty, ..Inode::default() }));
         self.change(vec![(key, Some(inode))]);
         Ok(inode)
@@ -229,7 +233,8 @@ impl SimFs {
         };
         drop(process);
         let mut state = self.state();
-        (state.image, state.check) = (image, check);
+        state.image = image;
+        state.check = check;
     }
 
     pub(super) fn read(&self, path: &Path) -> Option<Vec<u8>> {
@@ -362,7 +367,8 @@ impl SimFile {
 impl File for SimFile {
     fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
         self.check_alignment(buffer, at);
-        let (at, inode) = (at as usize, &self.fs.call(false, [Errno::IO, Errno::NOMEM])?.image.inodes[self.inode]);
+        let at = at as usize;
+        let inode = &self.fs.call(false, [Errno::IO, Errno::NOMEM])?.image.inodes[self.inode];
         let bytes = inode.cache.get(at..(at + buffer.len()).min(inode.cache.len())).unwrap_or_default();
         if inode.unreadable.range(at / BLOCK..(at + bytes.len()).div_ceil(BLOCK)).next().is_some() {
             return Err(Errno::IO.into());
@@ -377,7 +383,8 @@ impl File for SimFile {
         let mut state = self.fs.state();
         let result = state.call(true, [Errno::NOSPC, Errno::IO]);
         let bytes = if result.is_ok() { bytes } else { &bytes[..bytes.len() / 2] };
-        let (inode, range) = (state.image.inode(self.inode), at as usize..at as usize + bytes.len());
+        let inode = state.image.inode(self.inode);
+        let range = at as usize..at as usize + bytes.len();
         if !range.is_empty() {
             inode.resize(range.end.max(inode.cache.len()));
             inode.dirty.extend(range.start / SECTOR..range.end.div_ceil(SECTOR));
@@ -397,7 +404,8 @@ impl File for SimFile {
 
     #[track_caller]
     fn sync_all(&self) -> io::Result<()> {
-        let (site, mut state) = ((Location::caller().file(), Location::caller().line()), self.fs.state());
+        let site = (Location::caller().file(), Location::caller().line());
+        let mut state = self.fs.state();
         state.sync_sites.insert(site);
         if state.ignored_sync == Some(site) {
             return Ok(());

@@ -52,7 +52,8 @@ impl LentRecord {
 
     /// Returns the offsets that it takes in its file, including the padding.
     fn extent(&self) -> Range<u64> {
-        let (start, block) = (u64::from(self.spot.at), if self.is_padded { BLOCK as u64 } else { 1 });
+        let start = u64::from(self.spot.at);
+        let block = if self.is_padded { BLOCK as u64 } else { 1 };
         start / block * block..(start + (self.key.len() + self.value.len()) as u64).next_multiple_of(block)
     }
 
@@ -67,9 +68,11 @@ impl LentRecord {
     }
 
     fn edges(&self) -> Edges {
-        let (lead, first) = (self.spot.at as usize % BLOCK, self.value.as_ptr().align_offset(BLOCK));
+        let lead = self.spot.at as usize % BLOCK;
+        let first = self.value.as_ptr().align_offset(BLOCK);
         let middle = first..first + (self.value.len() - first) / BLOCK * BLOCK;
-        let (before, after) = (&self.value[..middle.start], &self.value[middle.end..]);
+        let before = &self.value[..middle.start];
+        let after = &self.value[middle.end..];
         let head_bytes = lead + self.key.len() + before.len();
         let mut buffer = vec![0; head_bytes + 2 * BLOCK];
         let start = buffer.as_ptr().align_offset(BLOCK);
@@ -88,7 +91,8 @@ impl ValueLog {
     /// Reserves the next location for a key and its value. `is_logged`: a batch of the log will wait for the record.
     pub fn lend(&self, cursor: &mut Cursor, key: &[u8], value: Bytes, is_logged: bool) -> LentRecord {
         let padded_from = if is_logged { BLOCK } else { REWRITE_PADDED_BYTES_MIN };
-        let (bytes, is_padded) = (key.len() + value.len(), self.is_direct.load(Relaxed) && value.len() >= padded_from);
+        let bytes = key.len() + value.len();
+        let is_padded = self.is_direct.load(Relaxed) && value.len() >= padded_from;
         let lead = value.as_ptr().addr().wrapping_sub(key.len()) % BLOCK;
         let spot = if is_padded { cursor.take_blocks(lead, bytes) } else { cursor.take(bytes) };
         LentRecord { spot, key: key.to_vec(), value, is_padded, is_logged }
@@ -107,7 +111,8 @@ impl ValueLog {
             });
             parts.filter(|part| !part.is_empty()).map(IoSlice::new).collect::<Vec<_>>()
         };
-        let (number, at) = (first.spot.file, first.extent().start);
+        let number = first.spot.file;
+        let at = first.extent().start;
         self.extend(number, last.extent().end, |file| {
             if first.is_padded && self.is_direct.load(Relaxed) {
                 let direct = self.directory.fs.open(&self.directory.path_of(Name::Values(number)), Mode::WriteDirect);
@@ -144,7 +149,8 @@ mod tests {
         let page = memory.as_ptr().align_offset(BLOCK);
         for directory in [tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap()] {
             let files = ValueLog::open(Directory::open(Arc::new(Os), directory.path()).unwrap(), &[], 0).unwrap();
-            let (mut cursor, mut written) = (Cursor::default().with_file_bytes(200_000), Vec::new());
+            let mut cursor = Cursor::default().with_file_bytes(200_000);
+            let mut written = Vec::new();
             for (offset, key_bytes) in [0, 1, 64, 4_095].into_iter().flat_map(|at| [1, 64, 5_000].map(|key| (at, key)))
             {
                 let key = Key::new("k".repeat(key_bytes));
@@ -164,7 +170,8 @@ mod tests {
             }
             files.sync().unwrap();
             for (key, LentRecord { spot, value, .. }) in written {
-                let (encoding, version) = (StoredEncoding::Raw, Version(1));
+                let encoding = StoredEncoding::Raw;
+                let version = Version(1);
                 let digest = Object { value: &value, encoding, version }.digest();
                 let stored = Stored { spot, value_bytes: value.len() as u32, digest };
                 assert!(files.is_written(spot) && files.contains(stored, key.len()));

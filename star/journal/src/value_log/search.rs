@@ -33,7 +33,8 @@ impl ValueLog {
         for (file, length) in self.lengths() {
             cancel()?;
             let bytes = self.read_file(file, length as usize)?;
-            let (mut budget, mut seen) = (bytes.len() * HASHED_FACTOR, Map::<&[u8], u32>::default());
+            let mut budget = bytes.len() * HASHED_FACTOR;
+            let mut seen = Map::<&[u8], u32>::default();
             for hit in keys.find_overlapping_iter(&bytes) {
                 let ValueRead { version, encoding, stored, .. } = &mut wanted[hit.pattern().as_usize()];
                 let value = bytes[hit.end()..].get(..stored.value_bytes as usize);

@@ -24,7 +24,8 @@ pub(super) struct Spares {
 impl ValueLog {
     /// Keeps an unreferenced file as a spare if that is worthwhile, and returns whether it did.
     pub(super) fn keep_as_spare(&self, number: u32) -> bool {
-        let (directory, name) = (&self.directory, Name::Values(number));
+        let directory = &self.directory;
+        let name = Name::Values(number);
         let mut spares = self.spares.lock();
         spares.in_use.take_if(|(in_use, _)| *in_use == number);
         let is_kept = self.is_in_memory
@@ -41,7 +42,8 @@ impl ValueLog {
         number: u32,
         open: impl FnOnce() -> io::Result<Arc<dyn File>>,
     ) -> io::Result<Arc<dyn File>> {
-        let (directory, mut spares) = (&self.directory, self.spares.lock());
+        let directory = &self.directory;
+        let mut spares = self.spares.lock();
         if let Some((previous, file)) = &spares.in_use {
             let known = self.state.lock().files.get(previous).copied();
             if let Some(known) = known.filter(|known| file.stat().is_ok_and(|stat| stat.bytes > known.bytes)) {
@@ -82,17 +84,21 @@ mod tests {
         let memory = tempfile::tempdir_in("/dev/shm").unwrap();
         let directory = Directory::open(Arc::new(Os), memory.path()).unwrap();
         let stat = |number| directory.fs.stat(&directory.path_of(Name::Values(number))).unwrap();
-        let (files, mut cursor) = (ValueLog::open(directory.clone(), &[], 0).unwrap(), Cursor::default());
-        let (encoding, version) = (StoredEncoding::Raw, Version(1));
+        let files = ValueLog::open(directory.clone(), &[], 0).unwrap();
+        let mut cursor = Cursor::default();
+        let encoding = StoredEncoding::Raw;
+        let version = Version(1);
         let write = |cursor: &mut Cursor, value: &[u8]| {
-            let (spot, digest) = (cursor.take(1 + value.len()), Object { value, encoding, version }.digest());
+            let spot = cursor.take(1 + value.len());
+            let digest = Object { value, encoding, version }.digest();
             files.write(spot, &[b"k", value].concat()).unwrap();
             files.sync().unwrap();
             Stored { spot, value_bytes: value.len() as u32, digest }
         };
         let read = |stored| files.read(&Key::new("k"), version, encoding, stored);
 
-        let (old, first) = (write(&mut cursor, &[1; 10_000]), stat(1));
+        let old = write(&mut cursor, &[1; 10_000]);
+        let first = stat(1);
         cursor.skip_past(1);
         files.remove(1).unwrap();
         let new = [write(&mut cursor, &[2; 2_000]), write(&mut cursor, &[3; 2_000])];

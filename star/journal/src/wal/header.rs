@@ -85,7 +85,9 @@ fn decode_copy(bytes: &[u8], number: u64) -> Decoded {
     if !has_checksum(4) || bytes[..7] != MAGIC {
         return Decoded::Damaged;
     }
-    let (format, after, seed) = (bytes[7], word(bytes, 2), word(bytes, 3));
+    let format = bytes[7];
+    let after = word(bytes, 2);
+    let seed = word(bytes, 3);
     let old = |block| Header { number, chain: Chain::chained(after, seed), block, previous: 0, follows_gap: false };
     match format {
         _ if format > FORMAT => Decoded::Newer,

@@ -52,7 +52,8 @@ impl Segment {
                 None
             }
         };
-        let (batches, chain) = (Vec::new(), Chain::default());
+        let batches = Vec::new();
+        let chain = Chain::default();
         let mut segment = Self { number, contents, header, batches, end: 0, chain, last_head: 0, has_remains: false };
         segment.scan(usize::MAX);
         Ok(segment)
@@ -64,8 +65,10 @@ impl Segment {
         let start = header.first_batch();
         let bytes = self.contents.get(start..end.min(self.contents.len())).unwrap_or_default();
         let scan = batch::scan(bytes, header.block, header.chain);
-        (self.batches, self.end, self.chain, self.last_head) =
-            (scan.batches, start + scan.end, scan.chain, scan.last_head);
+        self.batches = scan.batches;
+        self.end = start + scan.end;
+        self.chain = scan.chain;
+        self.last_head = scan.last_head;
         self.batches
             .iter_mut()
             .for_each(|batch| batch.records = start + batch.records.start..start + batch.records.end);
@@ -186,7 +189,8 @@ impl Recovered {
             for position in 0..self.segments[index].batches.len() {
                 let Found { number: batch, records } = self.segments[index].batches[position].clone();
                 self.skip_to(batch - 1, Some((number, at)), directory, evidence);
-                (self.last, at) = (batch, records.end.next_multiple_of(header.block));
+                self.last = batch;
+                at = records.end.next_multiple_of(header.block);
                 self.items.push(Item::Batch(index, records));
             }
             expected = Some((number, end));
@@ -207,7 +211,8 @@ impl Recovered {
 
     /// Checks each file against the header of the next. Returns the files before which batches were dropped.
     fn check_links(&mut self, directory: &Directory) -> BTreeSet<u64> {
-        let (mut breaks, mut later) = (BTreeSet::new(), None::<Header>);
+        let mut breaks = BTreeSet::new();
+        let mut later = None::<Header>;
         for index in (0..self.segments.len()).rev() {
             let segment = &mut self.segments[index];
             let (number, Some(header)) = (segment.number, segment.header) else { continue };
@@ -218,12 +223,14 @@ impl Recovered {
                     None => segment.chain.number() >= after && segment.chain != next.chain,
                 };
                 if header.chain.number() > after || (next.number == number + 1 && has_other_link) {
-                    (segment.header, segment.batches) = (None, Vec::new());
+                    segment.header = None;
+                    segment.batches = Vec::new();
                     self.report(directory, DamageKind::Log, (number, 0), "the file belongs to another log".into());
                     continue;
                 }
                 let count = segment.batches.partition_point(|batch| batch.number <= after);
-                let (has_more, end) = (count < segment.batches.len(), segment.end);
+                let has_more = count < segment.batches.len();
+                let end = segment.end;
                 segment.truncate(count);
                 if has_more && next.follows_gap {
                     breaks.insert(next.number);

@@ -117,7 +117,8 @@ fn take_placeholder(store: &mut impl Store, key: &Key, object: &ChangedObject, v
         return false;
     }
     let mut placeholder = values.split_to(object.value_bytes as usize);
-    let (value_bytes, digest) = (placeholder.get_u32_le() as usize, placeholder.get_u64_le());
+    let value_bytes = placeholder.get_u32_le() as usize;
+    let digest = placeholder.get_u64_le();
     let summary = Summary { version: object.version, value_bytes, digest };
     store.summary(key) == Some(summary) || store.publish_damaged(key, object.encoding, summary, &placeholder).is_ok()
 }

@@ -238,7 +238,9 @@ impl Replica {
         transfer.scans_due = if new_bytes > 0 { 0 } else { transfer.scans_due.saturating_sub(1) };
         if matches!(next, Since::Writes { .. }) {
             // The request results come next. They do not advance the position, so they would add nothing to the budget.
-            (transfer.scanned, transfer.budget, transfer.lacks_memory) = (0, WriteBudget::default(), false);
+            transfer.scanned = 0;
+            transfer.budget = WriteBudget::default();
+            transfer.lacks_memory = false;
         }
         Some(next)
     }
@@ -262,7 +264,8 @@ impl Replica {
         self.catch_up.goal = self.catch_up.goal.max(changes.committed);
         if !changes.objects.is_empty() && !cx.config.has_bug(Bug::ChangesLostInScan) {
             // The request results and the list of recent changes start at the end of the scan.
-            (changes.remembered, changes.evicted) = (Vec::new(), Evicted::default());
+            changes.remembered = Vec::new();
+            changes.evicted = Evicted::default();
             changes.objects.iter_mut().for_each(|changed| changed.seq = Seq(0));
             // `take_part` and the journal tell changes from a range of keys by this position.
             let request = self.follow_request();

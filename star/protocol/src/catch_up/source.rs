@@ -93,7 +93,8 @@ impl Part {
     }
 
     fn add_placeholder(&mut self, store: &impl Store, key: &Key) -> Option<ChangedObject> {
-        let (Summary { version, value_bytes, digest }, header) = (store.summary(key)?, store.header_of(key)?);
+        let Summary { version, value_bytes, digest } = store.summary(key)?;
+        let header = store.header_of(key)?;
         let trailer = header.trailer.map_or(&[][..], Trailer::as_bytes);
         self.values.put_u32_le(value_bytes as u32);
         self.values.put_u64_le(digest);
@@ -130,7 +131,8 @@ impl Replica {
             Since::Objects { begun, after } => {
                 // Older learners fetch no changes before the scan ends, so the set would only grow.
                 let deferred = begun.filter(|_| level >= 2).map(|begun| self.changed_keys(cx.config, begun));
-                let (offer, deferred) = (Offer::new(kept, cx.config), deferred.unwrap_or_default());
+                let offer = Offer::new(kept, cx.config);
+                let deferred = deferred.unwrap_or_default();
                 self.part_of_objects(cx, begun, after.as_deref(), offer, &deferred, &mut part)
             }
             // Writes that are not committed may be forgotten as well, but nothing of them is asked for.
@@ -145,8 +147,10 @@ impl Replica {
             return self.questions.push(question);
         }
         let Part { objects, remembered, values, .. } = part;
-        let (forgotten, evicted) = (self.recent.forgotten(), self.sessions.evicted());
-        let (committed, version_floor) = (self.committed, self.version_floor);
+        let forgotten = self.recent.forgotten();
+        let evicted = self.sessions.evicted();
+        let committed = self.committed;
+        let version_floor = self.version_floor;
         let changes = Changes { next, committed, forgotten, version_floor, objects, remembered, evicted };
         let body = Body::Changes { ask, changes };
         cx.effects.send(from, &Message { tail: Bytes::from(values), ..self.message(body) });

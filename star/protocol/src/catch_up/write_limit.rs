@@ -106,7 +106,8 @@ impl WriteLimits {
         if interval <= LIFETIME_MAX {
             limit.lifetime = (2 * interval).clamp(limit.lifetime, LIFETIME_MAX);
         }
-        (limit.last, limit.received_at) = (last, now);
+        limit.last = last;
+        limit.received_at = now;
     }
 
     fn update(&mut self, now: Time) {

@@ -80,7 +80,8 @@ impl Replica {
 
     /// Whether the damaged files can hold nothing that is needed: this server has the complete star, or running servers have.
     fn may_replace_files<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
-        let (me, View { learners, .. }) = (cx.me(), &self.view);
+        let me = cx.me();
+        let View { learners, .. } = &self.view;
         if learners.contains(&me) {
             return self.catch_up.is_exact();
         }

@@ -225,7 +225,10 @@ mod tests {
         with(&|head| head.operation = Operation::Set(StoredEncoding::Json));
         with(&|head| head.operation = Operation::Set(StoredEncoding::Extended));
         with(&|head| head.operation = Operation::Delete);
-        with(&|head| (head.value_bytes, head.behind) = (u32::MAX, u64::MAX));
+        with(&|head| {
+            head.value_bytes = u32::MAX;
+            head.behind = u64::MAX;
+        });
         with(&|head| head.request_id = counted(u64::MAX));
         with(&|head| head.request_id = RequestId::Unnamed);
         with(&|head| head.request_id = RequestId::Text("mine".into()));
@@ -246,7 +249,8 @@ mod tests {
         {
             for star in [0, 127, 128, 1023].map(StarId) {
                 let stamp = Stamp { write: id, outcome, repeat };
-                let (mut encoded, mut expected) = (Vec::new(), Vec::new());
+                let mut encoded = Vec::new();
+                let mut expected = Vec::new();
                 put_ready(star, &stamp, head.as_ref(), &mut encoded);
                 to_postcard(&Record::Star(star, Change::Ready(stamp, head.as_ref().map(Cow::Borrowed))), &mut expected);
                 assert_eq!(encoded, expected, "{stamp:?} {head:?}");
@@ -269,7 +273,8 @@ mod tests {
             pass_on: PassOn::No,
         };
         let stamp = Stamp { write: id, outcome: Outcome::Written(Version(u64::MAX)), repeat: false };
-        let (mut encoded, mut expected) = (vec![1], vec![1]);
+        let mut encoded = vec![1];
+        let mut expected = vec![1];
         put_ready(StarId(u16::MAX), &stamp, Some(&head), &mut encoded);
         to_postcard(&Record::Star(StarId(u16::MAX), Change::Ready(stamp, Some(Cow::Owned(head)))), &mut expected);
         assert_eq!(encoded, expected);

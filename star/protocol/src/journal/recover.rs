@@ -81,7 +81,8 @@ impl<S: Store> StarNode<S> {
         log: impl Iterator<Item = Option<&'b [u8]>>,
     ) -> Result<(Self, Recovered), String> {
         let mut node = Self::new(config, store);
-        (node.shared.now, node.shared.journal.is_on) = (now, false);
+        node.shared.now = now;
+        node.shared.journal.is_on = false;
         let mut recovered = Recovered::default();
         let mut replays: Vec<StarReplay<'b>> = node.replicas.iter().map(|_| StarReplay::default()).collect();
         for snapshot in sort_snapshots(snapshots)? {
@@ -124,7 +125,8 @@ impl<S: Store> StarNode<S> {
 
     /// Applies the state in a snapshot. Returns its position, unless a released version wrote it.
     fn redo_snapshot(&mut self, mut state: &[u8], recovered: &mut Recovered) -> Result<Option<Position>, String> {
-        let (mut position, mut no_effects) = (None, NoEffects);
+        let mut position = None;
+        let mut no_effects = NoEffects;
         while !state.is_empty() {
             match next_record(&mut state)? {
                 (Record::Run(incarnation), _) => recovered.redo_incarnation(incarnation),

@@ -29,9 +29,12 @@ impl Replica {
         match change {
             Change::Epoch { epoch, founded, resumed } => {
                 if self.view.epoch == epoch {
-                    (self.journaled.taken_over, self.tally.order) = (epoch, epoch);
+                    self.journaled.taken_over = epoch;
+                    self.tally.order = epoch;
                 }
-                (self.view.epoch, self.view.founded, self.view.resumed) = (epoch, founded, resumed);
+                self.view.epoch = epoch;
+                self.view.founded = founded;
+                self.view.resumed = resumed;
             }
             Change::Anew => self.begin_anew(cx),
             Change::CutAfter(keep) => self.discard_after(cx, keep),
@@ -86,13 +89,20 @@ impl Replica {
                 cx.shared.counters.no_space += u64::from(place.is_err());
                 place.ok()
             });
-            let (received_bytes, epoch) = (head.value_bytes, self.view.epoch);
+            let received_bytes = head.value_bytes;
+            let epoch = self.view.epoch;
             // The client's connection ended with the incarnation that accepted the write.
-            let (is_own, seq, hint, asker, said_at, repeats) = (false, None, Hint::default(), None, cx.now, 0);
+            let is_own = false;
+            let seq = None;
+            let hint = Hint::default();
+            let asker = None;
+            let said_at = cx.now;
+            let repeats = 0;
             let write = Buffered { head, place, received_bytes, seq, hint, epoch, is_own, asker, said_at, repeats };
             self.buffer.insert(write);
         }
-        (self.journaled.taken_over, self.tally.order) = (self.view.epoch, self.view.epoch);
+        self.journaled.taken_over = self.view.epoch;
+        self.tally.order = self.view.epoch;
         self.add_stamp(stamp);
         if self.make_ready(cx, self.ready.next(), &stamp) {
             self.ready = self.ready.next();

@@ -45,7 +45,8 @@ pub(super) fn log_copied(
     changes: &Changes,
     mut values: &[u8],
 ) -> Option<(CopiedValues, Vec<u8>)> {
-    let (mut referenced, mut rest) = (CopiedValues::new(), Vec::new());
+    let mut referenced = CopiedValues::new();
+    let mut rest = Vec::new();
     for (index, Changed { key, object, .. }) in (0..).zip(&changes.objects) {
         let Some(object) = object else { continue };
         let value = values.split_off(..object.value_bytes as usize)?;

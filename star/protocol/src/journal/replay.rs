@@ -75,7 +75,8 @@ impl<'b> StarReplay<'b> {
             (Mode::Skipping(_), _) if !self.is_counted => {}
             (Mode::Skipping(_) | Mode::Unsure, _) => self.pending.push((change, value)),
             (Mode::Applying | Mode::Collecting, Change::Detached) => {
-                (self.mode, self.end) = (Mode::Collecting, None);
+                self.mode = Mode::Collecting;
+                self.end = None;
                 self.collector.take_gap();
             }
             (Mode::Collecting, _) => self.collector.take_change(change, value),
@@ -118,7 +119,8 @@ impl<'b> StarReplay<'b> {
         pending.drain(..).for_each(|(change, value)| self.take_change(replica, cx, change, value));
         self.pending = pending;
         if self.mode == Mode::Applying {
-            (self.records, self.is_counted) = (position.records, true);
+            self.records = position.records;
+            self.is_counted = true;
             replica.tally.order = position.end.epoch;
             replica.commit_to(cx, position.end.committed);
         } else {

@@ -72,7 +72,10 @@ impl SalvagedEntries {
         for ((seq, epoch), mut entry) in std::mem::take(&mut self.writes) {
             if !self.is_committed(seq, epoch) {
                 match entry.read(store) {
-                    Ok(value) => (entry.value, entry.reference) = (value, None),
+                    Ok(value) => {
+                        entry.value = value;
+                        entry.reference = None;
+                    }
                     Err(ValueFault::Inaccessible(cause)) => return Err(cause),
                     Err(_) => continue,
                 }
@@ -114,11 +117,13 @@ impl Collector {
     pub(super) fn take_change(&mut self, change: Change<'_>, value: &[u8]) {
         match change {
             Change::Ready(stamp, head) => {
-                let (head, value) = (head.map(std::borrow::Cow::into_owned), Bytes::copy_from_slice(value));
+                let head = head.map(std::borrow::Cow::into_owned);
+                let value = Bytes::copy_from_slice(value);
                 self.unplaced.push(SalvagedEntry { stamp, head, value, reference: None });
             }
             Change::ReadyByReference(stamp, head, reference) => {
-                let (head, reference) = (Some(head.into_owned()), Some(reference));
+                let head = Some(head.into_owned());
+                let reference = Some(reference);
                 self.unplaced.push(SalvagedEntry { stamp, head, value: Bytes::new(), reference });
             }
             Change::Superseded(epoch, seq) => self.salvaged.commit(epoch, seq),

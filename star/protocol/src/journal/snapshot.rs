@@ -68,9 +68,14 @@ impl Replica {
     /// Restores the state of a snapshot whose objects are already in the store.
     pub(super) fn redo_state<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, state: State) {
         let State { epoch, founded, resumed, committed, version_floor, goal, remembered, evicted } = state;
-        (self.view.epoch, self.view.founded, self.view.resumed) = (epoch, founded, resumed);
-        (self.committed, self.ready, self.log) = (committed, committed, Log::after(committed));
-        (self.version_floor, self.catch_up.goal) = (version_floor, goal);
+        self.view.epoch = epoch;
+        self.view.founded = founded;
+        self.view.resumed = resumed;
+        self.committed = committed;
+        self.ready = committed;
+        self.log = Log::after(committed);
+        self.version_floor = version_floor;
+        self.catch_up.goal = goal;
         // Copied objects may be newer than the committed seq, and the snapshot does not record which ones.
         let is_old = cx.config.has_bug(JournalBug::CopiesTakenForOld);
         self.recent = RecentChanges::after(if is_old { committed } else { committed.max(goal) });
@@ -108,7 +113,8 @@ impl<S: Store> StarNode<S> {
             state.ready(cx.store, star, stamp, write);
         }
         // An epoch that is recorded twice means that the replica held all writes that preceded it.
-        let (View { founded, resumed, epoch: latest, .. }, taken_over) = (&replica.view, replica.taken_over());
+        let View { founded, resumed, epoch: latest, .. } = &replica.view;
+        let taken_over = replica.taken_over();
         for epoch in [taken_over, taken_over, *latest] {
             state.add(&Record::Star(star, Change::Epoch { epoch, founded: *founded, resumed: *resumed }), &[]);
         }

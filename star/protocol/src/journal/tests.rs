@@ -40,7 +40,8 @@ impl Server {
         let config = NodeConfig { is_durable: true, journal_bug: bug, ..config };
         let mut store = MemoryStore::new(1, 1 << 20);
         snapshots.iter().for_each(|snapshot| store.restore(snapshot));
-        let (states, batches) = (snapshots.iter().map(|one| &*one.state), disk.iter().map(Vec::as_slice));
+        let states = snapshots.iter().map(|one| &*one.state);
+        let batches = disk.iter().map(Vec::as_slice);
         let (node, _) = StarNode::recover(Time::ZERO, config, store, states, batches).expect("the journal is readable");
         Self { node, effects: Vec::new(), disk }
     }
@@ -206,7 +207,8 @@ fn a_star_resumes_from_the_longest_journal() {
         panic!("expected a cluster state")
     };
     let star = &mut std::sync::Arc::make_mut(&mut state).stars[0];
-    (star.leader, star.resumed) = (C, Some(Resumed { epoch: Epoch(4), seq: Seq(1) }));
+    star.leader = C;
+    star.resumed = Some(Resumed { epoch: Epoch(4), seq: Seq(1) });
     star.may_lack_writes = true;
     c.turn(vec![Input::Control(Control::Cluster(state))]);
     assert_eq!(c.value("k"), Some(&b"never"[..]));
@@ -225,7 +227,8 @@ fn a_star_resumes_from_the_offered_seq_though_the_journal_has_more() {
         panic!("expected a cluster state")
     };
     let star = &mut std::sync::Arc::make_mut(&mut state).stars[0];
-    (star.leader, star.resumed) = (C, Some(Resumed { epoch: Epoch(4), seq: Seq(0) }));
+    star.leader = C;
+    star.resumed = Some(Resumed { epoch: Epoch(4), seq: Seq(0) });
     c.turn(vec![Input::Control(Control::Cluster(state))]);
     assert_eq!(c.value("k"), None);
     assert!(c.node.replicas()[0].serves(C), "the star resumes");
@@ -235,8 +238,12 @@ fn a_star_resumes_from_the_offered_seq_though_the_journal_has_more() {
 /// changes after seq 50. Returns whether c replies with an incremental list, which would omit the copied objects.
 fn omits_copied_objects(bug: Option<JournalBug>) -> bool {
     let part = |ask, next, objects: &[Changed]| {
-        let (committed, forgotten, version_floor) = (Seq(60), Seq(0), Version(0));
-        let (objects, remembered, evicted) = (objects.to_vec(), Vec::new(), Evicted::default());
+        let committed = Seq(60);
+        let forgotten = Seq(0);
+        let version_floor = Version(0);
+        let objects = objects.to_vec();
+        let remembered = Vec::new();
+        let evicted = Evicted::default();
         let changes = Changes { next, committed, forgotten, version_floor, objects, remembered, evicted };
         from_leader(1, Body::Changes { ask, changes }, if ask == 1 { b"new" } else { b"" })
     };
@@ -311,9 +318,14 @@ fn learns_from_an_older_source(bug: Option<Bug>) -> bool {
         Effect::Send { message: Message { body: Body::CatchUp { ask, .. }, .. }, .. } => Some(*ask),
         _ => None,
     });
-    let (ask, next) = (asked.expect("a request"), Since::Writes { after: Seq(0), objects_after: Seq(0) });
-    let (committed, forgotten, version_floor) = (Seq(0), Seq(0), Version(0));
-    let (objects, remembered, evicted) = (Vec::new(), Vec::new(), Evicted::default());
+    let ask = asked.expect("a request");
+    let next = Since::Writes { after: Seq(0), objects_after: Seq(0) };
+    let committed = Seq(0);
+    let forgotten = Seq(0);
+    let version_floor = Version(0);
+    let objects = Vec::new();
+    let remembered = Vec::new();
+    let evicted = Evicted::default();
     let changes = Changes { next, committed, forgotten, version_floor, objects, remembered, evicted };
     c.turn(vec![from_leader(2, Body::Changes { ask, changes }, b"")]);
     !c.node.may_advance().is_empty()
@@ -331,7 +343,8 @@ fn a_member_that_joins_an_empty_star_after_a_disaster_skips_the_lost_versions() 
         let Input::Control(Control::Cluster(state)) = view(incarnation, epoch, [&[0, 2], &[2], &[]]) else {
             unreachable!()
         };
-        let (mut state, mut recovery) = ((*state).clone(), star_core::view::Recovery::default());
+        let mut state = (*state).clone();
+        let mut recovery = star_core::view::Recovery::default();
         recovery.generation = 1024;
         state.recovery = Some(Box::new(recovery));
         let install = from_leader(epoch, Body::Install { from: Seq(0), stamps: Vec::new() }, b"");

@@ -52,7 +52,8 @@ impl Replica {
         let Some(header) = cx.store.header_of(&read.key) else {
             return cx.answer(read.asker, &ResponseBody::NotFound, &[]);
         };
-        let (info, runs) = (header.info(), header.trailer.map(Trailer::runs).unwrap_or_default());
+        let info = header.info();
+        let runs = header.trailer.map(Trailer::runs).unwrap_or_default();
         let (part, if_version) = match read.kind {
             ReadKind::Get => (ReadPart::Bytes((..).into()), None),
             ReadKind::Object { part, if_version } => (part, if_version),
@@ -86,7 +87,8 @@ impl Replica {
         (info, runs): (ObjectInfo, Vec<Run>),
         range: std::ops::Range<u64>,
     ) {
-        let (wanted_bytes, limit) = ((range.end - range.start) as usize, cx.config.value_bytes_max);
+        let wanted_bytes = (range.end - range.start) as usize;
+        let limit = cx.config.value_bytes_max;
         if wanted_bytes > limit {
             let text = format!(
                 "the response would have {wanted_bytes} bytes; the limit is {limit} ([limits] value_bytes_max). Read the object in \
@@ -99,7 +101,8 @@ impl Replica {
             return cx.answer(read.asker, &ResponseBody::error(ErrorCode::Overloaded, text), &[]);
         }
         cx.shared.assembling_bytes += wanted_bytes;
-        let (offset, bytes) = (range.start, Vec::with_capacity(wanted_bytes));
+        let offset = range.start;
+        let bytes = Vec::with_capacity(wanted_bytes);
         let left = ChunkRanges::new(runs, range).peekable();
         self.assemble(cx, Assembly { read, info, offset, left, bytes, wanted_bytes });
     }

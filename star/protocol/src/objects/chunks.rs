@@ -123,7 +123,8 @@ impl Replica {
         if was_refused || !cx.store.has_disk_room() || cx.store.free_bytes() < cx.store.usage().capacity_bytes / 4 {
             self.collector.due = garbage.iter().take(DELETES_PER_TICK).copied().collect();
         }
-        let (referenced, mut keys) = (self.uncommitted_references(cx), Vec::new());
+        let referenced = self.uncommitted_references(cx);
+        let mut keys = Vec::new();
         while keys.len() < DELETES_PER_TICK
             && let Some(run) = self.collector.due.pop()
         {

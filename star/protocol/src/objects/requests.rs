@@ -166,7 +166,9 @@ impl<S: Store> StarNode<S> {
         }
         let gather = self.shared.gathers.open_deletes(list.token, keys.len(), more);
         for (key, index) in keys.into_iter().map(Key::new).zip(0..) {
-            let (operation, condition, request_id) = (Operation::Delete, Condition::Always, RequestId::Unnamed);
+            let operation = Operation::Delete;
+            let condition = Condition::Always;
+            let request_id = RequestId::Unnamed;
             let write = NewWrite { key, operation, condition, request_id, value: Bytes::new(), is_admitted: true };
             self.begin(effects, Asker::Part { gather, index }, write);
         }
@@ -179,7 +181,8 @@ fn check_run_count(runs: usize) -> Result<(), ResponseBody> {
 
 /// Returns the stored value of an object that is written at `now_ms`.
 fn extended_value(data: &[u8], options: WriteOptions, runs: Vec<Run>, now_ms: u64) -> Result<Bytes, ResponseBody> {
-    let (bytes, limit) = (options.attributes.bytes(), Attributes::BYTES_MAX);
+    let bytes = options.attributes.bytes();
+    let limit = Attributes::BYTES_MAX;
     ensure(bytes <= limit, ErrorCode::TooLarge, || {
         format!("the content type and metadata have {bytes} bytes; the limit is {limit}")
     })?;

@@ -98,7 +98,8 @@ impl<S: Store> StarNode<S> {
 
     /// Sends this server's time to each peer once in [`SEND_EVERY`], and at once to a new one.
     pub(crate) fn send_wall_clock<E: Effects<Message>>(&mut self, effects: &mut E) {
-        let (now, clock) = (self.shared.now, &mut self.shared.wall_clock);
+        let now = self.shared.now;
+        let clock = &mut self.shared.wall_clock;
         let (Some(own), Some(cluster)) = (clock.own, &self.shared.cluster) else { return };
         if now.since(clock.round_began) >= SEND_EVERY {
             clock.informed.clear();

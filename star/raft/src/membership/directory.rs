@@ -38,13 +38,17 @@ struct State {
 
 impl Directory {
     pub(crate) fn record(&self, from: &Announcement) {
-        let (now, mut state) = (Clock.now(), self.lock());
+        let now = Clock.now();
+        let mut state = self.lock();
         state.live.retain(|_, live| now.since(live.last) < LIVE_FOR);
         let has_space = state.live.len() < SERVERS_MAX;
         match state.live.get_mut(&from.store) {
             // A copy of a running server's disk must not get that server's Raft calls.
             Some(live) if live.site.addr != from.addr => {}
-            Some(live) => (live.ttl, live.last) = (from.ttl, now),
+            Some(live) => {
+                live.ttl = from.ttl;
+                live.last = now;
+            }
             None if has_space => {
                 let site = Site { name: from.name.clone(), addr: from.addr.clone() };
                 state.live.insert(from.store, Live { site, ttl: from.ttl, since: now, last: now });
@@ -54,7 +58,8 @@ impl Directory {
     }
 
     pub(crate) fn live(&self) -> BTreeMap<StoreId, Live> {
-        let (now, mut live) = (Clock.now(), self.lock().live.clone());
+        let now = Clock.now();
+        let mut live = self.lock().live.clone();
         live.retain(|_, live| now.since(live.last) < LIVE_FOR);
         live
     }

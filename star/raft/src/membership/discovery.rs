@@ -93,7 +93,8 @@ pub(crate) fn respond(service: &Service, request: &[u8]) -> Vec<u8> {
 }
 
 pub(crate) fn announcement(service: &Service) -> Announcement {
-    let (predecessor, options) = (service.replica.lock().predecessor().cloned(), &service.options);
+    let predecessor = service.replica.lock().predecessor().cloned();
+    let options = &service.options;
     Announcement {
         identity: service.identity.clone(),
         plane_id: service.plane_id(),
@@ -122,7 +123,8 @@ fn receive(service: &Service, from: &Announcement, is_expected: bool) {
     if from.identity.cluster != service.identity.cluster || from.store == service.seat.store {
         return;
     }
-    let (own_id, is_empty) = (service.plane_id(), !service.seat.is_founded());
+    let own_id = service.plane_id();
+    let is_empty = !service.seat.is_founded();
     let mut found = service.findings.lock();
     if let (Some(own), Some(other)) = (own_id, from.plane_id)
         && own != other
@@ -139,7 +141,8 @@ fn receive(service: &Service, from: &Announcement, is_expected: bool) {
                 Outcome::Rejected { by: from.name.clone() }
             });
         } else if is_expected && found.other_planes.len() < 16 && found.other_planes.insert(other) {
-            let (server, addr) = (&from.name, &from.addr);
+            let server = &from.name;
+            let addr = &from.addr;
             warn!(%server, %addr, "this server has the cluster's name, but belongs to another control plane; it is ignored");
         }
         return;
@@ -161,7 +164,8 @@ fn receive(service: &Service, from: &Announcement, is_expected: bool) {
 
 /// Announces this server until an announcement requires a restart of the member.
 pub(crate) async fn announce(service: &Service) -> Outcome {
-    let (mut calls, mut in_flight) = (JoinSet::new(), BTreeSet::new());
+    let mut calls = JoinSet::new();
+    let mut in_flight = BTreeSet::new();
     let mut leader_responded: Option<(String, Time)> = None;
     let mut round = 0;
     // One that is left is about the store that the member had before.
@@ -207,7 +211,8 @@ type Targets = BTreeMap<String, Option<String>>;
 /// Returns the members and registered servers that do not announce themselves. One of them may have an empty store, and no address but
 /// its own.
 fn silent_members(service: &Service) -> Targets {
-    let (membership, live) = (service.membership(), service.network.directory.live());
+    let membership = service.membership();
+    let live = service.network.directory.live();
     let silent = membership.nodes().filter(|(store, _)| !live.contains_key(store));
     let mut registered = service.network.directory.registered();
     registered.retain(|site| live.values().all(|server| server.site.name != site.name));
@@ -216,7 +221,8 @@ fn silent_members(service: &Service) -> Targets {
 
 /// Returns where the leader may be: at the voters, by the log and by the configuration, and at a few of the other servers.
 fn candidates(service: &Service, round: usize) -> Targets {
-    let (membership, options) = (service.membership(), &service.options);
+    let membership = service.membership();
+    let options = &service.options;
     let configured = || options.members.iter().chain(&options.seeds);
     let mut known: Targets = configured().map(|server| (server.addr.clone(), None)).collect();
     known.extend(membership.nodes().map(|(_, site)| (site.addr.clone(), Some(site.name.clone()))));
@@ -234,7 +240,8 @@ fn candidates(service: &Service, round: usize) -> Targets {
 
 /// Reports the member's state until it has a log, and bootstraps the plane if there is none.
 pub(crate) async fn bootstrap(service: &Service, report: &watch::Sender<MemberState>) {
-    let (options, started) = (&service.options, Clock.now());
+    let options = &service.options;
+    let started = Clock.now();
     while !service.seat.is_founded() {
         let (plane_exists, first_call) = {
             let found = service.findings.lock();
@@ -251,12 +258,14 @@ pub(crate) async fn bootstrap(service: &Service, report: &watch::Sender<MemberSt
                 let may_bootstrap = || {
                     let listens_since = first_call.unwrap_or(started + LISTENS_AFTER);
                     let listen = if options.members.len() == 1 { options.bootstrap_wait } else { LISTEN_TOGETHER };
-                    let (now, found) = (Clock.now(), service.findings.lock());
+                    let now = Clock.now();
+                    let found = service.findings.lock();
                     (listen.is_zero() || now.since(listens_since) >= listen)
                         && found.first_refused_call.is_none_or(|at| now.since(at) >= LISTEN_AFTER_RAFT_CALL)
                         && !found.plane_exists
                 };
-                let (seat, network) = (&service.seat, &service.network);
+                let seat = &service.seat;
+                let network = &service.network;
                 match founding::step::<Types>(seat, network, &options.members, mine, || silent.is_empty() && may_bootstrap()).await {
                     MemberState::Founding { missing } => MemberState::Founding { missing: [missing, silent].concat() },
                     // A plane that can replace members has responded to an announcement by then.

@@ -72,7 +72,9 @@ fn established_reign(service: &Service) -> Option<Reign> {
 }
 
 fn facts(service: &Service, leads_since: Time) -> Facts {
-    let (now, me, membership) = (Clock.now(), service.seat.store, service.membership());
+    let now = Clock.now();
+    let me = service.seat.store;
+    let membership = service.membership();
     let progress = service.seat.raft.data_metrics().borrow().clone();
     let last = progress.last_log.map_or(0, |last| last.index);
     let matched = |store: StoreId| progress.replication.as_ref()?.get(&store).copied().flatten();
@@ -83,7 +85,8 @@ fn facts(service: &Service, leads_since: Time) -> Facts {
         (store, server)
     });
     let mut facts = Facts::default();
-    (facts.leader, facts.running) = (me, running.collect());
+    facts.leader = me;
+    facts.running = running.collect();
     facts.voter_sets.clone_from(membership.membership().get_joint_config());
     facts.members = membership.nodes().map(|(store, site)| (*store, site.clone())).collect();
     facts.knows_who_runs = now.since(leads_since) >= LIVE_FOR;

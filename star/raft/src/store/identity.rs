@@ -41,7 +41,8 @@ pub(crate) fn open_member(options: &RaftOptions, joins: Option<Identity>) -> Res
     };
     let damaged = |why: String| files.damaged(why);
     let required = |name: &str| fact::<u64>(&database, name)?.ok_or_else(|| format!("it has no {name} id"));
-    let (store, group) = (required("store").map_err(damaged)?, required("plane").map_err(damaged)?);
+    let store = required("store").map_err(damaged)?;
+    let group = required("plane").map_err(damaged)?;
     let stored = fact::<Identity>(&database, "identity").map_err(damaged)?;
     let snapshot = fact::<Kept>(&database, "snapshot").map_err(damaged)?;
     let log = read_log::<Types>(&database, store).map_err(damaged)?;

@@ -47,7 +47,8 @@ mod tests {
     fn aligned_blocks_are_found_reclaimed_and_freed_like_others() {
         const AREA_BYTES: usize = 4 << 20;
         for area_at in [4096, 5 * 4096, 1 << 20] {
-            let (mut allocator, mut recovered) = (Allocator::new(AREA_BYTES), Allocator::new(AREA_BYTES));
+            let mut allocator = Allocator::new(AREA_BYTES);
+            let mut recovered = Allocator::new(AREA_BYTES);
             let mut blocks = Vec::new();
             for bytes in (0..12).map(|step| 16_512 + step * 1_232) {
                 blocks.push((allocator.allocate(bytes).unwrap(), bytes));

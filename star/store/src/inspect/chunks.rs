@@ -65,7 +65,8 @@ impl<'f> Lookup<'f> {
     fn chunk_keys(&self, object: &Found) -> impl Iterator<Item = Key> + use<> {
         let (runs, size) =
             object.encoding.trailer(&object.value).map_or((Vec::new(), 0), |end| (end.runs(), end.size()));
-        let (star, stars) = (object.key.star(self.stars()), self.stars());
+        let star = object.key.star(self.stars());
+        let stars = self.stars();
         ChunkRanges::new(runs, 0..size).map(move |part| part.run.chunk_key(part.index, star, stars))
     }
 
@@ -76,7 +77,8 @@ impl<'f> Lookup<'f> {
         loop {
             let home = file.table.home_among(extent(), key.hash());
             let settled = file.settled(home, state, || {
-                let (mut found, mut is_changing) = (Vec::new(), false);
+                let mut found = Vec::new();
+                let mut is_changing = false;
                 let ticket = Table::begin(&file.memory, home);
                 let is_stable =
                     || state.still.is_some() || ticket.is_some_and(|ticket| Table::unchanged(&file.memory, ticket));

@@ -49,13 +49,16 @@ impl Records {
     pub(super) fn open(path: &Path, same: &File, geometry: &Geometry, mapped: Range<usize>) -> Option<Self> {
         use std::os::unix::fs::MetadataExt;
         let file = OpenOptions::new().read(true).write(true).open(path).ok()?;
-        let (ours, theirs) = (file.metadata().ok()?, same.metadata().ok()?);
+        let ours = file.metadata().ok()?;
+        let theirs = same.metadata().ok()?;
         // Another file may have replaced it since the reader opened it.
         if (ours.dev(), ours.ino()) != (theirs.dev(), theirs.ino()) {
             return None;
         }
         let memory = Memory::writable_part(&file, geometry.pins_at, PINS_BYTES).ok()?;
-        let (numbers, claimed, owner) = (Default::default(), AtomicUsize::new(0), OwnerProcess::current());
+        let numbers = Default::default();
+        let claimed = AtomicUsize::new(0);
+        let owner = OwnerProcess::current();
         Some(Self {
             file,
             memory,

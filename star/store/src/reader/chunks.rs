@@ -64,7 +64,8 @@ impl Reader {
         // A shared object is in memory.
         let trailer = head.shared().is_none().then(|| block.told_encoding().trailer(&head))??;
         let is_hidden = |chunk: &Chunk| self.guess_block((&chunk.key).into()).is_some_and(Block::is_hidden);
-        let (size, chunks) = (trailer.size(), self.chunks(key, trailer).filter(is_hidden).collect::<Vec<_>>());
+        let size = trailer.size();
+        let chunks = self.chunks(key, trailer).filter(is_hidden).collect::<Vec<_>>();
         (!chunks.is_empty()).then(|| Evicted::Chunks(EvictedChunks { size, chunks, _head: head }))
     }
 
@@ -78,7 +79,8 @@ impl Reader {
     }
 
     fn chunks(&self, key: KeyRef<'_>, head: Trailer<'_>) -> impl Iterator<Item = Chunk> + use<> {
-        let (star, stars) = (key.star(self.stars()), self.stars());
+        let star = key.star(self.stars());
+        let stars = self.stars();
         ChunkRanges::new(head.runs(), 0..head.size()).map(move |part| {
             let key = part.run.chunk_key(part.index, star, stars);
             Chunk { run: part.run, index: part.index, key, bytes: part.range.len() }
@@ -104,7 +106,8 @@ impl Reader {
 
     /// Copies an object's chunks. It needs no pin, and starts only if all are in memory.
     pub(super) fn copy_chunks(&self, key: KeyRef<'_>, head: Trailer<'_>) -> Result<Vec<u8>, Reason> {
-        let (chunks, mut all) = (self.locate_chunks(key, head)?, Vec::new());
+        let chunks = self.locate_chunks(key, head)?;
+        let mut all = Vec::new();
         all.try_reserve_exact(head.size() as usize).map_err(|_| Reason::Contended)?;
         for (chunk, _) in &chunks {
             let before = all.len();
@@ -118,11 +121,13 @@ impl Reader {
 
     /// Maps the chunks of a head that is pinned. Returns `NoPin` if they cannot form one buffer.
     pub(super) fn map_chunks(&self, holder: &Holder, key: KeyRef<'_>, head: Trailer<'_>) -> Result<Body, Reason> {
-        let (mut chunks, mut layout) = (self.locate_chunks(key, head)?, ChunkLayout::default());
+        let mut chunks = self.locate_chunks(key, head)?;
+        let mut layout = ChunkLayout::default();
         if let Some((last, _)) = chunks.pop_if(|(last, _)| last.bytes < MAPPED_BYTES_MIN) {
             self.read_chunk(&last, |found| found.copy_into(&mut layout.tail).then_some(()))?;
         }
-        let (page, mut left) = (page_bytes(), head.size() as usize);
+        let page = page_bytes();
+        let mut left = head.size() as usize;
         for (Chunk { bytes, .. }, at) in chunks {
             left -= bytes;
             if bytes < MAPPED_BYTES_MIN || !at.is_multiple_of(page) || left > 0 && !bytes.is_multiple_of(page) {

@@ -36,7 +36,8 @@ impl Joined {
     /// Maps a layout that is not empty: copy-on-write if `is_draft`, and otherwise read-only.
     pub(super) fn map(file: &File, layout: &ChunkLayout, is_draft: bool) -> io::Result<Self> {
         let bytes = layout.ranges.iter().map(Range::len).sum::<usize>() + layout.tail.len();
-        let (writable, private) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE | MapFlags::NORESERVE);
+        let writable = ProtFlags::READ | ProtFlags::WRITE;
+        let private = MapFlags::PRIVATE | MapFlags::NORESERVE;
         // SAFETY: the kernel chooses addresses that nothing else has.
         let start = unsafe { mmap_anonymous(ptr::null_mut(), bytes, ProtFlags::empty(), private)? };
         let joined = Self { start: NonNull::new(start.cast()).ok_or(io::ErrorKind::OutOfMemory)?, bytes };

@@ -81,7 +81,8 @@ pub(super) fn reserve_mapped_chunks(
     allocator: &mut Allocator,
     limbo: &mut Limbo,
 ) {
-    let (pins, page) = (limbo.pins(memory), page_bytes());
+    let pins = limbo.pins(memory);
+    let page = page_bytes();
     if !pins.has_heads() {
         return;
     }
@@ -98,7 +99,8 @@ pub(super) fn reserve_mapped_chunks(
 
 /// Returns the parts of `within` that are not holes. Reading a hole of a memory file system would allocate it.
 fn written_ranges(file: &File, within: Range<usize>) -> Vec<Range<usize>> {
-    let (mut ranges, mut from) = (Vec::new(), within.start);
+    let mut ranges = Vec::new();
+    let mut from = within.start;
     while from < within.end {
         let start = match seek(file, SeekFrom::Data(from as u64)) {
             Ok(start) => start as usize,

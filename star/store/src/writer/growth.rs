@@ -148,7 +148,8 @@ impl MappedStore {
         let Some(growth) = self.growth.as_mut().filter(|growth| !growth.is_index_stuck && self.index.can_grow()) else {
             return false;
         };
-        let (table, old) = (self.index.table, self.index.reserved());
+        let table = self.index.table;
+        let old = self.index.reserved();
         let step = (old.homes / 4).clamp(HOMES_MIN, HOMES_STEP_MAX);
         let new = table.at_least(Buckets { homes: old.homes + step, overflow: old.overflow + step / 4 });
         let part = |first, from, to| (Table::at_word(first) * WORD, Table::bytes_of(first + from..first + to));
@@ -188,7 +189,8 @@ impl MappedStore {
     /// Implements [`star_core::store::Store::reserve_ahead`] for a sparse file.
     pub(super) fn grow_ahead(&mut self, now: Time) -> bool {
         if let Some(growth) = self.growth.as_mut().filter(|growth| now >= growth.next_review) {
-            (growth.next_review, growth.is_index_stuck) = (now + REVIEW_EVERY, false);
+            growth.next_review = now + REVIEW_EVERY;
+            growth.is_index_stuck = false;
             self.allocator.review_limit();
             if self.marks.growth_bytes() == 0 {
                 self.marks.review_limit();

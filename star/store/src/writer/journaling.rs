@@ -76,7 +76,8 @@ impl MappedStore {
             }
             Ok(())
         })?;
-        (self.referenced_files, self.keys) = (files, keys);
+        self.referenced_files = files;
+        self.keys = keys;
         Ok(())
     }
 
@@ -87,7 +88,8 @@ impl MappedStore {
         mut entries: impl Iterator<Item = Result<Entry<'j>, JournalError>>,
         files: &mut BTreeSet<u32>,
     ) -> Result<Vec<CompactString>, JournalError> {
-        let (mut names, lengths) = (Vec::new(), journal.values().lengths());
+        let mut names = Vec::new();
+        let lengths = journal.values().lengths();
         loop {
             let chunk = entries.by_ref().take(PREFETCH_OBJECTS).collect::<Result<Vec<_>, _>>()?;
             if chunk.is_empty() {
@@ -140,7 +142,8 @@ impl MappedStore {
         if values > 0 {
             warn!(values, "value files are missing or too short. Their values are fetched from other servers");
         }
-        let (options, notify) = (journal.options().clone(), Arc::new(notify));
+        let options = journal.options().clone();
+        let notify = Arc::new(notify);
         let engine_notify = Arc::clone(&notify);
         let engine = journal.start(self.geometry.stars, std::mem::take(&mut self.referenced_files), move |event| {
             engine_notify(event);
@@ -233,7 +236,8 @@ impl MappedStore {
     /// Returns the journal's usage, with the state of the values.
     pub(super) fn usage_of_journal(&self) -> Option<JournalUsage> {
         let mut usage = self.journaling.as_ref()?.engine.usage();
-        let (faults, scrubber) = (&self.tiering.faults, &self.tiering.scrubber);
+        let faults = &self.tiering.faults;
+        let scrubber = &self.tiering.scrubber;
         usage.damaged_values = faults.damaged_count();
         usage.repairs += faults.repairs;
         usage.scrub_passes = usage.scrub_passes.min(scrubber.passes);

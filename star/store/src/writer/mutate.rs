@@ -128,7 +128,9 @@ impl MappedStore {
 
     /// Adds a slot for a key that has none. The caller has checked that the index has space.
     pub(super) fn insert(&mut self, key: &Key, slot: Slot) {
-        let (memory, geometry, mut name) = (&*self.memory, &self.geometry, Vec::new());
+        let memory = &*self.memory;
+        let geometry = &self.geometry;
+        let mut name = Vec::new();
         self.index.insert(memory, key.hash(), slot);
         self.index.grow(memory, |slot| {
             let block = Block::read(memory, geometry, slot.block_at()).expect("a slot leads to a block");

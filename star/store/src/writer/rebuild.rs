@@ -55,7 +55,8 @@ impl Rebuild {
 
     /// Returns the options for the next attempt, or `None` if nothing was refused.
     fn grown(&self, options: &Options) -> Option<Options> {
-        let (refused_bytes, lacks_entries) = (self.refused_bytes.load(Relaxed), self.lacks_entries.load(Relaxed));
+        let refused_bytes = self.refused_bytes.load(Relaxed);
+        let lacks_entries = self.lacks_entries.load(Relaxed);
         let mut grown = options.clone();
         if refused_bytes > 0 {
             let capacity = options.capacity_bytes;

@@ -149,7 +149,8 @@ impl MappedStore {
             let seen = (journaling.last_turn, Clock.now());
             // The state references the values of uncommitted writes, which were logged in this turn.
             let values = journaling.logged.iter().filter(|(of, _)| *of == star).map(|(_, spot)| spot.file).collect();
-            let (done, objects) = (Set::default(), Vec::new());
+            let done = Set::default();
+            let objects = Vec::new();
             journaling.snapshot = Some(ActiveSnapshot { star, after: None, done, objects, values, last: None, seen });
         }
     }
@@ -177,7 +178,8 @@ impl MappedStore {
                 COPY_BYTES_MIN
             };
             let budget = journaling.owed_bytes.clamp(least, COPY_BYTES_MAX);
-            let (mut copied, mut is_last) = (0, false);
+            let mut copied = 0;
+            let mut is_last = false;
             while !is_last && copied < budget {
                 let begin = snapshot.after.take().map_or(Bound::Unbounded, Bound::Excluded);
                 let names = &self.keys[usize::from(snapshot.star.0)];
@@ -214,7 +216,8 @@ impl MappedStore {
     fn copy_object(&mut self, key: &Key, snapshot: &mut ActiveSnapshot) -> usize {
         let found = self.find(key).filter(|(_, slot, block)| slot.has_object() || block.is_hidden());
         let Some((.., block)) = found else { return 0 };
-        let (encoding, version) = (block.told_encoding(), block.version(&self.memory));
+        let encoding = block.told_encoding();
+        let version = block.version(&self.memory);
         let is_large = self.is_evictable(block);
         let before = snapshot.objects.len();
         let (stored, mut written) = match (block.is_evicted(), is_large) {

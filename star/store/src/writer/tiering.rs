@@ -354,7 +354,8 @@ impl MappedStore {
             }
             return 0;
         }
-        let (stored, version) = (self.location_of(block), block.version(&self.memory));
+        let stored = self.location_of(block);
+        let version = block.version(&self.memory);
         if self.tiering.faults.of(key).is_none() {
             if self.tiering.fetch_cache.get(key, version).is_some() {
                 if by_client {

@@ -55,8 +55,9 @@ pub(super) fn request(kind: &str, common: &Fields<'_>, text: &[u8]) -> Result<Re
             let (Encoding::Raw, value) = value_field(common.value, common.value_b64)? else {
                 return Err(bad(r#"a chunk needs "value_b64", or a string as "value""#));
             };
-            let (run, index, request_id) =
-                (fields.upload()?, small_number("index", fields.index)?, common.request_id()?);
+            let run = fields.upload()?;
+            let index = small_number("index", fields.index)?;
+            let request_id = common.request_id()?;
             return Ok(
                 ObjectRequest::PutChunk { key: key()?, run, index, request_id }.with_value(value.into_owned().into())
             );
@@ -64,7 +65,8 @@ pub(super) fn request(kind: &str, common: &Fields<'_>, text: &[u8]) -> Result<Re
         "HOLD" => {
             let parse =
                 |raw: &RawValue| serde_json::from_str(raw.get()).map_err(|_| wrong("release", "true or false", raw));
-            let (hold, release) = (fields.upload()?, fields.release.map(parse).transpose()?);
+            let hold = fields.upload()?;
+            let release = fields.release.map(parse).transpose()?;
             let runs = if release == Some(true) { Vec::new() } else { vec![hold] };
             ObjectRequest::Hold { key: key()?, hold, runs, request_id: common.request_id()? }
         }
@@ -110,16 +112,19 @@ impl ObjectFields<'_> {
         } else if common.value.is_some() || common.value_b64.is_some() {
             return Err(bad(r#"a PUT takes a value or an "upload", not both"#));
         } else {
-            let (size, chunk_size) =
-                (required_number("size", common.size)?, small_number("chunk_size", self.chunk_size)?);
+            let size = required_number("size", common.size)?;
+            let chunk_size = small_number("chunk_size", self.chunk_size)?;
             (vec![Run::new(self.upload()?, size, chunk_size)], Bytes::new())
         };
-        let (key, condition, request_id) = (key_field("key", common.key)?, common.condition()?, common.request_id()?);
+        let key = key_field("key", common.key)?;
+        let condition = common.condition()?;
+        let request_id = common.request_id()?;
         Ok(ObjectRequest::Put { key, options, runs, condition, request_id }.with_value(value))
     }
 
     fn range(&self) -> Result<ByteRange, Failure> {
-        let (offset, length) = (optional_number("offset", self.offset)?, optional_number("length", self.length)?);
+        let offset = optional_number("offset", self.offset)?;
+        let length = optional_number("length", self.length)?;
         match optional_number("last", self.last)? {
             Some(_) if offset.or(length).is_some() => {
                 Err(bad(r#"a READ takes "last", or "offset" and "length", not both"#))

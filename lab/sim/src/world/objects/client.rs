@@ -104,7 +104,8 @@ impl<S: Subject> World<S> {
         client.last_attempt += 1;
         let server = ServerId(client.random.below(self.settings.servers.into()) as u16);
         let token = Token { connection: client.number.into(), request: client.last_attempt };
-        let (life, request) = (self.servers[usize::from(server.0)].life, Box::new(call.request.clone()));
+        let life = self.servers[usize::from(server.0)].life;
+        let request = Box::new(call.request.clone());
         self.queue.plan(self.now + self.network.other_delay(), Event::Ask { server, life, token, request });
         let retry = ObjectEvent::Retry { client: index, attempt: token.request };
         self.queue.plan(self.now + self.settings.workload.timeout, Event::Object(retry));

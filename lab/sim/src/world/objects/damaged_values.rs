@@ -23,8 +23,11 @@ pub(super) fn damage_one(node: &mut Star, random: &mut Random) -> Option<Key> {
     let is_candidate = |key: &&Key| is_internal(key.as_str()) || key.as_str().starts_with('o');
     let keys: Vec<&Key> = store.objects().map(|(key, ..)| key).filter(is_candidate).collect();
     let key = (is_settled && !keys.is_empty()).then(|| (*random.pick(&keys)).clone())?;
-    let (value, header) = (bytes_of(store, &key)?, store.header_of(&key)?);
-    let (version, encoding, is_dirty) = (header.version, header.encoding, store.look_up(&key).1);
+    let value = bytes_of(store, &key)?;
+    let header = store.header_of(&key)?;
+    let version = header.version;
+    let encoding = header.encoding;
+    let is_dirty = store.look_up(&key).1;
     // Publishing a copy yields the place at which the bytes can be restored.
     let place = store.place_value(&key, encoding, &value).ok()?;
     store.publish(&key, place, version, is_dirty);

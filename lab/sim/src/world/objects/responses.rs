@@ -101,10 +101,12 @@ impl Objects {
         mut outcome: Outcome<'_>,
     ) -> Result<(), String> {
         let is_held = self.is_held(client, times.1);
-        let (write, counts) = (&mut self.ledger.writes[number], &mut self.ledger.counts);
+        let write = &mut self.ledger.writes[number];
+        let counts = &mut self.ledger.counts;
         match outcome {
             Outcome::Response(ResponseBody::Written { version }, _) => {
-                (write.acknowledged, write.version) = (Some(times.1), write.version.or(Some(*version)));
+                write.acknowledged = Some(times.1);
+                write.version = write.version.or(Some(*version));
                 counts.uploads += u64::from(!write.runs.is_empty());
             }
             Outcome::Response(ResponseBody::Error(failure), _) if failure.code == ErrorCode::Incomplete => {
@@ -112,7 +114,8 @@ impl Objects {
                     return Err(format!("a hold keeps its chunks: {failure}"));
                 }
                 counts.incomplete += 1;
-                (write.called, outcome) = (None, Outcome::Refused);
+                write.called = None;
+                outcome = Outcome::Refused;
             }
             Outcome::Response(..) | Outcome::Refused => write.called = None,
             Outcome::Unknown => {}

@@ -17,11 +17,13 @@ const SOON_MS: u64 = 60_000;
 
 /// Checks that the catalogs match the objects, and that each readable head has all its chunks.
 pub(super) fn check(node: &Star, ledger: &mut Ledger, clocks: &Clocks, now: u64) -> Result<(), String> {
-    let (store, stars) = (node.store(), node.config().stars);
+    let store = node.store();
+    let stars = node.config().stars;
     let values: BTreeMap<&Key, &[u8]> = store.objects().map(|(key, _, value)| (key, value)).collect();
     let mut catalogs = vec![Catalog::default(); stars.into()];
     for key in values.keys() {
-        let (header, star) = (store.header_of(key).expect("a listed key has an object"), key.star(stars));
+        let header = store.header_of(key).expect("a listed key has an object");
+        let star = key.star(stars);
         catalogs[usize::from(star.0)].add(key, header.trailer);
         if header.trailer.is_none() || is_internal(key.as_str()) {
             continue;

@@ -72,7 +72,10 @@ impl Step {
     pub(super) fn request(&self, ledger: &Ledger, request_id: RequestId) -> Request {
         let key_of = |write: &usize| ledger.keys[ledger.writes[*write].key].clone();
         let condition = |version: &Option<Version>| version.map_or(Condition::Always, Condition::IfVersion);
-        let (prefix, after, limit, stars) = ("".into(), None, 100, Vec::new());
+        let prefix = "".into();
+        let after = None;
+        let limit = 100;
+        let stars = Vec::new();
         match self {
             Self::Stall(_) => unreachable!("a stall sends nothing"),
             Self::Hold { write, hold, .. } => {
@@ -89,7 +92,8 @@ impl Step {
             Self::Commit { write, if_version, .. } => {
                 let Write { content, runs, is_plain, expiry, .. } = &ledger.writes[*write];
                 let value = if runs.is_empty() { Bytes::from(content.clone()) } else { Bytes::new() };
-                let (key, condition) = (key_of(write), condition(if_version));
+                let key = key_of(write);
+                let condition = condition(if_version);
                 if *is_plain {
                     let body = RequestBody::Set { key, encoding: Encoding::Raw, condition, request_id };
                     return Request { body, value };
@@ -138,7 +142,8 @@ impl Client {
             1 => Step::Commit { write: self.new_write(ledger, key, now), if_version, dies: false },
             2 => {
                 let write = self.new_write(ledger, key, now);
-                (ledger.writes[write].is_plain, ledger.writes[write].expiry) = (true, Expiry::Never);
+                ledger.writes[write].is_plain = true;
+                ledger.writes[write].expiry = Expiry::Never;
                 Step::Commit { write, if_version, dies: false }
             }
             3 => Step::Delete { key, if_version },
@@ -153,7 +158,8 @@ impl Client {
     }
 
     fn new_write(&mut self, ledger: &mut Ledger, key: usize, now: u64) -> usize {
-        let (number, random) = (ledger.writes.len(), &mut self.random);
+        let number = ledger.writes.len();
+        let random = &mut self.random;
         let mut content = format!("{number}:");
         content.extend((0..random.between(1, OBJECT_BYTES_MAX - 8)).map(|_| char::from(b'a' + random.below(26) as u8)));
         let ttl_max_ms = *random.pick(&[20, 100, 400]);
@@ -175,14 +181,16 @@ impl Client {
         write: usize,
         if_version: Option<Version>,
     ) {
-        let (random, size) = (&mut self.random, ledger.writes[write].content.len() as u64);
+        let random = &mut self.random;
+        let size = ledger.writes[write].content.len() as u64;
         let first = if random.chance(250_000) { random.between(1, size) } else { size };
         let id = |part: u128| RunId::from((write as u128) << 1 | part);
         let runs = [(id(0), first), (id(1), size - first)].into_iter().filter(|(_, bytes)| *bytes > 0);
         ledger.writes[write].runs =
             runs.map(|(id, bytes)| Run::new(id, bytes, random.between(24, 48) as u32)).collect();
 
-        let (hold, has_hold) = (id(0), random.chance(700_000));
+        let hold = id(0);
+        let has_hold = random.chance(700_000);
         let mut steps = Vec::from_iter(has_hold.then_some(Step::Hold { write, hold, begins_upload: true }));
         for (part, bytes) in ledger.writes[write].chunks(0..size) {
             steps.push(Step::PutChunk { write, part, bytes });
@@ -214,7 +222,8 @@ impl Client {
         write: usize,
         range: ByteRange,
     ) {
-        let (object, random) = (&ledger.writes[write], &mut self.random);
+        let object = &ledger.writes[write];
+        let random = &mut self.random;
         let hold = random.chance(400_000).then(|| RunId::from(u128::from(random.next_u64()) << 64));
         self.steps.extend(hold.map(|hold| Step::Hold { write, hold, begins_upload: false }));
         for (part, bytes) in object.chunks(range.within(object.content.len() as u64)) {

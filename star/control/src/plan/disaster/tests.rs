@@ -45,8 +45,13 @@ fn recover(stored: &ClusterState, survivors: &str) -> ClusterState {
 
 /// Returns the report of a mapped store.
 fn store(epoch: u64, base: u64, committed: u64) -> Claim {
-    let (cluster, life, founded) = (cluster_mark("test-1"), Incarnation(1), Epoch(1));
-    let (epoch, base, ready, committed) = (Epoch(epoch), Seq(base), Seq(committed), Seq(committed));
+    let cluster = cluster_mark("test-1");
+    let life = Incarnation(1);
+    let founded = Epoch(1);
+    let epoch = Epoch(epoch);
+    let base = Seq(base);
+    let ready = Seq(committed);
+    let committed = Seq(committed);
     Claim { cluster, life, founded, epoch, base, ready, committed, whole: true, ..Claim::default() }
 }
 

@@ -93,7 +93,10 @@ pub(super) fn keep_longest_logs(
             let record = &mut next.servers[usize::from(id.0)];
             if record.durable {
                 let mut held = Held::default();
-                (held.incarnation, held.end, held.is_exact, held.floor) = (record.incarnation, Some(end), true, floor);
+                held.incarnation = record.incarnation;
+                held.end = Some(end);
+                held.is_exact = true;
+                held.floor = floor;
                 record.held.insert(view.star, held);
             }
         }
@@ -150,7 +153,8 @@ fn record_missed(state: &mut ClusterState, view: &View, ready: Seq, alive: &BTre
 /// Returns the stars in which a late server has committed writes that the other servers lacked when they resumed.
 pub fn diverged_stars(state: &ClusterState, record: &ServerRecord, logs: &BTreeMap<StarId, Replayed>) -> Vec<StarId> {
     let has_more = |(star, (epoch, ready)): (&StarId, &(_, Seq))| {
-        let (view, log) = (state.stars.get(usize::from(star.0))?, logs.get(star)?.reached());
+        let view = state.stars.get(usize::from(star.0))?;
+        let log = logs.get(star)?.reached();
         ((view.history()..*epoch).contains(&log.epoch) && log.committed > *ready).then_some(*star)
     };
     record.missed.iter().filter_map(has_more).collect()

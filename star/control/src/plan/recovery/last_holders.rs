@@ -49,7 +49,8 @@ pub fn record_log_ends(
             let end = journal.logs.get(&view.star).and_then(|log| log.end()).map(|end| in_current_history(end, view));
             let found = (!journal.lacks_end, end.map(LogEnd::rank));
             if end.is_some() && found > (held.is_exact, held.end.map(LogEnd::rank)) {
-                (held.end, held.is_exact) = (end, !journal.lacks_end);
+                held.end = end;
+                held.is_exact = !journal.lacks_end;
             }
         }
         records.insert(view.star, held);

@@ -101,7 +101,9 @@ pub fn restore_dropped_fields(state: &ClusterState, me: &ServerRecord) -> Option
     if state.server(me.id).is_some_and(is_dropped) {
         let mut next = state.clone();
         let record = &mut next.servers[usize::from(me.id.0)];
-        (record.machine, record.level, record.durable) = (me.machine.clone(), me.level, me.durable);
+        record.machine = me.machine.clone();
+        record.level = me.level;
+        record.durable = me.durable;
         record.zone.clone_from(&me.zone);
         record.returning = None;
         return Some(next);

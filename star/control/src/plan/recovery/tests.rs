@@ -45,13 +45,17 @@ fn lost(end: Option<LogEnd>) -> ClusterState {
     }
     state.stars[0] = View { epoch: Epoch(9), founded: Epoch(1), last_holders: vec![A], ..View::default() };
     let mut held = Held::default();
-    (held.incarnation, held.end, held.is_exact) = (Incarnation(2), end, true);
+    held.incarnation = Incarnation(2);
+    held.end = end;
+    held.is_exact = true;
     state.servers[0].held = BTreeMap::from([(STAR, held)]);
     state
 }
 
 fn report(state: &mut ClusterState, id: ServerId, log: LogEnd) {
-    let (founded, epoch, ready) = (Epoch(1), log.epoch, log.ready);
+    let founded = Epoch(1);
+    let epoch = log.epoch;
+    let ready = log.ready;
     let claim = Claim { founded, epoch, ready, committed: ready, whole: true, log: Some(log), ..Claim::default() };
     state.servers[usize::from(id.0)].doubtful = vec![claim];
 }
@@ -93,14 +97,16 @@ fn after_a_power_failure_an_intact_log_is_preferred_to_the_prefix_of_a_damaged_o
     state.stars[0].last_holders = vec![A, B];
     report(&mut state, A, log(4, 48, 47));
     report(&mut state, B, log(4, 50, 47));
-    (state.servers[1].doubtful[0].whole, state.servers[1].doubtful[0].damaged) = (false, true);
+    state.servers[1].doubtful[0].whole = false;
+    state.servers[1].doubtful[0].damaged = true;
     assert!(matches!(left(&state, 0, &BTreeSet::from([A, B])), Left::Store(A, _)));
 }
 
 #[test]
 fn a_lossy_resumption_that_the_journal_never_recorded_stays_lossy() {
     let mut state = lost(Some(log(1, 50, 46)));
-    let (resumed, resumed_order) = (Some(Resumed { epoch: Epoch(7), seq: Seq(50) }), Some(Epoch(1)));
+    let resumed = Some(Resumed { epoch: Epoch(7), seq: Seq(50) });
+    let resumed_order = Some(Epoch(1));
     let view = state.stars[0].clone();
     state.stars[0] = View { members: vec![A], resumed, resumed_order, may_lack_writes: true, ..view };
     take_out(&mut state, 0, &BTreeSet::from([A]));
@@ -127,7 +133,8 @@ fn a_star_that_never_had_a_write_is_created_again() {
 fn a_server_whose_disk_is_awaited_gets_no_new_replicas() {
     let mut state = lost(None);
     state.stars.push(View { star: StarId(1), epoch: Epoch(3), founded: Epoch(1), ..View::default() });
-    (state.stars[1].members, state.stars[1].leader) = (vec![B], B);
+    state.stars[1].members = vec![B];
+    state.stars[1].leader = B;
     assert_eq!(planned(&state).stars[1].learners, [A], "it runs on its own journal");
     state.servers[0].incarnation = Incarnation(3);
     assert_eq!(planned(&state).stars[1].learners, []);
@@ -194,7 +201,8 @@ fn a_server_is_awaited_if_its_published_logs_lack_a_star_that_stopped_later() {
 #[test]
 fn servers_that_stop_together_all_remain_holders() {
     let mut state = lost(None);
-    let (members, leaving) = (vec![A, B], vec![A]);
+    let members = vec![A, B];
+    let leaving = vec![A];
     state.stars[0] = View { epoch: Epoch(9), founded: Epoch(1), members, leaving, leader: B, ..View::default() };
     state.servers[0].standing = Standing::Stopping;
     let leaves = |state: &ClusterState| advanced(state, A, &[(STAR, Epoch(9))], &BTreeSet::from([A, B])).is_some();

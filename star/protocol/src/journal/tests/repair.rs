@@ -119,7 +119,8 @@ impl Server {
 fn lost() -> Input<Message, Control> {
     state(2, 5, [&[], &[], &[]], |state| {
         let mut held = Held::default();
-        (held.end, held.is_exact) = (Some(LogEnd::new(Epoch(1), Seq(3), Seq(2))), true);
+        held.end = Some(LogEnd::new(Epoch(1), Seq(3), Seq(2)));
+        held.is_exact = true;
         state.servers[2].held.insert(StarId(0), held);
         state.stars[0].last_holders = vec![C];
     })
@@ -160,7 +161,8 @@ fn a_repair_continues_after_a_restart_in_the_same_epoch() {
     let lost_with_more = || {
         state(2, 5, [&[], &[], &[]], |state| {
             let mut held = Held::default();
-            (held.end, held.is_exact) = (Some(LogEnd::new(Epoch(1), Seq(9), Seq(9))), true);
+            held.end = Some(LogEnd::new(Epoch(1), Seq(9), Seq(9)));
+            held.is_exact = true;
             state.servers[0].held.insert(StarId(0), held);
             state.stars[0].last_holders = vec![A];
         })
@@ -185,7 +187,8 @@ fn the_prefix_of_a_damaged_log_counts_only_after_its_snapshot() {
     assert!(!c.node.claims()[0].whole);
     c.turn(vec![state(2, 5, [&[], &[], &[]], |state| {
         let mut held = Held::default();
-        (held.end, held.is_exact) = (Some(LogEnd::new(Epoch(1), Seq(1), Seq(1))), true);
+        held.end = Some(LogEnd::new(Epoch(1), Seq(1), Seq(1)));
+        held.is_exact = true;
         state.servers[0].held.insert(StarId(0), held);
         state.stars[0].last_holders = vec![A];
     })]);
@@ -251,7 +254,9 @@ fn with_consent_the_writes_after_a_gap_are_kept() {
     c.turn(vec![lost()]);
     c.turn(vec![state(2, 6, [&[2], &[], &[]], |state| {
         let view = &mut state.stars[0];
-        (view.leader, view.resumed, view.may_lack_writes) = (C, Some(Resumed { epoch: Epoch(6), seq: Seq(1) }), true);
+        view.leader = C;
+        view.resumed = Some(Resumed { epoch: Epoch(6), seq: Seq(1) });
+        view.may_lack_writes = true;
     })]);
     assert_eq!(["k1", "k2", "k3"].map(|key| c.value(key).is_some()), [true, false, true]);
 }
@@ -259,7 +264,8 @@ fn with_consent_the_writes_after_a_gap_are_kept() {
 /// The star has resumed from server a in epoch 4, at the third write.
 fn resumed_elsewhere(state: &mut ClusterState) {
     let view = &mut state.stars[0];
-    (view.resumed, view.resumed_order) = (Some(Resumed { epoch: Epoch(4), seq: Seq(3) }), Some(Epoch(1)));
+    view.resumed = Some(Resumed { epoch: Epoch(4), seq: Seq(3) });
+    view.resumed_order = Some(Epoch(1));
 }
 
 fn resumes_at(seq: u64) -> Input<Message, Control> {
@@ -315,7 +321,8 @@ fn a_log_from_before_a_resumption_is_a_prefix_of_the_new_history() {
     let view = state(2, 6, [&[], &[], &[]], |state| {
         resumed_elsewhere(state);
         let mut held = Held::default();
-        (held.end, held.is_exact) = (Some(LogEnd::new(Epoch(5), Seq(3), Seq(3))), true);
+        held.end = Some(LogEnd::new(Epoch(5), Seq(3), Seq(3)));
+        held.is_exact = true;
         state.servers[0].held.insert(StarId(0), held);
         state.stars[0].last_holders = vec![A];
     });
@@ -380,8 +387,11 @@ fn a_gap_that_hides_an_entire_incarnation_does_not_break_the_lineage() {
 /// Server c has copied what its damaged log lacks, and no snapshot has that yet.
 fn joins_before_its_snapshot(bug: Option<JournalBug>) -> bool {
     let (mut c, _) = with_a_gap(bug);
-    let (next, committed) = (Since::Writes { after: Seq(3), objects_after: Seq(1) }, Seq(3));
-    let (objects, remembered, evicted) = (Vec::new(), Vec::new(), Evicted::default());
+    let next = Since::Writes { after: Seq(3), objects_after: Seq(1) };
+    let committed = Seq(3);
+    let objects = Vec::new();
+    let remembered = Vec::new();
+    let evicted = Evicted::default();
     let changes =
         Changes { next, committed, forgotten: Seq(0), version_floor: Version(0), objects, remembered, evicted };
     c.turn(vec![
@@ -449,7 +459,8 @@ fn a_holder_that_learns_of_a_commit_beyond_its_log_stops_serving() {
     c.turn(vec![state(2, 4, ALL, |_| {}), from_leader(4, Body::Install { from: Seq(4), stamps: Vec::new() }, b"")]);
     assert!(!c.node.replicas()[0].serves(C) && c.node.failure().is_some());
     let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(3), 1) };
-    let (store, batches) = (MemoryStore::new(1, 1 << 20), c.disk.iter().map(Vec::as_slice));
+    let store = MemoryStore::new(1, 1 << 20);
+    let batches = c.disk.iter().map(Vec::as_slice);
     let (_, found) =
         StarNode::recover(Time::ZERO, config, store, [].into_iter(), batches).expect("the journal is readable");
     assert_eq!(found.logs[&StarId(0)].end(), None, "the next start does not trust the log either");

@@ -31,8 +31,10 @@ impl MappedStore {
         }
         let digest = self.digest_of(block);
         let stored = self.lend_value(block, digest, is_logged).or_else(|| {
-            let (key, value) = (self.key_of(block), self.value_of(block));
-            let (record, key_bytes) = ([key, value].concat(), key.len());
+            let key = self.key_of(block);
+            let value = self.value_of(block);
+            let record = [key, value].concat();
+            let key_bytes = key.len();
             self.append_value(record, key_bytes, digest)
         });
         let Some(stored) = stored else { return known };
@@ -43,7 +45,8 @@ impl MappedStore {
 
     /// Returns the digest of a value in memory. That of a raw value is the hash that was computed while it arrived.
     fn digest_of(&self, block: Block) -> u64 {
-        let (value, encoding) = (self.value_of(block), block.told_encoding());
+        let value = self.value_of(block);
+        let encoding = block.told_encoding();
         let known = self.arriving.hash(block.at as u64, value.len()).filter(|_| encoding == StoredEncoding::Raw);
         known.unwrap_or_else(|| Object { value, encoding, version: Version(0) }.digest())
     }
@@ -60,7 +63,8 @@ impl MappedStore {
         if !self.tiering.has_disk_space(key.len() + value.len()) {
             return false;
         }
-        let (before, record) = (self.location_of(block), [key.as_str().as_bytes(), value].concat());
+        let before = self.location_of(block);
+        let record = [key.as_str().as_bytes(), value].concat();
         let Some(stored) = self.append_value(record, key.len(), before.digest) else { return false };
         self.memory.write(block.value_at(), &stored.to_bytes());
         self.tiering.remove_live(before, key.len());

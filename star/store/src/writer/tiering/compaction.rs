@@ -168,7 +168,8 @@ impl MappedStore {
             return sources;
         }
         candidates.sort_by_key(|file| self.tiering.live_bytes_of(*file) * 1024 / files[file]);
-        let (space, mut moved) = (self.space_for_round(), 0);
+        let space = self.space_for_round();
+        let mut moved = 0;
         for file in candidates {
             // Only a single file may take all of it, because writes continue meanwhile.
             if moved + self.tiering.live_bytes_of(file) > if sources.is_empty() { space } else { space / 2 } {

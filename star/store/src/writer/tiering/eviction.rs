@@ -47,7 +47,8 @@ impl MappedStore {
         (bytes, free_bytes): (usize, u64),
         allocate: impl Fn(&mut Allocator) -> Option<usize>,
     ) -> Option<usize> {
-        let (bytes, area) = (bytes as u64, self.allocator.area_bytes());
+        let bytes = bytes as u64;
+        let area = self.allocator.area_bytes();
         if !self.can_evict() || self.tiering.large_bytes + self.allocator.free_bytes() < bytes {
             return None;
         }
@@ -145,7 +146,8 @@ impl MappedStore {
                 return Err(stored.spot);
             }
             let Ok(name) = str::from_utf8(self.key_of(block)) else { continue };
-            let (key, version) = (Key::new(name), block.version(&self.memory));
+            let key = Key::new(name);
+            let version = block.version(&self.memory);
             let trailer = self.trailer_at(block).to_vec();
             let shape = Shape::new(key.len(), Stored::BYTES + trailer.len())
                 .expect("a stub is shorter than the value that it replaces");

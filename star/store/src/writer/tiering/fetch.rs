@@ -129,13 +129,15 @@ impl MappedStore {
             in_flight.background_bytes += u64::from(stored.value_bytes);
         }
         in_flight.reads.insert(key.clone(), Pending { purpose, stored, began_in_background });
-        let (version, encoding) = (block.version(&self.memory), block.told_encoding());
+        let version = block.version(&self.memory);
+        let encoding = block.told_encoding();
         io_pool.fetch(ValueRead::new(key.clone(), version, encoding, stored));
     }
 
     /// Has a cached value loaded at the end of the turn. Otherwise readers of the mapped file would not see it while it is cached.
     pub(super) fn load_from_cache_later(&self, key: &Key, version: Version) {
-        let (to_load, entry) = (&mut self.tiering.in_flight.borrow_mut().to_load, (key.clone(), version));
+        let to_load = &mut self.tiering.in_flight.borrow_mut().to_load;
+        let entry = (key.clone(), version);
         if to_load.len() < CACHE_LOADS_MAX && !to_load.contains(&entry) {
             to_load.push(entry);
         }

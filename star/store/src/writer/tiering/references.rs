@@ -78,7 +78,8 @@ impl MappedStore {
     /// Publishes a placed stub as an evicted object. It is damaged if its file is missing or too short.
     #[cold]
     pub(in crate::writer) fn publish_reference(&mut self, key: &Key, stub: Block, version: Version, dirty: bool) {
-        let (stored, trailer) = (self.location_of(stub), self.trailer_at(stub).to_vec());
+        let stored = self.location_of(stub);
+        let trailer = self.trailer_at(stub).to_vec();
         self.publish_stub(key, stub, version, (stored, &trailer), dirty);
         self.set_placed(self.placed - 1);
         if !self.has_record(key, stored) {

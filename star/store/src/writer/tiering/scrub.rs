@@ -52,7 +52,8 @@ struct Pass {
 
 impl Scrubber {
     pub(super) fn new(now: Time, options: &JournalOptions) -> Self {
-        let (bytes_per_second, interval) = (options.scrub_bytes_per_second, options.scrub_interval);
+        let bytes_per_second = options.scrub_bytes_per_second;
+        let interval = options.scrub_interval;
         let busy_until = (bytes_per_second > 0).then_some(now + interval.min(FIRST_PAUSE));
         Self { bytes_per_second, interval, busy_until, ..Self::default() }
     }
@@ -61,7 +62,8 @@ impl Scrubber {
         let Pass { cost, has_skipped, .. } = std::mem::take(&mut self.pass);
         self.busy_until = Some(now + self.interval.max(cost * PAUSE_FACTOR));
         if !has_skipped {
-            (self.passes, self.last_pass) = (self.passes + 1, Some(now));
+            self.passes = self.passes + 1;
+            self.last_pass = Some(now);
         }
     }
 }

@@ -111,7 +111,8 @@ fn a_damaged_uncommitted_value_is_a_gap_that_another_server_fills() {
     assert_eq!(reported(&c), Some(Seq(1)));
 
     let (head, stamp) = large_write(2);
-    let (value_bytes, after) = (head.value_bytes, (Seq(1), Epoch(u64::MAX)));
+    let value_bytes = head.value_bytes;
+    let after = (Seq(1), Epoch(u64::MAX));
     let writes = vec![SalvagedHead { seq: Seq(2), epoch: Epoch(1), stamp, head: Some(head), value_bytes }];
     let batch = SalvagedBatch { after, writes, commits: Vec::new(), is_last: true };
     c.turn(vec![from(A, 5, Body::Fragments(batch), &large(2)), Input::Tick]);
@@ -132,16 +133,20 @@ fn salvaged_values_stay_on_disk_until_another_server_asks_and_damaged_ones_are_l
 
     c.turn(vec![state(2, 6, [&[2], &[], &[]], |state| {
         let view = &mut state.stars[0];
-        (view.leader, view.resumed, view.may_lack_writes) = (C, Some(Resumed { epoch: Epoch(6), seq: Seq(0) }), true);
+        view.leader = C;
+        view.resumed = Some(Resumed { epoch: Epoch(6), seq: Seq(0) });
+        view.may_lack_writes = true;
     })]);
     assert!(referenced(&c, "k3") == Some(large(3)), "with consent, the writes after the gap are kept");
 }
 
 #[test]
 fn copied_values_are_referenced_among_small_ones() {
-    let (files, values) = (Arc::default(), [b"one".to_vec(), large(7), b"three".to_vec()]);
+    let files = Arc::default();
+    let values = [b"one".to_vec(), large(7), b"three".to_vec()];
     let object = |(key, value): (&str, &Vec<u8>)| {
-        let (encoding, value_bytes) = (StoredEncoding::Raw, value.len() as u32);
+        let encoding = StoredEncoding::Raw;
+        let value_bytes = value.len() as u32;
         let object = Some(ChangedObject { version: Version(7), encoding, value_bytes, is_kept: false });
         Changed { seq: Seq(0), key: Key::new(key), object }
     };
