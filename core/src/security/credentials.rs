@@ -32,7 +32,10 @@ enum Source {
     Key(Arc<KeyFile>),
     /// A key folder, and the directory in which this machine's servers note that keys are required.
     #[cfg(feature = "server")]
-    Folder(KeyFolder, PathBuf),
+    Folder {
+        folder: KeyFolder,
+        markers: PathBuf,
+    },
     #[cfg(feature = "server")]
     Server(Arc<Security>),
 }
@@ -69,7 +72,7 @@ impl Credentials {
     /// Acts as a server of the cluster if this user can read the key folder, and otherwise like [`Self::none`].
     #[cfg(feature = "server")]
     pub(crate) fn folder(folder: KeyFolder, markers: PathBuf) -> Self {
-        Self::of(Source::Folder(folder, markers))
+        Self::of(Source::Folder { folder, markers })
     }
 
     /// Returns the credentials of a running server.
@@ -134,9 +137,9 @@ impl Credentials {
             Source::File(path) => with_key(&KeyFile::read(path)?),
             Source::Key(key) => with_key(key),
             #[cfg(feature = "server")]
-            Source::Folder(folder, _) if !folder.is_readable() => Ok(None),
+            Source::Folder { folder, .. } if !folder.is_readable() => Ok(None),
             #[cfg(feature = "server")]
-            Source::Folder(folder, markers) => {
+            Source::Folder { folder, markers } => {
                 let is_required = folder.is_known_required() || super::ServerMode::is_any_required(markers);
                 Ok(Some(super::Certificates::new(&folder.read()?, &[])?.setup(self.purpose, !is_required)))
             }

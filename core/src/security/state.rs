@@ -91,9 +91,16 @@ pub struct Security {
     /// Until when the keys are known to be current, as a [`Time`].
     keys_valid_until: AtomicU64,
     is_undecided: watch::Sender<bool>,
-    /// For each [`Refusal`], its count and when it was last logged.
-    refusals: Mutex<[(u64, Option<Time>); Refusal::ALL.len()]>,
+    /// Indexed by [`Refusal`].
+    refusals: Mutex<[RefusalCount; Refusal::ALL.len()]>,
     pub(super) anonymous: Mutex<AnonymousClients>,
+}
+
+/// How often one kind of refusal has occurred, and when it was last logged.
+#[derive(Clone, Copy, Debug, Default)]
+struct RefusalCount {
+    count: u64,
+    logged: Option<Time>,
 }
 
 #[derive(Debug, Default)]
@@ -209,7 +216,7 @@ impl Security {
     pub(crate) fn count(&self, refusal: Refusal, from: Option<IpAddr>, key: Option<&str>) {
         let now = Clock.now();
         let mut refusals = self.refusals.lock();
-        let (count, logged) = &mut refusals[refusal as usize];
+        let RefusalCount { count, logged } = &mut refusals[refusal as usize];
         *count += 1;
         if logged.is_none_or(|logged| now.since(logged) >= LOG_EVERY) {
             *logged = Some(now);
@@ -228,7 +235,7 @@ impl Security {
         let mut status = SecurityStatus {
             is_required: policy.is_required,
             keys_revision: policy.revision,
-            refused: Refusal::ALL.map(|refusal| (refusal.name().to_owned(), refusals[refusal as usize].0)).into(),
+            refused: Refusal::ALL.map(|refusal| (refusal.name().to_owned(), refusals[refusal as usize].count)).into(),
             anonymous: if policy.is_required { Vec::new() } else { self.anonymous.lock().list(Clock.now()) },
             note: policy.note.clone(),
             ..SecurityStatus::default()

@@ -50,7 +50,9 @@ mod tests {
         for turn in 0..turns {
             now = now + TURN;
             yield_budget.try_yield(now, || {
-                (yields, lost, now) = (yields + 1, lost + takes(turn), now + takes(turn));
+                yields += 1;
+                lost += takes(turn);
+                now = now + takes(turn);
                 now
             });
         }

@@ -6,11 +6,14 @@ use tracing::warn;
 
 /// Which file is at a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FileId(u64, u64);
+pub(crate) struct FileId {
+    device: u64,
+    inode: u64,
+}
 
 impl FileId {
     pub(crate) fn of(path: &Path) -> Option<Self> {
-        std::fs::metadata(path).ok().map(|found| Self(found.dev(), found.ino()))
+        std::fs::metadata(path).ok().map(|found| Self { device: found.dev(), inode: found.ino() })
     }
 }
 

@@ -35,6 +35,13 @@ const GROWS_FOR_BYTES_MAX: usize = 64 << 10;
 /// The log remembers the turns of this many recent batches, for checkpoints.
 const RECENT_MAX: usize = 1024;
 
+/// A batch's number, and the last turn that it holds.
+#[derive(Clone, Copy, Debug, Default)]
+struct RecentBatch {
+    number: u64,
+    last_turn: u64,
+}
+
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// The number, used length and `stat` of a log file, for scrubbing and retention.
@@ -64,8 +71,8 @@ pub(crate) struct Log {
     chain: Chain,
     /// The number of the last batch that is known to be durable.
     pub(crate) durable: u64,
-    /// The last turn and the number of each recent batch.
-    recent: VecDeque<(u64, u64)>,
+    /// The recent batches, oldest first.
+    recent: VecDeque<RecentBatch>,
     /// A buffer to assemble a batch, and the aligned offset at which the batch begins there.
     batch: Vec<u8>,
     begin: usize,
@@ -137,7 +144,7 @@ impl Log {
             written,
             chain,
             durable: chain.number(),
-            recent: VecDeque::from([(0, 0)]),
+            recent: VecDeque::from([RecentBatch::default()]),
             batch: Vec::new(),
             begin: 0,
         }
@@ -187,19 +194,19 @@ impl Log {
     }
 
     fn record_turn(&mut self, turn: u64) {
-        if self.recent.back().is_none_or(|(last, _)| *last < turn) {
+        if self.recent.back().is_none_or(|batch| batch.last_turn < turn) {
             if self.recent.len() == RECENT_MAX {
                 self.recent.pop_front();
             }
-            self.recent.push_back((turn, self.chain.number()));
+            self.recent.push_back(RecentBatch { number: self.chain.number(), last_turn: turn });
         }
     }
 
     /// Returns the number of the batch that holds a recent turn, and whether that turn is its last.
     pub(crate) fn batch_of(&self, turn: u64) -> Option<(u64, bool)> {
         // The oldest entry may also stand for turns of batches that were dropped from the list.
-        let index = Some(self.recent.partition_point(|(last, _)| *last < turn)).filter(|index| *index > 0)?;
-        self.recent.get(index).map(|(last, batch)| (*batch, *last == turn))
+        let index = Some(self.recent.partition_point(|batch| batch.last_turn < turn)).filter(|index| *index > 0)?;
+        self.recent.get(index).map(|batch| (batch.number, batch.last_turn == turn))
     }
 
     /// Returns whether a batch of this length belongs in the next file.

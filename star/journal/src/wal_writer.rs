@@ -64,10 +64,16 @@ pub(crate) struct WalWriter {
 
 enum Next {
     /// Write a batch that ends with this turn, and references values up to this one.
-    Write(u64, Option<Spot>),
+    Write {
+        last_turn: u64,
+        last_value: Option<Spot>,
+    },
     Sync,
     /// Store these records of a durable turn.
-    Checkpoint(u64, Vec<u8>),
+    Checkpoint {
+        turn: u64,
+        records: Vec<u8>,
+    },
     Close,
 }
 
@@ -103,13 +109,13 @@ impl WalWriter {
         let mut turns = Vec::new();
         loop {
             match self.next(&mut turns) {
-                Next::Write(last, last_value) => {
+                Next::Write { last_turn: last, last_value } => {
                     self.write(&mut shared.log.lock(), &turns, last, last_value)?;
                     self.check_free_space(last_value.is_some());
                     self.let_snapshots_catch_up(bytes_of(&turns) as u64);
                 }
                 Next::Sync => self.sync(&mut shared.log.lock())?,
-                Next::Checkpoint(turn, bytes) => {
+                Next::Checkpoint { turn, records: bytes } => {
                     let batch = shared.log.lock().batch_of(turn);
                     if let Some((batch, ends_batch)) = batch {
                         self.checkpoint.write_records(&Records { batch, ends_batch, bytes });
@@ -133,7 +139,7 @@ impl WalWriter {
             if due == Some(Duration::ZERO) || (is_closing && due.is_some()) {
                 return Next::Sync;
             } else if let Some((turn, records)) = waiting.checkpoints.pop_front_if(|(turn, _)| *turn <= synced) {
-                return Next::Checkpoint(turn, records);
+                return Next::Checkpoint { turn, records };
             } else if is_closing {
                 return Next::Close;
             } else if !waiting.turns.is_empty() {
@@ -159,7 +165,7 @@ impl WalWriter {
         self.expects_more = std::mem::take(&mut waiting.count) >= GROUP_COMMIT_RECORDS;
         self.is_settled |= waiting.is_settled;
         self.has_lost_file = std::mem::take(&mut waiting.has_lost_file);
-        Next::Write(waiting.turn, waiting.last_value.take())
+        Next::Write { last_turn: waiting.turn, last_value: waiting.last_value.take() }
     }
 
     /// Waits as long as a sync takes, so that more writes share the next one. After an idle time that long, none are expected.

@@ -102,15 +102,29 @@ impl Journal {
     }
 }
 
+/// A seq that may be acknowledged once the batch of `turn` is on disk.
+#[derive(Debug)]
+struct DueAck {
+    turn: u64,
+    seq: Seq,
+}
+
+/// An origin whose clients wait for the ack of `turn`.
+#[derive(Debug)]
+struct AckWaiter {
+    turn: u64,
+    origin: ServerId,
+}
+
 /// A replica's progress in the journal.
 #[derive(Debug, Default)]
 pub(crate) struct JournalProgress {
     /// The highest seq that is on disk and may be acknowledged in this epoch. `None` until the epoch's installation is on disk.
     pub(crate) synced: Option<Seq>,
-    /// For each turn, the seq that may be acknowledged once its batch is on disk.
-    due: VecDeque<(u64, Seq)>,
-    /// For each turn, the origins whose clients wait for that ack.
-    awaited_by: VecDeque<(u64, ServerId)>,
+    /// The acks that wait for a sync, one for each turn, oldest first.
+    due: VecDeque<DueAck>,
+    /// The origins that wait for those acks, oldest first.
+    awaited_by: VecDeque<AckWaiter>,
     /// The committed seq according to the journal.
     committed: Seq,
     /// The last write that was recorded with a reference.
@@ -142,14 +156,14 @@ impl Replica {
             // If this turn has no record, everything that the ack depends on is in earlier batches.
             let journal = &cx.shared.journal;
             let turn = journal.turn - u64::from(journal.records.is_empty());
-            match self.journaled.due.back_mut().filter(|due| due.0 == turn) {
-                Some(due) => due.1 = self.ready,
-                None => self.journaled.due.push_back((turn, self.ready)),
+            match self.journaled.due.back_mut().filter(|due| due.turn == turn) {
+                Some(due) => due.seq = self.ready,
+                None => self.journaled.due.push_back(DueAck { turn, seq: self.ready }),
             }
             let awaited_by = &mut self.journaled.awaited_by;
             for origin in &self.ack_awaited_by {
-                if !awaited_by.iter().rev().take_while(|one| one.0 == turn).any(|one| one.1 == *origin) {
-                    awaited_by.push_back((turn, *origin));
+                if !awaited_by.iter().rev().take_while(|one| one.turn == turn).any(|one| one.origin == *origin) {
+                    awaited_by.push_back(AckWaiter { turn, origin: *origin });
                 }
             }
         }
@@ -167,10 +181,10 @@ impl Replica {
     /// Acknowledges what is due, now that all batches up to that of `turn` are on disk.
     fn on_synced<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, turn: u64) {
         let before = self.journaled.synced;
-        while let Some((_, seq)) = self.journaled.due.pop_front_if(|due| due.0 <= turn) {
+        while let Some(DueAck { seq, .. }) = self.journaled.due.pop_front_if(|due| due.turn <= turn) {
             self.journaled.synced = Some(seq);
         }
-        while let Some((_, origin)) = self.journaled.awaited_by.pop_front_if(|one| one.0 <= turn) {
+        while let Some(AckWaiter { origin, .. }) = self.journaled.awaited_by.pop_front_if(|one| one.turn <= turn) {
             self.add_ack_waiter(origin);
         }
         if self.journaled.synced == before || !self.installed {
@@ -242,7 +256,7 @@ impl Replica {
     fn follow_order(&mut self, journal: &mut Journal, kept: Seq) {
         let before = std::mem::replace(&mut self.tally.order, self.view.epoch);
         if before != self.view.epoch && before > Epoch(0) && self.count_record(journal) {
-            journal.add(&Record::Star(self.star, Change::Superseded(before, kept)), &[]);
+            journal.add(&Record::Star(self.star, Change::Superseded { epoch: before, committed: kept }), &[]);
         }
     }
 
@@ -285,9 +299,9 @@ impl Replica {
             let may_reference = self.attachment.is_writing() && values.len() >= REFERENCED_BYTES_MIN;
             match may_reference.then(|| references::log_copied(cx.store, &changes, values)).flatten() {
                 Some((referenced, rest)) => {
-                    self.write(cx, Change::CopiedByReference(since, changes, referenced), &rest);
+                    self.write(cx, Change::CopiedByReference { since, changes, referenced }, &rest);
                 }
-                None => self.write(cx, Change::Copied(since, changes), if is_lost { &[] } else { values }),
+                None => self.write(cx, Change::Copied { since, changes }, if is_lost { &[] } else { values }),
             }
         }
     }
@@ -350,7 +364,7 @@ impl<S: Store> StarNode<S> {
                 let Replica { journaled, attachment, .. } = &self.replicas[star];
                 let is_attached =
                     || *attachment == Attachment::Attached || self.config.has_bug(JournalBug::AckBeforeAttached);
-                if journaled.due.front().is_some_and(|due| due.0 <= synced) && is_attached() {
+                if journaled.due.front().is_some_and(|due| due.turn <= synced) && is_attached() {
                     let (replica, mut cx) = self.parts(star, effects);
                     replica.on_synced(&mut cx, synced);
                 }

@@ -88,13 +88,21 @@ impl PeerBatches {
     }
 }
 
+/// The ack in a section.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Ack {
+    /// The seq that the sender acknowledges.
+    ready: Seq,
+    /// Whether the sender requests immediate acks.
+    hurry: bool,
+}
+
 /// One star's section of a peer batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Section {
     pub(crate) star: StarId,
     pub(crate) epoch: Epoch,
-    /// The seq that the sender acknowledges, and whether it requests immediate acks.
-    ack: Option<(Seq, bool)>,
+    ack: Option<Ack>,
     first: Seq,
     writes: Range<usize>,
     stamps: Range<usize>,
@@ -112,7 +120,7 @@ impl Section {
         (stamps.end <= batch.len()).then(|| Self {
             star: StarId(u16::from_le_bytes([header[0], header[1]])),
             epoch: Epoch(u64_at(2)),
-            ack: (flags & FLAG_ACK != 0).then(|| (Seq(u64_at(11)), flags & FLAG_URGENT != 0)),
+            ack: (flags & FLAG_ACK != 0).then(|| Ack { ready: Seq(u64_at(11)), hurry: flags & FLAG_URGENT != 0 }),
             first: Seq(u64_at(19)),
             writes,
             stamps,
@@ -167,7 +175,7 @@ impl Replica {
         if self.peers.is_empty() || (self.write_batch.is_empty() && self.stamps_due.is_empty() && !is_ack_due) {
             return self.stamps_due.clear();
         }
-        let ack = is_ack_due.then(|| (self.seq_to_ack(cx.config), self.wants_urgent_acks(cx.now)));
+        let ack = is_ack_due.then(|| Ack { ready: self.seq_to_ack(cx.config), hurry: self.wants_urgent_acks(cx.now) });
         let is_for_all = !self.write_batch.is_empty() || !self.stamps_due.is_empty();
         let mut peer_batches = mem::take(&mut cx.shared.peer_batches);
         let batch = peer_batches.for_peers(&self.peers);
@@ -185,8 +193,8 @@ impl Replica {
     }
 
     /// Appends this star's section, and clears the pending writes and stamps.
-    fn put_section(&mut self, out: &mut BytesMut, ack: Option<(Seq, bool)>) {
-        let (ready, hurry) = ack.unwrap_or_default();
+    fn put_section(&mut self, out: &mut BytesMut, ack: Option<Ack>) {
+        let Ack { ready, hurry } = ack.unwrap_or_default();
         let first = self.log.last().0 + 1 - self.stamps_due.len() as u64;
         let mut header = [0; HEADER_BYTES];
         header[..2].copy_from_slice(&self.star.0.to_le_bytes());
@@ -226,7 +234,7 @@ impl Replica {
             return self.early.push(from, section);
         }
         if !self.listens_to(cx, from, section.epoch) {
-            if let Some((ready, hurry)) = section.ack.filter(|_| cx.config.has_bug(Bug::EpochMissingFromAcks)) {
+            if let Some(Ack { ready, hurry }) = section.ack.filter(|_| cx.config.has_bug(Bug::EpochMissingFromAcks)) {
                 self.on_ack(cx, from, ready, hurry);
             }
             return;
@@ -236,7 +244,7 @@ impl Replica {
             let stamps = batch[section.stamps.clone()].as_chunks().0;
             self.take_stamps(cx.config, from, section.first, stamps.iter().map_while(read_stamp));
         }
-        if let Some((ready, hurry)) = section.ack {
+        if let Some(Ack { ready, hurry }) = section.ack {
             self.record_ack(from, ready, hurry);
         }
         self.advance(cx);
@@ -257,7 +265,7 @@ pub fn format_message(message: &Message) -> String {
             message.tail[section.stamps.clone()].as_chunks().0.iter().map_while(read_stamp).collect();
         let writes = (!writes.is_empty()).then(|| format!("Writes({writes:?})"));
         let stamps = (!stamps.is_empty()).then(|| format!("Stamps({:?}, {stamps:?})", section.first));
-        let ack = section.ack.map(|(ready, hurry)| format!("Ack({ready:?}, {hurry})"));
+        let ack = section.ack.map(|Ack { ready, hurry }| format!("Ack({ready:?}, {hurry})"));
         let items: Vec<String> = [writes, stamps, ack].into_iter().flatten().collect();
         sections.push(format!("{:?} {:?} {}", section.star, section.epoch, items.join(", ")));
     }
@@ -302,7 +310,7 @@ mod tests {
         other.write_batch.extend_from_slice(b"writes");
         let mut batch = BytesMut::new();
         one.put_section(&mut batch, None);
-        other.put_section(&mut batch, Some((Seq(9), true)));
+        other.put_section(&mut batch, Some(Ack { ready: Seq(9), hurry: true }));
         assert!(one.stamps_due.is_empty() && other.write_batch.is_empty(), "nothing is pending");
 
         let first = Section::read(&batch, 0).expect("a section");
@@ -310,7 +318,10 @@ mod tests {
         let found: Vec<Stamp> = batch[first.stamps.clone()].as_chunks().0.iter().map_while(read_stamp).collect();
         assert_eq!(found, stamps);
         let second = Section::read(&batch, first.end()).expect("another section");
-        assert_eq!((second.star, second.epoch, second.ack), (StarId(1023), Epoch(2), Some((Seq(9), true))));
+        assert_eq!(
+            (second.star, second.epoch, second.ack),
+            (StarId(1023), Epoch(2), Some(Ack { ready: Seq(9), hurry: true }))
+        );
         assert_eq!((&batch[second.writes.clone()], second.end()), (&b"writes"[..], batch.len()));
         for end in 0..batch.len() {
             assert_eq!(

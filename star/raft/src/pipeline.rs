@@ -24,7 +24,7 @@ pub(crate) struct Range {
 
 #[derive(Default)]
 pub(crate) struct Pipeline {
-    in_flight: JoinSet<(u64, Range, Response)>,
+    in_flight: JoinSet<Completed>,
     sent: u64,
     /// The number of the last call that was answered. A conflict from before it is outdated: the member may have the entry now.
     answered: u64,
@@ -39,17 +39,22 @@ impl Pipeline {
     ) -> Response {
         self.sent += 1;
         let number = self.sent;
-        self.in_flight.spawn(async move { (number, range, call.await) });
+        self.in_flight.spawn(async move { Completed { number, range, response: call.await } });
         while let Some(joined) = self.in_flight.join_next().await {
-            let response = match joined {
-                Ok((of, _, response)) if of == number => response,
-                Ok((of, _, Ok(Told::Append(AppendEntriesResponse::Conflict)))) if of <= self.answered => continue,
-                Ok((_, earlier, Ok(Told::Append(late)))) => match translate(earlier, late, range) {
-                    Some(response) => Ok(Told::Append(response)),
-                    None => continue,
-                },
-                _ => continue,
-            };
+            let response =
+                match joined {
+                    Ok(Completed { number: of, response, .. }) if of == number => response,
+                    Ok(Completed {
+                        number: of, response: Ok(Told::Append(AppendEntriesResponse::Conflict)), ..
+                    }) if of <= self.answered => continue,
+                    Ok(Completed { range: earlier, response: Ok(Told::Append(late)), .. }) => {
+                        match translate(earlier, late, range) {
+                            Some(response) => Ok(Told::Append(response)),
+                            None => continue,
+                        }
+                    }
+                    _ => continue,
+                };
             if matches!(response, Ok(Told::Append(_))) {
                 self.answered = number;
             }
@@ -57,6 +62,14 @@ impl Pipeline {
         }
         Err(CarryError::NoAnswer("the call was cancelled".into()))
     }
+}
+
+/// A call that has returned, with its number and the entries that it sent.
+#[derive(Debug)]
+struct Completed {
+    number: u64,
+    range: Range,
+    response: Response,
 }
 
 /// What the response to an earlier call says about the current one, if anything.

@@ -78,7 +78,8 @@ impl Responder {
                         break NextRead::Other;
                     }
                     NextRead::Whole(read) if count < BATCH_READS => {
-                        (reads[count], keys[count]) = (read, KeyRef::new(read.key));
+                        reads[count] = read;
+                        keys[count] = KeyRef::new(read.key);
                         count = count + 1;
                         at = at + read.frame_bytes;
                     }

@@ -21,7 +21,7 @@ pub trait Sockets {
     fn wait(&mut self, limit: Duration, on_event: &mut dyn FnMut(Event<'_>)) -> io::Result<()>;
 }
 
-/// An event on the socket in a slot.
+/// An event on a socket. The first field of each variant is the socket's slot.
 #[derive(Debug)]
 pub enum Event<'a> {
     /// These bytes were received.

@@ -56,7 +56,7 @@ pub struct Uring {
     idle_signal: Option<Rc<OwnedFd>>,
     /// Whether the last wait ended without a completion.
     is_idle: bool,
-    completions: Vec<(u64, i32, u32)>,
+    completions: Vec<Completion>,
     /// Slots whose receive is restarted after the buffers are recycled. Restarting earlier would starve the same slots each time.
     to_restart: Vec<usize>,
     /// Slots with a large send buffer, which is freed after the send because there may be thousands of connections.
@@ -129,7 +129,7 @@ impl Uring {
     ///
     /// A call that fails with `EAGAIN` or `EBUSY` leaves requests in the queue. They point into send buffers, which the caller frees
     /// or reuses next. So this returns only when the queue is empty.
-    fn submit_all(&mut self, limit: Duration, completions: &mut Vec<(u64, i32, u32)>) -> io::Result<()> {
+    fn submit_all(&mut self, limit: Duration, completions: &mut Vec<Completion>) -> io::Result<()> {
         let limit = Timespec::from(limit);
         let args = SubmitArgs::new().timespec(&limit);
         // Without the flag the kernel counts an idle reader thread as iowait.
@@ -139,7 +139,11 @@ impl Uring {
                 Err(error) if !is_transient(&error) => return Err(error),
                 _ => {}
             }
-            completions.extend(self.ring.completion().map(|one| (one.user_data(), one.result(), one.flags())));
+            completions.extend(self.ring.completion().map(|entry| Completion {
+                user_data: entry.user_data(),
+                result: entry.result(),
+                flags: entry.flags(),
+            }));
             if self.ring.submission().is_empty() {
                 return Ok(());
             }
@@ -152,7 +156,7 @@ impl Uring {
         &mut self,
         signal: &OwnedFd,
         limit: Duration,
-        completions: &mut Vec<(u64, i32, u32)>,
+        completions: &mut Vec<Completion>,
     ) -> io::Result<()> {
         if !self.is_idle {
             self.submit_all(limit.min(IDLE_AFTER), completions)?;
@@ -173,7 +177,7 @@ impl Uring {
         &mut self,
         signal: &OwnedFd,
         limit: Duration,
-        completions: &mut Vec<(u64, i32, u32)>,
+        completions: &mut Vec<Completion>,
     ) -> io::Result<()> {
         // Work that was queued before the eventfd was registered has not signalled it.
         self.submit_all(Duration::ZERO, completions)?;
@@ -271,7 +275,7 @@ impl Sockets for Uring {
             None => self.submit_all(limit, &mut completions)?,
             Some(signal) => self.submit_all_and_poll(&signal, limit, &mut completions)?,
         }
-        for (user_data, result, flags) in completions.drain(..) {
+        for Completion { user_data, result, flags } in completions.drain(..) {
             let slot = user_data as u32 as usize;
             if user_data & SEND != 0 {
                 let sent = usize::try_from(result).unwrap_or(0);
@@ -320,6 +324,14 @@ impl Drop for Uring {
 
 fn new_idle_signal() -> io::Result<Rc<OwnedFd>> {
     Ok(Rc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?))
+}
+
+/// The fields of a completion queue entry.
+#[derive(Clone, Copy, Debug)]
+struct Completion {
+    user_data: u64,
+    result: i32,
+    flags: u32,
 }
 
 /// Whether a call can be repeated: it timed out, was interrupted by a signal, or completions must be reaped first.

@@ -8,7 +8,7 @@ use star_control::{
 };
 
 use super::{
-    Bug, ELECTION_TIMEOUT, FAULTS_END, HEARTBEAT, World,
+    Announced, Bug, ELECTION_TIMEOUT, FAULTS_END, HEARTBEAT, World,
     raft::{Membership, Message},
 };
 
@@ -41,14 +41,15 @@ impl World {
 
     fn collect_announcements(&mut self, at: usize) {
         let now = self.now;
-        self.machines[at].announcements.retain(|_, (_, _, last)| now < *last + LIVE_FOR);
+        self.machines[at].announcements.retain(|_, known| now < known.last + LIVE_FOR);
         for other in 0..self.machines.len() {
             if self.are_connected(at, other) {
                 let store = self.machines[other].member.store;
                 let site = self.site(other);
-                let known = self.machines[at].announcements.entry(store).or_insert((site.clone(), now, now));
-                if known.0 == site {
-                    known.2 = now;
+                let first = Announced { site: site.clone(), since: now, last: now };
+                let known = self.machines[at].announcements.entry(store).or_insert(first);
+                if known.site == site {
+                    known.last = now;
                 }
             }
         }
@@ -80,8 +81,8 @@ impl World {
         facts.members = membership.members.clone();
         facts.cluster = Some(self.cluster.clone());
         facts.ttl_max = (!self.has_older_release()).then_some(LEASE);
-        for (store, (site, since, _)) in
-            self.machines[at].announcements.iter().filter(|(_, (_, _, last))| self.now < last + LIVE_FOR)
+        for (store, Announced { site, since, .. }) in
+            self.machines[at].announcements.iter().filter(|(_, known)| self.now < known.last + LIVE_FOR)
         {
             let is_caught_up = leader.matched.get(store).is_some_and(|count| count + LAG_MAX >= member.log.len());
             let mut server = Running::new(site.clone(), LEASE, is_caught_up);
@@ -111,7 +112,8 @@ impl World {
         // The library leaves a joint membership by itself, whatever is on the leader's disk.
         let is_due = next.voter_sets.len() > 1 || (self.now.is_multiple_of(4) && member.synced + 1 >= member.log.len());
         let facts = (is_due && member.may_change_membership()).then(|| self.facts(at)).flatten();
-        let (store, Some(change)) = (member.store, facts.as_ref().and_then(next_change)) else { return Ok(()) };
+        let store = member.store;
+        let Some(change) = facts.as_ref().and_then(next_change) else { return Ok(()) };
         if self.has_older_release() {
             return Err(format!("a change with an older release in the cluster: {change:?}"));
         }

@@ -102,8 +102,16 @@ struct Machine {
     /// Machines exchange messages only with those that are on the same side of the partition.
     isolated_until: u64,
     election_timeout: u64,
-    /// The servers that have announced themselves to this one: where they are, and when they first and last did.
-    announcements: BTreeMap<StoreId, (Site, u64, u64)>,
+    /// The servers that have announced themselves to this one.
+    announcements: BTreeMap<StoreId, Announced>,
+}
+
+/// Where a server is, and when it first and last announced itself.
+#[derive(Clone, Debug)]
+struct Announced {
+    site: Site,
+    since: u64,
+    last: u64,
 }
 
 #[derive(Debug)]

@@ -52,8 +52,11 @@ pub(super) enum Handover {
 #[derive(Debug)]
 pub(super) enum Pending {
     Leases,
-    /// Installs the next step. The flag says whether it is the last one.
-    Set(Arc<ClusterState>, bool),
+    /// Installs the next step. `is_last`: the handover is finished after it.
+    Set {
+        after: Arc<ClusterState>,
+        is_last: bool,
+    },
     FinalLeases,
 }
 
@@ -139,7 +142,7 @@ impl Agent {
     ) {
         let is_finished = match pending {
             Pending::Leases => leases(answer).map(|leases| self.continue_handover(now, report, &leases)),
-            Pending::Set(after, is_last) => match outcome(answer) {
+            Pending::Set { after, is_last } => match outcome(answer) {
                 Ok(CasOutcome::Done(revision)) => self.was_installed(revision, after).map(|()| Some(is_last)),
                 Ok(CasOutcome::Conflict | CasOutcome::Leased(_)) => Ok(Some(is_last)),
                 Err(error) => Err(error),
@@ -177,11 +180,12 @@ impl Agent {
     /// Takes the next step out of the views. Returns whether the handover is finished; `None` if a call is now in flight.
     fn continue_handover(&mut self, now: Time, report: &ServerReport, leases: &[Lease]) -> Option<bool> {
         let Some((revision, state)) = self.knowledge.known() else { return Some(true) };
-        let (state, alive) = (Arc::clone(state), self.alive(state, leases));
+        let alive = self.alive(state, leases);
+        let state = Arc::clone(state);
         let (next, is_last) = next_handover_step(&state, self.me.id, self.ready_stars(now, report), &alive);
         let Some(next) = next else { return Some(is_last) };
         let next = bug::state_to_install(self.planted.bug(), &state, next);
-        self.install(Purpose::HandOver(Pending::Set(Arc::clone(&next), is_last)), revision, &state, &next);
+        self.install(Purpose::HandOver(Pending::Set { after: Arc::clone(&next), is_last }), revision, &state, &next);
         None
     }
 

@@ -98,7 +98,8 @@ pub fn plan_recovery(stored: &ClusterState, revision: Revision, request: &Recove
             let first = ServerRecord { name: name.clone(), addr: addr.clone(), journals, ..ServerRecord::default() };
             await_server(&mut state, &first);
             for number in 1..request.writers {
-                let (name, machine) = (write_thread_name(name, number), name.clone());
+                let machine = name.clone();
+                let name = write_thread_name(name, number);
                 await_server(&mut state, &ServerRecord { name, machine, addr: String::new(), ..first.clone() });
             }
         }

@@ -43,8 +43,11 @@ pub(crate) struct Header {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Decoded {
     Intact(Header),
-    /// The copy at this offset is damaged, and the other one is valid.
-    OneCopy(Header, usize),
+    /// The copy at the offset `damaged_at` is damaged, and the other one is valid.
+    OneCopy {
+        header: Header,
+        damaged_at: usize,
+    },
     Damaged,
     Newer,
 }
@@ -71,8 +74,10 @@ impl Header {
         let copy = |at: usize| decode_copy(bytes.get(at..).unwrap_or_default(), number);
         match (copy(0), copy(BLOCK)) {
             (Decoded::Intact(header), _) if header.chain.salt().is_none() => Decoded::Intact(header),
-            (Decoded::Intact(header), second) if second != Decoded::Intact(header) => Decoded::OneCopy(header, BLOCK),
-            (Decoded::Damaged, Decoded::Intact(header)) => Decoded::OneCopy(header, 0),
+            (Decoded::Intact(header), second) if second != Decoded::Intact(header) => {
+                Decoded::OneCopy { header, damaged_at: BLOCK }
+            }
+            (Decoded::Damaged, Decoded::Intact(header)) => Decoded::OneCopy { header, damaged_at: 0 },
             (Decoded::Damaged, second) => second,
             (first, _) => first,
         }

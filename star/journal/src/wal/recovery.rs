@@ -43,7 +43,7 @@ impl Segment {
         let header = match Header::decode(&contents, number) {
             Decoded::Newer => return Err(JournalError::NewerFormat { path }),
             Decoded::Intact(header) => Some(header),
-            Decoded::OneCopy(header, at) => {
+            Decoded::OneCopy { header, damaged_at: at } => {
                 damage.push(Damage::new(DamageKind::Corrected, path, at, "one copy of its header is unreadable"));
                 Some(header)
             }
@@ -101,8 +101,11 @@ impl Segment {
 /// An element of the recovered log.
 #[derive(Debug)]
 enum Item {
-    /// The index of a segment, and the offsets of the records in it.
-    Batch(usize, Range<usize>),
+    /// The records at these offsets in the segment with this index.
+    Batch {
+        segment: usize,
+        records: Range<usize>,
+    },
     Checkpoint(Records),
     Gap,
 }
@@ -191,7 +194,7 @@ impl Recovered {
                 self.skip_to(batch - 1, Some((number, at)), directory, evidence);
                 self.last = batch;
                 at = records.end.next_multiple_of(header.block);
-                self.items.push(Item::Batch(index, records));
+                self.items.push(Item::Batch { segment: index, records });
             }
             expected = Some((number, end));
         }
@@ -215,7 +218,8 @@ impl Recovered {
         let mut later = None::<Header>;
         for index in (0..self.segments.len()).rev() {
             let segment = &mut self.segments[index];
-            let (number, Some(header)) = (segment.number, segment.header) else { continue };
+            let number = segment.number;
+            let Some(header) = segment.header else { continue };
             if let Some(next) = later {
                 let after = next.chain.number();
                 let has_other_link = match next.chain.salt() {
@@ -306,7 +310,7 @@ impl Recovered {
     /// Returns the records of each batch or checkpoint, and `None` for each gap.
     pub(crate) fn items(&self) -> impl Iterator<Item = Option<&[u8]>> {
         self.items.iter().map(|item| match item {
-            Item::Batch(segment, records) => Some(&self.segments[*segment].contents[records.clone()]),
+            Item::Batch { segment, records } => Some(&self.segments[*segment].contents[records.clone()]),
             Item::Checkpoint(records) => Some(&records.bytes[..]),
             Item::Gap => None,
         })

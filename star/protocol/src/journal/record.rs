@@ -50,7 +50,7 @@ pub(super) enum Change<'a> {
     /// The replica's objects no longer correspond to a known seq.
     OrderForgotten,
     /// A catch-up reply was applied: the catch-up position before it, and the reply.
-    Copied(Option<Since>, Cow<'a, Changes>),
+    Copied { since: Option<Since>, changes: Cow<'a, Changes> },
     /// Catch-up is complete: the replica holds the star as of this seq.
     Exact(Seq),
     /// A snapshot was taken at this point.
@@ -60,11 +60,11 @@ pub(super) enum Change<'a> {
     /// The replica's state no longer follows from the earlier records.
     Detached,
     /// The log follows a later epoch's order from now on. The order of this epoch is committed up to this seq.
-    Superseded(Epoch, Seq),
+    Superseded { epoch: Epoch, committed: Seq },
     /// The next write is ready, and its value is in the value log.
     ReadyByReference(Stamp, Cow<'a, WriteHead>, ValueRef),
     /// A catch-up reply was applied, and some of its values are in the value log. Only the others follow the record.
-    CopiedByReference(Option<Since>, Cow<'a, Changes>, CopiedValues),
+    CopiedByReference { since: Option<Since>, changes: Cow<'a, Changes>, referenced: CopiedValues },
 }
 
 impl Record<'_> {

@@ -45,17 +45,17 @@ impl Replica {
             Change::Committed(seq) => self.commit_to(cx, seq),
             Change::FellBehind(seq) => self.leave_order(cx, seq),
             Change::OrderForgotten => self.forget_order(cx),
-            Change::Copied(since, changes) => {
-                self.redo(cx, Change::CopiedByReference(since, changes, CopiedValues::new()), value);
+            Change::Copied { since, changes } => {
+                self.redo(cx, Change::CopiedByReference { since, changes, referenced: CopiedValues::new() }, value);
             }
-            Change::CopiedByReference(since, changes, referenced) => {
+            Change::CopiedByReference { since, changes, referenced } => {
                 self.catch_up.since = since;
                 if !self.apply_part(cx, changes.into_owned(), &Bytes::copy_from_slice(value), &referenced) {
                     cx.shared.counters.no_space += 1;
                 }
             }
             Change::Exact(seq) => self.now_exact(cx, seq),
-            Change::Snapshot(_) | Change::Detached | Change::Superseded(..) => {}
+            Change::Snapshot(_) | Change::Detached | Change::Superseded { .. } => {}
             Change::State(state) => self.redo_state(cx, *state),
         }
     }
@@ -89,17 +89,19 @@ impl Replica {
                 cx.shared.counters.no_space += u64::from(place.is_err());
                 place.ok()
             });
-            let received_bytes = head.value_bytes;
-            let epoch = self.view.epoch;
-            // The client's connection ended with the incarnation that accepted the write.
-            let is_own = false;
-            let seq = None;
-            let hint = Hint::default();
-            let asker = None;
-            let said_at = cx.now;
-            let repeats = 0;
-            let write = Buffered { head, place, received_bytes, seq, hint, epoch, is_own, asker, said_at, repeats };
-            self.buffer.insert(write);
+            self.buffer.insert(Buffered {
+                received_bytes: head.value_bytes,
+                head,
+                place,
+                seq: None,
+                hint: Hint::default(),
+                epoch: self.view.epoch,
+                // The client's connection ended with the incarnation that accepted the write.
+                is_own: false,
+                asker: None,
+                said_at: cx.now,
+                repeats: 0,
+            });
         }
         self.journaled.taken_over = self.view.epoch;
         self.tally.order = self.view.epoch;

@@ -126,14 +126,14 @@ impl Collector {
                 let reference = Some(reference);
                 self.unplaced.push(SalvagedEntry { stamp, head, value: Bytes::new(), reference });
             }
-            Change::Superseded(epoch, seq) => self.salvaged.commit(epoch, seq),
+            Change::Superseded { epoch, committed: seq } => self.salvaged.commit(epoch, seq),
             Change::Epoch { .. } | Change::Committed(_) | Change::Snapshot(_) => {}
             Change::Anew
             | Change::CutAfter(_)
             | Change::FellBehind(_)
             | Change::OrderForgotten
-            | Change::Copied(..)
-            | Change::CopiedByReference(..)
+            | Change::Copied { .. }
+            | Change::CopiedByReference { .. }
             | Change::Exact(_)
             | Change::State(_)
             | Change::Detached => self.unplaced.clear(),

@@ -32,7 +32,7 @@ enum Step {
     Read(Key, ReadKind),
     Write(NewWrite),
     List(List),
-    AwaitClocks(ObjectRequest, Bytes),
+    AwaitClocks { request: ObjectRequest, value: Bytes },
 }
 
 fn check(refusal: Option<ResponseBody>) -> Result<(), ResponseBody> {
@@ -61,7 +61,9 @@ impl<S: Store> StarNode<S> {
             }
             Ok(Step::Write(write)) => self.begin(effects, asker, write),
             Ok(Step::List(list)) => self.begin_list(list),
-            Ok(Step::AwaitClocks(request, value)) => self.await_clocks(effects, Arrived { at, token, request, value }),
+            Ok(Step::AwaitClocks { request, value }) => {
+                self.await_clocks(effects, Arrived { at, token, request, value })
+            }
             Err(refusal) => effects.reply(token, &refusal, &[]),
         }
     }
@@ -85,7 +87,7 @@ impl<S: Store> StarNode<S> {
             let lacks_clocks = has_lifetime(&request) && !replica.knows_time(&cx);
             self.check_level()?;
             if lacks_clocks {
-                return Ok(Step::AwaitClocks(request, value));
+                return Ok(Step::AwaitClocks { request, value });
             }
         }
         let extended = Operation::Set(StoredEncoding::Extended);

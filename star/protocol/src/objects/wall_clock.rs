@@ -25,11 +25,14 @@ const VALID_FOR: Duration = Duration::from_secs(5);
 
 /// A wall-clock time in milliseconds since 1970, and this server's monotonic time when it was read or received.
 #[derive(Clone, Copy, Debug)]
-struct Reading(u64, Time);
+struct Reading {
+    unix_ms: u64,
+    taken_at: Time,
+}
 
 impl Reading {
     fn at(self, now: Time) -> u64 {
-        self.0.saturating_add(now.since(self.1).as_millis() as u64)
+        self.unix_ms.saturating_add(now.since(self.taken_at).as_millis() as u64)
     }
 }
 
@@ -50,7 +53,7 @@ impl WallClock {
     }
 
     pub(crate) fn record(&mut self, now: Time, from: ServerId, unix_ms: u64) {
-        self.peers.insert(from, Reading(unix_ms, now));
+        self.peers.insert(from, Reading { unix_ms, taken_at: now });
     }
 
     /// Has this server's time sent to a peer again, which may have lost it with its link or its process.
@@ -61,7 +64,7 @@ impl WallClock {
     /// Returns the times of this server and of those `peers` that have reported lately, the latest first.
     fn times(&self, now: Time, peers: &[ServerId]) -> Vec<u64> {
         let reports = peers.iter().filter_map(|peer| self.peers.get(peer));
-        let valid = reports.filter(|report| now.since(report.1) < VALID_FOR).chain(&self.own);
+        let valid = reports.filter(|report| now.since(report.taken_at) < VALID_FOR).chain(&self.own);
         let mut times: Vec<u64> = valid.map(|reading| reading.at(now)).collect();
         times.sort_unstable_by(|one, other| other.cmp(one));
         times
@@ -93,7 +96,7 @@ impl Replica {
 impl<S: Store> StarNode<S> {
     /// Tells the protocol that the wall clock showed `unix_ms`, in milliseconds since 1970, at `now`. Without this nothing expires.
     pub fn set_wall_clock(&mut self, now: Time, unix_ms: u64) {
-        self.shared.wall_clock.own = Some(Reading(unix_ms, now));
+        self.shared.wall_clock.own = Some(Reading { unix_ms, taken_at: now });
     }
 
     /// Sends this server's time to each peer once in [`SEND_EVERY`], and at once to a new one.

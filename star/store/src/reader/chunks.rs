@@ -136,6 +136,6 @@ impl Reader {
             layout.ranges.push(at..at + bytes);
         }
         let joined = Joined::map(holder.records().file(), &layout, false).map_err(|_| Reason::NoPin)?;
-        Ok(Body::Chunks(joined, layout))
+        Ok(Body::Chunks { joined, layout })
     }
 }

@@ -28,7 +28,7 @@ impl Draft {
     /// Creates a copy-on-write mapping of a pinned object.
     pub fn new(object: Ref) -> io::Result<Self> {
         let records = object.records().ok_or(io::ErrorKind::NotFound)?;
-        if let Some(Body::Chunks(_, layout)) = object.shared().map(|shared| &shared.body) {
+        if let Some(Body::Chunks { layout, .. }) = object.shared().map(|shared| &shared.body) {
             return Ok(Self { mapping: Joined::map(records.file(), layout, true)?, value_at: 0, object });
         }
         let offset = object.as_ptr().addr() - records.mapped().start;

@@ -37,7 +37,7 @@ pub(super) enum Body {
     /// They are the first bytes of the stored value.
     Inline { bytes: usize },
     /// They are in chunks, which were looked up after the head was pinned.
-    Chunks(Joined, ChunkLayout),
+    Chunks { joined: Joined, layout: ChunkLayout },
 }
 
 impl SharedObject {
@@ -51,7 +51,7 @@ impl SharedObject {
         match &self.body {
             Body::Inline { bytes } => &self.stored[..*bytes],
             // SAFETY: `self.stored` pins the head.
-            Body::Chunks(joined, _) => unsafe { joined.bytes() },
+            Body::Chunks { joined, .. } => unsafe { joined.bytes() },
         }
     }
 }

@@ -47,7 +47,10 @@ struct Call {
 /// How a request has ended.
 #[derive(Clone, Copy)]
 pub(super) enum Outcome<'a> {
-    Response(&'a ResponseBody, &'a Bytes),
+    Response {
+        body: &'a ResponseBody,
+        value: &'a Bytes,
+    },
     /// It was certainly not applied.
     Refused,
     /// It may still be applied.
@@ -132,12 +135,13 @@ impl<S: Subject> World<S> {
         self.trace.event(self.now, &[21, token.connection, token.request, digest(body)], value, || {
             format!("client {} <- #{}  {body:?}", token.connection, token.request)
         });
-        let (Some(objects), index) = (&mut self.objects, (token.connection - FIRST_CONNECTION) as usize) else {
+        let index = (token.connection - FIRST_CONNECTION) as usize;
+        let Some(objects) = &mut self.objects else {
             return Ok(());
         };
         let client = &mut objects.clients[index];
         let Some(call) = client.call.as_ref().filter(|call| token.request >= call.first_attempt) else { return Ok(()) };
-        let ResponseBody::Error(failure) = body else { return self.end_call(index, Outcome::Response(body, value)) };
+        let ResponseBody::Error(failure) = body else { return self.end_call(index, Outcome::Response { body, value }) };
         let is_injected_damage = objects.settings.damages_values && failure.message.contains("damaged on the disk");
         match failure.code {
             ErrorCode::NoSpace | ErrorCode::Forgotten => {
@@ -150,7 +154,7 @@ impl<S: Subject> World<S> {
                 self.queue.plan(self.now + client.random.below(BACKOFF_MAX), Event::Object(retry));
                 Ok(())
             }
-            _ => self.end_call(index, Outcome::Response(body, value)),
+            _ => self.end_call(index, Outcome::Response { body, value }),
         }
     }
 
@@ -158,7 +162,7 @@ impl<S: Subject> World<S> {
         let Some(objects) = &mut self.objects else { return Ok(()) };
         let client = &mut objects.clients[index];
         let Some(Call { step, began, .. }) = client.call.take() else { return Ok(()) };
-        if let Outcome::Response(..) = outcome {
+        if let Outcome::Response { .. } = outcome {
             self.answers += 1;
         } else {
             // It continues as a new process, so its last request can still be applied.

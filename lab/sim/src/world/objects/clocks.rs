@@ -52,7 +52,14 @@ pub(super) struct Clocks {
     error_ms: u64,
     reports: Vec<Report>,
     /// By star, in the order of time: upper bounds of what the clocks of a majority of a leader's view had reached.
-    reached_ms: Vec<Vec<(u64, u64)>>,
+    reached_ms: Vec<Vec<Reached>>,
+}
+
+/// An upper bound of the clocks of a majority, at the simulated time `at`.
+#[derive(Clone, Copy, Debug)]
+struct Reached {
+    at: u64,
+    unix_ms: u64,
 }
 
 impl Clocks {
@@ -121,13 +128,13 @@ impl Clocks {
         let mut offsets_ms: Vec<i64> = members.iter().map(|member| self.offsets_ms[usize::from(member.0)].1).collect();
         offsets_ms.sort_unstable();
         let reached_ms = true_ms(now).saturating_add_signed(offsets_ms[(members.len() - 1) / 2]) + self.error_ms;
-        self.reached_ms[usize::from(star.0)].push((now, reached_ms));
+        self.reached_ms[usize::from(star.0)].push(Reached { at: now, unix_ms: reached_ms });
     }
 
     /// Returns the first moment from `written` on at which a leader was allowed to expire a key's object with this deadline.
     pub(super) fn first_due(&self, key: &Key, written: u64, deadline_ms: u64) -> Option<u64> {
         let reached = &self.reached_ms[usize::from(key.star(self.reached_ms.len() as u16).0)];
-        reached.iter().find(|(at, reached_ms)| *at >= written && *reached_ms >= deadline_ms).map(|(at, _)| *at)
+        reached.iter().find(|bound| bound.at >= written && bound.unix_ms >= deadline_ms).map(|bound| bound.at)
     }
 
     /// Returns by how much a server's idea of a star's time may have been wrong since `since`. `None` unless all clocks are correct.

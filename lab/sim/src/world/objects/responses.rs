@@ -25,7 +25,10 @@ enum Seen {
     Nothing,
     /// A version, without enough bytes to tell which write made it.
     Version(Version),
-    Write(usize, Version),
+    Write {
+        write: usize,
+        version: Version,
+    },
 }
 
 impl Objects {
@@ -44,7 +47,7 @@ impl Objects {
                 return self.record_write(client, (*key, None), *if_version, times, outcome);
             }
             (_, Outcome::Refused | Outcome::Unknown) => return Ok(()),
-            (_, Outcome::Response(body, value)) => (body, value),
+            (_, Outcome::Response { body, value }) => (body, value),
         };
         let object = if let ResponseBody::Object(object) = body { Some(&**object) } else { None };
         match (step, body, object) {
@@ -66,7 +69,7 @@ impl Objects {
                 let write = write.ok_or_else(|| format!("a read returns one version: no client wrote {value:?}"))?;
                 self.ledger.counts.assembled += u64::from(!self.ledger.writes[write].runs.is_empty());
                 self.check_not_expired(write, times.0)?;
-                self.record_read(client, *key, times, Seen::Write(write, *version));
+                self.record_read(client, *key, times, Seen::Write { write, version: *version });
             }
             (Step::Read { key, if_version: Some(wanted), .. }, ResponseBody::Conflict { version }, _)
                 if version != wanted =>
@@ -104,12 +107,12 @@ impl Objects {
         let write = &mut self.ledger.writes[number];
         let counts = &mut self.ledger.counts;
         match outcome {
-            Outcome::Response(ResponseBody::Written { version }, _) => {
+            Outcome::Response { body: ResponseBody::Written { version }, .. } => {
                 write.acknowledged = Some(times.1);
                 write.version = write.version.or(Some(*version));
                 counts.uploads += u64::from(!write.runs.is_empty());
             }
-            Outcome::Response(ResponseBody::Error(failure), _) if failure.code == ErrorCode::Incomplete => {
+            Outcome::Response { body: ResponseBody::Error(failure), .. } if failure.code == ErrorCode::Incomplete => {
                 if is_held || write.runs.is_empty() {
                     return Err(format!("a hold keeps its chunks: {failure}"));
                 }
@@ -117,7 +120,7 @@ impl Objects {
                 write.called = None;
                 outcome = Outcome::Refused;
             }
-            Outcome::Response(..) | Outcome::Refused => write.called = None,
+            Outcome::Response { .. } | Outcome::Refused => write.called = None,
             Outcome::Unknown => {}
         }
         let written = (write.key, Some(write.content.clone()));
@@ -141,12 +144,12 @@ impl Objects {
         let (ret, ok, version) = match outcome {
             Outcome::Unknown => (None, false, None),
             Outcome::Refused => (Some(ret), false, None),
-            Outcome::Response(ResponseBody::Written { version }, _) => (Some(ret), true, Some(*version)),
-            Outcome::Response(ResponseBody::NotFound, _) if op == Op::Delete => (Some(ret), true, None),
-            Outcome::Response(ResponseBody::Conflict { version }, _) if if_version.is_some() => {
+            Outcome::Response { body: ResponseBody::Written { version }, .. } => (Some(ret), true, Some(*version)),
+            Outcome::Response { body: ResponseBody::NotFound, .. } if op == Op::Delete => (Some(ret), true, None),
+            Outcome::Response { body: ResponseBody::Conflict { version }, .. } if if_version.is_some() => {
                 (Some(ret), false, Some(*version))
             }
-            Outcome::Response(body, _) => return Err(format!("a wrong response: {body:?}")),
+            Outcome::Response { body, .. } => return Err(format!("a wrong response: {body:?}")),
         };
         let client = &mut self.clients[client];
         client.versions.extend(version.map(|version| (key, version)));
@@ -164,7 +167,7 @@ impl Objects {
             Seen::Version(version) => {
                 Record { op: Op::Delete, if_version: Some(Version(0)), version: Some(version), ok: false, ..read }
             }
-            Seen::Write(write, version) => {
+            Seen::Write { write, version } => {
                 Record { value: Some(self.ledger.writes[write].content.clone().into()), version: Some(version), ..read }
             }
         };
@@ -182,7 +185,7 @@ impl Objects {
     ) -> Result<Option<usize>, String> {
         let name = self.ledger.keys[key].clone();
         let write = self.ledger.identify(&name, info, &self.clocks, times.1)?;
-        let seen = write.map_or(Seen::Version(info.version), |write| Seen::Write(write, info.version));
+        let seen = write.map_or(Seen::Version(info.version), |write| Seen::Write { write, version: info.version });
         self.record_read(client, key, times, seen);
         Ok(write)
     }

@@ -270,7 +270,8 @@ fn resumed_elsewhere(state: &mut ClusterState) {
 
 fn resumes_at(seq: u64) -> Input<Message, Control> {
     state(2, 7, [&[2], &[], &[]], |state| {
-        (state.stars[0].leader, state.stars[0].resumed) = (C, Some(Resumed { epoch: Epoch(7), seq: Seq(seq) }));
+        state.stars[0].leader = C;
+        state.stars[0].resumed = Some(Resumed { epoch: Epoch(7), seq: Seq(seq) });
     })
 }
 
