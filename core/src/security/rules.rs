@@ -10,10 +10,28 @@ use crate::{
     object::is_system,
 };
 
-/// The error completes the words "may not".
-type Decision = Result<(), String>;
+/// An action that a key does not allow. The message completes the words "may not".
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Forbidden {
+    #[error("read {0:?}")]
+    Read(String),
+    #[error("read anything under {0:?}")]
+    ReadUnder(String),
+    #[error("write {0:?}")]
+    Write(String),
+    #[error("change the records of the S3 gateway, which needs an admin key")]
+    WriteSystemKey,
+    #[error("write to shared memory, which needs the right to write everything")]
+    WriteSharedMemory,
+    #[error("restore a backup, which needs an admin key")]
+    Restore,
+    #[error("inject faults, which needs an admin key")]
+    InjectFault,
+    #[error("act as a server")]
+    ActAsServer,
+}
 
-const WRITE_SYSTEM_KEY: &str = "change the records of the S3 gateway, which needs an admin key";
+type Decision = Result<(), Forbidden>;
 
 /// Checks an action of a client with this key, and narrows it where it asks for more than the key may see.
 pub(super) fn apply(key: &KeyRecord, action: Action<'_>) -> Decision {
@@ -29,17 +47,15 @@ pub(super) fn apply(key: &KeyRecord, action: Action<'_>) -> Decision {
             Ok(())
         }
         Action::Local(Local::Create { key, .. }) if is_system(key.as_str()) && !rights.admin => {
-            Err(WRITE_SYSTEM_KEY.into())
+            Err(Forbidden::WriteSystemKey)
         }
         // A room is named by a number that can be guessed, and its producer can write the whole mapped file anyway.
         Action::Local(
             Local::Create { .. } | Local::Abort { .. } | Local::CreateChunk { .. } | Local::SealChunk { .. },
-        ) => {
-            ensure(rights.may_write(""), || "write to shared memory, which needs the right to write everything".into())
-        }
+        ) => ensure(rights.may_write(""), || Forbidden::WriteSharedMemory),
         Action::Local(Local::Seal { condition, request_id, .. }) => check_write(key, "", *condition, request_id),
-        Action::Fault => ensure(rights.admin, || "inject faults, which needs an admin key".into()),
-        Action::ServerFrame => Err("act as a server".into()),
+        Action::Fault => ensure(rights.admin, || Forbidden::InjectFault),
+        Action::ServerFrame => Err(Forbidden::ActAsServer),
     }
 }
 
@@ -116,22 +132,22 @@ fn check_object_request(record: &KeyRecord, request: &mut ObjectRequest) -> Deci
 
 #[inline]
 fn check_read(rights: &Rights, key: &str) -> Decision {
-    ensure(rights.may_read(key), || format!("read {}", quoted(key)))
+    ensure(rights.may_read(key), || Forbidden::Read(truncated(key)))
 }
 
 #[inline]
 fn check_write(record: &KeyRecord, key: &str, condition: Condition, request_id: &mut RequestId) -> Decision {
-    ensure(record.rights.may_write(key), || format!("write {}", quoted(key)))?;
-    ensure(record.rights.admin || !is_system(key), || WRITE_SYSTEM_KEY.into())?;
+    ensure(record.rights.may_write(key), || Forbidden::Write(truncated(key)))?;
+    ensure(record.rights.admin || !is_system(key), || Forbidden::WriteSystemKey)?;
     scope(record, request_id);
     // It changes the versions of all objects of its star.
     let is_restore = matches!(condition, Condition::Restore { .. });
-    ensure(record.rights.admin || !is_restore, || "restore a backup, which needs an admin key".into())
+    ensure(record.rights.admin || !is_restore, || Forbidden::Restore)
 }
 
-fn readable(rights: &Rights, prefix: &str) -> Result<Vec<CompactString>, String> {
+fn readable(rights: &Rights, prefix: &str) -> Result<Vec<CompactString>, Forbidden> {
     let parts = rights.readable_under(prefix);
-    ensure(!parts.is_empty(), || format!("read anything under {}", quoted(prefix)))?;
+    ensure(!parts.is_empty(), || Forbidden::ReadUnder(truncated(prefix)))?;
     Ok(parts.into_iter().map(CompactString::from).collect())
 }
 
@@ -148,11 +164,11 @@ fn scope(record: &KeyRecord, request_id: &mut RequestId) {
 }
 
 #[inline]
-fn ensure(holds: bool, what: impl FnOnce() -> String) -> Decision {
+fn ensure(holds: bool, what: impl FnOnce() -> Forbidden) -> Decision {
     if holds { Ok(()) } else { Err(what()) }
 }
 
-/// The key's length is not checked yet.
-fn quoted(key: &str) -> String {
-    format!("{:?}", &key[..key.floor_char_boundary(256)])
+/// Shortens a key for a message, because its length is not checked yet.
+fn truncated(key: &str) -> String {
+    key[..key.floor_char_boundary(256)].to_owned()
 }

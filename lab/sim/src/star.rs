@@ -187,7 +187,7 @@ impl Subject for StarNode<MemoryStore> {
         snapshots.iter().for_each(|snapshot| store.restore(snapshot));
         let (states, log) = (snapshots.iter().map(|snapshot| &*snapshot.state), log.iter().map(Option::as_deref));
         let (node, found) =
-            Self::recover_with_gaps(now, config(settings, identity), store, states, log).expect("its own records");
+            Self::try_recover(now, config(settings, identity), store, states, log).expect("its own records");
         let Recovered { runs, cluster, lineage, logs } = found;
         Some((node, JournalFacts { runs, cluster, lacks_end, lineage, logs }))
     }

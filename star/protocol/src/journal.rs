@@ -27,7 +27,7 @@ pub(crate) use self::{
     references::{CopiedValues, publish_reference},
     salvaged_entries::{SalvagedEntries, SalvagedEntry},
 };
-pub use self::{bug::JournalBug, recover::Recovered};
+pub use self::{bug::JournalBug, error::RecoverError, recover::Recovered};
 use self::{
     position::Positions,
     record::{Change, Record, put_ready},
@@ -441,6 +441,7 @@ impl Effects<Message> for NoEffects {
 
 mod attachment;
 mod bug;
+mod error;
 mod inspect;
 mod position;
 mod record;

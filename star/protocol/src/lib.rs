@@ -42,7 +42,7 @@ mod value_repair;
 mod write_batch;
 
 pub use config::{Bug, DirtyReads, LinkWatch, NodeConfig, Route};
-pub use journal::{JournalBug, Recovered};
+pub use journal::{JournalBug, RecoverError, Recovered};
 pub use message::{Body, Message, Operation, Outcome, PassOn, Stamp, WriteHead, WriteId};
 pub use node::{Control, StarNode, claims};
 pub use objects::ObjectBug;

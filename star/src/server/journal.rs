@@ -18,7 +18,7 @@ use tracing::{info, warn};
 use super::{Node, open_store};
 use crate::{
     StartError,
-    protocol::{NodeConfig, Recovered, StarNode},
+    protocol::{NodeConfig, RecoverError, Recovered, StarNode},
 };
 
 /// How long the first sync of the journal may take at startup.
@@ -108,8 +108,9 @@ pub(super) fn open_with_journal(
     let lacks_end = journal.lacks_end();
     // An existing mapped store is derived from the journal and may predate a reboot, so it is replaced.
     let (mut node, recovered) = MappedStore::rebuild(store, &journal, |mapped| {
-        StarNode::recover_with_gaps(Clock.now(), config.clone(), mapped, journal.states(), journal.log())
-            .map_err(|what| StartError::from(JournalError::Unusable { path: options.directory.clone(), what }))
+        let capacity_bytes = mapped.usage().capacity_bytes;
+        StarNode::try_recover(Clock.now(), config.clone(), mapped, journal.states(), journal.log())
+            .map_err(|error| StartError::from(journal_error(error, &options.directory, capacity_bytes)))
     })?;
     if lacks_end {
         warn!(
@@ -122,6 +123,16 @@ pub(super) fn open_with_journal(
     report_damage(&journal, &options.directory, &facts, lose_objects)?;
     node.store_mut().start_journal(journal, on_event)?;
     sync_incarnation(OpenedNode { node, found: None, facts: Some(facts), is_durable, failing: Some(failing) })
+}
+
+/// Converts the error of a replay into a store of `capacity_bytes`, so that operators and programs can tell what to do.
+fn journal_error(error: RecoverError, directory: &Path, capacity_bytes: u64) -> JournalError {
+    let path = directory.to_owned();
+    match error {
+        RecoverError::StoreTooSmall => JournalError::NoRoom { path, capacity_bytes },
+        RecoverError::Damaged(what) => JournalError::Damaged { path, what },
+        other => JournalError::Unusable { path, what: other.to_string() },
+    }
 }
 
 /// Records this incarnation in the journal and waits for the sync, before the server registers with the cluster.

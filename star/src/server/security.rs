@@ -6,7 +6,7 @@ use bytes::Bytes;
 use star_control::{ControlPlane, Plane, PlaneError, document::CLUSTER_KEY, plane::Revision};
 use star_core::{
     Clock, Time,
-    security::{Certificates, FolderContents, KEYS_DOCUMENT, KeyFolder, Keyring, Security, ServerMode},
+    security::{Certificates, FolderContents, KEYS_DOCUMENT, KeyError, KeyFolder, Keyring, Security, ServerMode},
 };
 use star_host::ControlOptions;
 use tokio::{
@@ -28,6 +28,17 @@ const POLL_WHILE_UNDECIDED: Duration = Duration::from_millis(20);
 const POLL_WITHOUT_FOLDER: Duration = Duration::from_secs(5);
 /// How long a poll confirms the keys, if the lease is shorter.
 const VALID_FOR_MIN: Duration = Duration::from_secs(1);
+
+/// The reason why a running server does not apply its key folder.
+#[derive(Debug, thiserror::Error)]
+enum ReloadError {
+    #[error(transparent)]
+    Unusable(#[from] KeyError),
+    #[error("{} now has another cluster.secret, which only a restart applies", .0.display())]
+    SecretChanged(PathBuf),
+    #[error("{} now has another server-name, which only a restart applies", .0.display())]
+    ServerNameChanged(PathBuf),
+}
 
 /// A server's keys, before their thread runs.
 pub(super) struct ServerKeys {
@@ -138,7 +149,7 @@ impl ServerKeys {
                 warn!(file = %file.display(), "every user of this machine can read a secret: run `chmod -R go= {path}`");
             }
             sleep(RELOAD_EVERY).await;
-            let problem = self.reload().err().or_else(|| Some(self.folder.check_not_nested().err()?.to_string()));
+            let problem = self.reload().and_then(|()| Ok(self.folder.check_not_nested()?)).err();
             let kept =
                 if self.state.borrow().loaded.is_some() { ". The server keeps the key files that it had" } else { "" };
             self.report(0, problem.map(|why| format!("{why}{kept}")));
@@ -146,28 +157,28 @@ impl ServerKeys {
     }
 
     /// Loads the folder if it has changed. After an error, the previous certificates stay in use.
-    fn reload(&self) -> Result<(), String> {
+    fn reload(&self) -> Result<(), ReloadError> {
         let mut state = self.state.borrow_mut();
         let path = self.folder.path().display();
         if state.loaded.is_none() && !self.folder.exists() {
             return Ok(());
         }
-        let contents = self.folder.read().map_err(|error| error.to_string())?;
+        let contents = self.folder.read()?;
         match &state.loaded {
             Some((old, at)) if *old == contents && Clock.now().since(*at) < RENEW_EVERY => return Ok(()),
             Some((old, _))
                 if old.secret != contents.secret
                     && state.document.as_ref().is_some_and(|document| !document.is_empty()) =>
             {
-                return Err(format!("{path} now has another cluster.secret, which only a restart applies"));
+                return Err(ReloadError::SecretChanged(self.folder.path().to_owned()));
             }
             // Its open connections would still work and new ones not, so it could lead a control plane that nobody reaches.
             Some((old, _)) if old.server_name != contents.server_name => {
-                return Err(format!("{path} now has another server-name, which only a restart applies"));
+                return Err(ReloadError::ServerNameChanged(self.folder.path().to_owned()));
             }
             _ => {}
         }
-        let certificates = Certificates::new(&contents, &self.hosts).map_err(|error| error.to_string())?;
+        let certificates = Certificates::new(&contents, &self.hosts)?;
         info!(%path, issuer = certificates.issuer, trusted = certificates.trusted.join(" "), "loaded the key folder");
         let left = Duration::from_secs(certificates.expires_s.saturating_sub(Clock.unix_ms() / 1000));
         if left < EXPIRY_WARNING {
@@ -245,14 +256,14 @@ impl ServerKeys {
         }
         let saved =
             self.set_mode(if keyring.is_required == Some(true) { ServerMode::Required } else { ServerMode::Open });
-        self.report(1, saved.err());
+        self.report(1, saved.err().map(|error| error.to_string()));
         self.security.set_keys(keyring.keys, revision.0);
         self.state.borrow_mut().document = Some(document.unwrap_or_default());
         Ok(true)
     }
 
     /// Applies a mode, and saves it. It is applied even if that fails.
-    fn set_mode(&self, mode: ServerMode) -> Result<(), String> {
+    fn set_mode(&self, mode: ServerMode) -> Result<(), KeyError> {
         let mut state = self.state.borrow_mut();
         if std::mem::replace(&mut state.mode, mode) != mode {
             self.security.set_mode(mode);
@@ -263,7 +274,7 @@ impl ServerKeys {
             }
         }
         if let Some(path) = self.mode_file.as_ref().filter(|_| state.saved_mode != mode) {
-            mode.save(path).map_err(|error| error.to_string())?;
+            mode.save(path)?;
         }
         state.saved_mode = mode;
         Ok(())

@@ -1,6 +1,6 @@
 //! What breaks, and for how long. Every fault ends by itself; at the end of a run all are ended at once.
 
-use star_control::{ClusterState, Revision, View, agent::check_not_rolled_back};
+use star_control::{ClusterState, Revision, View, agent::check_rollback};
 use star_core::ids::{Incarnation, ServerId, StarId};
 
 use super::{
@@ -464,10 +464,7 @@ impl<S: Subject> World<S> {
     fn knows_better(&self, id: ServerId) -> bool {
         let (revision, state) = self.plane.document();
         let shown = Some(&*state).filter(|_| revision != Revision::ABSENT);
-        self.servers[usize::from(id.0)]
-            .document
-            .as_ref()
-            .is_some_and(|known| check_not_rolled_back(shown, known).is_err())
+        self.servers[usize::from(id.0)].document.as_ref().is_some_and(|known| check_rollback(shown, known).is_err())
     }
 
     /// A server that was gone starts again, without its memory.

@@ -139,3 +139,18 @@ impl AgentError {
         }
     }
 }
+
+/// The evidence that the control plane has lost state that a server saw. The message refers to the control plane as "it".
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RollbackError {
+    /// The control plane is empty, although the server belongs to the cluster of this name.
+    #[error("it has no cluster, and this server is in {0:?}")]
+    NoCluster(String),
+    /// The control plane's state does not follow from the recorded one. The text says where they differ.
+    #[error("{0}")]
+    Diverged(String),
+    /// The control plane has an earlier incarnation of the server of this name.
+    #[error("its record of server {0:?} predates that server's last start")]
+    StaleServer(String),
+}

@@ -31,7 +31,12 @@ use star_core::{
 pub use self::{
     ServerReport as Word, handover::next_handover_step as handed_over, register::check_not_rolled_back as check_knows,
 };
-pub use self::{bug::Bug, error::AgentError, handover::next_handover_step, register::check_not_rolled_back};
+pub use self::{
+    bug::Bug,
+    error::{AgentError, RollbackError},
+    handover::next_handover_step,
+    register::{check_not_rolled_back, check_rollback},
+};
 use self::{
     bug::Planted, handover::Handover, keep::Keeping, knowledge::Knowledge, register::Registration, tend::Tending,
 };

@@ -16,8 +16,8 @@ use star_core::{
 };
 
 use super::{
-    Agent, AgentError, Answer, Bug, Call, ControlEvent, Found, NEVER, Purpose, ServerReport, Stage, StoreFacts, bug,
-    knowledge::Part, leases, outcome,
+    Agent, AgentError, Answer, Bug, Call, ControlEvent, Found, NEVER, Purpose, RollbackError, ServerReport, Stage,
+    StoreFacts, bug, knowledge::Part, leases, outcome,
 };
 use crate::{
     plan::{
@@ -152,8 +152,8 @@ impl Agent {
         let recorded = self.journal.as_ref().and_then(|journal| journal.cluster.as_ref());
         let Some(recorded) = recorded.filter(|_| !self.planted.has_bug(Bug::DocumentForgotten)) else { return Ok(()) };
         match found.map(|found| found.state.as_ref()) {
-            None => check_not_rolled_back(None, recorded),
-            Some(Ok(state)) => check_not_rolled_back(Some(state), recorded),
+            None => check_rollback(None, recorded),
+            Some(Ok(state)) => check_rollback(Some(state), recorded),
             Some(Err(_)) => Ok(()), // The caller reports this error.
         }
         .map_err(|why| {
@@ -439,16 +439,20 @@ impl Agent {
     }
 }
 
-/// Checks that the control plane's `state` is not older than `recorded`, the state that a server saw before it restarted. The error is a
-/// message for the operator.
+/// Checks that the control plane's `state` is not older than `recorded`, the state that a server saw before it restarted.
 ///
 /// A rollback cannot be detected if the states differ only in what servers report about themselves.
-pub fn check_not_rolled_back(state: Option<&ClusterState>, recorded: &ClusterState) -> Result<(), String> {
-    let state = state.ok_or_else(|| format!("it has no cluster, and this server is in {:?}", recorded.cluster))?;
-    state.check_follows(recorded)?;
+pub fn check_rollback(state: Option<&ClusterState>, recorded: &ClusterState) -> Result<(), RollbackError> {
+    let state = state.ok_or_else(|| RollbackError::NoCluster(recorded.cluster.clone()))?;
+    state.check_follows(recorded).map_err(RollbackError::Diverged)?;
     let mut servers = state.servers.iter().zip(&recorded.servers);
     match servers.find(|(new, old)| new.incarnation < old.incarnation) {
-        Some((server, _)) => Err(format!("its record of server {:?} predates that server's last start", server.name)),
+        Some((server, _)) => Err(RollbackError::StaleServer(server.name.clone())),
         None => Ok(()),
     }
+}
+
+/// Calls [`check_rollback`], and returns its error as text.
+pub fn check_not_rolled_back(state: Option<&ClusterState>, recorded: &ClusterState) -> Result<(), String> {
+    check_rollback(state, recorded).map_err(|error| error.to_string())
 }

@@ -64,7 +64,7 @@ impl Connections {
             RedisUrl::Server(info) => {
                 let settings = info.redis_settings().clone().set_protocol(ProtocolVersion::RESP3);
                 let info = info.set_redis_settings(settings);
-                files.client(&info).map_err(PlaneError::Refused)?;
+                files.try_client(&info).map_err(|error| PlaneError::Refused(error.to_string()))?;
                 Source::Fixed(Box::new(info))
             }
             RedisUrl::Sentinels { .. } if files.ca.is_some() => {
@@ -73,7 +73,7 @@ impl Connections {
                 ));
             }
             RedisUrl::Sentinels { addrs, primary, settings } => {
-                files.login(&settings).map_err(PlaneError::Refused)?;
+                files.try_login(&settings).map_err(|error| PlaneError::Refused(error.to_string()))?;
                 Source::Sentinels(Sentinels { addrs, primary, settings: settings.set_protocol(ProtocolVersion::RESP3) })
             }
         };
@@ -92,7 +92,7 @@ impl Connections {
             return Ok(Arc::clone(live));
         }
         let client = match &self.source {
-            Source::Fixed(info) => self.files.client(info).map_err(|why| self.unreachable(why))?,
+            Source::Fixed(info) => self.files.try_client(info).map_err(|error| self.unreachable(error.to_string()))?,
             Source::Sentinels(sentinels) => self.find(sentinels).await?,
         };
         let touched = self.pushes.clone();
@@ -136,7 +136,8 @@ impl Connections {
 
     /// Asks all sentinels at once. The first one counts that names a Redis which says itself that it is a primary.
     async fn find(&self, sentinels: &Sentinels) -> Result<Client, PlaneError> {
-        let settings = self.files.login(&sentinels.settings).map_err(|why| self.unreachable(why))?;
+        let settings =
+            self.files.try_login(&sentinels.settings).map_err(|error| self.unreachable(error.to_string()))?;
         let sentinels = &Sentinels { settings, ..sentinels.clone() };
         let mut asked = JoinSet::new();
         for addr in &sentinels.addrs {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use redis::{Client, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, TlsCertificates};
+use redis::{Client, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError, TlsCertificates};
 use star_core::config::ControlConfig;
 
 /// The files that are read for each new connection to Redis.
@@ -15,10 +15,45 @@ pub struct RedisFiles {
     pub ca: Option<PathBuf>,
 }
 
-fn read(path: &Path) -> Result<String, String> {
-    let text = std::fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+/// The reason why the password or the CA of Redis cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RedisFilesError {
+    /// A file cannot be read.
+    #[error("cannot read {}: {source}", path.display())]
+    Unreadable {
+        /// The file.
+        path: PathBuf,
+        /// The kernel's error.
+        source: std::io::Error,
+    },
+    /// This file is empty.
+    #[error("{} is empty", .0.display())]
+    Empty(PathBuf),
+    /// A CA is configured for a connection without TLS.
+    #[error("control.redis_ca_file is set, but control.redis_url does not begin with rediss://")]
+    CaWithoutTls,
+    /// This CA file contains no certificate.
+    #[error("{} has no certificate in PEM", .0.display())]
+    NoCertificate(PathBuf),
+    /// The Redis client rejects the CA's certificate.
+    #[error("{}: {source}", path.display())]
+    InvalidCertificate {
+        /// The CA file.
+        path: PathBuf,
+        /// The client's error.
+        source: RedisError,
+    },
+    /// The Redis client rejects the connection settings.
+    #[error(transparent)]
+    InvalidSettings(RedisError),
+}
+
+fn read(path: &Path) -> Result<String, RedisFilesError> {
+    let unreadable = |source| RedisFilesError::Unreadable { path: path.to_owned(), source };
+    let text = std::fs::read_to_string(path).map_err(unreadable)?;
     match text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']) {
-        "" => Err(format!("{} is empty", path.display())),
+        "" => Err(RedisFilesError::Empty(path.to_owned())),
         text => Ok(text.to_owned()),
     }
 }
@@ -30,22 +65,33 @@ impl RedisFiles {
         Self { password: named(&config.redis_password_file), ca: named(&config.redis_ca_file) }
     }
 
-    /// Returns `settings` with the file's password. The error is a sentence for people.
-    pub fn login(&self, settings: &RedisConnectionInfo) -> Result<RedisConnectionInfo, String> {
+    /// Returns `settings` with the file's password.
+    pub fn try_login(&self, settings: &RedisConnectionInfo) -> Result<RedisConnectionInfo, RedisFilesError> {
         let password = self.password.as_deref().map(read).transpose()?;
         Ok(password.into_iter().fold(settings.clone(), RedisConnectionInfo::set_password))
     }
 
-    /// Returns a client with the password and the CA. The error is a sentence for people.
-    pub fn client(&self, info: &ConnectionInfo) -> Result<Client, String> {
-        let info = info.clone().set_redis_settings(self.login(info.redis_settings())?);
-        let Some(ca) = &self.ca else { return Client::open(info).map_err(|error| error.to_string()) };
+    /// Returns a client with the password and the CA.
+    pub fn try_client(&self, info: &ConnectionInfo) -> Result<Client, RedisFilesError> {
+        let info = info.clone().set_redis_settings(self.try_login(info.redis_settings())?);
+        let Some(ca) = &self.ca else { return Client::open(info).map_err(RedisFilesError::InvalidSettings) };
         if !matches!(info.addr(), ConnectionAddr::TcpTls { .. }) {
-            return Err("control.redis_ca_file is set, but control.redis_url does not begin with rediss://".to_owned());
+            return Err(RedisFilesError::CaWithoutTls);
         }
         let pem = Some(read(ca)?).filter(|pem| pem.contains("BEGIN CERTIFICATE"));
-        let pem = pem.ok_or_else(|| format!("{} has no certificate in PEM", ca.display()))?;
+        let pem = pem.ok_or_else(|| RedisFilesError::NoCertificate(ca.clone()))?;
         let certificates = TlsCertificates { client_tls: None, root_cert: Some(pem.into_bytes()) };
-        Client::build_with_tls(info, certificates).map_err(|error| format!("{}: {error}", ca.display()))
+        Client::build_with_tls(info, certificates)
+            .map_err(|source| RedisFilesError::InvalidCertificate { path: ca.clone(), source })
+    }
+
+    /// Calls [`Self::try_login`], and returns its error as text.
+    pub fn login(&self, settings: &RedisConnectionInfo) -> Result<RedisConnectionInfo, String> {
+        self.try_login(settings).map_err(|error| error.to_string())
+    }
+
+    /// Calls [`Self::try_client`], and returns its error as text.
+    pub fn client(&self, info: &ConnectionInfo) -> Result<Client, String> {
+        self.try_client(info).map_err(|error| error.to_string())
     }
 }

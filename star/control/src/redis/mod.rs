@@ -22,7 +22,7 @@ use ::redis::{RedisResult, ScriptInvocation};
 use bytes::Bytes;
 use star_core::ids::Incarnation;
 
-pub use self::files::RedisFiles;
+pub use self::files::{RedisFiles, RedisFilesError};
 use self::{
     connection::{Connections, Live},
     failure::failure,

@@ -2,7 +2,7 @@
 
 use star_core::ClusterState;
 
-use super::{Record, Recovered, recover::next_record};
+use super::{Record, RecoverError, Recovered, recover::next_record};
 
 impl Recovered {
     /// Returns the first cluster state in these batches or snapshot states.
@@ -14,8 +14,8 @@ impl Recovered {
         })
     }
 
-    /// Reads the cluster state and the incarnations from a journal's batches or snapshot states. The error describes what is unreadable.
-    pub fn inspect<'b>(batches: impl Iterator<Item = &'b [u8]>) -> Result<Self, String> {
+    /// Reads the cluster state and the incarnations from a journal's batches or snapshot states.
+    pub fn try_inspect<'b>(batches: impl Iterator<Item = &'b [u8]>) -> Result<Self, RecoverError> {
         let mut found = Self::default();
         for mut batch in batches {
             while !batch.is_empty() {
@@ -28,6 +28,11 @@ impl Recovered {
             }
         }
         Ok(found)
+    }
+
+    /// Calls [`Self::try_inspect`], and returns its error as text.
+    pub fn inspect<'b>(batches: impl Iterator<Item = &'b [u8]>) -> Result<Self, String> {
+        Self::try_inspect(batches).map_err(|error| error.to_string())
     }
 
     #[doc(hidden)]

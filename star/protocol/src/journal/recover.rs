@@ -13,7 +13,7 @@ use star_core::{
     view::Replayed,
 };
 
-use super::{Change, NoEffects, Record, position::Position, replay::StarReplay, snapshot::SnapshotId};
+use super::{Change, NoEffects, Record, RecoverError, position::Position, replay::StarReplay, snapshot::SnapshotId};
 use crate::{config::NodeConfig, node::StarNode};
 
 /// The server-wide information that was read from a journal.
@@ -44,8 +44,8 @@ impl Recovered {
         }
     }
 
-    pub(super) fn redo_cluster(&mut self, state: &[u8]) -> Result<(), String> {
-        self.cluster = Some(ClusterState::decode(state)?);
+    pub(super) fn redo_cluster(&mut self, state: &[u8]) -> Result<(), RecoverError> {
+        self.cluster = Some(ClusterState::decode(state).map_err(RecoverError::Damaged)?);
         self.runs.drain(..self.runs.len().saturating_sub(1));
         Ok(())
     }
@@ -58,9 +58,7 @@ const REPEATED_INCARNATIONS: usize = 16;
 const PREFETCH_RECORDS: usize = 16;
 
 impl<S: Store> StarNode<S> {
-    /// Recovers a server from its journal: first from the snapshots, whose objects must be in the store, then from the batches of all
-    /// incarnations since the oldest snapshot, in order. State that expires by the server's clock is timestamped with `now`. The error
-    /// describes what is unreadable.
+    /// Calls [`Self::try_recover`] with a log that has no gaps, and returns its error as text.
     pub fn recover<'b>(
         now: Time,
         config: NodeConfig,
@@ -71,8 +69,7 @@ impl<S: Store> StarNode<S> {
         Self::recover_with_gaps(now, config, store, snapshots, batches.map(Some))
     }
 
-    /// Recovers from a log in which `None` stands for lost batches, also for those before its beginning. A star that has lost records
-    /// is detached from the journal, and [`Recovered::logs`] says so. All other stars are intact.
+    /// Calls [`Self::try_recover`], and returns its error as text.
     pub fn recover_with_gaps<'b>(
         now: Time,
         config: NodeConfig,
@@ -80,6 +77,21 @@ impl<S: Store> StarNode<S> {
         snapshots: impl Iterator<Item = &'b [u8]>,
         log: impl Iterator<Item = Option<&'b [u8]>>,
     ) -> Result<(Self, Recovered), String> {
+        Self::try_recover(now, config, store, snapshots, log).map_err(|error| error.to_string())
+    }
+
+    /// Recovers a server from its journal: first from the snapshots, whose objects must be in the store, then from the batches of all
+    /// incarnations since the oldest snapshot, in order. State that expires by the server's clock is timestamped with `now`.
+    ///
+    /// In `log`, `None` stands for lost batches, also for those before its beginning. A star that has lost records is detached from the
+    /// journal, and [`Recovered::logs`] says so. All other stars are intact.
+    pub fn try_recover<'b>(
+        now: Time,
+        config: NodeConfig,
+        store: S,
+        snapshots: impl Iterator<Item = &'b [u8]>,
+        log: impl Iterator<Item = Option<&'b [u8]>>,
+    ) -> Result<(Self, Recovered), RecoverError> {
         let mut node = Self::new(config, store);
         node.shared.now = now;
         node.shared.journal.is_on = false;
@@ -102,7 +114,7 @@ impl<S: Store> StarNode<S> {
             replay.load_uncommitted(replica, &mut cx)?;
         }
         if node.shared.counters.no_space > 0 {
-            return Err("its objects do not fit into the store: increase [store] capacity_bytes".to_owned());
+            return Err(RecoverError::StoreTooSmall);
         }
         let last = recovered.runs.iter().copied().max().filter(|last| *last >= node.config.incarnation);
         if let Some(last) = last {
@@ -124,7 +136,7 @@ impl<S: Store> StarNode<S> {
     }
 
     /// Applies the state in a snapshot. Returns its position, unless a released version wrote it.
-    fn redo_snapshot(&mut self, mut state: &[u8], recovered: &mut Recovered) -> Result<Option<Position>, String> {
+    fn redo_snapshot(&mut self, mut state: &[u8], recovered: &mut Recovered) -> Result<Option<Position>, RecoverError> {
         let mut position = None;
         let mut no_effects = NoEffects;
         while !state.is_empty() {
@@ -150,7 +162,7 @@ impl<S: Store> StarNode<S> {
         mut batch: &'b [u8],
         recovered: &mut Recovered,
         replays: &mut [StarReplay<'b>],
-    ) -> Result<(), String> {
+    ) -> Result<(), RecoverError> {
         while !batch.is_empty() {
             let mut records = Vec::with_capacity(PREFETCH_RECORDS);
             while !batch.is_empty() && records.len() < PREFETCH_RECORDS {
@@ -168,7 +180,7 @@ impl<S: Store> StarNode<S> {
         value: &'b [u8],
         recovered: &mut Recovered,
         replays: &mut [StarReplay<'b>],
-    ) -> Result<(), String> {
+    ) -> Result<(), RecoverError> {
         let mut no_effects = NoEffects;
         match record {
             Record::Run(incarnation) => recovered.redo_incarnation(incarnation),
@@ -192,10 +204,10 @@ impl<S: Store> StarNode<S> {
         Ok(())
     }
 
-    fn index_of(&self, star: StarId) -> Result<usize, String> {
+    fn index_of(&self, star: StarId) -> Result<usize, RecoverError> {
         let stars = self.replicas.len();
         let index = Some(usize::from(star.0)).filter(|index| *index < stars);
-        index.ok_or_else(|| format!("it belongs to a cluster with more than {stars} stars"))
+        index.ok_or(RecoverError::TooFewStars(stars))
     }
 }
 
@@ -208,29 +220,34 @@ fn key_of<'r>(record: &'r Record<'_>) -> Option<&'r Key> {
 }
 
 /// Sorts snapshots into the order in which they were taken.
-fn sort_snapshots<'b>(snapshots: impl Iterator<Item = &'b [u8]>) -> Result<Vec<&'b [u8]>, String> {
-    let mut snapshots =
-        snapshots.map(|one| Ok((snapshot_id(one)?.1, one))).collect::<Result<Vec<(SnapshotId, &[u8])>, String>>()?;
+fn sort_snapshots<'b>(snapshots: impl Iterator<Item = &'b [u8]>) -> Result<Vec<&'b [u8]>, RecoverError> {
+    let mut snapshots = snapshots
+        .map(|one| Ok((snapshot_id(one)?.1, one)))
+        .collect::<Result<Vec<(SnapshotId, &[u8])>, RecoverError>>()?;
     snapshots.sort_unstable_by_key(|(id, _)| *id);
     Ok(snapshots.into_iter().map(|(_, snapshot)| snapshot).collect())
 }
 
 /// Returns the star and the id of a snapshot.
-fn snapshot_id(mut snapshot: &[u8]) -> Result<(StarId, SnapshotId), String> {
+fn snapshot_id(mut snapshot: &[u8]) -> Result<(StarId, SnapshotId), RecoverError> {
     match next_record(&mut snapshot)?.0 {
         Record::Star(star, Change::Snapshot(id)) => Ok((star, id)),
-        _ => Err("a snapshot does not begin with its log position".to_owned()),
+        _ => Err(RecoverError::Damaged("a snapshot does not begin with its log position".to_owned())),
     }
 }
 
-pub(super) fn next_record<'b>(batch: &mut &'b [u8]) -> Result<(Record<'b>, &'b [u8]), String> {
-    let truncated = || "a batch ends in the middle of a record".to_owned();
+pub(super) fn next_record<'b>(batch: &mut &'b [u8]) -> Result<(Record<'b>, &'b [u8]), RecoverError> {
+    let truncated = || RecoverError::Damaged("a batch ends in the middle of a record".to_owned());
     let (lengths, rest) = batch.split_at_checked(8).ok_or_else(truncated)?;
     let length =
         |at: usize| u32::from_le_bytes([lengths[at], lengths[at + 1], lengths[at + 2], lengths[at + 3]]) as usize;
     let (head, rest) = rest.split_at_checked(length(0)).ok_or_else(truncated)?;
     let (value, rest) = rest.split_at_checked(length(4)).ok_or_else(truncated)?;
     *batch = rest;
-    let record: Record<'_> = from_postcard(head)?;
-    if record.is_valid() { Ok((record, value)) } else { Err("a record has invalid contents".to_owned()) }
+    let record: Record<'_> = from_postcard(head).map_err(RecoverError::Damaged)?;
+    if record.is_valid() {
+        Ok((record, value))
+    } else {
+        Err(RecoverError::Damaged("a record has invalid contents".to_owned()))
+    }
 }

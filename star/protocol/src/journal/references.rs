@@ -11,7 +11,7 @@ use star_core::{
     store::{REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault, ValueRef},
 };
 
-use super::{Change, Journal, Record};
+use super::{Change, Journal, Record, RecoverError};
 use crate::{
     context::Context,
     message::{Changed, Changes, Message, Operation, Stamp},
@@ -71,11 +71,10 @@ pub(crate) fn publish_reference(
 
 impl Replica {
     /// Replaces the references of uncommitted writes by their values. Returns false if a value is damaged; its write keeps the reference.
-    /// The error describes a file that cannot be opened.
     pub(super) fn load_referenced<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, RecoverError> {
         let mut is_intact = true;
         for write in self.buffer.values_mut() {
             let (Some(stub), Operation::Set(encoding)) = (write.place, write.head.operation) else { continue };
@@ -88,7 +87,7 @@ impl Replica {
                     }
                     Err(_) => cx.shared.counters.no_space += 1,
                 },
-                Err(ValueFault::Inaccessible(cause)) => return Err(cause),
+                Err(ValueFault::Inaccessible(cause)) => return Err(RecoverError::ValueFileInaccessible(cause)),
                 Err(_) => is_intact = false,
             }
         }

@@ -6,7 +6,7 @@
 use star_core::{ids::Incarnation, protocol::Effects, store::Store, view::Replayed};
 
 use super::{
-    Attachment, Change, JournalBug,
+    Attachment, Change, JournalBug, RecoverError,
     position::{DISCONTINUITY, Position},
     salvaged_entries::Collector,
     snapshot::SnapshotId,
@@ -93,7 +93,7 @@ impl<'b> StarReplay<'b> {
         replica: &mut Replica,
         cx: &mut Context<'_, S, E>,
         (incarnation, position): (Incarnation, Position),
-    ) -> Result<(), String> {
+    ) -> Result<(), RecoverError> {
         let is_complete = self.records + self.pending.len() as u64 == position.records;
         match self.mode {
             // Counts do not compare with those of an earlier incarnation: the snapshot's may have lost the end of the log.
@@ -108,10 +108,7 @@ impl<'b> StarReplay<'b> {
             Mode::Unsure if is_complete || cx.config.has_bug(JournalBug::GapIgnored) => self.mode = Mode::Applying,
             Mode::Skipping(_) | Mode::Unsure => self.mode = Mode::Collecting,
             Mode::Applying if self.is_counted && !is_complete && cx.config.planted_journal_bug().is_none() => {
-                let star = position.star;
-                return Err(format!(
-                    "its log lacks records of star {star} that only a lost snapshot had. Move the journal's directory aside"
-                ));
+                return Err(RecoverError::SnapshotMissing(position.star));
             }
             Mode::Applying | Mode::Collecting => {}
         }
@@ -131,12 +128,12 @@ impl<'b> StarReplay<'b> {
     }
 
     /// Reads the referenced values of writes that may be uncommitted, because other servers may have to fetch them from here. If one
-    /// is damaged, the star has lost that record as if in a gap. The error describes a file that cannot be opened.
+    /// is damaged, the star has lost that record as if in a gap.
     pub(super) fn load_uncommitted<S: Store, E: Effects<Message>>(
         &mut self,
         replica: &mut Replica,
         cx: &mut Context<'_, S, E>,
-    ) -> Result<(), String> {
+    ) -> Result<(), RecoverError> {
         if !replica.load_referenced(cx)? {
             replica.add_tail(cx, &mut self.collector.salvaged);
             replica.discard_after(cx, replica.committed);

@@ -13,7 +13,7 @@ use star_core::{
     view::LogEnd,
 };
 
-use super::Change;
+use super::{Change, RecoverError};
 use crate::message::{Operation, Stamp, WriteHead};
 
 /// One intact log entry: a write with its value.
@@ -67,8 +67,7 @@ impl SalvagedEntries {
     }
 
     /// Reads the referenced values of the entries that are not known to be committed, and drops the entries whose values are damaged.
-    /// The error describes a file that cannot be opened.
-    pub(super) fn load_uncommitted(&mut self, store: &impl Store) -> Result<(), String> {
+    pub(super) fn load_uncommitted(&mut self, store: &impl Store) -> Result<(), RecoverError> {
         for ((seq, epoch), mut entry) in std::mem::take(&mut self.writes) {
             if !self.is_committed(seq, epoch) {
                 match entry.read(store) {
@@ -76,7 +75,7 @@ impl SalvagedEntries {
                         entry.value = value;
                         entry.reference = None;
                     }
-                    Err(ValueFault::Inaccessible(cause)) => return Err(cause),
+                    Err(ValueFault::Inaccessible(cause)) => return Err(RecoverError::ValueFileInaccessible(cause)),
                     Err(_) => continue,
                 }
             }

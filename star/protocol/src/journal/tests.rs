@@ -119,6 +119,19 @@ fn ready_for_a_write(bug: Option<JournalBug>) -> Server {
     c
 }
 
+#[test]
+fn recovery_tells_damage_from_a_store_that_is_too_small() {
+    let batches = ready_for_a_write(None).disk.concat();
+    let recover = |capacity_bytes, batch: &[u8]| {
+        let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(2), 1) };
+        let store = MemoryStore::new(1, capacity_bytes);
+        StarNode::try_recover(Time::ZERO, config, store, [].into_iter(), [Some(batch)].into_iter()).err()
+    };
+    assert_eq!(recover(1 << 20, &batches), None);
+    assert_eq!(recover(1, &batches), Some(RecoverError::StoreTooSmall));
+    assert!(matches!(recover(1 << 20, &batches[..batches.len() - 1]), Some(RecoverError::Damaged(_))));
+}
+
 /// The write never commits: the other servers continue without c and reuse its seq. Then c rejoins, and learns that this seq is committed.
 /// Returns whether c applies its stale write.
 fn applies_a_stale_write(bug: Option<JournalBug>) -> bool {

@@ -91,16 +91,16 @@ fn identity_facts(identity: &Identity) -> Vec<(&'static str, Vec<u8>)> {
     vec![("plane", encoded(&identity.group)), ("identity", encoded(identity))]
 }
 
-fn write_facts(database: &Database, facts: &[(&str, Vec<u8>)]) -> Result<(), String> {
-    let write = database.begin_write().map_err(text)?;
+fn write_facts(database: &Database, facts: &[(&str, Vec<u8>)]) -> Result<(), redb::Error> {
+    let write = database.begin_write()?;
     {
-        write.open_table(LOG).map_err(text)?;
-        let mut table = write.open_table(FACTS).map_err(text)?;
+        write.open_table(LOG)?;
+        let mut table = write.open_table(FACTS)?;
         for (name, value) in facts {
-            table.insert(*name, value.as_slice()).map_err(text)?;
+            table.insert(*name, value.as_slice())?;
         }
     }
-    write.commit().map_err(text)
+    Ok(write.commit()?)
 }
 
 /// Copies a closed store to a name that nothing reads, and returns that name.
@@ -136,6 +136,6 @@ pub(crate) fn replace_by_snapshot(
         ("purged", encoded(&last)),
         ("snapshot", encoded(snapshot)),
     ]);
-    files.make(|database| write_facts(database, &facts)).map_err(|why| files.unusable(why))?;
+    files.make(|database| write_facts(database, &facts).map_err(text)).map_err(|why| files.unusable(why))?;
     Ok(copy)
 }

@@ -77,9 +77,8 @@ fn with_a_gap(bug: Option<JournalBug>) -> (Server, Replayed) {
     let (Server { disk, .. }, lost) = with_three_writes(bug);
     let config = NodeConfig { is_durable: true, journal_bug: bug, ..NodeConfig::new(C, "c", Incarnation(2), 1) };
     let log = disk.iter().enumerate().map(|(at, batch)| (at != lost).then_some(batch.as_slice()));
-    let (node, found) =
-        StarNode::recover_with_gaps(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
-            .expect("the journal is readable");
+    let (node, found) = StarNode::try_recover(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
+        .expect("the journal is readable");
     (Server { node, effects: Vec::new(), disk }, found.logs[&StarId(0)])
 }
 
@@ -338,7 +337,7 @@ fn a_log_from_before_a_resumption_is_a_prefix_of_the_new_history() {
 fn attach_from_prefix(disk: Vec<Vec<u8>>, lost: usize, incarnation: u64) -> (Server, Vec<Snapshot>) {
     let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(incarnation), 1) };
     let log = disk[..lost].iter().map(|batch| Some(batch.as_slice())).chain([None]);
-    let (node, _) = StarNode::recover_with_gaps(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
+    let (node, _) = StarNode::try_recover(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
         .expect("the journal is readable");
     let mut c = Server { node, effects: Vec::new(), disk };
     c.turn(vec![state(incarnation, 2, [&[0, 1], &[], &[]], |_| {}), Input::Tick]);
@@ -365,7 +364,7 @@ fn the_records_of_a_later_repair_do_not_continue_an_earlier_snapshot() {
     let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(4), 1) };
     let log = c.disk.iter().enumerate().map(|(at, batch)| (at != hidden).then_some(batch.as_slice()));
     let states = snapshots.iter().map(|snapshot| &*snapshot.state);
-    let (_, found) = StarNode::recover_with_gaps(Time::ZERO, config, MemoryStore::new(1, 1 << 20), states, log)
+    let (_, found) = StarNode::try_recover(Time::ZERO, config, MemoryStore::new(1, 1 << 20), states, log)
         .expect("the journal is readable");
     assert!(found.logs[&StarId(0)].is_damaged());
 }
@@ -380,7 +379,7 @@ fn a_gap_that_hides_an_entire_incarnation_does_not_break_the_lineage() {
     third.turn(vec![Input::Tick]);
     let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(4), 1) };
     let log = third.disk.iter().enumerate().map(|(at, batch)| (!hidden.contains(&at)).then_some(batch.as_slice()));
-    let (_, found) = StarNode::recover_with_gaps(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
+    let (_, found) = StarNode::try_recover(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
         .expect("the journal is readable");
     assert_eq!(found.runs.last_chunk(), Some(&[Incarnation(2), Incarnation(3)]));
 }

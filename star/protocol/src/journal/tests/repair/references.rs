@@ -42,7 +42,7 @@ fn start(incarnation: u64, files: &Arc<Files>, disk: Vec<Vec<u8>>, lost: Option<
     let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(incarnation), 1) };
     let store = MemoryStore::new(1, 1 << 20).with_value_files(files.clone());
     let log = disk.iter().enumerate().map(|(at, batch)| (Some(at) != lost).then_some(batch.as_slice()));
-    let (node, found) = StarNode::recover_with_gaps(Time::ZERO, config, store, [].into_iter(), log).unwrap();
+    let (node, found) = StarNode::try_recover(Time::ZERO, config, store, [].into_iter(), log).unwrap();
     (Server { node, effects: Vec::new(), disk }, found.logs[&StarId(0)])
 }
 
