@@ -77,6 +77,12 @@ pub trait Protocol {
         false
     }
 
+    /// Returns the invariant that the protocol has found violated, if any. A driver asks after each step and after each turn, and
+    /// then stops without sending the effects that it has queued.
+    fn violated_invariant(&self) -> Option<&dyn std::error::Error> {
+        None
+    }
+
     /// Called once after each batch of inputs, before anything is sent: the place for what many inputs can share.
     fn end_turn<E: Effects<Self::Message>>(&mut self, now: Time, effects: &mut E);
 }

@@ -11,7 +11,7 @@ use tokio::{
     io::AsyncReadExt,
     net::{TcpStream, tcp::OwnedReadHalf},
     sync::Notify,
-    task::{spawn_local, yield_now},
+    task::yield_now,
 };
 
 pub(super) use self::accept::{AUTHENTICATE_WITHIN, HANDSHAKES_PER_TURN};
@@ -127,8 +127,9 @@ fn serve<P: Protocol + 'static>(
     id: ConnectionId,
     work: impl AsyncFnOnce(Connection<'_, P>) + 'static,
 ) {
+    let supervisor = &shared.supervisor;
     let shared = Rc::clone(shared);
-    spawn_local(async move {
+    supervisor.spawn(async move {
         let found = shared.with_io(|io| io.get(id).map(|one| (Rc::clone(&one.wake_reader), one.tls.is_some())));
         if let Some((wake, is_tls)) = found {
             let (buffer, inputs, read_size) = (BytesMut::new(), Vec::new(), ReadSize::new());

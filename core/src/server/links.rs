@@ -9,11 +9,7 @@
 use std::{cell::Cell, collections::BTreeMap, rc::Rc, time::Duration};
 
 use rustix::net::sockopt::set_tcp_user_timeout;
-use tokio::{
-    net::TcpStream,
-    sync::Notify,
-    task::{JoinHandle, spawn_local},
-};
+use tokio::{net::TcpStream, sync::Notify, task::JoinHandle};
 use tracing::{debug, info};
 
 use super::{ConnectionId, Hello, Io, Peer, Shared, connection};
@@ -76,7 +72,7 @@ impl Links {
         }
         for (server, addr) in wanted {
             self.links.entry(server).or_insert_with(|| {
-                let task = spawn_local(keep_linked(Rc::clone(shared), server, addr.clone()));
+                let task = shared.supervisor.spawn(keep_linked(Rc::clone(shared), server, addr.clone()));
                 (addr, task)
             });
         }

@@ -1,6 +1,6 @@
 //! What a server does for those who ask about its own store, beside its protocol and without the protocol's knowledge.
 
-use super::{Shared, State, operation::Operation};
+use super::{Shared, State, operation::Operation, supervisor::assert_invariants};
 use crate::{
     admission::refuse_range,
     error::ErrorCode,
@@ -57,6 +57,7 @@ impl<P: Protocol> Shared<P> {
             LocalOutcome::Request(request) => protocol.step(now, Input::Request { token, request }, io),
             LocalOutcome::Later => {}
         }
+        assert_invariants(protocol);
         self.turn_due(&mut state);
     }
 }

@@ -18,6 +18,7 @@ mod offload;
 mod operation;
 mod reach;
 mod read_size;
+mod supervisor;
 mod timers;
 mod turn;
 mod unread;
@@ -42,10 +43,12 @@ pub use local::{LocalOutcome, LocalService};
 pub use offload::{OffloadState as Pass, OffloadedConnection as Moving, ReaderHandoff as ReaderDoor};
 pub use offload::{OffloadState, OffloadedConnection, ReaderHandoff, ReaderMetrics};
 use reach::Reach;
+pub use supervisor::FatalError;
+use supervisor::{Supervisor, assert_invariants};
 use tokio::{
     net::TcpListener,
     sync::{Notify, Semaphore, mpsc, watch},
-    task::{JoinHandle, spawn_local},
+    task::JoinHandle,
 };
 use tracing::debug;
 
@@ -208,11 +211,13 @@ pub struct Server<P: Protocol> {
     records_metrics: bool,
     queue: mpsc::UnboundedReceiver<Command<P>>,
     handle: Handle<P>,
+    supervisor: Rc<Supervisor>,
 }
 
 /// What the tasks of a running server share.
 pub(crate) struct Shared<P: Protocol> {
     state: RefCell<State<P>>,
+    supervisor: Rc<Supervisor>,
     turn: Notify,
     clock: Clock,
     /// Who this server is, once it has joined a cluster.
@@ -264,6 +269,7 @@ impl<P: Protocol + 'static> Server<P> {
             records_metrics: false,
             queue,
             handle,
+            supervisor: Rc::default(),
         })
     }
 
@@ -327,9 +333,22 @@ impl<P: Protocol + 'static> Server<P> {
         self.allows_faults = true;
     }
 
+    /// Spawns a task on the server's thread. If it panics the server stops, and if the server fails it is cancelled.
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) -> JoinHandle<()> {
+        self.supervisor.spawn(task)
+    }
+
+    /// Calls [`Self::try_run`], and panics if the server fails.
+    pub async fn run(self, protocol: P) -> P {
+        self.try_run(protocol).await.unwrap_or_else(|error| panic!("{error}"))
+    }
+
     /// Serves until [`Handle::stop`], then gives the protocol back. Clients and the control plane are served at once, other
     /// servers from [`Handle::join`] on. Must run in a `LocalSet`.
-    pub async fn run(self, protocol: P) -> P {
+    ///
+    /// Fails if the protocol violates an invariant, or if a task of the server panics. The server then sends nothing more, not even what
+    /// it has queued. When this returns, its sockets are closed and the protocol is dropped.
+    pub async fn try_run(self, protocol: P) -> Result<P, FatalError> {
         let mut io = Io::new(self.limits);
         if self.records_metrics {
             io.enable_metrics();
@@ -347,6 +366,7 @@ impl<P: Protocol + 'static> Server<P> {
         };
         let shared = Rc::new(Shared {
             state: RefCell::new(state),
+            supervisor: self.supervisor,
             turn: Notify::new(),
             clock: Clock,
             hello: OnceCell::new(),
@@ -358,20 +378,23 @@ impl<P: Protocol + 'static> Server<P> {
             reader_handoff: self.reader_handoff,
         });
         let tasks = [
-            spawn_local(accept(Rc::clone(&shared), self.listener)),
-            spawn_local(turn::end_turns(Rc::clone(&shared))),
-            spawn_local(timers::tick(Rc::clone(&shared), self.observer, self.reporter, self.recalls_reads)),
-            spawn_local(timers::expire_connections(Rc::clone(&shared))),
+            shared.supervisor.spawn(accept(Rc::clone(&shared), self.listener)),
+            shared.supervisor.spawn(turn::end_turns(Rc::clone(&shared))),
+            shared.supervisor.spawn(timers::tick(Rc::clone(&shared), self.observer, self.reporter, self.recalls_reads)),
+            shared.supervisor.spawn(timers::expire_connections(Rc::clone(&shared))),
         ];
-        drain_queue(&shared, self.queue).await;
-        tasks.iter().for_each(JoinHandle::abort);
-        connection::close_all(&shared).await;
-        for task in tasks {
-            // An aborted task is what was asked for.
-            let _ = task.await;
-        }
+        let main = async {
+            drain_queue(&shared, self.queue).await;
+            tasks.iter().for_each(JoinHandle::abort);
+            connection::close_all(&shared).await;
+            for task in tasks {
+                // An aborted task is what was asked for.
+                let _ = task.await;
+            }
+        };
+        shared.supervisor.run(main).await?;
         match Rc::try_unwrap(shared) {
-            Ok(shared) => shared.state.into_inner().protocol,
+            Ok(shared) => Ok(shared.state.into_inner().protocol),
             Err(_) => unreachable!("every task of the server has ended"),
         }
     }
@@ -397,6 +420,7 @@ impl<P: Protocol> Shared<P> {
             io.record_request(*token, request, now);
         }
         protocol.step(now, input, io);
+        assert_invariants(protocol);
         self.turn_due(&mut state);
     }
 
@@ -418,6 +442,7 @@ impl<P: Protocol> Shared<P> {
                 io.record_request(*token, request, now);
             }
             protocol.step(now, std::mem::replace(input, Input::Tick), io);
+            assert_invariants(protocol);
             stepped += 1;
             if io.is_full(from) {
                 break;

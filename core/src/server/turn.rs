@@ -2,9 +2,7 @@
 
 use std::{rc::Rc, time::Duration};
 
-use tokio::task::spawn_local;
-
-use super::{Shared, State, io::Io, yield_budget::YieldBudget};
+use super::{Shared, State, io::Io, supervisor::assert_invariants, yield_budget::YieldBudget};
 use crate::protocol::{Effects, Protocol};
 
 /// So long waits what may wait (see [`Effects::broadcast_later`]), if nothing else goes the same way: long beside what an
@@ -40,6 +38,7 @@ pub(super) fn end_turn<P: Protocol + 'static>(shared: &Rc<Shared<P>>) {
     *turn_must_end = false;
     let now = shared.clock.now();
     protocol.end_turn(now, io);
+    assert_invariants(protocol);
     if let Some(local) = local {
         local.end_turn(now, protocol, &mut |token, body| Effects::<P::Message>::reply(io, token, body, &[]));
     }
@@ -53,10 +52,10 @@ fn flush<P: Protocol + 'static>(shared: &Rc<Shared<P>>, lingers: bool) {
     let State { io, turn_is_due, later_is_due, .. } = &mut *state;
     *turn_is_due = false;
     if (lingers || io.has_deferred()) && !std::mem::replace(later_is_due, true) {
-        let shared = Rc::downgrade(shared);
-        spawn_local(async move {
+        let server = Rc::downgrade(shared);
+        shared.supervisor.spawn(async move {
             tokio::time::sleep(SENT_LATER_AFTER).await;
-            if let Some(shared) = shared.upgrade() {
+            if let Some(shared) = server.upgrade() {
                 shared.state.borrow_mut().later_is_due = false;
                 shared.with_io(Io::schedule_deferred);
             }
@@ -64,12 +63,12 @@ fn flush<P: Protocol + 'static>(shared: &Rc<Shared<P>>, lingers: bool) {
     }
     for (id, stream) in io.flush() {
         // A client that reads nothing may keep this waiting for good: it must not keep the server.
-        let shared = Rc::downgrade(shared);
-        spawn_local(async move {
+        let server = Rc::downgrade(shared);
+        shared.supervisor.spawn(async move {
             // If the socket is broken the next write says so.
             let _ = stream.writable().await;
             drop(stream);
-            if let Some(shared) = shared.upgrade() {
+            if let Some(shared) = server.upgrade() {
                 shared.with_io(|io| io.unblock(id));
             }
         });

@@ -7,6 +7,8 @@
 mod cleanup;
 mod follow;
 mod plane;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +25,7 @@ use cleanup::{FileId, remove_journal, remove_store};
 use follow::{Ending, Follow};
 pub use plane::{ControlOptions, ControlPlane, PlaneAccess};
 use star_control::{
-    AgentConfig, AgentTask, Claim, ControlEvent, LeaseConfig, PlanConfig, PlaneError, ReportChannels, ServerRecord,
+    AgentConfig, AgentError, AgentTask, Claim, ControlEvent, LeaseConfig, PlanConfig, Plane, PlaneError, ReportChannels, ServerRecord,
     Standing, StoreFacts, agent::JournalFacts,
 };
 pub use star_core::protocol::Hosted;
@@ -35,7 +37,7 @@ use star_core::{
 };
 use star_objstore::MappedStore;
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{Notify, mpsc, oneshot, watch},
     task::{LocalSet, spawn_local},
 };
 use tracing::{Instrument, error, info, info_span};
@@ -341,9 +343,20 @@ impl Run {
         let Companions { listener, task } = companions;
         let (ending, file) = (Rc::new(Ending::default()), FileId::of(&store_path));
         let follow = Follow { name, addr: self.addr, ending: Rc::clone(&ending), listener, handle };
-        let failing = end_with_journal(failing, self.report_failure, follow.handle.clone());
-        let helpers = [spawn_local(follow.news(news)), spawn_local(task), spawn_local(failing)];
-        let protocol = server.run(protocol).await;
+        let failing = end_with_journal(failing, self.report_failure.clone(), follow.handle.clone());
+        let helpers = [server.spawn(follow.news(news)), server.spawn(task), server.spawn(failing)];
+        let protocol = match server.try_run(protocol).await {
+            Ok(protocol) => protocol,
+            Err(fatal) => {
+                // The store is closed by now, so its readers are refused. As after a crash, nothing is handed over or removed.
+                drop(stop_agent);
+                let why = format!("{fatal}. The server has stopped and kept its data. Restart it, and report this as a bug");
+                error!(why, "the server must stop");
+                self.report_failure.send_replace(Some(why));
+                join_agent(agent);
+                return plane.stop();
+            }
+        };
         helpers.iter().for_each(tokio::task::JoinHandle::abort);
         let mapped = protocol.into_store();
         let is_in_journal = mapped.is_in_journal();
@@ -361,11 +374,7 @@ impl Run {
         }
         // Only now may others go on without this server: it answers nothing any more.
         let _ = stop_agent.send(());
-        if let Ok(agent) = agent
-            && agent.join().is_err()
-        {
-            error!("the agent's thread panicked");
-        }
+join_agent(agent);
         // Last, for the agent gives the lease back through it.
         plane.stop();
         info!("stopped");
@@ -415,7 +424,7 @@ impl Run {
                 _ = leave.wait_for(|leave| *leave) => return,
                 _ = &mut stops => return,
             }
-            if let Err(error) = agent.run(async { drop(stops.await) }).await {
+            if let Err(error) = run_agent(agent, stops).await {
                 error!(%error, "the server must stop");
                 if let Some(directory) = journal.filter(|_| error.gives_journal_up())
                     && let Err(error) = star_objstore::journal::give_up(&directory, &error.to_string())
@@ -430,6 +439,29 @@ impl Run {
         std::thread::Builder::new()
             .name(format!("agent-{}", options.name))
             .spawn(move || runtime.block_on(work.instrument(span)))
+    }
+}
+
+fn join_agent(agent: std::io::Result<JoinHandle<()>>) {
+    if agent.is_ok_and(|agent| agent.join().is_err()) {
+        error!("the agent's thread panicked");
+    }
+}
+
+/// Runs an agent until `stops` says that the server has stopped, and then has it release the lease. If the sender is dropped instead, the
+/// server has failed: the agent ends at once, and the lease expires.
+async fn run_agent(agent: AgentTask<Plane>, stops: oneshot::Receiver<()>) -> Result<(), AgentError> {
+    let has_stopped = Notify::new();
+    let has_failed = async {
+        if stops.await.is_ok() {
+            has_stopped.notify_one();
+            std::future::pending::<()>().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = has_failed => Ok(()),
+        outcome = agent.run(has_stopped.notified()) => outcome,
     }
 }
 

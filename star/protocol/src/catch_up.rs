@@ -105,9 +105,7 @@ impl Replica {
     pub(crate) fn now_exact<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
         self.journal_exact(cx, seq);
         self.drop_order(cx, seq);
-        self.committed = seq;
-        self.ready = seq;
-        self.log = Log::after(seq);
+        self.reset_log(seq);
         self.mark_complete();
         // Nobody knows which epochs that goes through.
         self.journaled.taken_over = self.journaled.taken_over.max(self.view.founded);
@@ -151,9 +149,7 @@ impl Replica {
     pub(crate) fn forget_order<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.journal_forgotten(cx);
         self.drop_order(cx, Seq(0));
-        self.committed = Seq(0);
-        self.ready = Seq(0);
-        self.log = Log::default();
+        self.reset_log(Seq(0));
         self.sessions = Sessions::default();
         self.recent = RecentChanges::default();
         self.catch_up.reset();

@@ -13,6 +13,7 @@ use star_core::{
 use super::{
     config::{Bug, NodeConfig},
     context::Context,
+    invariants::Invariant,
     journal::JournalBug,
     message::{Message, Operation, Outcome, Stamp},
     replica::Replica,
@@ -186,7 +187,7 @@ impl Replica {
     /// Applies the writes up to `seq`, which this server holds and every member has, in order.
     pub(crate) fn commit_to<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
         let seq = seq.min(self.ready);
-        if seq <= self.committed {
+        if seq <= self.committed || !self.verify_order(cx.shared) {
             return;
         }
         cx.shared.linger.record_commit();
@@ -204,6 +205,9 @@ impl Replica {
             let Some(stamp) = self.log.pop() else { break };
             self.committed = self.committed.next();
             self.apply(cx, self.committed, &stamp);
+            if cx.shared.violation.is_some() {
+                return;
+            }
         }
         self.release_waiters(cx);
     }
@@ -218,7 +222,10 @@ impl Replica {
             self.record_bounds(cx);
         }
         let Some(write) = self.buffer.get(&stamp.write) else {
-            debug_assert!(!stamp.is_remembered(), "what is ready is held");
+            if stamp.is_remembered() {
+                debug_assert!(!cx.shared.is_replaying, "what is ready is held");
+                self.record_violation(cx.shared, Invariant::CommittedWriteHeld);
+            }
             return;
         };
         let (head, asker) = (&write.head, write.asker);

@@ -16,6 +16,7 @@ use star_core::{
 
 use super::{
     config::NodeConfig,
+    invariants::Violation,
     journal::Journal,
     linger::Linger,
     message::Message,
@@ -76,6 +77,10 @@ pub(crate) struct Shared {
     /// Tells this cluster's foundation from others, in notes.
     pub(crate) cluster_mark: u64,
     pub(crate) journal: Journal,
+    /// Whether the journal is being replayed.
+    pub(crate) is_replaying: bool,
+    /// The first violated invariant. Once it is set, nothing is applied, acknowledged or stored.
+    pub(crate) violation: Option<Box<Violation>>,
     /// Where the background repair of damaged values is.
     pub(crate) repair_pass: RepairPass,
     /// What was done so far, for people.

@@ -1,6 +1,9 @@
 //! What always holds at one server, whatever happened; checked after every step in tests and in the simulator.
+//! Real servers check those that take constant time, and stop if one fails: see [`Invariant`].
 //!
 //! What must hold between servers is checked by the simulator, which sees them all.
+
+mod runtime;
 
 use star_core::{
     ids::{Epoch, Seq, ServerId, StarId},
@@ -9,6 +12,8 @@ use star_core::{
     store::Store,
 };
 
+pub(crate) use self::runtime::Watermarks;
+pub use self::runtime::{Invariant, Violation};
 use super::{
     message::{Remembered, Stamp},
     node::StarNode,
@@ -139,6 +144,8 @@ impl<S: Store> StarNode<S> {
         if held != counted {
             return Err(format!("{held} bytes of responses are being assembled, but the counter is {counted}"));
         }
-        self.replicas.iter().try_for_each(|replica| replica.check(&self.store))
+        self.replicas.iter().try_for_each(|replica| replica.check(&self.store))?;
+        // Last, so that the checks above, which say more, describe what they also find.
+        self.violation().map_or(Ok(()), |violation| Err(violation.to_string()))
     }
 }

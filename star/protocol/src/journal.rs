@@ -367,6 +367,7 @@ impl<S: Store> StarNode<S> {
                 if journaled.due.front().is_some_and(|due| due.turn <= synced) && is_attached() {
                     let (replica, mut cx) = self.parts(star, effects);
                     replica.on_synced(&mut cx, synced);
+                    replica.verify(cx.shared);
                 }
             }
         }
@@ -374,7 +375,7 @@ impl<S: Store> StarNode<S> {
 
     /// Passes the turn's records to the journal as one batch. Returns whether there was a batch and it is already synced.
     pub(crate) fn end_batch<E: Effects<Message>>(&mut self, effects: &mut E) -> bool {
-        if !self.shared.journal.is_on {
+        if !self.shared.journal.is_on || self.shared.violation.is_some() {
             return false;
         }
         // The committed seq alone is not worth a sync, for which the next write would have to wait.

@@ -241,9 +241,7 @@ impl Replica {
         self.tally.order = goal.epoch;
         self.journaled.taken_over = taken_over.max(goal.epoch);
         if cx.config.has_bug(JournalBug::MissingFragmentSkipped) {
-            self.committed = goal.ready;
-            self.ready = goal.ready;
-            self.log = star_core::replication::log::Log::after(goal.ready);
+            self.reset_log(goal.ready);
         }
         self.record_journal_progress(cx, cx.shared.cluster_mark);
         if self.log_end().covers(goal) {

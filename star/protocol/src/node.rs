@@ -181,6 +181,7 @@ impl<S: Store> StarNode<S> {
                     for (star, view) in cluster.stars.iter().enumerate().take(self.replicas.len()) {
                         let (replica, mut cx) = self.parts(star, effects);
                         replica.adopt(&mut cx, view);
+                        replica.verify(cx.shared);
                     }
                     self.shared.journal.cluster(&cluster);
                     self.send_wall_clock(effects);
@@ -213,6 +214,7 @@ impl<S: Store> StarNode<S> {
         if star < self.replicas.len() && message.epoch > Epoch(0) {
             let (replica, mut cx) = self.parts(star, effects);
             replica.on_message(&mut cx, from, message);
+            replica.verify(cx.shared);
         }
     }
 
@@ -224,6 +226,7 @@ impl<S: Store> StarNode<S> {
             if star < self.replicas.len() && section.epoch > Epoch(0) {
                 let (replica, mut cx) = self.parts(star, effects);
                 replica.on_section(&mut cx, from, &section, batch);
+                replica.verify(cx.shared);
             }
         }
     }
@@ -243,11 +246,15 @@ impl<S: Store> StarNode<S> {
         touched.sort_unstable();
         for star in touched.drain(..) {
             let (replica, mut cx) = self.parts(star.0.into(), effects);
-            replica.end_turn(&mut cx);
+            if cx.shared.violation.is_none() {
+                replica.end_turn(&mut cx);
+            }
             replica.is_touched = false;
         }
         self.shared.touched = touched;
-        self.shared.peer_batches.send(effects);
+        if self.shared.violation.is_none() {
+            self.shared.peer_batches.send(effects);
+        }
     }
 
     pub(crate) fn each_replica<E: Effects<Message>>(
@@ -258,6 +265,7 @@ impl<S: Store> StarNode<S> {
         for star in 0..self.replicas.len() {
             let (replica, mut cx) = self.parts(star, effects);
             act(replica, &mut cx);
+            replica.verify(cx.shared);
         }
     }
 }
@@ -310,6 +318,9 @@ impl<S: Store> Protocol for StarNode<S> {
     type Control = Control;
 
     fn step<E: Effects<Message>>(&mut self, now: Time, input: Input<Message, Control>, effects: &mut E) {
+        if self.shared.violation.is_some() {
+            return;
+        }
         self.shared.now = now;
         self.shared.linger.record_input(matches!(input, Input::Request { .. }));
         match input {
@@ -340,11 +351,19 @@ impl<S: Store> Protocol for StarNode<S> {
         self.store.expect(inputs.iter().filter_map(key_of));
     }
 
+    fn violated_invariant(&self) -> Option<&dyn std::error::Error> {
+        Some(self.violation()?)
+    }
+
     fn may_linger(&self) -> bool {
         self.shared.linger.is_allowed(self.config.linger_from)
     }
 
     fn end_turn<E: Effects<Message>>(&mut self, now: Time, effects: &mut E) {
+        self.verify_touched();
+        if self.shared.violation.is_some() {
+            return;
+        }
         self.shared.linger.end_turn();
         self.shared.now = now;
         // Written down first: a journal in memory keeps it at once, and then it is acknowledged with all else that is said.

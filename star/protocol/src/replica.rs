@@ -21,6 +21,7 @@ use super::{
     config::Bug,
     context::{Context, Shared},
     disk_space::Skipped,
+    invariants::Watermarks,
     journal::{Attachment, JournalProgress, Tally},
     log_repair::LogRepair,
     message::{Body, Message, Stamp, WriteHead, WriteId},
@@ -56,6 +57,7 @@ pub struct Replica {
     pub(crate) ready: Seq,
     /// Every member has every write up to here; they are applied here. Never falls.
     pub(crate) committed: Seq,
+    pub(crate) watermarks: Watermarks,
     /// What each member of the view, this server too, has acked in this epoch.
     pub(crate) acked: Vec<(ServerId, Seq)>,
     /// At the leader of a view that is not installed: `(ready, committed)` of each member that has reported.
@@ -189,6 +191,7 @@ impl Replica {
             log: Log::default(),
             ready: Seq(0),
             committed: Seq(0),
+            watermarks: Watermarks::default(),
             acked: Vec::new(),
             reports: BTreeMap::new(),
             buffer: UncommittedWrites::default(),

@@ -12,7 +12,6 @@ use star_core::{
     ids::{ClientId, Epoch, Incarnation, Seq, ServerId, Version},
     note::Note,
     protocol::Effects,
-    replication::log::Log,
     store::Store,
     view::{Claim, Offer},
 };
@@ -218,9 +217,7 @@ impl Replica {
             self.apply_readable_salvaged(cx, self.view.history());
             record.version_floor = record.version_floor.max(self.version_floor);
         }
-        self.committed = record.committed;
-        self.ready = record.committed;
-        self.log = Log::after(record.committed);
+        self.reset_log(record.committed);
         self.recent = RecentChanges::after(record.committed);
         // Writes that this store lacks had versions too, and clients may have seen them.
         let is_certain = !view.may_lack_writes && record.is_exact();
@@ -338,7 +335,7 @@ impl Replica {
 
     /// Records this server's progress, before any ack or reply reports it.
     pub(crate) fn record_progress<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        if !self.installed {
+        if !self.installed || !self.verify_order(cx.shared) {
             return;
         }
         if !self.recorded.is_complete {

@@ -385,7 +385,8 @@ impl Replica {
         cx.shared.promised_bytes -= self.promised_bytes;
         let (view, early, is_touched) = (self.view.clone(), std::mem::take(&mut self.early), self.is_touched);
         let (tally, attachment, log_repair) = (self.tally, self.attachment, self.log_repair.take());
-        *self = Self { view, early, tally, attachment, log_repair, is_touched, ..Self::new(self.star) };
+        let watermarks = self.watermarks;
+        *self = Self { view, watermarks, early, tally, attachment, log_repair, is_touched, ..Self::new(self.star) };
     }
 
     /// This server is not a member any more: its clients must go elsewhere, and what it holds of the star is history.

@@ -112,6 +112,10 @@ pub(super) fn open_with_journal(
         StarNode::try_recover(Clock.now(), config.clone(), mapped, journal.states(), journal.log())
             .map_err(|error| StartError::from(journal_error(error, &options.directory, capacity_bytes)))
     })?;
+    if let Some(violation) = node.violation() {
+        let what = format!("after the replay, {violation}. Keep the journal, and report this as a bug");
+        return Err(JournalError::Unusable { path: options.directory.clone(), what }.into());
+    }
     if lacks_end {
         warn!(
             "the journal may lack the last writes after a machine crash: this server recovers from other replicas, and uses its own \

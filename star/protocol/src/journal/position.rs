@@ -117,6 +117,9 @@ impl<S: Store> StarNode<S> {
 
     /// Stores the positions of all stars outside the log, so that they outlive its last batch. Only between batches.
     pub(crate) fn checkpoint(&mut self) {
+        if self.shared.violation.is_some() {
+            return;
+        }
         let journal = &mut self.shared.journal;
         let written = journal.turn - 1;
         if !journal.is_on || !journal.records.is_empty() || journal.positions.checkpoint.1 == written {

@@ -95,6 +95,7 @@ impl<S: Store> StarNode<S> {
         let mut node = Self::new(config, store);
         node.shared.now = now;
         node.shared.journal.is_on = false;
+        node.shared.is_replaying = true;
         let mut recovered = Recovered::default();
         let mut replays: Vec<StarReplay<'b>> = node.replicas.iter().map(|_| StarReplay::default()).collect();
         for snapshot in sort_snapshots(snapshots)? {
@@ -126,6 +127,7 @@ impl<S: Store> StarNode<S> {
             recovered.logs.extend(replays.next().map(|replay| (replica.star, replay.finish(replica, cx))));
         });
         node.shared.own_bytes = 0;
+        node.shared.is_replaying = false;
         node.store.set_lease(Time::ZERO);
         node.begin_journal(&recovered.runs[recovered.runs.len().saturating_sub(REPEATED_INCARNATIONS)..]);
         // A journal that may have lost its tail is not trusted until `settle_journal` allows it.

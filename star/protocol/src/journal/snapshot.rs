@@ -8,7 +8,6 @@ use star_core::{
     View,
     ids::{Epoch, Incarnation, Seq, Version},
     protocol::Effects,
-    replication::log::Log,
     store::Store,
     view::Resumed,
 };
@@ -71,9 +70,7 @@ impl Replica {
         self.view.epoch = epoch;
         self.view.founded = founded;
         self.view.resumed = resumed;
-        self.committed = committed;
-        self.ready = committed;
-        self.log = Log::after(committed);
+        self.reset_log(committed);
         self.version_floor = version_floor;
         self.catch_up.goal = goal;
         // Copied objects may be newer than the committed seq, and the snapshot does not record which ones.

@@ -1,0 +1,151 @@
+//! The invariants that every server checks while it runs, also in release builds. Each check takes constant time.
+//!
+//! They describe only a server's own bookkeeping, which its code maintains whatever clients, peers or the control plane send. So a
+//! violation means a bug or corrupt memory. The node records the first one. From then on it ignores its inputs, applies no write,
+//! sends no ack, and stores no progress. Its driver must discard the effects that it has not sent yet, and stop.
+
+use std::fmt;
+
+use star_core::{
+    ids::{Epoch, Seq, StarId},
+    replication::log::Log,
+    store::Store,
+};
+
+use crate::{context::Shared, node::StarNode, replica::Replica};
+
+/// An invariant that a running server checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Invariant {
+    /// `committed <= ready <= last`, where `last` is the end of the log.
+    SeqOrder,
+    /// The log begins right after `committed`.
+    LogFollowsCommitted,
+    /// `committed` never decreases, unless the replica's state is replaced as a whole.
+    CommittedMonotonic,
+    /// The epoch never decreases.
+    EpochMonotonic,
+    /// There are at most as many dirty keys as writes that are ready and not committed.
+    DirtyKeysBounded,
+    /// A write is in the buffer when it commits.
+    CommittedWriteHeld,
+    /// No bytes count against the buffer limit while none of the server's own writes is in flight.
+    BufferAccounting,
+}
+
+impl fmt::Display for Invariant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::SeqOrder => "committed <= ready <= last",
+            Self::LogFollowsCommitted => "the log begins after committed",
+            Self::CommittedMonotonic => "committed never decreases",
+            Self::EpochMonotonic => "the epoch never decreases",
+            Self::DirtyKeysBounded => "dirty keys <= ready - committed",
+            Self::CommittedWriteHeld => "a committed write is in the buffer",
+            Self::BufferAccounting => "no bytes are in flight without a write",
+        })
+    }
+}
+
+/// A violated invariant, with the state that a bug report needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Violation {
+    /// The invariant.
+    pub invariant: Invariant,
+    /// The star whose check found the violation.
+    pub star: StarId,
+    state: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the invariant `{}` is violated in star {} ({})", self.invariant, self.star, self.state)
+    }
+}
+
+impl std::error::Error for Violation {}
+
+/// A replica's values at its last check, below which they must not fall.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Watermarks {
+    epoch: Epoch,
+    committed: Seq,
+}
+
+impl Replica {
+    /// Continues with an empty log after `committed`. This is the only way in which `committed` may decrease.
+    pub(crate) fn reset_log(&mut self, committed: Seq) {
+        self.committed = committed;
+        self.ready = committed;
+        self.log = Log::after(committed);
+        self.watermarks.committed = committed;
+    }
+
+    /// Checks the seqs and the epoch, whose invariants also hold in the middle of an event. Returns whether the server may continue.
+    #[inline]
+    pub(crate) fn verify_order(&mut self, shared: &mut Shared) -> bool {
+        if self.log.base() != self.committed {
+            self.record_violation(shared, Invariant::LogFollowsCommitted);
+        } else if self.committed > self.ready || self.ready > self.log.last() {
+            self.record_violation(shared, Invariant::SeqOrder);
+        } else if self.committed < self.watermarks.committed {
+            self.record_violation(shared, Invariant::CommittedMonotonic);
+        } else if self.view.epoch < self.watermarks.epoch {
+            self.record_violation(shared, Invariant::EpochMonotonic);
+        } else if !shared.is_replaying {
+            self.watermarks = Watermarks { epoch: self.view.epoch, committed: self.committed };
+        }
+        shared.violation.is_none()
+    }
+
+    /// Checks all invariants that hold between two events.
+    #[inline]
+    pub(crate) fn verify(&mut self, shared: &mut Shared) {
+        self.verify_order(shared);
+        if self.dirty.len() as u64 > self.ready.0.wrapping_sub(self.committed.0) {
+            self.record_violation(shared, Invariant::DirtyKeysBounded);
+        }
+        if shared.linger.unfinished == 0 && shared.own_bytes != 0 {
+            self.record_violation(shared, Invariant::BufferAccounting);
+        }
+    }
+
+    /// Records the server's first violation. A replay is exempt, so that tools can read any journal; its result is checked.
+    #[cold]
+    #[inline(never)]
+    pub(crate) fn record_violation(&self, shared: &mut Shared, invariant: Invariant) {
+        if shared.is_replaying || shared.violation.is_some() {
+            return;
+        }
+        let state = format!(
+            "epoch {}, committed {}, ready {}, log after {} up to {}, {} dirty keys, {} bytes in flight; earlier epoch {}, committed {}",
+            self.view.epoch,
+            self.committed,
+            self.ready,
+            self.log.base(),
+            self.log.last(),
+            self.dirty.len(),
+            shared.own_bytes,
+            self.watermarks.epoch,
+            self.watermarks.committed,
+        );
+        shared.violation = Some(Box::new(Violation { invariant, star: self.star, state }));
+    }
+}
+
+impl<S: Store> StarNode<S> {
+    /// Returns the first violation of an invariant. The server must then stop without sending the effects that it has queued.
+    pub fn violation(&self) -> Option<&Violation> {
+        self.shared.violation.as_deref()
+    }
+
+    /// Checks the stars that this turn has used.
+    pub(crate) fn verify_touched(&mut self) {
+        for index in 0..self.shared.touched.len() {
+            let star = self.shared.touched[index];
+            self.replicas[usize::from(star.0)].verify(&mut self.shared);
+        }
+    }
+}
