@@ -25,8 +25,8 @@ use cleanup::{FileId, remove_journal, remove_store};
 use follow::{Ending, Follow};
 pub use plane::{ControlOptions, ControlPlane, PlaneAccess};
 use star_control::{
-    AgentConfig, AgentError, AgentTask, Claim, ControlEvent, LeaseConfig, PlanConfig, Plane, PlaneError, ReportChannels, ServerRecord,
-    Standing, StoreFacts, agent::JournalFacts,
+    AgentConfig, AgentError, AgentTask, Claim, ControlEvent, LeaseConfig, PlanConfig, Plane, PlaneError,
+    ReportChannels, ServerRecord, Standing, StoreFacts, agent::JournalFacts,
 };
 pub use star_core::protocol::Hosted;
 use star_core::{
@@ -350,7 +350,8 @@ impl Run {
             Err(fatal) => {
                 // The store is closed by now, so its readers are refused. As after a crash, nothing is handed over or removed.
                 drop(stop_agent);
-                let why = format!("{fatal}. The server has stopped and kept its data. Restart it, and report this as a bug");
+                let why =
+                    format!("{fatal}. The server has stopped and kept its data. Restart it, and report this as a bug");
                 error!(why, "the server must stop");
                 self.report_failure.send_replace(Some(why));
                 join_agent(agent);
@@ -374,7 +375,7 @@ impl Run {
         }
         // Only now may others go on without this server: it answers nothing any more.
         let _ = stop_agent.send(());
-join_agent(agent);
+        join_agent(agent);
         // Last, for the agent gives the lease back through it.
         plane.stop();
         info!("stopped");
