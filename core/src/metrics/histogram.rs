@@ -54,7 +54,7 @@ impl Histogram {
             if count > 0.0 && rank <= count {
                 return Some(lower + (upper - lower) * rank / count);
             }
-            rank = rank - count;
+            rank -= count;
             lower = upper;
         }
         (self.count() > 0).then_some(lower)

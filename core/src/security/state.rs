@@ -241,9 +241,9 @@ impl Security {
             ..SecurityStatus::default()
         };
         if let Some(Certificates { trusted, issuer, expires_s, folder, .. }) = policy.certificates.as_deref() {
-            status.trusted = trusted.clone();
-            status.issuer = issuer.clone();
-            status.folder = folder.clone();
+            status.trusted.clone_from(trusted);
+            status.issuer.clone_from(issuer);
+            status.folder.clone_from(folder);
             status.certificate_expires_s = *expires_s;
         }
         Some(status)

@@ -126,7 +126,7 @@ impl Chain {
             hasher.update(records);
             length += records.len() as u64;
         }
-        self.number = self.number + 1;
+        self.number += 1;
         self.sum = hasher.digest();
         let mut head = [0; HEAD_BYTES];
         head[..8].copy_from_slice(&MAGIC);
@@ -268,7 +268,7 @@ pub(crate) fn verify(reader: &mut impl Read, bytes: u64, block: usize, mut chain
         let length = HEAD_BYTES + head.length;
         padding = length.next_multiple_of(block) - length;
         chain = chain.after(head);
-        at = at + (length + padding) as u64;
+        at += (length + padding) as u64;
     }
     Ok(None)
 }

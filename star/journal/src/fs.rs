@@ -97,7 +97,7 @@ pub(crate) trait File: Debug + Send + Sync {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok(read) => {
                     buffer = &mut buffer[read..];
-                    at = at + read as u64;
+                    at += read as u64;
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),

@@ -194,7 +194,7 @@ impl Replica {
             let timeout = retransmit_timeout(cx.config.repair_after, inquiry.repeats, write.head.value_bytes);
             if write.seq.is_none() && !inquiry.awaited.is_empty() && cx.now.since(inquiry.asked_at) >= timeout {
                 inquiry.asked_at = cx.now;
-                inquiry.repeats = inquiry.repeats + 1;
+                inquiry.repeats += 1;
                 cx.effects.broadcast(&inquiry.awaited, &self.message(Body::AskSpace(write.head.clone())));
             }
             true

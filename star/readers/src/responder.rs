@@ -80,8 +80,8 @@ impl Responder {
                     NextRead::Whole(read) if count < BATCH_READS => {
                         reads[count] = read;
                         keys[count] = KeyRef::new(read.key);
-                        count = count + 1;
-                        at = at + read.frame_bytes;
+                        count += 1;
+                        at += read.frame_bytes;
                     }
                     next => break next,
                 }
@@ -90,8 +90,8 @@ impl Responder {
                 self.reader.prefetch(&keys[..count]);
             }
             for read in &reads[..self.answer_batch(&reads[..count], &keys, output)] {
-                used = used + read.frame_bytes;
-                answered = answered + 1;
+                used += read.frame_bytes;
+                answered += 1;
             }
             match next {
                 _ if used < at => break true,
@@ -120,8 +120,8 @@ impl Responder {
                 let Some(body) = look_up(reader, batch, *key, value) else { break };
                 encode_with(FrameKind::Response, read.id, value.len(), output, |out| to_postcard(&body, out));
                 output.extend_from_slice(value);
-                answered = answered + 1;
-                bytes = bytes + value.len();
+                answered += 1;
+                bytes += value.len();
             }
             (answered, bytes)
         });

@@ -36,7 +36,7 @@ impl PreparedServer {
         let incarnation = new_incarnation();
         let mut node = options.node;
         node.incarnation = incarnation;
-        node.name = options.name.clone();
+        node.name.clone_from(&options.name);
         node.listens_at = Some(bound);
         let store_options = star_objstore::Options {
             path: options.store_path.clone(),

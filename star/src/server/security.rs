@@ -104,8 +104,8 @@ impl ServerKeys {
             uses_redis: control.is_none(),
             state: RefCell::new(State { saved_mode, ..State::default() }),
         };
-        keys.reload().map_err(StartError::Keys)?;
-        keys.set_mode(mode).map_err(StartError::Keys)?;
+        keys.reload().map_err(|error| StartError::Keys(error.to_string()))?;
+        keys.set_mode(mode).map_err(|error| StartError::Keys(error.to_string()))?;
         Ok(keys)
     }
 

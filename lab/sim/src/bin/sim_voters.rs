@@ -36,8 +36,8 @@ fn main() -> ExitCode {
     for seed in seeds {
         match run(seed, bug, trace) {
             Ok(summary) => {
-                changes = changes + summary.voter_changes;
-                losses = losses + summary.lost_voters;
+                changes += summary.voter_changes;
+                losses += summary.lost_voters;
             }
             Err(why) => {
                 eprintln!("seed {seed} fails: {why}");

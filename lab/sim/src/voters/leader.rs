@@ -77,8 +77,8 @@ impl World {
         let mut facts = Facts::default();
         facts.leader = member.store;
         facts.knows_who_runs = self.now >= leader.since + LIVE_FOR;
-        facts.voter_sets = membership.voter_sets.clone();
-        facts.members = membership.members.clone();
+        facts.voter_sets.clone_from(&membership.voter_sets);
+        facts.members.clone_from(&membership.members);
         facts.cluster = Some(self.cluster.clone());
         facts.ttl_max = (!self.has_older_release()).then_some(LEASE);
         for (store, Announced { site, since, .. }) in

@@ -173,7 +173,7 @@ impl World {
         let membership = Rc::new(Membership { voter_sets: vec![members.keys().copied().collect()], members });
         world.acknowledged = vec![Entry { term: 0, id: 0, changes_membership: true, membership }];
         for machine in &mut world.machines {
-            machine.member.log = world.acknowledged.clone();
+            machine.member.log.clone_from(&world.acknowledged);
             machine.member.synced = 1;
         }
         world

@@ -120,8 +120,8 @@ impl Image {
                 });
                 inode.cache = Arc::clone(&inode.disk);
             }
-            image.names = image.durable.clone();
-            image.boot = image.boot + 1;
+            image.names.clone_from(&image.durable);
+            image.boot += 1;
         }
         SimFs(Arc::new(Mutex::new(State { image, ..State::default() })))
     }

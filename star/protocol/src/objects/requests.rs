@@ -62,7 +62,7 @@ impl<S: Store> StarNode<S> {
             Ok(Step::Write(write)) => self.begin(effects, asker, write),
             Ok(Step::List(list)) => self.begin_list(list),
             Ok(Step::AwaitClocks { request, value }) => {
-                self.await_clocks(effects, Arrived { at, token, request, value })
+                self.await_clocks(effects, Arrived { at, token, request, value });
             }
             Err(refusal) => effects.reply(token, &refusal, &[]),
         }

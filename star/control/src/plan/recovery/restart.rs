@@ -101,7 +101,7 @@ pub fn restore_dropped_fields(state: &ClusterState, me: &ServerRecord) -> Option
     if state.server(me.id).is_some_and(is_dropped) {
         let mut next = state.clone();
         let record = &mut next.servers[usize::from(me.id.0)];
-        record.machine = me.machine.clone();
+        record.machine.clone_from(&me.machine);
         record.level = me.level;
         record.durable = me.durable;
         record.zone.clone_from(&me.zone);

@@ -62,7 +62,7 @@ impl Scrubber {
         let Pass { cost, has_skipped, .. } = std::mem::take(&mut self.pass);
         self.busy_until = Some(now + self.interval.max(cost * PAUSE_FACTOR));
         if !has_skipped {
-            self.passes = self.passes + 1;
+            self.passes += 1;
             self.last_pass = Some(now);
         }
     }
