@@ -35,6 +35,13 @@ const GROWS_FOR_BYTES_MAX: usize = 64 << 10;
 /// The log remembers the turns of this many recent batches, for checkpoints.
 const RECENT_MAX: usize = 1024;
 
+/// A batch's number, and the last turn that it holds.
+#[derive(Clone, Copy, Debug, Default)]
+struct RecentBatch {
+    number: u64,
+    last_turn: u64,
+}
+
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// The number, used length and `stat` of a log file, for scrubbing and retention.
@@ -64,8 +71,8 @@ pub(crate) struct Log {
     chain: Chain,
     /// The number of the last batch that is known to be durable.
     pub(crate) durable: u64,
-    /// The last turn and the number of each recent batch.
-    recent: VecDeque<(u64, u64)>,
+    /// The recent batches, oldest first.
+    recent: VecDeque<RecentBatch>,
     /// A buffer to assemble a batch, and the aligned offset at which the batch begins there.
     batch: Vec<u8>,
     begin: usize,
@@ -92,7 +99,8 @@ impl Log {
         let unsure = unsure.map_or(0..0, |(first, last)| first.records.start - batch::HEAD_BYTES..last.records.end);
         let bytes = last.contents[unsure.clone()].to_vec();
         let written = if last.has_remains { last.end } else { last.contents.len() } as u64;
-        let (end, chain) = (last.end as u64, last.chain);
+        let end = last.end as u64;
+        let chain = last.chain;
         drop(last);
         file.write_all_at(&bytes, unsure.start as u64)?;
         file.set_len(written)?;
@@ -136,7 +144,7 @@ impl Log {
             written,
             chain,
             durable: chain.number(),
-            recent: VecDeque::from([(0, 0)]),
+            recent: VecDeque::from([RecentBatch::default()]),
             batch: Vec::new(),
             begin: 0,
         }
@@ -174,29 +182,31 @@ impl Log {
 
     /// Re-creates the file from its open descriptor, if it was deleted or replaced.
     pub(crate) fn restore(&mut self) -> io::Result<()> {
-        let (name, open) = (Name::Log(self.number), self.file.stat()?);
+        let name = Name::Log(self.number);
+        let open = self.file.stat()?;
         if !if_found(self.directory.fs.stat(&self.directory.path_of(name)))?
             .is_some_and(|named| named.is_same_file(&open))
         {
-            (self.file, self.direct) = (self.directory.restore(name, &*self.file)?, None);
+            self.file = self.directory.restore(name, &*self.file)?;
+            self.direct = None;
         }
         Ok(())
     }
 
     fn record_turn(&mut self, turn: u64) {
-        if self.recent.back().is_none_or(|(last, _)| *last < turn) {
+        if self.recent.back().is_none_or(|batch| batch.last_turn < turn) {
             if self.recent.len() == RECENT_MAX {
                 self.recent.pop_front();
             }
-            self.recent.push_back((turn, self.chain.number()));
+            self.recent.push_back(RecentBatch { number: self.chain.number(), last_turn: turn });
         }
     }
 
     /// Returns the number of the batch that holds a recent turn, and whether that turn is its last.
     pub(crate) fn batch_of(&self, turn: u64) -> Option<(u64, bool)> {
         // The oldest entry may also stand for turns of batches that were dropped from the list.
-        let index = Some(self.recent.partition_point(|(last, _)| *last < turn)).filter(|index| *index > 0)?;
-        self.recent.get(index).map(|(last, batch)| (*batch, *last == turn))
+        let index = Some(self.recent.partition_point(|batch| batch.last_turn < turn)).filter(|index| *index > 0)?;
+        self.recent.get(index).map(|batch| (batch.number, batch.last_turn == turn))
     }
 
     /// Returns whether a batch of this length belongs in the next file.
@@ -237,14 +247,16 @@ impl Log {
                 let _ = self.grow();
             }
         }
-        (self.chain, self.end) = (chain, end);
+        self.chain = chain;
+        self.end = end;
         self.record_turn(last_turn);
         Ok(())
     }
 
     /// Copies the parts of a batch into one buffer, whose address and length are block-aligned for direct I/O.
     fn gather<'p>(&mut self, parts: impl Iterator<Item = &'p [u8]>, bytes: usize) {
-        let (block, Self { batch, begin, .. }) = (self.block, self);
+        let block = self.block;
+        let Self { batch, begin, .. } = self;
         let bytes = bytes.next_multiple_of(block);
         batch.clear();
         batch.reserve(bytes + block);
@@ -293,7 +305,9 @@ impl Log {
         let written = self.file.write_pair_at(&head, records, self.end);
         let is_complete = written.is_ok_and(|written| written == head.len() + records.len());
         if is_complete {
-            (self.chain, self.end, self.written) = (chain, end, self.written.max(end));
+            self.chain = chain;
+            self.end = end;
+            self.written = self.written.max(end);
             self.durable = chain.number();
             self.record_turn(turn);
         }

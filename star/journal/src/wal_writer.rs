@@ -64,17 +64,24 @@ pub(crate) struct WalWriter {
 
 enum Next {
     /// Write a batch that ends with this turn, and references values up to this one.
-    Write(u64, Option<Spot>),
+    Write {
+        last_turn: u64,
+        last_value: Option<Spot>,
+    },
     Sync,
     /// Store these records of a durable turn.
-    Checkpoint(u64, Vec<u8>),
+    Checkpoint {
+        turn: u64,
+        records: Vec<u8>,
+    },
     Close,
 }
 
 impl WalWriter {
     pub(crate) fn new(shared: Arc<Shared>, checkpoint: CheckpointFile) -> Self {
         let is_settled = !shared.gauges.lacks_end.load(Ordering::Relaxed);
-        let (written, measured_at_bytes) = (0, 0);
+        let written = 0;
+        let measured_at_bytes = 0;
         Self {
             shared,
             checkpoint,
@@ -102,13 +109,13 @@ impl WalWriter {
         let mut turns = Vec::new();
         loop {
             match self.next(&mut turns) {
-                Next::Write(last, last_value) => {
+                Next::Write { last_turn: last, last_value } => {
                     self.write(&mut shared.log.lock(), &turns, last, last_value)?;
                     self.check_free_space(last_value.is_some());
                     self.let_snapshots_catch_up(bytes_of(&turns) as u64);
                 }
                 Next::Sync => self.sync(&mut shared.log.lock())?,
-                Next::Checkpoint(turn, bytes) => {
+                Next::Checkpoint { turn, records: bytes } => {
                     let batch = shared.log.lock().batch_of(turn);
                     if let Some((batch, ends_batch)) = batch {
                         self.checkpoint.write_records(&Records { batch, ends_batch, bytes });
@@ -120,7 +127,8 @@ impl WalWriter {
     }
 
     fn next(&mut self, turns: &mut Vec<Vec<u8>>) -> Next {
-        let (begun, shared) = (Clock.now(), &*self.shared);
+        let begun = Clock.now();
+        let shared = &*self.shared;
         let mut waiting = shared.waiting.lock();
         waiting.recycle(turns);
         loop {
@@ -131,7 +139,7 @@ impl WalWriter {
             if due == Some(Duration::ZERO) || (is_closing && due.is_some()) {
                 return Next::Sync;
             } else if let Some((turn, records)) = waiting.checkpoints.pop_front_if(|(turn, _)| *turn <= synced) {
-                return Next::Checkpoint(turn, records);
+                return Next::Checkpoint { turn, records };
             } else if is_closing {
                 return Next::Close;
             } else if !waiting.turns.is_empty() {
@@ -157,7 +165,7 @@ impl WalWriter {
         self.expects_more = std::mem::take(&mut waiting.count) >= GROUP_COMMIT_RECORDS;
         self.is_settled |= waiting.is_settled;
         self.has_lost_file = std::mem::take(&mut waiting.has_lost_file);
-        Next::Write(waiting.turn, waiting.last_value.take())
+        Next::Write { last_turn: waiting.turn, last_value: waiting.last_value.take() }
     }
 
     /// Waits as long as a sync takes, so that more writes share the next one. After an idle time that long, none are expected.
@@ -262,7 +270,9 @@ impl WalWriter {
         if log.is_lost() {
             self.restore(log)?;
         }
-        let (shared, directory, extent) = (&*self.shared, &self.shared.directory, log.extent()?);
+        let shared = &*self.shared;
+        let directory = &self.shared.directory;
+        let extent = log.extent()?;
         let spare = shared.retention.lock().spare.pop();
         if let Some(spare) = spare {
             let new = directory.new_path_of(Name::Log(log.number + 1));
@@ -291,7 +301,8 @@ impl WalWriter {
             return Err(error);
         }
         self.checkpoint.write_watermark(log.durable);
-        let (lately, now) = (gauges.sync_us.load(Ordering::Relaxed), health.end(Clock.now()).as_micros() as u64);
+        let lately = gauges.sync_us.load(Ordering::Relaxed);
+        let now = health.end(Clock.now()).as_micros() as u64;
         gauges.sync_us.store((7 * lately + now) / 8, Ordering::Relaxed);
         if self.is_settled && gauges.lacks_end.swap(false, Ordering::Relaxed) {
             self.mark_unsynced(options.sync_within.is_some())?;

@@ -181,6 +181,7 @@ impl<S: Store> StarNode<S> {
                     for (star, view) in cluster.stars.iter().enumerate().take(self.replicas.len()) {
                         let (replica, mut cx) = self.parts(star, effects);
                         replica.adopt(&mut cx, view);
+                        replica.verify(cx.shared);
                     }
                     self.shared.journal.cluster(&cluster);
                     self.send_wall_clock(effects);
@@ -194,7 +195,8 @@ impl<S: Store> StarNode<S> {
             }
             Control::Plane(plane) => self.plane = Some(plane),
             Control::Lease { until } => {
-                let (before, now) = (self.shared.lease_until, self.shared.now);
+                let before = self.shared.lease_until;
+                let now = self.shared.now;
                 // An expired lease counts when the agent gives it up, or renews it late.
                 let is_lost = before != Time::ZERO && (until == Time::ZERO || (before <= now && until > now));
                 self.shared.counters.leases_lost += u64::from(is_lost);
@@ -212,6 +214,7 @@ impl<S: Store> StarNode<S> {
         if star < self.replicas.len() && message.epoch > Epoch(0) {
             let (replica, mut cx) = self.parts(star, effects);
             replica.on_message(&mut cx, from, message);
+            replica.verify(cx.shared);
         }
     }
 
@@ -223,6 +226,7 @@ impl<S: Store> StarNode<S> {
             if star < self.replicas.len() && section.epoch > Epoch(0) {
                 let (replica, mut cx) = self.parts(star, effects);
                 replica.on_section(&mut cx, from, &section, batch);
+                replica.verify(cx.shared);
             }
         }
     }
@@ -242,11 +246,15 @@ impl<S: Store> StarNode<S> {
         touched.sort_unstable();
         for star in touched.drain(..) {
             let (replica, mut cx) = self.parts(star.0.into(), effects);
-            replica.end_turn(&mut cx);
+            if cx.shared.violation.is_none() {
+                replica.end_turn(&mut cx);
+            }
             replica.is_touched = false;
         }
         self.shared.touched = touched;
-        self.shared.peer_batches.send(effects);
+        if self.shared.violation.is_none() {
+            self.shared.peer_batches.send(effects);
+        }
     }
 
     pub(crate) fn each_replica<E: Effects<Message>>(
@@ -257,6 +265,7 @@ impl<S: Store> StarNode<S> {
         for star in 0..self.replicas.len() {
             let (replica, mut cx) = self.parts(star, effects);
             act(replica, &mut cx);
+            replica.verify(cx.shared);
         }
     }
 }
@@ -309,6 +318,9 @@ impl<S: Store> Protocol for StarNode<S> {
     type Control = Control;
 
     fn step<E: Effects<Message>>(&mut self, now: Time, input: Input<Message, Control>, effects: &mut E) {
+        if self.shared.violation.is_some() {
+            return;
+        }
         self.shared.now = now;
         self.shared.linger.record_input(matches!(input, Input::Request { .. }));
         match input {
@@ -339,11 +351,19 @@ impl<S: Store> Protocol for StarNode<S> {
         self.store.expect(inputs.iter().filter_map(key_of));
     }
 
+    fn violated_invariant(&self) -> Option<&dyn std::error::Error> {
+        Some(self.violation()?)
+    }
+
     fn may_linger(&self) -> bool {
         self.shared.linger.is_allowed(self.config.linger_from)
     }
 
     fn end_turn<E: Effects<Message>>(&mut self, now: Time, effects: &mut E) {
+        self.verify_touched();
+        if self.shared.violation.is_some() {
+            return;
+        }
         self.shared.linger.end_turn();
         self.shared.now = now;
         // Written down first: a journal in memory keeps it at once, and then it is acknowledged with all else that is said.

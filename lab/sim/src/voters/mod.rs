@@ -102,8 +102,16 @@ struct Machine {
     /// Machines exchange messages only with those that are on the same side of the partition.
     isolated_until: u64,
     election_timeout: u64,
-    /// The servers that have announced themselves to this one: where they are, and when they first and last did.
-    announcements: BTreeMap<StoreId, (Site, u64, u64)>,
+    /// The servers that have announced themselves to this one.
+    announcements: BTreeMap<StoreId, Announced>,
+}
+
+/// Where a server is, and when it first and last announced itself.
+#[derive(Clone, Debug)]
+struct Announced {
+    site: Site,
+    since: u64,
+    last: u64,
 }
 
 #[derive(Debug)]
@@ -165,7 +173,8 @@ impl World {
         let membership = Rc::new(Membership { voter_sets: vec![members.keys().copied().collect()], members });
         world.acknowledged = vec![Entry { term: 0, id: 0, changes_membership: true, membership }];
         for machine in &mut world.machines {
-            (machine.member.log, machine.member.synced) = (world.acknowledged.clone(), 1);
+            machine.member.log.clone_from(&world.acknowledged);
+            machine.member.synced = 1;
         }
         world
     }
@@ -225,8 +234,10 @@ impl World {
     }
 
     fn step(&mut self, at: usize) -> Result<(), String> {
-        let (now, machine) = (self.now, &mut self.machines[at]);
-        let (membership, member) = (machine.member.membership(), &mut machine.member);
+        let now = self.now;
+        let machine = &mut self.machines[at];
+        let membership = machine.member.membership();
+        let member = &mut machine.member;
         if machine.disk_stuck_until <= now && self.random.chance(600_000) {
             member.synced = member.log.len();
         }
@@ -234,7 +245,9 @@ impl World {
             return self.lead(at);
         }
         if member.try_lead(now) {
-            let (store, term, id) = (member.store, member.term, self.new_id());
+            let store = member.store;
+            let term = member.term;
+            let id = self.new_id();
             self.machines[at].member.append(id, None);
             self.note(|| format!("{store} leads in term {term}"));
         } else if membership.is_voter(member.store) && now >= member.contacted_at + machine.election_timeout {

@@ -52,8 +52,11 @@ pub(super) enum Handover {
 #[derive(Debug)]
 pub(super) enum Pending {
     Leases,
-    /// Installs the next step. The flag says whether it is the last one.
-    Set(Arc<ClusterState>, bool),
+    /// Installs the next step. `is_last`: the handover is finished after it.
+    Set {
+        after: Arc<ClusterState>,
+        is_last: bool,
+    },
     FinalLeases,
 }
 
@@ -139,7 +142,7 @@ impl Agent {
     ) {
         let is_finished = match pending {
             Pending::Leases => leases(answer).map(|leases| self.continue_handover(now, report, &leases)),
-            Pending::Set(after, is_last) => match outcome(answer) {
+            Pending::Set { after, is_last } => match outcome(answer) {
                 Ok(CasOutcome::Done(revision)) => self.was_installed(revision, after).map(|()| Some(is_last)),
                 Ok(CasOutcome::Conflict | CasOutcome::Leased(_)) => Ok(Some(is_last)),
                 Err(error) => Err(error),
@@ -164,7 +167,9 @@ impl Agent {
                 }
             }
         }
-        let (until, answered, next) = (*until, *answered, now + lease.look_every() / 10);
+        let until = *until;
+        let answered = *answered;
+        let next = now + lease.look_every() / 10;
         self.handover = if until <= now {
             Handover::Settling { until: now + lease.ttl * SETTLE_LEASES, next: now }
         } else {
@@ -175,11 +180,12 @@ impl Agent {
     /// Takes the next step out of the views. Returns whether the handover is finished; `None` if a call is now in flight.
     fn continue_handover(&mut self, now: Time, report: &ServerReport, leases: &[Lease]) -> Option<bool> {
         let Some((revision, state)) = self.knowledge.known() else { return Some(true) };
-        let (state, alive) = (Arc::clone(state), self.alive(state, leases));
+        let alive = self.alive(state, leases);
+        let state = Arc::clone(state);
         let (next, is_last) = next_handover_step(&state, self.me.id, self.ready_stars(now, report), &alive);
         let Some(next) = next else { return Some(is_last) };
         let next = bug::state_to_install(self.planted.bug(), &state, next);
-        self.install(Purpose::HandOver(Pending::Set(Arc::clone(&next), is_last)), revision, &state, &next);
+        self.install(Purpose::HandOver(Pending::Set { after: Arc::clone(&next), is_last }), revision, &state, &next);
         None
     }
 
@@ -247,14 +253,16 @@ mod tests {
 
     #[test]
     fn a_stopping_server_first_records_its_stop_and_joins_no_view() {
-        let (mut state, both) = (ClusterState::new("test-1", 1), BTreeSet::from([ServerId(0), ServerId(1)]));
+        let mut state = ClusterState::new("test-1", 1);
+        let both = BTreeSet::from([ServerId(0), ServerId(1)]);
         for name in ["a", "b"] {
             let record = ServerRecord { name: name.into(), incarnation: Incarnation(1), ..ServerRecord::default() };
             state = registered(&state, &record, &both).0;
         }
         // a holds the star and is stopping. b is a learner that is ready to join, and is stopping too.
         state.servers[0].standing = Standing::Stopping;
-        let (members, learners) = (vec![ServerId(0)], vec![ServerId(1)]);
+        let members = vec![ServerId(0)];
+        let learners = vec![ServerId(1)];
         state.stars[0] = View { epoch: Epoch(8), founded: Epoch(1), members, learners, ..View::default() };
         let (next, is_done) = next_handover_step(&state, ServerId(1), &[(StarId(0), Epoch(8))], &both);
         let next = next.expect("the stop is recorded");

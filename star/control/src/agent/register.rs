@@ -16,8 +16,8 @@ use star_core::{
 };
 
 use super::{
-    Agent, AgentError, Answer, Bug, Call, ControlEvent, Found, NEVER, Purpose, ServerReport, Stage, StoreFacts, bug,
-    knowledge::Part, leases, outcome,
+    Agent, AgentError, Answer, Bug, Call, ControlEvent, Found, NEVER, Purpose, RollbackError, ServerReport, Stage,
+    StoreFacts, bug, knowledge::Part, leases, outcome,
 };
 use crate::{
     plan::{
@@ -152,8 +152,8 @@ impl Agent {
         let recorded = self.journal.as_ref().and_then(|journal| journal.cluster.as_ref());
         let Some(recorded) = recorded.filter(|_| !self.planted.has_bug(Bug::DocumentForgotten)) else { return Ok(()) };
         match found.map(|found| found.state.as_ref()) {
-            None => check_not_rolled_back(None, recorded),
-            Some(Ok(state)) => check_not_rolled_back(Some(state), recorded),
+            None => check_rollback(None, recorded),
+            Some(Ok(state)) => check_rollback(Some(state), recorded),
             Some(Err(_)) => Ok(()), // The caller reports this error.
         }
         .map_err(|why| {
@@ -222,7 +222,8 @@ impl Agent {
         if before.revision != Revision::ABSENT && after == before.state {
             return self.finish_registration(now, id, before.revision, after);
         }
-        let (revision, state) = (before.revision, Arc::clone(&before.state));
+        let revision = before.revision;
+        let state = Arc::clone(&before.state);
         let pending = Pending::Set { before, after: Arc::clone(&after), id };
         self.install(Purpose::Register(pending), revision, &state, &after);
         Ok(())
@@ -251,7 +252,9 @@ impl Agent {
             return false;
         }
         if *published != before.state {
-            let (expected, after, unleased) = (before.revision, Arc::clone(published), vec![self.me.name.clone()]);
+            let expected = before.revision;
+            let after = Arc::clone(published);
+            let unleased = vec![self.me.name.clone()];
             self.ask(
                 Purpose::Register(Pending::PublishLogs(Arc::clone(&before.state))),
                 Call::Set { expected, after, unleased },
@@ -368,7 +371,8 @@ impl Agent {
                 "the cluster is named {name:?}, but cluster.name is {ours:?}: set it to {name:?}"
             )));
         }
-        let (theirs, ours) = (state.stars.len(), self.config.plan.stars);
+        let theirs = state.stars.len();
+        let ours = self.config.plan.stars;
         if theirs != usize::from(ours) {
             return Err(AgentError::Mismatch(format!(
                 "the cluster was created with {theirs} stars, which cannot be changed, but cluster.stars is {ours}: set it \
@@ -435,16 +439,20 @@ impl Agent {
     }
 }
 
-/// Checks that the control plane's `state` is not older than `recorded`, the state that a server saw before it restarted. The error is a
-/// message for the operator.
+/// Checks that the control plane's `state` is not older than `recorded`, the state that a server saw before it restarted.
 ///
 /// A rollback cannot be detected if the states differ only in what servers report about themselves.
-pub fn check_not_rolled_back(state: Option<&ClusterState>, recorded: &ClusterState) -> Result<(), String> {
-    let state = state.ok_or_else(|| format!("it has no cluster, and this server is in {:?}", recorded.cluster))?;
-    state.check_follows(recorded)?;
+pub fn check_rollback(state: Option<&ClusterState>, recorded: &ClusterState) -> Result<(), RollbackError> {
+    let state = state.ok_or_else(|| RollbackError::NoCluster(recorded.cluster.clone()))?;
+    state.check_follows(recorded).map_err(RollbackError::Diverged)?;
     let mut servers = state.servers.iter().zip(&recorded.servers);
     match servers.find(|(new, old)| new.incarnation < old.incarnation) {
-        Some((server, _)) => Err(format!("its record of server {:?} predates that server's last start", server.name)),
+        Some((server, _)) => Err(RollbackError::StaleServer(server.name.clone())),
         None => Ok(()),
     }
+}
+
+/// Calls [`check_rollback`], and returns its error as text.
+pub fn check_not_rolled_back(state: Option<&ClusterState>, recorded: &ClusterState) -> Result<(), String> {
+    check_rollback(state, recorded).map_err(|error| error.to_string())
 }

@@ -50,7 +50,7 @@ pub(super) enum Change<'a> {
     /// The replica's objects no longer correspond to a known seq.
     OrderForgotten,
     /// A catch-up reply was applied: the catch-up position before it, and the reply.
-    Copied(Option<Since>, Cow<'a, Changes>),
+    Copied { since: Option<Since>, changes: Cow<'a, Changes> },
     /// Catch-up is complete: the replica holds the star as of this seq.
     Exact(Seq),
     /// A snapshot was taken at this point.
@@ -60,11 +60,11 @@ pub(super) enum Change<'a> {
     /// The replica's state no longer follows from the earlier records.
     Detached,
     /// The log follows a later epoch's order from now on. The order of this epoch is committed up to this seq.
-    Superseded(Epoch, Seq),
+    Superseded { epoch: Epoch, committed: Seq },
     /// The next write is ready, and its value is in the value log.
     ReadyByReference(Stamp, Cow<'a, WriteHead>, ValueRef),
     /// A catch-up reply was applied, and some of its values are in the value log. Only the others follow the record.
-    CopiedByReference(Option<Since>, Cow<'a, Changes>, CopiedValues),
+    CopiedByReference { since: Option<Since>, changes: Cow<'a, Changes>, referenced: CopiedValues },
 }
 
 impl Record<'_> {
@@ -225,7 +225,10 @@ mod tests {
         with(&|head| head.operation = Operation::Set(StoredEncoding::Json));
         with(&|head| head.operation = Operation::Set(StoredEncoding::Extended));
         with(&|head| head.operation = Operation::Delete);
-        with(&|head| (head.value_bytes, head.behind) = (u32::MAX, u64::MAX));
+        with(&|head| {
+            head.value_bytes = u32::MAX;
+            head.behind = u64::MAX;
+        });
         with(&|head| head.request_id = counted(u64::MAX));
         with(&|head| head.request_id = RequestId::Unnamed);
         with(&|head| head.request_id = RequestId::Text("mine".into()));
@@ -246,7 +249,8 @@ mod tests {
         {
             for star in [0, 127, 128, 1023].map(StarId) {
                 let stamp = Stamp { write: id, outcome, repeat };
-                let (mut encoded, mut expected) = (Vec::new(), Vec::new());
+                let mut encoded = Vec::new();
+                let mut expected = Vec::new();
                 put_ready(star, &stamp, head.as_ref(), &mut encoded);
                 to_postcard(&Record::Star(star, Change::Ready(stamp, head.as_ref().map(Cow::Borrowed))), &mut expected);
                 assert_eq!(encoded, expected, "{stamp:?} {head:?}");
@@ -269,7 +273,8 @@ mod tests {
             pass_on: PassOn::No,
         };
         let stamp = Stamp { write: id, outcome: Outcome::Written(Version(u64::MAX)), repeat: false };
-        let (mut encoded, mut expected) = (vec![1], vec![1]);
+        let mut encoded = vec![1];
+        let mut expected = vec![1];
         put_ready(StarId(u16::MAX), &stamp, Some(&head), &mut encoded);
         to_postcard(&Record::Star(StarId(u16::MAX), Change::Ready(stamp, Some(Cow::Owned(head)))), &mut expected);
         assert_eq!(encoded, expected);

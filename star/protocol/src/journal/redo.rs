@@ -29,9 +29,12 @@ impl Replica {
         match change {
             Change::Epoch { epoch, founded, resumed } => {
                 if self.view.epoch == epoch {
-                    (self.journaled.taken_over, self.tally.order) = (epoch, epoch);
+                    self.journaled.taken_over = epoch;
+                    self.tally.order = epoch;
                 }
-                (self.view.epoch, self.view.founded, self.view.resumed) = (epoch, founded, resumed);
+                self.view.epoch = epoch;
+                self.view.founded = founded;
+                self.view.resumed = resumed;
             }
             Change::Anew => self.begin_anew(cx),
             Change::CutAfter(keep) => self.discard_after(cx, keep),
@@ -42,17 +45,17 @@ impl Replica {
             Change::Committed(seq) => self.commit_to(cx, seq),
             Change::FellBehind(seq) => self.leave_order(cx, seq),
             Change::OrderForgotten => self.forget_order(cx),
-            Change::Copied(since, changes) => {
-                self.redo(cx, Change::CopiedByReference(since, changes, CopiedValues::new()), value);
+            Change::Copied { since, changes } => {
+                self.redo(cx, Change::CopiedByReference { since, changes, referenced: CopiedValues::new() }, value);
             }
-            Change::CopiedByReference(since, changes, referenced) => {
+            Change::CopiedByReference { since, changes, referenced } => {
                 self.catch_up.since = since;
                 if !self.apply_part(cx, changes.into_owned(), &Bytes::copy_from_slice(value), &referenced) {
                     cx.shared.counters.no_space += 1;
                 }
             }
             Change::Exact(seq) => self.now_exact(cx, seq),
-            Change::Snapshot(_) | Change::Detached | Change::Superseded(..) => {}
+            Change::Snapshot(_) | Change::Detached | Change::Superseded { .. } => {}
             Change::State(state) => self.redo_state(cx, *state),
         }
     }
@@ -86,13 +89,22 @@ impl Replica {
                 cx.shared.counters.no_space += u64::from(place.is_err());
                 place.ok()
             });
-            let (received_bytes, epoch) = (head.value_bytes, self.view.epoch);
-            // The client's connection ended with the incarnation that accepted the write.
-            let (is_own, seq, hint, asker, said_at, repeats) = (false, None, Hint::default(), None, cx.now, 0);
-            let write = Buffered { head, place, received_bytes, seq, hint, epoch, is_own, asker, said_at, repeats };
-            self.buffer.insert(write);
+            self.buffer.insert(Buffered {
+                received_bytes: head.value_bytes,
+                head,
+                place,
+                seq: None,
+                hint: Hint::default(),
+                epoch: self.view.epoch,
+                // The client's connection ended with the incarnation that accepted the write.
+                is_own: false,
+                asker: None,
+                said_at: cx.now,
+                repeats: 0,
+            });
         }
-        (self.journaled.taken_over, self.tally.order) = (self.view.epoch, self.view.epoch);
+        self.journaled.taken_over = self.view.epoch;
+        self.tally.order = self.view.epoch;
         self.add_stamp(stamp);
         if self.make_ready(cx, self.ready.next(), &stamp) {
             self.ready = self.ready.next();

@@ -11,7 +11,7 @@ use star_core::{
     store::{REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault, ValueRef},
 };
 
-use super::{Change, Journal, Record};
+use super::{Change, Journal, Record, RecoverError};
 use crate::{
     context::Context,
     message::{Changed, Changes, Message, Operation, Stamp},
@@ -45,7 +45,8 @@ pub(super) fn log_copied(
     changes: &Changes,
     mut values: &[u8],
 ) -> Option<(CopiedValues, Vec<u8>)> {
-    let (mut referenced, mut rest) = (CopiedValues::new(), Vec::new());
+    let mut referenced = CopiedValues::new();
+    let mut rest = Vec::new();
     for (index, Changed { key, object, .. }) in (0..).zip(&changes.objects) {
         let Some(object) = object else { continue };
         let value = values.split_off(..object.value_bytes as usize)?;
@@ -70,11 +71,10 @@ pub(crate) fn publish_reference(
 
 impl Replica {
     /// Replaces the references of uncommitted writes by their values. Returns false if a value is damaged; its write keeps the reference.
-    /// The error describes a file that cannot be opened.
     pub(super) fn load_referenced<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, RecoverError> {
         let mut is_intact = true;
         for write in self.buffer.values_mut() {
             let (Some(stub), Operation::Set(encoding)) = (write.place, write.head.operation) else { continue };
@@ -87,7 +87,7 @@ impl Replica {
                     }
                     Err(_) => cx.shared.counters.no_space += 1,
                 },
-                Err(ValueFault::Inaccessible(cause)) => return Err(cause),
+                Err(ValueFault::Inaccessible(cause)) => return Err(RecoverError::ValueFileInaccessible(cause)),
                 Err(_) => is_intact = false,
             }
         }

@@ -13,7 +13,7 @@ use star_core::{
     view::LogEnd,
 };
 
-use super::Change;
+use super::{Change, RecoverError};
 use crate::message::{Operation, Stamp, WriteHead};
 
 /// One intact log entry: a write with its value.
@@ -67,13 +67,15 @@ impl SalvagedEntries {
     }
 
     /// Reads the referenced values of the entries that are not known to be committed, and drops the entries whose values are damaged.
-    /// The error describes a file that cannot be opened.
-    pub(super) fn load_uncommitted(&mut self, store: &impl Store) -> Result<(), String> {
+    pub(super) fn load_uncommitted(&mut self, store: &impl Store) -> Result<(), RecoverError> {
         for ((seq, epoch), mut entry) in std::mem::take(&mut self.writes) {
             if !self.is_committed(seq, epoch) {
                 match entry.read(store) {
-                    Ok(value) => (entry.value, entry.reference) = (value, None),
-                    Err(ValueFault::Inaccessible(cause)) => return Err(cause),
+                    Ok(value) => {
+                        entry.value = value;
+                        entry.reference = None;
+                    }
+                    Err(ValueFault::Inaccessible(cause)) => return Err(RecoverError::ValueFileInaccessible(cause)),
                     Err(_) => continue,
                 }
             }
@@ -114,21 +116,23 @@ impl Collector {
     pub(super) fn take_change(&mut self, change: Change<'_>, value: &[u8]) {
         match change {
             Change::Ready(stamp, head) => {
-                let (head, value) = (head.map(std::borrow::Cow::into_owned), Bytes::copy_from_slice(value));
+                let head = head.map(std::borrow::Cow::into_owned);
+                let value = Bytes::copy_from_slice(value);
                 self.unplaced.push(SalvagedEntry { stamp, head, value, reference: None });
             }
             Change::ReadyByReference(stamp, head, reference) => {
-                let (head, reference) = (Some(head.into_owned()), Some(reference));
+                let head = Some(head.into_owned());
+                let reference = Some(reference);
                 self.unplaced.push(SalvagedEntry { stamp, head, value: Bytes::new(), reference });
             }
-            Change::Superseded(epoch, seq) => self.salvaged.commit(epoch, seq),
+            Change::Superseded { epoch, committed: seq } => self.salvaged.commit(epoch, seq),
             Change::Epoch { .. } | Change::Committed(_) | Change::Snapshot(_) => {}
             Change::Anew
             | Change::CutAfter(_)
             | Change::FellBehind(_)
             | Change::OrderForgotten
-            | Change::Copied(..)
-            | Change::CopiedByReference(..)
+            | Change::Copied { .. }
+            | Change::CopiedByReference { .. }
             | Change::Exact(_)
             | Change::State(_)
             | Change::Detached => self.unplaced.clear(),

@@ -32,7 +32,7 @@ enum Step {
     Read(Key, ReadKind),
     Write(NewWrite),
     List(List),
-    AwaitClocks(ObjectRequest, Bytes),
+    AwaitClocks { request: ObjectRequest, value: Bytes },
 }
 
 fn check(refusal: Option<ResponseBody>) -> Result<(), ResponseBody> {
@@ -61,7 +61,9 @@ impl<S: Store> StarNode<S> {
             }
             Ok(Step::Write(write)) => self.begin(effects, asker, write),
             Ok(Step::List(list)) => self.begin_list(list),
-            Ok(Step::AwaitClocks(request, value)) => self.await_clocks(effects, Arrived { at, token, request, value }),
+            Ok(Step::AwaitClocks { request, value }) => {
+                self.await_clocks(effects, Arrived { at, token, request, value });
+            }
             Err(refusal) => effects.reply(token, &refusal, &[]),
         }
     }
@@ -85,7 +87,7 @@ impl<S: Store> StarNode<S> {
             let lacks_clocks = has_lifetime(&request) && !replica.knows_time(&cx);
             self.check_level()?;
             if lacks_clocks {
-                return Ok(Step::AwaitClocks(request, value));
+                return Ok(Step::AwaitClocks { request, value });
             }
         }
         let extended = Operation::Set(StoredEncoding::Extended);
@@ -166,7 +168,9 @@ impl<S: Store> StarNode<S> {
         }
         let gather = self.shared.gathers.open_deletes(list.token, keys.len(), more);
         for (key, index) in keys.into_iter().map(Key::new).zip(0..) {
-            let (operation, condition, request_id) = (Operation::Delete, Condition::Always, RequestId::Unnamed);
+            let operation = Operation::Delete;
+            let condition = Condition::Always;
+            let request_id = RequestId::Unnamed;
             let write = NewWrite { key, operation, condition, request_id, value: Bytes::new(), is_admitted: true };
             self.begin(effects, Asker::Part { gather, index }, write);
         }
@@ -179,7 +183,8 @@ fn check_run_count(runs: usize) -> Result<(), ResponseBody> {
 
 /// Returns the stored value of an object that is written at `now_ms`.
 fn extended_value(data: &[u8], options: WriteOptions, runs: Vec<Run>, now_ms: u64) -> Result<Bytes, ResponseBody> {
-    let (bytes, limit) = (options.attributes.bytes(), Attributes::BYTES_MAX);
+    let bytes = options.attributes.bytes();
+    let limit = Attributes::BYTES_MAX;
     ensure(bytes <= limit, ErrorCode::TooLarge, || {
         format!("the content type and metadata have {bytes} bytes; the limit is {limit}")
     })?;
