@@ -109,7 +109,7 @@ fail() {
     exit 1
 }
 
-start_phase build "$cargo" test "${targets[@]}" --no-run
+start_phase build env RUSTC_WRAPPER="${RUSTC_WRAPPER:-$PWD/scripts/rustc-for-tests.sh}" "$cargo" test "${targets[@]}" --no-run
 run_phase install install || fail "cannot install what the tests need (see above)"
 tail --lines +1 --follow --pid "${background[build]}" "$logs/build.log" | grep --line-buffered -v '^ *Executable' || true
 await_phase build > /dev/null || fail "the tests do not compile (see above)"

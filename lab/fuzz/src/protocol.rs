@@ -8,7 +8,7 @@ use star_core::{
     protocol::{Effect, Input, Protocol, Token},
     store::MemoryStore,
 };
-use star_protocol::{Body, Control, Message, NodeConfig, Recovered, StarNode, format_message};
+use star_protocol::{Body, Control, Message, NodeConfig, RecoverError, Recovered, StarNode, format_message};
 
 use crate::{
     check::seed,
@@ -37,7 +37,7 @@ struct Cluster {
 
 impl Cluster {
     fn start(servers: u16) -> Self {
-        let node = |id| StarNode::recover(NOW, config(id), store(), std::iter::empty(), std::iter::empty());
+        let node = |id| StarNode::try_recover(NOW, config(id), store(), std::iter::empty(), std::iter::empty());
         let nodes = (0..servers).map(|id| node(id).expect("an empty journal is valid").0).collect();
         let mut cluster = Self { nodes, ..Self::default() };
         let controls = |id| {
@@ -85,9 +85,9 @@ impl Cluster {
     }
 }
 
-fn recover(snapshots: &[&[u8]], batches: &[Vec<u8>]) -> Result<StarNode<MemoryStore>, String> {
-    let batches = batches.iter().map(Vec::as_slice);
-    StarNode::recover(NOW, config(0), store(), snapshots.iter().copied(), batches).map(|(node, _)| node)
+fn recover(snapshots: &[&[u8]], batches: &[Vec<u8>]) -> Result<StarNode<MemoryStore>, RecoverError> {
+    let batches = batches.iter().map(|batch| Some(batch.as_slice()));
+    StarNode::try_recover(NOW, config(0), store(), snapshots.iter().copied(), batches).map(|(node, _)| node)
 }
 
 /// Sends compact requests to two servers. Whatever they accept, they must be able to replay from the journal.

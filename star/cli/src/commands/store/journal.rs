@@ -92,8 +92,8 @@ impl OfflineJournal {
             stored.map_err(|_| self.journal.no_room(u64::MAX))?;
         }
         let config = NodeConfig { is_durable: true, ..NodeConfig::new(ServerId::default(), "", Incarnation(1), stars) };
-        StarNode::recover_with_gaps(Clock.now(), config, store, self.journal.states(), self.journal.log())
-            .map_err(|what| self.damaged(what))
+        StarNode::try_recover(Clock.now(), config, store, self.journal.states(), self.journal.log())
+            .map_err(|error| self.damaged(error.to_string()))
     }
 
     fn contents(&self) -> Result<Contents<'_>, JournalError> {

@@ -1,0 +1,12 @@
+#!/bin/sh
+# Cargo's compiler wrapper in test.sh. A profile applies to all targets of a package, so Cargo would optimize each test program like its
+# library. That pays only for the tests that compute a lot. The others mostly wait for sockets, and compile far faster without it.
+case " $* " in
+    *" --test "*) ;;
+    *) exec "$@" ;;
+esac
+case "$CARGO_PKG_NAME/$CARGO_CRATE_NAME" in
+    star-sim/* | star-model/* | star-history/* | star-journal/* | star-objstore/* | star-protocol/*) exec "$@" ;;
+    star-control/star_control | star-replication/counts) exec "$@" ;;
+    *) exec "$@" -C opt-level=0 ;;
+esac
