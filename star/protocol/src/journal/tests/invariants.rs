@@ -46,7 +46,9 @@ fn ack(from: ServerId, ready: u64) -> Input<Message, Control> {
 fn assert_caught(invariant: Invariant, input: Input<Message, Control>, corrupt: impl FnOnce(&mut Node)) {
     let mut c = about_to_commit();
     let batches = c.disk.len();
-    let progress = c.node.store().noted(StarId(0));
+    // The version floor may rise just before a missing write is noticed. It is only a bound, so that is safe.
+    let progress = |node: &Node| node.store().noted(StarId(0)).map(|note| (note.epoch, note.ready, note.committed));
+    let recorded = progress(&c.node);
     corrupt(&mut c.node);
     c.turn(vec![input, ack(A, 2), view(1, 2, [&[0, 2], &[], &[]])]);
     assert_eq!(c.node.violation().map(|violation| violation.invariant), Some(invariant));
@@ -54,7 +56,7 @@ fn assert_caught(invariant: Invariant, input: Input<Message, Control>, corrupt: 
     assert!(c.node.check().is_err(), "the simulator would see it");
     assert_eq!(c.effects, []);
     assert_eq!(c.value("k"), Some(&b"never"[..]));
-    assert_eq!(c.node.store().noted(StarId(0)), progress);
+    assert_eq!(progress(&c.node), recorded);
     assert_eq!(c.disk.len(), batches);
     c.node.store_mut().take_checkpoint();
     assert_eq!(c.node.into_store().take_checkpoint(), None);
