@@ -128,7 +128,7 @@ const OBJECT_SCRIPTS: [Object; 7] = [
     Object::DeadlineWithoutMajority,
 ];
 
-/// Those that hardly any seed shows; `star_protocol::journal` and `star/control/tests/newcomer.rs` have their histories as tests.
+/// Those that hardly any seed shows; `star_protocol::journal` and `star/control/tests/first_lease.rs` have their histories as tests.
 const HISTORIES: [Bug; 8] = [
     Bug::Control(Control::NewcomerTakenOut),
     Bug::Journal(Journal::AckBeforeAttached),

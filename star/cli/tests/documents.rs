@@ -135,5 +135,5 @@ fn the_configuration_reference_is_generated_from_config_toml() {
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&page, &generated).expect("the page is writable");
     }
-    assert!(read(&page) == generated, "outdated: run `UPDATE_DOCS=1 cargo test -p star-cli --test documents`");
+    assert!(read(&page) == generated, "outdated: run `UPDATE_DOCS=1 cargo test -p star-cli documents::`");
 }

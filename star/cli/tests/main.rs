@@ -36,6 +36,7 @@ mod stopped;
 mod store;
 mod store_journal;
 mod streams;
+mod test_programs;
 mod up;
 mod warm_restart;
 mod watch;

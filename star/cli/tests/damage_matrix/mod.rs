@@ -71,7 +71,7 @@ fn a_seeded_sample_of_the_matrix() {
 
 /// Runs the cells whose names have all the parts in `DAMAGE_CELLS`, and of these one in `DAMAGE_ONE_IN`.
 #[test]
-#[ignore = "takes most of an hour: make damage"]
+#[ignore = "takes most of an hour: make damage, or make soak"]
 fn every_cell_of_the_matrix() {
     let seed = number_from("DAMAGE_SEED", 1);
     let filter = env::var("DAMAGE_CELLS").unwrap_or_default();
