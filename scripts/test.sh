@@ -6,8 +6,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 case "$*" in
-    "") profile=default ;;
-    --quick) profile=quick ;;
+    "") is_quick= ;;
+    --quick) is_quick=yes ;;
     *)
         echo "usage: $0 [--quick]" >&2
         exit 2
@@ -48,12 +48,22 @@ with_schedstat|scheduler statistics|grep -qvx '0 0 0' /proc/thread-self/schedsta
 END
 }
 
+# The tests that only compute, as a filter of nextest. No clock affects them.
+computing='package(star-sim) or package(star-model) or package(star-fuzz) or package(star-protocol) or package(star-history)'
+computing+=' or binary(counts) or (package(star-control) and test(/^plan::/))'
+computing+=' or (package(star-objstore) and test(/^(tests::(schedules|crash_points)|fill|pieces|lengths)::/))'
+
+# The tests that --quick leaves out.
+slow='bad_input|bench|beyond_memory|chaos|compare|craq|damage_matrix|disks|exhaustive|faults|fill|full_stop|journal_recovery|keys'
+slow+='|last_copy|leaving|model|open_loop|pieces|planted|raft|reach|reader_histories|slow_socket|star|triton|up|write_threads'
+slow="test(/^($slow)::/) or binary(counts)"
+
 # Runs an installation that not every machine allows. Its failure ends the run only with CI=true.
 optional() { "$@" || [ "${CI:-}" != true ]; }
 
 install() {
     scripts/cargo-tool.sh cargo-nextest || return
-    [ "$profile" = default ] || return 0
+    [ -z "$is_quick" ] || return 0
     local program
     for program in redis-server python3 valgrind strace ip mkfs.ext4 curl openssl chromium-headless-shell; do
         optional scripts/need.sh "$program" || return
@@ -71,9 +81,10 @@ targets=(--workspace --tests)
 # Prints the skips, and writes the filter of the tests that can run.
 probe() {
     local marker requirement command tests filter='all()'
+    [ -z "$is_quick" ] || filter="not ($slow)"
     while IFS='|' read -r marker requirement command; do
         eval "$command" < /dev/null > /dev/null 2>&1 && continue
-        tests="$(cargo-nextest nextest list "${targets[@]}" --profile "$profile" --cargo-quiet --message-format oneline \
+        tests="$(cargo-nextest nextest list "${targets[@]}" --cargo-quiet --message-format oneline \
             --filterset "$filter and test($marker)" < /dev/null)" || return
         [ -z "$tests" ] || echo "SKIPPED [$(wc -l <<< "$tests")] needs $requirement"
         filter+=" and not test($marker)"
@@ -83,7 +94,7 @@ probe() {
 
 # nextest FILTER [OPTION...]
 nextest() {
-    cargo-nextest nextest run "${targets[@]}" --profile "$profile" --cargo-quiet --color never \
+    cargo-nextest nextest run "${targets[@]}" --cargo-quiet --color never \
         --filterset "$(cat "$logs/filter") and ($1)" "${@:2}"
 }
 
@@ -118,10 +129,9 @@ if [ "${CI:-}" = true ] && grep -q ^SKIPPED "$logs/requirements.log"; then
     report || exit
 fi
 
-# Tests of real servers mostly wait. Those that no clock affects get the CPU time that they leave.
-simulated='package(star-sim) or package(star-model) or package(star-fuzz)'
-start_phase simulations at_idle_priority nextest "$simulated" --test-threads num-cpus
-if [ "$profile" = default ]; then
+# Tests of real servers wait much of the time. Those that only compute get the CPU time that they leave.
+start_phase simulations at_idle_priority nextest "$computing" --profile idle
+if [ -z "$is_quick" ]; then
     run_phase wheel python_step prepare "$target/debug/star" || true
     if ! grep -q ^SKIPPED "$logs/wheel.log" && grep -q '^0 ' "$logs/wheel.result"; then
         start_phase python scripts/python.sh run "$target/debug/star"
@@ -129,7 +139,7 @@ if [ "$profile" = default ]; then
     run_phase doc-tests "$cargo" test --workspace --doc --no-fail-fast --quiet || true
     start_phase packages packaging/tests/quick.sh "$target/debug/star"
 fi
-run_phase rust nextest "not ($simulated)" || true
+run_phase rust nextest "not ($computing)" || true
 for name in "${!background[@]}"; do
     echo "== waiting for $name"
     await_phase "$name" || true

@@ -165,7 +165,10 @@ fn pause(ms: u64) {
 }
 
 fn value(number: usize, bytes: usize) -> Vec<u8> {
-    number.to_le_bytes().into_iter().cycle().take(bytes).collect()
+    let word = number.to_le_bytes();
+    let mut value = word.repeat(bytes.div_ceil(word.len()));
+    value.truncate(bytes);
+    value
 }
 
 fn with_each_io(test: impl Fn(&TestServer)) {

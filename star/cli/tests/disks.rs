@@ -100,7 +100,10 @@ fn fill_and_free_a_small_disk() {
 }
 
 fn value(number: usize) -> Vec<u8> {
-    format!("{number} ").into_bytes().into_iter().cycle().take(1 << 20).collect()
+    let word = format!("{number} ");
+    let mut value = word.repeat((1 << 20) / word.len() + 1).into_bytes();
+    value.truncate(1 << 20);
+    value
 }
 
 /// Reads all keys through server c, and checks their values. Returns false if a read fails.

@@ -25,11 +25,6 @@ impl KeysCluster {
         cluster.started()
     }
 
-    /// Starts servers without a key folder.
-    pub(crate) fn open(servers: u16, settings: &str) -> Self {
-        Self::stopped(servers, settings).started()
-    }
-
     /// Writes only the configuration.
     pub(crate) fn stopped(servers: u16, settings: &str) -> Self {
         Self(Cluster::new(&Place::new(servers).with(settings)))
