@@ -51,7 +51,7 @@ fn damage(files: impl IntoIterator<Item = impl AsRef<Path>>, text: &str) -> bool
     let mut is_found = false;
     for path in files {
         let mut bytes = fs::read(&path).expect("a file");
-        while let Some(at) = bytes.windows(text.len()).position(|window| window == text.as_bytes()) {
+        while let Some(at) = memchr::memmem::find(&bytes, text.as_bytes()) {
             bytes[at] = b'!';
             fs::write(&path, &bytes).expect("written");
             is_found = true;

@@ -45,7 +45,7 @@ fn files(journal: &str) -> BTreeMap<PathBuf, Vec<u8>> {
 fn damage(journal: &str, key: &str) {
     let marker = format!("<#{key}#>");
     for (path, mut bytes) in files(journal) {
-        if let Some(at) = bytes.windows(marker.len()).position(|window| window == marker.as_bytes()) {
+        if let Some(at) = memchr::memmem::find(&bytes, marker.as_bytes()) {
             bytes[at..at + marker.len()].fill(b'!');
             fs::write(path, bytes).expect("written");
         }

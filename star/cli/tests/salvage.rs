@@ -53,7 +53,7 @@ fn damage(place: &Place, journal: &str, prefix: &str, key: &str) {
     let marker = value(key, 0);
     let mut is_found = false;
     for (path, mut bytes) in files(place, journal, prefix) {
-        if let Some(at) = bytes.windows(marker.len()).position(|window| window == marker.as_bytes()) {
+        if let Some(at) = memchr::memmem::find(&bytes, marker.as_bytes()) {
             bytes[at..at + marker.len()].fill(b'!');
             fs::write(path, bytes).expect("written");
             is_found = true;

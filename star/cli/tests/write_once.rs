@@ -56,7 +56,7 @@ fn damage(place: &Place, server: &str, number: usize) {
     let marker = format!("<#{number} 0#>");
     let damaged = files(place, server, "values-").into_iter().filter_map(|path| {
         let mut bytes = fs::read(&path).ok()?;
-        let at = bytes.windows(marker.len()).position(|window| window == marker.as_bytes())?;
+        let at = memchr::memmem::find(&bytes, marker.as_bytes())?;
         bytes[at] ^= 1;
         fs::write(path, bytes).ok()
     });

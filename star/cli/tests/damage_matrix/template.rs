@@ -41,10 +41,9 @@ fn value(write: usize, bytes: usize) -> String {
 
 /// Finds the writes whose values are in `bytes`, each with its offset.
 pub(crate) fn writes_in(bytes: &[u8]) -> Vec<(usize, u32)> {
-    let parse = |(at, window): (usize, &[u8])| {
-        Some((at, str::from_utf8(window.strip_prefix(b"<#")?.strip_suffix(b"#>")?).ok()?.parse().ok()?))
-    };
-    bytes.windows(10).enumerate().filter_map(parse).collect()
+    let parse =
+        |at: usize| Some((at, str::from_utf8(bytes.get(at + 2..at + 10)?.strip_suffix(b"#>")?).ok()?.parse().ok()?));
+    memchr::memmem::find_iter(bytes, b"<#").filter_map(parse).collect()
 }
 
 pub(crate) fn copy_tree(from: &Path, to: &Path) {
