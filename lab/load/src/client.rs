@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// How long after the load's end its last answers are waited for.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How late what was due before the load's end may be begun after it: as late as a thread may wake up.
 const GRACE: Duration = Duration::from_millis(5);
 
@@ -80,7 +80,7 @@ impl Client {
         let pace = options.rate.map(|rate| Pace::new(rate, number, options.clients, shared.begin));
         if let Some(pace) = &pace {
             // Known from the schedule alone: what is lost on the way shows as not done.
-            shared.tally.borrow_mut().wanted += pace.due_between(shared.count_from, shared.end);
+            shared.tally.borrow_mut().wanted += pace.due_between(shared.counted.start(), shared.counted.end());
         }
         let schedule = pace.map(|pace| Alarm::new().map(|alarm| Schedule { pace, alarm }));
         Ok(Self {
@@ -107,7 +107,7 @@ impl Client {
             if self.is_idle() && next_due.is_none() {
                 break;
             }
-            let patience = (self.shared.end + PATIENCE).since(self.shared.clock.now());
+            let timeout = (self.shared.counted.end() + DRAIN_TIMEOUT).since(self.shared.clock.now());
             tokio::select! {
                 biased;
                 has_waited = self.connections.flush() => if has_waited? {
@@ -115,7 +115,7 @@ impl Client {
                     self.room_since = self.shared.clock.now();
                     continue;
                 },
-                () = tokio::time::sleep(patience) => break,
+                () = tokio::time::sleep(timeout) => break,
             }
             // With a full window there is nothing to wake up for but answers.
             let next_due = next_due.filter(|_| !self.free.is_empty());
@@ -123,7 +123,7 @@ impl Client {
                 biased;
                 received = self.connections.receive(|answer| answers.push(answer)) => received?,
                 rung = ring(&mut self.schedule, next_due) => rung.map_err(BenchError::Timer)?,
-                () = tokio::time::sleep(patience) => break,
+                () = tokio::time::sleep(timeout) => break,
             }
             let now = self.shared.clock.now();
             for answer in answers.drain(..) {
@@ -141,10 +141,17 @@ impl Client {
 
     /// Fills the window of a closed loop without a mapped store, until the load ends.
     pub(crate) fn fill_window(&mut self, now: Time) {
-        while now < self.shared.end
+        self.report_readiness(now);
+        while now < self.shared.counted.end()
             && let Some(slot) = self.free.pop()
         {
             self.begin(slot, now, now);
+        }
+    }
+
+    fn report_readiness(&self, now: Time) {
+        if !self.free.is_empty() {
+            self.shared.counted.client_is_ready(now);
         }
     }
 
@@ -153,12 +160,14 @@ impl Client {
         let mut mapped = 0;
         loop {
             let now = self.shared.clock.now();
-            let due = self.schedule.as_mut().map_or(now, |schedule| schedule.next_due(now, self.shared.count_from));
+            self.report_readiness(now);
+            let due =
+                self.schedule.as_mut().map_or(now, |schedule| schedule.next_due(now, self.shared.counted.start()));
             let had_room = due >= self.room_since;
             // A load that went on until all is done would call a rate kept that was not: what had to wait for room until the
             // end is not begun after it.
-            let last = self.shared.end + if had_room { GRACE } else { Duration::ZERO };
-            if due >= self.shared.end || now >= last {
+            let last = self.shared.counted.end() + if had_room { GRACE } else { Duration::ZERO };
+            if due >= self.shared.counted.end() || now >= last {
                 return None;
             }
             if due > now {
@@ -167,7 +176,7 @@ impl Client {
             let Some(slot) = self.free.pop() else { return Some(due) };
             if let Some(schedule) = &mut self.schedule {
                 schedule.pace.take();
-                if had_room && due >= self.shared.count_from {
+                if had_room && due >= self.shared.counted.start() {
                     self.shared.tally.borrow_mut().late(now.since(due));
                 }
             }
@@ -226,7 +235,7 @@ impl Client {
         let value = std::mem::take(&mut self.mapped_value);
         self.count(read, &outcome, &value, self.shared.clock.now());
         self.mapped_value = value;
-        self.shared.tally.borrow_mut().mapped_reads += u64::from(read.due >= self.shared.count_from);
+        self.shared.tally.borrow_mut().mapped_reads += u64::from(read.due >= self.shared.counted.start());
         true
     }
 
@@ -255,7 +264,7 @@ impl Client {
         tally.ops += 1;
         if let Some(code) = failed {
             *tally.error_codes.entry(code.clone()).or_default() += 1;
-        } else if under_way.due >= self.shared.count_from {
+        } else if under_way.due >= self.shared.counted.start() {
             tally.kind(under_way.is_read).done(now.since(under_way.due));
         }
         if self.shared.options.record {
@@ -283,17 +292,17 @@ impl Client {
         for under_way in std::mem::take(&mut self.window).into_iter().flatten() {
             let outcome = Outcome::Refused { code: ErrorCode::Unfinished.name().to_owned(), unknown: true };
             self.count(&under_way, &outcome, &[], self.shared.clock.now());
-            if self.schedule.is_some() && under_way.due >= self.shared.count_from {
+            if self.schedule.is_some() && under_way.due >= self.shared.counted.start() {
                 let waited = self.shared.clock.now().since(under_way.due);
                 self.shared.tally.borrow_mut().kind(under_way.is_read).waited(waited);
             }
         }
         let Some(Schedule { pace, .. }) = &mut self.schedule else { return };
         let mut tally = self.shared.tally.borrow_mut();
-        while pace.due() < self.shared.end {
-            if pace.due() >= self.shared.count_from {
+        while pace.due() < self.shared.counted.end() {
+            if pace.due() >= self.shared.counted.start() {
                 let is_read = self.random.unit() < self.shared.options.read_share;
-                tally.kind(is_read).waited(self.shared.end.since(pace.due()));
+                tally.kind(is_read).waited(self.shared.counted.end().since(pace.due()));
             }
             pace.take();
         }

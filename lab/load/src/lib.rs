@@ -8,6 +8,7 @@ mod connection;
 mod cpu;
 mod dialect;
 mod fill;
+mod interval;
 mod network;
 mod pace;
 mod record;

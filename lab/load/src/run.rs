@@ -10,6 +10,7 @@ use crate::{
     client::Client,
     connection::{Connection, Connections},
     fill::fill,
+    interval::Interval,
     report::Report,
     tally::Tally,
     uring_driver,
@@ -38,8 +39,7 @@ pub(crate) struct Shared {
     /// The first client of this run in request ids.
     pub(crate) client: ClientId,
     pub(crate) begin: Time,
-    pub(crate) count_from: Time,
-    pub(crate) end: Time,
+    pub(crate) counted: Interval,
     pub(crate) tally: RefCell<Tally>,
 }
 
@@ -66,7 +66,12 @@ async fn run_local(options: Options, watch: impl FnMut(Progress) + 'static) -> R
     let keys = Keys::new(options.distribution, options.keys);
     let names = (0..options.keys.min(NAMES_MAX)).map(|key| Key::new(key_text(key))).collect();
     let begin = clock.now();
-    let count_from = begin + Duration::from_secs_f64(options.warm_up_seconds);
+    let warm_up_end = begin + Duration::from_secs_f64(options.warm_up_seconds);
+    let length = Duration::from_secs_f64(options.seconds);
+    let counted = match options.rate {
+        Some(_) => Interval::fixed(warm_up_end, length),
+        None => Interval::from_first_operation(warm_up_end, length),
+    };
     let shared = Rc::new(Shared {
         keys,
         names,
@@ -74,8 +79,7 @@ async fn run_local(options: Options, watch: impl FnMut(Progress) + 'static) -> R
         has_tls: connections.iter().flat_map(|client| &client.all).all(Connection::has_tls),
         client: ClientId::draw(),
         begin,
-        count_from,
-        end: count_from + Duration::from_secs_f64(options.seconds),
+        counted,
         tally: RefCell::new(Tally::new()),
         options,
     });
@@ -84,7 +88,12 @@ async fn run_local(options: Options, watch: impl FnMut(Progress) + 'static) -> R
     let outcome = run_clients(&shared, connections).await;
     watcher.abort();
     outcome.inspect_err(|_| counting.abort())?;
-    counting.await.expect("counting does not panic");
+    if shared.counted.is_fixed() {
+        counting.await.expect("counting does not panic");
+    } else {
+        // Every request of the warm-up timed out.
+        counting.abort();
+    }
     Ok(shared.report())
 }
 
@@ -115,8 +124,9 @@ async fn report_progress(shared: Rc<Shared>, mut watch: impl FnMut(Progress)) {
 /// Notes what servers and network have done at the beginning and at the end of what is counted. In an open loop the warm-up counts
 /// too: reading the figures stalls the load, the longer the more threads a system has, and that would be in the latencies.
 async fn count_usage(shared: Rc<Shared>) {
-    let from = if shared.options.rate.is_some() { shared.begin } else { shared.count_from };
-    for end in [from, shared.end] {
+    shared.counted.wait_until_fixed().await;
+    let from = if shared.options.rate.is_some() { shared.begin } else { shared.counted.start() };
+    for end in [from, shared.counted.end()] {
         tokio::time::sleep(end.since(shared.clock.now())).await;
         let usage = Usage::now(&shared.options.pids);
         shared.tally.borrow_mut().usage.push(usage);

@@ -13,7 +13,7 @@ use star_readers::{
 
 use crate::{
     BenchError,
-    client::{Client, PATIENCE},
+    client::{Client, DRAIN_TIMEOUT},
     run::Shared,
     workload::Options,
 };
@@ -64,7 +64,9 @@ pub(crate) async fn run(shared: &Shared, mut sockets: Uring, mut clients: Vec<Cl
                 }
             }
         }
-        if now >= shared.end && (now >= shared.end + PATIENCE || clients.iter().all(Client::is_idle)) {
+        if now >= shared.counted.end()
+            && (now >= shared.counted.end() + DRAIN_TIMEOUT || clients.iter().all(Client::is_idle))
+        {
             clients.iter_mut().for_each(Client::leave);
             return Ok(());
         }

@@ -126,6 +126,21 @@ fn us(part: &Part, percent: f64) -> f64 {
 }
 
 #[tokio::test]
+async fn a_closed_loop_counts_operations_although_one_response_takes_longer_than_the_run() {
+    let slow = server(|request| {
+        sleep(STALL);
+        right(request)
+    });
+    // The second size is too large for the ring, so both drivers are covered.
+    for value_bytes in [24, 16 << 10] {
+        let pids = vec![std::process::id()];
+        let report =
+            run(Options { seconds: 0.05, warm_up_seconds: 0.05, value_bytes, pids, ..options(slow, None) }).await;
+        assert!(report.write.ops > 0 && report.errors == 0 && report.cpu_us_per_op.is_some(), "{report:?}");
+    }
+}
+
+#[tokio::test]
 async fn an_open_loop_shows_what_a_stall_held_up_and_a_closed_one_hides_it() {
     let met_stall = |report: &Report| report.write.ops > 0 && us(&report.write, 100.0) > STALL_US * 0.9;
     let only_met_stall = |report: &Report| met_stall(report) && us(&report.write, 99.0) < STALL_US / 6.0;
