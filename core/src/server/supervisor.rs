@@ -1,7 +1,7 @@
 //! Makes a server fail-stop: once one of its tasks panics, none of them runs again.
 //!
 //! The tasks share the protocol's state, and a panic may leave it half updated. Tokio alone would end only the task that panicked, and
-//! the others would go on to send and store that state. A violated invariant takes the same path.
+//! the others would still send and store that state. A violated invariant takes the same path.
 
 use std::{
     cell::{OnceCell, RefCell},

@@ -7,40 +7,37 @@
 mod cleanup;
 mod follow;
 mod plane;
+mod run;
 #[cfg(test)]
 mod tests;
 
 use std::{
-    collections::BTreeMap,
     net::TcpListener,
     path::PathBuf,
     pin::Pin,
-    rc::Rc,
     sync::Arc,
     thread::JoinHandle,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use cleanup::{FileId, remove_journal, remove_store};
-use follow::{Ending, Follow};
 pub use plane::{ControlOptions, ControlPlane, PlaneAccess};
-use star_control::{
-    AgentConfig, AgentError, AgentTask, Claim, ControlEvent, LeaseConfig, PlanConfig, Plane, PlaneError,
-    ReportChannels, ServerRecord, Standing, StoreFacts, agent::JournalFacts,
-};
+use run::Run;
+#[cfg(doc)]
+use star_control::ServerRecord;
+use star_control::{Claim, ControlEvent, LeaseConfig, PlanConfig, PlaneError, StoreFacts, agent::JournalFacts};
 pub use star_core::protocol::Hosted;
 use star_core::{
-    Epoch, Incarnation, ServerId, StarId,
+    Incarnation, ServerId,
     protocol::Protocol,
     security::Security,
     server::{Handle, Limits, Server},
 };
 use star_objstore::MappedStore;
 use tokio::{
-    sync::{Notify, mpsc, oneshot, watch},
+    sync::watch,
     task::{LocalSet, spawn_local},
 };
-use tracing::{Instrument, error, info, info_span};
+use tracing::{Instrument, error, info_span};
 
 /// Who a server is, and what it is part of.
 #[derive(Debug)]
@@ -280,224 +277,6 @@ pub fn spawn_server<P: Protocol<Message: Send, Control: Send> + 'static>(
     let handle =
         is_started.recv().map_err(|_| std::io::Error::other("the server's thread exited during startup"))??;
     Ok((handle, thread))
-}
-
-/// What the server's threads work with.
-struct Run {
-    addr: String,
-    options: HostOptions,
-    /// Whether the server is about to end.
-    stops: watch::Receiver<bool>,
-    report_failure: watch::Sender<Option<String>>,
-}
-
-/// What ties the agent to the server.
-struct Agency {
-    events: mpsc::UnboundedSender<ControlEvent>,
-    word: ReportChannels,
-    stops: oneshot::Receiver<()>,
-}
-
-impl Run {
-    async fn serve<P: Hosted<Store = MappedStore>>(self, mut server: Server<P>, protocol: P, companions: Companions) {
-        let handle = server.handle();
-        let (stop_agent, agent_stops) = oneshot::channel();
-        let (events, news) = mpsc::unbounded_channel();
-        let (advance, ready) = watch::channel(Vec::<(StarId, Epoch)>::new());
-        let (report, cut) = watch::channel(BTreeMap::new());
-        let (settle, settled) = watch::channel(Vec::new());
-        let (store, stops) = (self.options.store, self.stops.clone());
-        let (report_disk, disk_trouble) = watch::channel(None);
-        let settled = (!store.is_temporary).then_some(settled);
-        let (offer, offers) = watch::channel(protocol.offers());
-        let word = ReportChannels { ready, cut, disk_trouble, settled, leave: self.stops.clone(), offers };
-        let agent = self.start_agent(handle.clone(), Agency { events, word, stops: agent_stops });
-        server.report_cut(report);
-        let mut slow = Vec::new();
-        let (report_failure, stops_server) = (self.report_failure.clone(), handle.clone());
-        server.observe(Box::new(move |protocol| {
-            if let Some(why) = protocol.failure().filter(|_| report_failure.borrow().is_none()) {
-                error!(why, "the server must stop");
-                report_failure.send_replace(Some(why));
-                stops_server.stop();
-            }
-            tell_of_slow_links(&mut slow, protocol.slow_links());
-            let ready = protocol.may_advance();
-            advance.send_if_modified(|known| std::mem::replace(known, ready) != *known);
-            let trouble = protocol.disk_trouble();
-            report_disk.send_if_modified(|known| std::mem::replace(known, trouble) != *known);
-            let offers = protocol.offers();
-            offer.send_if_modified(|known| std::mem::replace(known, offers) != *known);
-            if *stops.borrow() {
-                settle.send_replace(protocol.settled());
-            }
-        }));
-        if self.options.allows_faults {
-            server.allow_faults();
-        }
-        if let Some(member) = self.options.plane.member.clone() {
-            server.hand_control_connections_to(Box::new(move |connection| member.adopt(connection)));
-        }
-        server.enforce(Arc::clone(&self.options.company.security));
-        let HostOptions { name, plane, store_path, failing, company, journal_directory, .. } = self.options;
-        let Companions { listener, task } = companions;
-        let (ending, file) = (Rc::new(Ending::default()), FileId::of(&store_path));
-        let follow = Follow { name, addr: self.addr, ending: Rc::clone(&ending), listener, handle };
-        let failing = end_with_journal(failing, self.report_failure.clone(), follow.handle.clone());
-        let helpers = [server.spawn(follow.news(news)), server.spawn(task), server.spawn(failing)];
-        let protocol = match server.try_run(protocol).await {
-            Ok(protocol) => protocol,
-            Err(fatal) => {
-                // The store is closed by now, so its readers are refused. As after a crash, nothing is handed over or removed.
-                drop(stop_agent);
-                let why =
-                    format!("{fatal}. The server has stopped and kept its data. Restart it, and report this as a bug");
-                error!(why, "the server must stop");
-                self.report_failure.send_replace(Some(why));
-                join_agent(agent);
-                return plane.stop();
-            }
-        };
-        helpers.iter().for_each(tokio::task::JoinHandle::abort);
-        let mapped = protocol.into_store();
-        let is_in_journal = mapped.is_in_journal();
-        // That tells its readers that nobody keeps it up to date any more, and brings what waits to the disk.
-        drop(mapped);
-        let is_of_this_run = !store.was_found && (store.is_temporary || !ending.has_joined.get());
-        if ending.others_hold_all.get() || is_of_this_run || is_in_journal {
-            remove_store(&store_path, file);
-        } else {
-            let path = store_path.display();
-            info!(%path, "keeping the store file for the next start: this server may have the last copy of some objects");
-        }
-        if let Some(journal) = journal_directory.filter(|_| company.retires && ending.others_hold_all.get()) {
-            remove_journal(&journal);
-        }
-        // Only now may others go on without this server: it answers nothing any more.
-        let _ = stop_agent.send(());
-        join_agent(agent);
-        // Last, for the agent gives the lease back through it.
-        plane.stop();
-        info!("stopped");
-    }
-
-    /// The agent's thread: registration, lease, views.
-    fn start_agent<P: Hosted<Store = MappedStore>>(
-        &self,
-        handle: Handle<P>,
-        agency: Agency,
-    ) -> std::io::Result<JoinHandle<()>> {
-        let Agency { events, word, mut stops } = agency;
-        let (options, mut leave) = (&self.options, word.leave.clone());
-        let security = Arc::clone(&options.company.security);
-        let me = ServerRecord {
-            id: ServerId::default(),
-            name: options.name.clone(),
-            addr: self.addr.clone(),
-            incarnation: options.incarnation,
-            pid: std::process::id(),
-            store: Some(options.store_path.display().to_string()),
-            journals: options.journal_directory.is_some(),
-            knows_letters: true,
-            level: ServerRecord::LEVEL,
-            durable: options.is_durable,
-            zone: options.zone.clone(),
-            machine: options.company.machine.clone(),
-            standing: if options.company.retires { Standing::Draining } else { Standing::Active },
-            claims: options.claims.clone(),
-            ..ServerRecord::default()
-        };
-        let config = AgentConfig { cluster: options.cluster.clone(), plan: options.plan.clone(), lease: options.lease };
-        let mut agent =
-            AgentTask::new(options.plane.client.clone(), me, config, events, word).with_store(options.store);
-        if let Some(journal) = options.journal.clone() {
-            agent = agent.with_journal(journal);
-        }
-        let stops_server = StopsServer(handle);
-        let (report_failure, journal) = (self.report_failure.clone(), options.journal_directory.clone());
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let span = info_span!("agent", name = %options.name);
-        let work = async move {
-            // A cluster that is founded with keys must require them before it has a document of its own.
-            tokio::select! {
-                biased;
-                () = security.decided() => {}
-                _ = leave.wait_for(|leave| *leave) => return,
-                _ = &mut stops => return,
-            }
-            if let Err(error) = run_agent(agent, stops).await {
-                error!(%error, "the server must stop");
-                if let Some(directory) = journal.filter(|_| error.gives_journal_up())
-                    && let Err(error) = star_objstore::journal::give_up(&directory, &error.to_string())
-                {
-                    let directory = directory.display();
-                    error!(%error, %directory, "cannot mark the journal as abandoned; move it away before the next start");
-                }
-                report_failure.send_replace(Some(error.to_string()));
-            }
-            drop(stops_server);
-        };
-        std::thread::Builder::new()
-            .name(format!("agent-{}", options.name))
-            .spawn(move || runtime.block_on(work.instrument(span)))
-    }
-}
-
-fn join_agent(agent: std::io::Result<JoinHandle<()>>) {
-    if agent.is_ok_and(|agent| agent.join().is_err()) {
-        error!("the agent's thread panicked");
-    }
-}
-
-/// Runs an agent until `stops` says that the server has stopped, and then has it release the lease. If the sender is dropped instead, the
-/// server has failed: the agent ends at once, and the lease expires.
-async fn run_agent(agent: AgentTask<Plane>, stops: oneshot::Receiver<()>) -> Result<(), AgentError> {
-    let has_stopped = Notify::new();
-    let has_failed = async {
-        if stops.await.is_ok() {
-            has_stopped.notify_one();
-            std::future::pending::<()>().await;
-        }
-    };
-    tokio::select! {
-        biased;
-        () = has_failed => Ok(()),
-        outcome = agent.run(has_stopped.notified()) => outcome,
-    }
-}
-
-/// Ends a server that can acknowledge nothing any more, because its journal takes nothing.
-async fn end_with_journal<P: Protocol>(
-    failing: Option<watch::Receiver<Option<String>>>,
-    report: watch::Sender<Option<String>>,
-    handle: Handle<P>,
-) {
-    let Some(mut failing) = failing else { return };
-    // Its sender lives as long as the journal.
-    let Ok(why) = failing.wait_for(Option::is_some).await.map(|why| why.clone()) else { return };
-    error!(why, "the server must stop");
-    report.send_replace(why);
-    handle.stop();
-}
-
-/// Says once that a link has become slow, and once that it is used again.
-fn tell_of_slow_links(known: &mut Vec<ServerId>, now: Vec<ServerId>) {
-    for server in now.iter().filter(|server| !known.contains(server)) {
-        info!(%server, "the link from this server is slow; routing values around it for a while");
-    }
-    for server in known.iter().filter(|server| !now.contains(server)) {
-        info!(%server, "the link from this server is in use again");
-    }
-    *known = now;
-}
-
-/// Stops the server when the agent's thread ends, however it ends: nobody else would.
-struct StopsServer<P: Hosted<Store = MappedStore>>(Handle<P>);
-
-impl<P: Hosted<Store = MappedStore>> Drop for StopsServer<P> {
-    fn drop(&mut self) {
-        self.0.stop();
-    }
 }
 
 /// Names a life of a server: larger than all before if the machine's date has not gone back, and else made so when it

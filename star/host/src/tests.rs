@@ -8,7 +8,7 @@ use std::{
 
 use star_control::ControlPlane as _;
 use star_core::{
-    ClusterState, KeyRef, Time,
+    ClusterState, Epoch, KeyRef, StarId, Time,
     cluster::ServerInfo,
     message::{NoMessage, Request, RequestBody, ResponseBody, Wire, frame},
     protocol::{Effects, Input},
