@@ -122,7 +122,9 @@ fail() {
 
 start_phase build env RUSTC_WRAPPER="${RUSTC_WRAPPER:-$PWD/scripts/rustc-for-tests.sh}" "$cargo" test "${targets[@]}" --no-run
 run_phase install install || fail "cannot install what the tests need (see above)"
-tail --lines +1 --follow --pid "${background[build]}" "$logs/build.log" | grep --line-buffered -v '^ *Executable' || true
+# In the background, because bash delays its signal handlers until a foreground command has ended.
+tail --lines +1 --follow --pid "${background[build]}" "$logs/build.log" | grep --line-buffered -v '^ *Executable' &
+wait $! || true
 await_phase build > /dev/null || fail "the tests do not compile (see above)"
 run_phase requirements probe || fail "cannot list the tests (see above)"
 if [ "${CI:-}" = true ] && grep -q ^SKIPPED "$logs/requirements.log"; then

@@ -78,8 +78,8 @@ impl KvServers {
         self.shells.get_mut(&place).expect("it runs")
     }
 
-    fn client(&self, id: u32, patience: Duration) -> KvClient {
-        KvClient::new(&self.cluster.addrs, id, patience)
+    fn client(&self, id: u32, timeout: Duration) -> KvClient {
+        KvClient::new(&self.cluster.addrs, id, timeout)
     }
 
     /// The place of the server that leads.

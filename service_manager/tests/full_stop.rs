@@ -120,7 +120,7 @@ fn confirmed(books: &[Book]) -> usize {
 /// Waits until every star has gone on with what a store held. Servers are up before: some stars may wait for the store of the
 /// last one.
 fn all_resume(place: &ManagedPlace) {
-    wait_until("every star goes on with what a store held", || resumed(place) == 8);
+    wait_until("every star resumes from what a store held", || resumed(place) == 8);
 }
 
 /// How many stars went on with what a store held, at all servers together.

@@ -18,7 +18,7 @@ use crate::support::{ManagedPlace, files};
 fn assert_serves(place: &ManagedPlace, value: &str) {
     let ask = |server: usize, message: Value| {
         let mut answer = Value::Null;
-        wait_until("a server does it or refuses it for good", || {
+        wait_until("a server does it or refuses it permanently", || {
             answer = Wire::connect(&place.addr(server)).ask(&message);
             answer["retry"] != true
         });

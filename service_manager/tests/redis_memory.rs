@@ -203,7 +203,7 @@ fn on_data_of_an_earlier_day_nothing_wrong_is_served_until_all_start_anew_on_red
     let pid = cluster.place.pids()[2];
     signal(pid, Signal::KILL);
     wait_until("the killed server has ended", || !is_running(pid));
-    wait_until("the others go on without it", || cluster.write(0, "k0") && cluster.write(1, "k1"));
+    wait_until("the others serve without it", || cluster.write(0, "k0") && cluster.write(1, "k1"));
     cluster.place.succeed(&["start", "objstore", "--timeout", "2m"]);
     cluster.write_until_done();
     cluster.change_data(|data| {

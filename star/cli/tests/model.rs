@@ -296,7 +296,7 @@ fn a_large_model_survives_kills_during_its_push() {
 
     let mut push = begin();
     servers.kill("c");
-    assert!(push.wait().expect("it ends").success(), "a push goes on when a server dies");
+    assert!(push.wait().expect("it ends").success(), "a push continues when a server dies");
     // 100 KiB each, and config.pbtxt is in the record.
     assert_eq!(parts(), 1 + 2048, "nothing of the killed push is left");
 

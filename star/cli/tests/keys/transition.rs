@@ -166,14 +166,14 @@ fn leases_hold_while_a_thousand_clients_connect_at_once() {
     });
 
     // One thread does all handshakes of the clients, so each may wait long.
-    let patience = Duration::from_mins(1);
-    let mut options = Options { transport: Transport::Tcp, give_up_after: patience, ..Options::default() };
+    let timeout = Duration::from_mins(1);
+    let mut options = Options { transport: Transport::Tcp, give_up_after: timeout, ..Options::default() };
     let network = &mut options.network;
     network.pool_size = 1;
-    network.connect_timeout = patience;
-    network.request_timeout = patience;
+    network.connect_timeout = timeout;
+    network.request_timeout = timeout;
     let options = options.with_key_file(key);
-    let deadline = Clock.now() + patience;
+    let deadline = Clock.now() + timeout;
     block_on(async {
         let mut clients = JoinSet::new();
         for addr in cluster.place.addrs.iter().cycle().take(1000) {
