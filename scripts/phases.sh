@@ -68,6 +68,7 @@ report() {
             gsub(/^.*\/|\.result$/, "", name)
             table = table sprintf("%-28s %6d s %6d s %7s  %s\n", name, $2, $3 + $4, tests ? tests : "", $1 ? "FAILED" : "ok")
             if ($1) failed_phases = failed_phases " " name
+            else passed_phases++
             tests = 0
             next
         }
@@ -88,7 +89,8 @@ report() {
         }
         END {
             printf "\n%-28s %8s %8s %7s\n%s%-28s %6d s\n\n", "phase", "elapsed", "CPU", "tests", table, "total", elapsed
-            printf "total: %d passed, %d failed, %d skipped\n", passed, failed, skipped
+            if (passed + failed + skipped) printf "total: %d passed, %d failed, %d skipped\n", passed, failed, skipped
+            else printf "total: %d of %d phases passed\n", passed_phases, (ARGC - 1) / 2
             if (failed_phases) print "error: these phases failed:" failed_phases
             for (kind = 1; kind <= kinds; kind++) list = list (kind > 1 ? "; " : "") skips[reasons[kind]] " x " reasons[kind]
             is_refused = skipped && strict == "true"

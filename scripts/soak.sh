@@ -13,6 +13,8 @@ scale="${SCALE:-1}"
     echo "error: SCALE is $scale, but must be a whole number from 1" >&2
     exit 2
 }
+[ "${AGAIN:-}" != 0 ] || AGAIN=
+[ "${LIST:-}" != 0 ] || LIST=
 cargo="${CARGO:-cargo}"
 target="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}")"
 

@@ -3,7 +3,7 @@
 use std::{
     fmt::Write as _,
     fs,
-    io::{self, Write as _},
+    io::{self, IsTerminal as _},
     ops::Range,
     path::PathBuf,
 };
@@ -89,13 +89,17 @@ impl Run {
             let rate = (self.reached.next - self.began_with) as f64 / (self.noted - self.began.clock).max(1e-9);
             let left = (self.end - self.reached.next) as f64 / rate.max(1e-9);
             let total = &self.reached.total;
-            eprint!(
-                "\r{done} of {count} seeds, {rate:.0} a second, {} left; {} faults, {:.0} simulated seconds per CPU second \x1b[K",
+            let line = format!(
+                "{done} of {count} seeds, {rate:.0} a second, {} left; {} faults, {:.0} simulated seconds per CPU second",
                 clock(left),
                 total.faults,
                 total.simulated as f64 / 1e9 / self.spent().cpu,
             );
-            let _ = io::stderr().flush();
+            if io::stderr().is_terminal() {
+                eprint!("\r{line} \x1b[K");
+            } else {
+                eprintln!("{line}");
+            }
         }
     }
 
@@ -104,7 +108,9 @@ impl Run {
         if let Some(file) = &self.file {
             let _ = fs::remove_file(file);
         }
-        eprintln!();
+        if io::stderr().is_terminal() {
+            eprintln!();
+        }
         println!("{}", self.summary());
     }
 
