@@ -97,6 +97,7 @@ pub(crate) enum Command {
     /// Print an object's size, version, times and attributes
     Stat(StatArgs),
     /// Delete an object, or all objects with a prefix
+    #[command(visible_alias = "rm")]
     Del(DelArgs),
     /// List keys
     Ls(LsArgs),

@@ -47,6 +47,15 @@ pub(crate) fn with_groups(star: Command) -> Command {
     star.help_template(template)
 }
 
+/// Orders the commands as the help does, for lists that clap writes itself.
+pub(crate) fn in_group_order(star: Command) -> Command {
+    let names = || GROUPS.iter().flat_map(|group| group.commands);
+    star.mut_subcommands(|command| {
+        let position = names().position(|name| *name == command.get_name());
+        command.display_order(position.unwrap_or(usize::MAX))
+    })
+}
+
 fn describe(command: &Command) -> String {
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     command.get_visible_aliases().fold(about, |text, alias| format!("{text} [alias: {alias}]"))
@@ -77,6 +86,16 @@ mod tests {
         defined.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, defined);
+    }
+
+    #[test]
+    fn commands_can_be_ordered_like_the_groups() {
+        let star = in_group_order(Cli::command());
+        let mut commands: Vec<_> = visible(&star).collect();
+        commands.sort_by_key(|command| command.get_display_order());
+        let names: Vec<_> = commands.into_iter().map(Command::get_name).collect();
+        assert_eq!(names[..5], ["up", "serve", "s3", "set", "get"]);
+        assert_eq!(names.last(), Some(&"fault"));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use clap_mangen::{
 use crate::{
     command_line::Cli,
     error::{CliError, CliResult, Exit},
-    laboratory,
+    help, laboratory,
 };
 
 const EXAMPLES: &str = "\
@@ -38,7 +38,7 @@ pub(crate) fn run(args: &ManArgs) -> CliResult {
 impl ManArgs {
     /// Writes one page for each command of `star`. `complete` may add to their definitions.
     pub fn write(&self, complete: impl FnOnce(Command) -> Command) -> CliResult {
-        let mut command = complete(Cli::command()).disable_help_subcommand(true);
+        let mut command = help::in_group_order(complete(Cli::command())).disable_help_subcommand(true);
         command.build();
         let written = fs::create_dir_all(&self.directory).and_then(|()| write_pages(&command, &self.directory));
         written
