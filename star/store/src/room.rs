@@ -40,7 +40,8 @@ pub(crate) fn reserve(file: &File, bytes: usize) -> io::Result<()> {
             let free = fstatvfs(file).map_or(0, |found| found.f_bavail * found.f_frsize);
             Err(full(&format!(
                 "no space left: {} are free, and the store needs {}. Lower [store] capacity_bytes (0 takes memory only as needed), or \
-                 use a larger file system for [store] directory (in a container, raise --shm-size)",
+                 use a larger file system for [store] directory (in a container, raise --shm-size). After a restart, \
+                 local clients and S3 gateways may still hold the previous store: restart them to free its space",
                 mib(free),
                 mib(bytes as u64)
             )))
