@@ -94,6 +94,11 @@ impl Fault {
 }
 
 impl Cell {
+    /// Returns whether a server's entire journal is replaced by an older copy.
+    pub(crate) fn rolls_back_journal(self) -> bool {
+        (self.file, self.fault) == (File::Directory, Fault::OlderCopy)
+    }
+
     pub(crate) fn all() -> Vec<Self> {
         let mut cells = Vec::new();
         for (servers, sync) in [1, 3, 5].into_iter().flat_map(|servers| SyncMode::ALL.map(|sync| (servers, sync))) {

@@ -44,12 +44,24 @@ impl CellCluster {
     }
 
     pub(crate) fn start(&mut self, server: usize) {
+        self.start_with(server, &[]);
+    }
+
+    fn start_with(&mut self, server: usize, flags: &[&str]) {
         let name = self.0.names[server].clone();
-        self.0.start_with(&name, |command| _ = command.env("TEST_STAR_SEGMENT_BYTES", SEGMENT_BYTES.to_string()));
+        self.0.start_with(&name, |command| {
+            command.args(flags).env("TEST_STAR_SEGMENT_BYTES", SEGMENT_BYTES.to_string());
+        });
     }
 
     pub(crate) fn start_all(&mut self) {
         self.servers().for_each(|server| self.start(server));
+    }
+
+    /// Starts all servers, the first with `--lose-objects`.
+    pub(crate) fn start_all_accepting_loss(&mut self) {
+        self.start_with(0, &["--lose-objects"]);
+        self.servers().skip(1).for_each(|server| self.start(server));
     }
 
     /// Stops all servers, and removes their mapped stores.

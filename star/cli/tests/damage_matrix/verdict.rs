@@ -47,8 +47,10 @@ impl<'t> AllowedFailures<'t> {
                 template.replicas[star].iter().map(|server| damage.losses.get(server)).collect();
             let everywhere = |is_lost: &dyn Fn(&Loss) -> bool| losses.iter().all(|loss| loss.is_some_and(is_lost));
             let is_lost = match (cell.file, cell.fault) {
-                // In an orderly stop, any replica may be the last holder.
-                _ if cell.fault.is_temporary() && cell.when == When::Stopped => losses.iter().any(Option::is_some),
+                // In an orderly stop, any replica may be the last holder. Only its log proves that no later write was committed.
+                _ if (cell.fault.is_temporary() || cell.rolls_back_journal()) && cell.when == When::Stopped => {
+                    losses.iter().any(Option::is_some)
+                }
                 _ if stops_servers => everywhere(&|_| true),
                 (File::Values, _) => everywhere(&|loss| loss.writes.contains(&latest.write)),
                 (File::Snapshot, _) => everywhere(&|loss| loss.star == Some(star)),
@@ -119,6 +121,14 @@ pub(crate) fn run(template: &Template, cell: Cell, seed: u64) -> Result<String, 
         cluster.start_all();
         watch(template, &mut cluster, &allowed, Duration::ZERO).map_err(|why| failed("with the files back", why))?;
         outcome += "; everything served once the files were back";
+    }
+    if cell.rolls_back_journal() && cell.when == When::Stopped {
+        // The way out of such a refusal must find the latest values at the intact replicas.
+        let allowed = AllowedFailures { outdated: allowed.outdated, ..AllowedFailures::default() };
+        cluster.stop_all(Signal::KILL);
+        cluster.start_all_accepting_loss();
+        watch(template, &mut cluster, &allowed, Duration::ZERO).map_err(|why| failed("with --lose-objects", why))?;
+        outcome += "; everything served with --lose-objects";
     }
     Ok(outcome)
 }
