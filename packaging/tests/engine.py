@@ -55,7 +55,9 @@ class Engine:
         (directory / "containers.conf").write_text(
             '[containers]\ndefault_ulimits = ["nofile=8192:8192", "nproc=4096:4096"]\n'
             'log_driver = "k8s-file"\nhttp_proxy = false\n'
-            f'[engine]\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\ntmp_dir = "{directory}/tmp"\n'
+            # Podman prefers crun, which refuses a machine with both versions of cgroups.
+            '[engine]\nruntime = "runc"\n'
+            f'cgroup_manager = "cgroupfs"\nevents_logger = "file"\ntmp_dir = "{directory}/tmp"\n'
             f'[network]\nnetwork_backend = "netavark"\nnetwork_config_dir = "{directory}/networks"\n'
         )
         self._podman = ["env", f"CONTAINERS_CONF={directory}/containers.conf", "podman", "--storage-driver=vfs"]

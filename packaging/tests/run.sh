@@ -33,4 +33,5 @@ if ! { command -v helm && command -v docker-compose; } > /dev/null; then
 fi
 
 export DIST_DIR PYTHONDONTWRITEBYTECODE=1
-exec "$tools/python/bin/python" -m pytest -p no:cacheprovider --verbose --tb=short packaging/tests "${@:2}"
+# The settings in pyproject.toml are for the suites of `make test`, whose tests are short.
+exec "$tools/python/bin/python" -m pytest --config-file /dev/null --rootdir . -p no:cacheprovider --verbose --tb=short packaging/tests "${@:2}"
