@@ -74,7 +74,7 @@ soak: ## Run the long tests, or PARTS="sim chaos damage fuzz sanitize python dis
 	scripts/need.sh cc
 	scripts/soak.sh $(PARTS)
 
-check: lint test ## Run what CI runs: format check, lints, API docs, all tests
+check: lint test ## Run `make lint` and `make test`; .ci/run does that too, and allows no skips
 
 lint: ## Check the format, lints, types, API docs and API compatibility
 	$(CARGO) fmt --all --check

@@ -89,7 +89,13 @@ class Client(_native.Client):
         found = self[key]
         if found.in_place:
             return found
-        reason = "it is shorter than 4 KiB" if len(found) < 4096 else "it cannot be pinned in a local store now"
+        if len(found) < 4096:
+            reason = "it is shorter than 4 KiB"
+        else:
+            reason = (
+                "it cannot be pinned in a local store. That needs a server on this machine, its user or "
+                '[store] group = "pin", space in its store, and at most 255 clients that read in place'
+            )
         raise NotInPlaceError(f"{key!r} is only available as a copy: {reason}. Use get() if a copy is acceptable")
 
     def set_array(self, key: str, array: NDArray[Any], **options: Unpack[WriteOptions]) -> int:
