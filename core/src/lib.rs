@@ -24,6 +24,8 @@ pub mod network;
 pub mod note;
 pub mod object;
 mod outbox;
+#[doc(hidden)]
+pub mod planted;
 #[cfg(feature = "server")]
 pub mod protocol;
 #[cfg(feature = "server")]

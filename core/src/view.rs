@@ -109,8 +109,8 @@ fn is_zero(level: &u32) -> bool {
 impl ServerRecord {
     /// The feature level of this version. Level 1 repairs journals and values from other servers, and restores versions. Level 2
     /// follows membership changes of the embedded control plane, and delays writes for learners. Level 3 stores attributes, expiry times
-    /// and chunks.
-    pub const LEVEL: u32 = 3;
+    /// and chunks. Level 4 is that of release 0.2.0.
+    pub const LEVEL: u32 = 4;
 
     /// Returns its failure domain: the zone that it names, or else the host of its address.
     pub fn zone_name(&self) -> &str {

@@ -123,6 +123,9 @@ pub struct WriteOptions {
     pub modified_ms: Option<u64>,
     /// A hold in the key's star. The write fails with `INCOMPLETE` once that has ended.
     pub fence: Option<RunId>,
+    /// Whether the write may use the space that servers reserve for freeing space. It needs admin rights.
+    #[serde(skip)]
+    pub uses_reserve: bool,
 }
 
 impl WriteOptions {
