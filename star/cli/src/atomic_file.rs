@@ -65,9 +65,37 @@ impl AtomicFile {
     }
 
     /// Syncs the file, renames it to its final name, and syncs the directory.
-    pub(crate) fn finish(mut self) -> io::Result<()> {
+    pub(crate) fn finish(self) -> io::Result<()> {
+        self.sync()?;
+        self.rename()
+    }
+
+    /// Like [`Self::finish`], but replaces no file. If the name is taken, uses the first free `<name>.<label>-<n>`, and returns that.
+    pub(crate) fn finish_without_replacing(mut self, label: &str) -> io::Result<Option<PathBuf>> {
+        if !self.is_regular() {
+            return Ok(None);
+        }
+        self.sync()?;
+        let wanted = self.path.clone();
+        let mut number = 0_u64;
+        // An empty file reserves the name. Not every file system has hard links, or a rename that refuses to replace.
+        while let Err(error) = File::options().write(true).create_new(true).mode(0o600).open(&self.path) {
+            if error.kind() != io::ErrorKind::AlreadyExists {
+                return Err(error);
+            }
+            number += 1;
+            self.path = wanted.with_added_extension(format!("{label}-{number}"));
+        }
+        let other = (number > 0).then(|| self.path.clone());
+        self.rename().map(|()| other)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        if self.is_regular() { self.file.sync_all() } else { Ok(()) }
+    }
+
+    fn rename(mut self) -> io::Result<()> {
         let Some(part) = &self.part else { return Ok(()) };
-        self.file.sync_all()?;
         fs::rename(part, &self.path)?;
         self.part = None;
         let directory = self.path.parent().filter(|directory| !directory.as_os_str().is_empty());

@@ -3,25 +3,29 @@
 use std::io;
 
 use bytes::Bytes;
+use star_backup::{
+    file::{Item, Reader, Writer},
+    restore::Value,
+};
 use star_core::object::ObjectInfo;
 
-use crate::{
-    backup_file::{Reader, Writer},
-    error::CliError,
-};
+use crate::error::CliError;
 
 /// An object's key, metadata and value.
 pub type Object = (String, ObjectInfo, Bytes);
 
-/// Returns the objects of a backup. Like a restore, it loads only values of at most `value_bytes_max`, and skips the others.
+/// Returns the objects of a backup without flaws. It loads only values of at most `value_bytes_max`, and skips the others.
 pub fn read_backup(file: &[u8], value_bytes_max: u64) -> Result<Vec<Object>, CliError> {
-    let mut reader = Reader::new(file, "the backup")?;
+    let mut reader = Reader::new(&file, "the backup")?;
     let mut objects = Vec::new();
-    while let Some(header) = reader.next()? {
-        if header.info.size > value_bytes_max {
-            reader.skip_value(&header)?;
-        } else if let Some(value) = reader.read_value(&header)? {
-            objects.push((header.key, header.info, value));
+    while let Some(item) = reader.next_item()? {
+        match item {
+            Item::Object(record) if record.header.info.size <= value_bytes_max => {
+                let value = record.value.read_all(record.header.info.size)?;
+                objects.push((record.header.key, record.header.info, value));
+            }
+            Item::Flaw(flaw) => return Err(CliError::new(flaw.to_string())),
+            _ => {}
         }
     }
     Ok(objects)

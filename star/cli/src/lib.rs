@@ -7,9 +7,8 @@
 mod admin;
 pub mod args;
 mod atomic_file;
-mod backup_file;
+mod backup_report;
 pub mod change;
-mod cluster_state;
 mod command_line;
 mod commands;
 pub mod connection;
@@ -17,7 +16,6 @@ pub mod connection;
 pub mod decoders;
 pub mod error;
 pub mod faults;
-mod fetch;
 mod help;
 mod interrupt;
 mod judgement;

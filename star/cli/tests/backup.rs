@@ -42,11 +42,9 @@ fn a_restore_reproduces_the_backed_up_objects() {
 
     // An invalid backup changes nothing.
     let bytes = fs::read(&file).expect("the file");
-    for (cut, why) in [
-        (&bytes[..bytes.len() - 1], "is truncated"),
-        (&bytes[9..], "is not a Star backup"),
-        (b"", "is not a Star backup"),
-    ] {
+    for (cut, why) in
+        [(&bytes[..20], "is truncated"), (&bytes[9..], "is not a Star backup"), (b"", "is not a Star backup")]
+    {
         let refused = run_with_input(to.path(), &["restore", "-"], cut).expect(1);
         assert!(refused.stderr.contains(why), "{refused:#?}");
     }
@@ -116,7 +114,7 @@ fn a_backup_goes_through_pipes_and_leaves_no_partial_file() {
     let found = fs::read(place.path().join("old.bak")).expect("the file");
     // On a fast machine the backup may finish before the signal.
     assert!(
-        code == Some(130) && found == b"as before" || code == Some(0) && found.starts_with(b"STARBAK2"),
+        code == Some(130) && found == b"as before" || code == Some(0) && found.starts_with(b"STARBAK3"),
         "{code:?}"
     );
     assert_eq!(place.left_behind().len(), before);
@@ -167,12 +165,18 @@ fn links_stay_links_and_names_for_stdout_get_only_the_data() {
     }
     place.run(&["backup", "latest"]).expect(0);
     let backup = fs::read(at("target")).expect("the link's target");
-    assert_eq!(star(place.path(), &["backup", "stdout"]).output().expect("it runs").stdout, backup);
-    for (args, wanted) in [(&["backup", "stdout"][..], &backup[..]), (&["get", "key", "-o", "stdout"], b"value")] {
+    let redirected = |args: &[&str]| {
         let file = fs::File::create(at("redirected")).expect("a file");
         assert!(star(place.path(), args).stdout(file).status().expect("it runs").success());
-        assert_eq!(fs::read(at("redirected")).expect("the file"), wanted);
+        fs::read(at("redirected")).expect("the file")
+    };
+    let piped = star(place.path(), &["backup", "stdout"]).output().expect("it runs").stdout;
+    // Each backup has a random id. A restore reports any byte that does not belong to it.
+    for bytes in [backup, piped, redirected(&["backup", "stdout"])] {
+        let restored = run_with_input(place.path(), &["restore", "-"], &bytes).expect(0);
+        assert_eq!(restored.stdout, "0 objects restored, 1 unchanged\n");
     }
+    assert_eq!(redirected(&["get", "key", "-o", "stdout"]), b"value");
     place.run(&["get", "key", "-o", "latest"]).expect(0);
     assert_eq!(fs::read(at("target")).expect("the link's target"), b"value");
     assert!(at("latest").is_symlink() && at("stdout").is_symlink());

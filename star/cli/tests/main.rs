@@ -1,6 +1,7 @@
 //! The integration tests of this package, in one program.
 
 mod backup;
+mod backup_damage;
 mod backup_objects;
 mod catch_up;
 mod commands;

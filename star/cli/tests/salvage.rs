@@ -174,7 +174,7 @@ fn a_restore_replaces_a_damaged_object_only_by_the_same_version() {
     assert!(place.run(&["get", "same"]).expect(1).stderr.contains("DAMAGED"));
     let failed = place.run(&["backup", "failed.bak"]).expect(1);
     assert!(failed.stderr.contains("damaged: newer\ndamaged: same\n"), "{failed:#?}");
-    assert!(!place.path().join("failed.bak").exists());
+    assert!(failed.stderr.contains("the backup in failed.bak is incomplete"), "{failed:#?}");
     let left = place.run(&["restore", "saved.bak", "--damaged"]).expect(1);
     assert!(left.stdout.starts_with("1 object restored"), "{left:#?}");
     assert!(left.stderr.contains("\"newer\" holds a damaged object that differs from the backup"), "{left:#?}");

@@ -1,9 +1,5 @@
 //! `star backup`: copies the objects of a running cluster to one file.
 
-mod copier;
-mod listing;
-mod sink;
-
 use std::{
     io::{self, Write},
     path::{Path, PathBuf},
@@ -11,43 +7,65 @@ use std::{
 
 use clap::Args;
 use serde_json::json;
-use star_core::{
-    ErrorCode,
-    object::{OBJECTS_LEVEL, SYSTEM_PREFIX},
+use star_backup::{
+    Flaw,
+    backup::{self, Event, Options, Summary},
 };
 
-use self::{copier::Copier, listing::Listing, sink::Sink};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     atomic_file::{self, AtomicFile},
-    cluster_state, connection,
+    backup_report::{FlawList, explain, key_or_record},
+    connection,
     error::{CliError, CliResult, Exit},
     output,
     signals::Signals,
+    value,
 };
 
 const EXAMPLES: &str = "\
 Examples:
   star backup objects.bak                    back up all objects
-  star backup photos.bak --prefix photos/    back up only the keys that start with photos/
+  star backup photos.bak --bucket photos     back up one S3 bucket, with its settings and versions
+  star backup logs.bak --prefix logs/        back up only the keys that start with logs/
   star backup - | gzip > objects.bak.gz      `-` is stdout
   star restore objects.bak                   restore them
 The cluster keeps serving, so a backup is not a point-in-time snapshot: each object is copied at some moment of the run.
-Objects keep their content type, metadata, modification time and expiry time.
-The backup contains every key that existed throughout the run. If that cannot be guaranteed, the command fails.
-The file is replaced only when the backup is complete and synced to disk. Only you can read it.
-If damaged objects make the backup fail, all their keys are listed.";
+Objects keep their content type, metadata, modification time and expiry time. Only you can read the file.
+A complete backup has every key that existed throughout the run. It replaces the file once it is synced to disk.
+Exit code 1: the backup failed, or is incomplete. An incomplete one has all intact objects, and lists the others.
+It replaces no file: if the name is taken, it is saved as FILE.incomplete-1, or with the next free number.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct BackupArgs {
     /// The file to write; `-` is stdout
     file: PathBuf,
-    /// Only keys with this prefix
-    #[arg(long, value_name = "TEXT", default_value = "")]
-    prefix: String,
+    #[command(flatten)]
+    selection: SelectionArgs,
     #[command(flatten)]
     connect: ConnectArgs,
+}
+
+/// The flags that select the keys of a backup or a restore.
+#[derive(Debug, Args)]
+pub(super) struct SelectionArgs {
+    /// Only keys with this prefix, with their S3 versions and the settings of their bucket
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    prefix: String,
+    /// Only this S3 bucket, like --prefix NAME/
+    #[arg(long, value_name = "NAME", conflicts_with = "prefix", value_parser = bucket_name)]
+    bucket: Option<String>,
+}
+
+impl SelectionArgs {
+    pub(super) fn prefix(&self) -> String {
+        self.bucket.as_ref().map_or_else(|| self.prefix.clone(), |bucket| format!("{bucket}/"))
+    }
+}
+
+fn bucket_name(name: &str) -> Result<String, star_s3::S3Error> {
+    star_s3::check_bucket_name(name).map(|()| name.to_owned())
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
@@ -57,9 +75,9 @@ pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
             return Err(error.hint("name a file, or use a pipe: star backup - | gzip > FILE"));
         }
         // There is no file to remove, so signals keep their default action.
-        let (totals, _) = connection::runtime()?.block_on(copy(global, args, io::stdout(), "stdout"))?;
-        output::note(totals.summary("stdout"));
-        return Ok(Exit::Done);
+        let (report, _) = connection::runtime()?.block_on(copy(global, args, io::stdout(), "stdout"))?;
+        output::note(describe(report.summary, "stdout"));
+        return Ok(report.exit("stdout"));
     }
     let name = args.file.display().to_string();
     connection::runtime()?.block_on(async {
@@ -79,64 +97,94 @@ pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
 }
 
 async fn to_file(global: &GlobalArgs, args: &BackupArgs, name: &str) -> CliResult {
-    let file = AtomicFile::create(&args.file).map_err(|error| unwritable(name, &error))?;
-    let (totals, file) = copy(global, args, file, name).await?;
-    file.finish().map_err(|error| unwritable(name, &error))?;
-    if global.json {
-        let Totals { objects, value_bytes } = totals;
-        output::json_line(&json!({"status": "OK", "file": name, "objects": objects, "value_bytes": value_bytes}))?;
-    } else {
-        output::line(totals.summary(name))?;
+    let failed = |error| unwritable(name, &error);
+    let (report, file) = copy(global, args, AtomicFile::create(&args.file).map_err(failed)?, name).await?;
+    let mut saved = name.to_owned();
+    if report.summary.is_complete() {
+        file.finish().map_err(failed)?;
+    } else if let Some(other) = file.finish_without_replacing("incomplete").map_err(failed)? {
+        saved = other.display().to_string();
+        output::note(format!("{name} is unchanged, because an incomplete backup replaces no file"));
     }
-    Ok(Exit::Done)
-}
-
-/// The number of objects and value bytes in a backup.
-#[derive(Default)]
-struct Totals {
-    objects: u64,
-    value_bytes: u64,
-}
-
-impl Totals {
-    fn summary(&self, name: &str) -> String {
-        let Self { objects, value_bytes } = self;
-        format!("{name} has {}, {} of values", output::objects(*objects), output::bytes(*value_bytes))
+    // A closed stdout must not hide that the backup is incomplete.
+    let printed = report.print(global, &saved);
+    match report.exit(&saved) {
+        Exit::Done => Ok(printed.map(|()| Exit::Done)?),
+        exit => Ok(exit),
     }
 }
 
-async fn copy<W>(global: &GlobalArgs, args: &BackupArgs, out: W, name: &str) -> Result<(Totals, W), CliError>
+async fn copy<W>(global: &GlobalArgs, args: &BackupArgs, out: W, name: &str) -> Result<(Report, W), CliError>
 where
     W: Write + Send + 'static,
 {
     let client = connection::transfer_client(global, &args.connect).await?;
-    // A list waits until every star has its first view.
-    client.list(&args.prefix, None, 1).await?;
-    let before = cluster_state::current(&client, args.connect.timeout).await?;
-    let mut listing = Listing::new(&client, &args.prefix);
-    let mut copier = Copier::new(&client, Sink::new(out, name)?);
-    while let Some(page) = listing.next().await? {
-        copier.copy_page(&page).await?;
-    }
-    if !listing.lacks_descriptions() {
-        let mut records = Listing::new(&client, &format!("{SYSTEM_PREFIX}{}", args.prefix));
-        // A backup has what its key may read.
-        let or_end =
-            |error: star::ClientError| if error.has_code(ErrorCode::Forbidden) { Ok(None) } else { Err(error) };
-        while let Some(page) = records.next().await.or_else(or_end)? {
-            copier.copy_page(&page).await?;
+    let mut options = Options::default();
+    options.prefix = args.selection.prefix();
+    options.timeout = args.connect.timeout;
+    let progress = value::waiting("reading", None);
+    let mut flaws = FlawList::default();
+    let mut on_event = |event: Event<'_>| match event {
+        Event::Progress(summary) => progress.set_message(describe(summary, name)),
+        Event::Flaw(flaw) => {
+            progress.suspend(|| print_flaw(flaw));
+            flaws.add(flaw);
         }
+        _ => {}
+    };
+    let written = backup::write(&client, &options, out, name, &mut on_event).await;
+    progress.finish_and_clear();
+    let (summary, out) = written.map_err(explain)?;
+    if let Some(bucket) = args.selection.bucket.as_ref().filter(|_| summary.objects == 0 && summary.is_complete()) {
+        let error = CliError::new(format!("there is no bucket {bucket:?}"));
+        return Err(error.hint("check the name, and that the client key may read the bucket"));
     }
-    let (totals, sink) = copier.finish()?;
-    let after = cluster_state::current(&client, args.connect.timeout).await?;
-    // Objects may have had attributes since then.
-    let upgrade = (listing.lacks_descriptions() && after.level() >= OBJECTS_LEVEL)
-        .then(|| "the last server was upgraded".to_owned());
-    if let Some(loss) = cluster_state::loss_between(&before, &after).or(upgrade) {
-        let error = CliError::new(format!("the backup may be incomplete: {loss} during the run"));
-        return Err(error.hint("run the backup again, and keep your earlier backups"));
+    Ok((Report { summary, flaws }, out))
+}
+
+fn print_flaw(flaw: &Flaw) {
+    output::note(match flaw {
+        Flaw::Omitted { key, reason } if reason == Flaw::DAMAGED => format!("damaged: {}", key_or_record(key)),
+        _ => output::printable(&flaw.to_string()),
+    });
+}
+
+fn describe(summary: Summary, name: &str) -> String {
+    format!("{name} has {}, {} of values", output::objects(summary.objects), output::bytes(summary.value_bytes))
+}
+
+/// What a finished backup has and lacks.
+struct Report {
+    summary: Summary,
+    flaws: FlawList,
+}
+
+impl Report {
+    fn print(&self, global: &GlobalArgs, name: &str) -> io::Result<()> {
+        if !global.json {
+            return output::line(describe(self.summary, name));
+        }
+        let Summary { objects, value_bytes, .. } = self.summary;
+        let mut line = json!({"status": "OK", "file": name, "objects": objects, "value_bytes": value_bytes});
+        self.flaws.extend_json(&mut line);
+        output::json_line(&line)
     }
-    Ok((totals, sink.finish().await?))
+
+    /// Prints the next steps for an incomplete backup, and returns the exit code.
+    fn exit(&self, name: &str) -> Exit {
+        let Summary { omitted, gaps, .. } = self.summary;
+        if self.summary.is_complete() {
+            return Exit::Done;
+        }
+        let lacks = if omitted > 0 { format!("lacks {}", output::objects(omitted)) } else { "may lack objects".into() };
+        let advice = if gaps > 0 {
+            "keep it and your earlier backups. Run the backup again once `star status` shows that all stars are served"
+        } else {
+            "keep it and your earlier backups. To repair damaged objects, run `star restore EARLIER_BACKUP --damaged`. Without an \
+             earlier backup, write them again or delete them; a locked version can be deleted only after its lock has ended"
+        };
+        CliError::new(format!("the backup in {name} is incomplete: it {lacks}")).hint(advice).report(false)
+    }
 }
 
 /// Builds a write error without an `io::Error` as its source, because a broken pipe would then exit with code 0.

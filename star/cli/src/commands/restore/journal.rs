@@ -1,18 +1,29 @@
-//! The journals that `star restore` reads: which directories they are, and the report of what they lack.
+//! The journals that `star restore` reads: which directories they are, their objects, and the report of what they lack.
 
 use std::{
     collections::BTreeSet,
     path::{self, Path, PathBuf},
 };
 
+use bytes::Bytes;
+use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use star::protocol::salvage::{Loss, Merged, ReplicaKind};
+use star_backup::{
+    Error,
+    file::ObjectHeader,
+    restore::{self, Restorer, Source},
+};
 use star_core::{Key, cluster::write_thread_paths};
 use star_objstore::journal::has_files;
 
 use super::unreadable;
 use crate::{
-    commands::store::merge::{Journals, loss_json, loss_lines},
+    backup_report::key_or_record,
+    commands::store::{
+        merge::{Journals, Objects, loss_json, loss_lines},
+        stored_object::StoredObject,
+    },
     error::CliError,
     output,
 };
@@ -42,6 +53,41 @@ pub(super) fn directories<'p>(named: impl Iterator<Item = &'p PathBuf>) -> Resul
         }
     }
     Ok(directories)
+}
+
+/// The merged objects of journals, as the source of a restore.
+pub(super) struct JournalSource<'a> {
+    pub(super) objects: &'a Objects<'a>,
+    pub(super) report: Report<'a>,
+    pub(super) progress: ProgressBar,
+}
+
+impl Source for JournalSource<'_> {
+    async fn supply(&mut self, restorer: &mut Restorer<'_>) -> Result<(), Error> {
+        // The iterator reads every value that it passes.
+        let Some(last) = self.objects.merged.objects.keys().filter(|key| restorer.wants(key.as_str())).next_back()
+        else {
+            return Ok(());
+        };
+        for (key, object) in self.objects.iter().take_while(|(key, _)| *key <= last) {
+            if !restorer.wants(key.as_str()) {
+                continue;
+            }
+            match object.filter(StoredObject::is_complete) {
+                Some(object) => {
+                    restorer.add(ObjectHeader::new(key.as_str().to_owned(), object.info.clone()), &object).await?;
+                }
+                None => self.progress.suspend(|| self.report.add_unreadable(key)),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl restore::Value for StoredObject<'_> {
+    fn read_at(&self, offset: u64) -> Result<Bytes, Error> {
+        Ok(self.piece_at(offset).ok_or(Error::UnreadableValue)?.into_owned().into())
+    }
 }
 
 /// What the journals lack, or may lack.
@@ -94,9 +140,10 @@ impl<'a> Report<'a> {
     }
 
     /// Records and prints a key whose value no journal can supply.
-    pub(super) fn add_unreadable(&mut self, key: &Key) {
-        output::note(format!("unreadable, not restored: {}", output::key_field(key.as_str())));
-        self.unreadable.push(key.as_str().to_owned());
+    fn add_unreadable(&mut self, key: &Key) {
+        let key = key.as_str();
+        output::note(format!("unreadable, not restored: {}", key_or_record(key)));
+        self.unreadable.push(key.to_owned());
     }
 
     /// Prints what the findings mean.

@@ -9,6 +9,7 @@ use std::{
 use clap::Args;
 use serde_json::json;
 use star::protocol::salvage::Loss;
+use star_backup::file::Writer;
 
 use super::{
     merge::{Journals, Objects, loss_json, loss_lines},
@@ -17,7 +18,6 @@ use super::{
 use crate::{
     args::GlobalArgs,
     atomic_file::{self, AtomicFile},
-    backup_file::Writer,
     error::{CliError, CliResult, Exit},
     output,
 };

@@ -2,30 +2,50 @@
 
 use std::time::Duration;
 
-use star::StarClient;
-use star_core::{Clock, ClusterState};
+use futures_util::future::join_all;
+use star_client::{ClientOptions, StarClient};
+use star_core::{
+    Clock, ClusterState,
+    message::{RequestBody, ResponseBody},
+    network::TcpClient,
+    status::ServerStatus,
+};
 
-use crate::{error::CliError, status};
+use crate::Error;
 
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the newest cluster state among the servers that hold a lease.
-pub(crate) async fn current(client: &StarClient, timeout: Duration) -> Result<ClusterState, CliError> {
+pub(crate) async fn current(client: &StarClient, timeout: Duration) -> Result<ClusterState, Error> {
     let deadline = Clock.now() + timeout;
-    let known: Vec<_> = client.addresses().into_iter().map(|addr| (addr.clone(), addr)).collect();
     loop {
-        let servers = status::gather_with(&known, STATUS_TIMEOUT, client.credentials()).await.servers;
-        let leased = servers.into_iter().filter_map(|server| server.own).filter(|own| own.lease_ms > 0);
+        let statuses = join_all(client.addresses().into_iter().map(|addr| status(client, addr))).await;
+        let leased = statuses.into_iter().flatten().filter(|status| status.lease_ms > 0);
         let epochs = |state: &ClusterState| state.stars.iter().map(|view| view.epoch.0).sum::<u64>();
-        if let Some(state) = leased.filter_map(|own| own.cluster).max_by_key(epochs) {
+        if let Some(state) = leased.filter_map(|status| status.cluster).max_by_key(epochs) {
             return Ok(state);
         }
         if Clock.now() >= deadline {
-            let error = CliError::new("cannot read the cluster's state: no server with a lease answers");
-            return Err(error.hint("`star status` shows which servers answer"));
+            return Err(Error::NoClusterState);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Asks one server on a connection of its own, so that a server that hangs costs little time.
+async fn status(client: &StarClient, addr: String) -> Option<ServerStatus> {
+    let options = ClientOptions {
+        pool_size: 1,
+        connect_timeout: STATUS_TIMEOUT,
+        request_timeout: STATUS_TIMEOUT,
+        credentials: client.credentials().clone(),
+        ..ClientOptions::default()
+    };
+    match TcpClient::new(addr, options).call(&RequestBody::Status.into()).await.ok()?.body {
+        ResponseBody::Status(text) => serde_json::from_str(&text).ok(),
+        _ => None,
     }
 }
 

@@ -2,21 +2,24 @@
 
 use std::io::{self, Write};
 
-use star::ObjectInfo;
+use star_client::ObjectInfo;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::unwritable;
-use crate::{backup_file::Writer, error::CliError};
+use crate::{Error, file::Writer};
 
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// The output of a backup. One buffer is filled while the other is written.
 pub(super) struct Sink<W> {
     /// The output's name in messages.
-    pub(super) name: String,
+    name: String,
     writer: Writer<Vec<u8>>,
     /// The write in flight. It returns the output and its emptied buffer.
     writing: JoinHandle<io::Result<(W, Vec<u8>)>>,
+}
+
+fn unwritable(name: &str, error: io::Error) -> Error {
+    Error::Write { name: name.to_owned(), error }
 }
 
 fn start_write<W: Write + Send + 'static>(mut out: W, mut buffer: Vec<u8>) -> JoinHandle<io::Result<(W, Vec<u8>)>> {
@@ -29,39 +32,47 @@ fn start_write<W: Write + Send + 'static>(mut out: W, mut buffer: Vec<u8>) -> Jo
 }
 
 impl<W: Write + Send + 'static> Sink<W> {
-    pub(super) fn new(out: W, name: &str) -> Result<Self, CliError> {
-        let writer = Writer::new(Vec::new()).map_err(|error| unwritable(name, &error))?;
+    pub(super) fn new(out: W, name: &str) -> Result<Self, Error> {
+        let writer = Writer::new(Vec::new()).map_err(|error| unwritable(name, error))?;
         Ok(Self { name: name.to_owned(), writer, writing: start_write(out, Vec::new()) })
     }
 
     /// Begins an object. The caller must then append its whole value, or abandon it.
-    pub(super) async fn begin(&mut self, key: &str, info: &ObjectInfo) -> Result<(), CliError> {
+    pub(super) async fn begin(&mut self, key: &str, info: &ObjectInfo) -> Result<(), Error> {
         self.write(|writer| writer.begin(key, info)).await
     }
 
-    pub(super) async fn append(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+    pub(super) async fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
         for piece in bytes.chunks(BUFFER_BYTES) {
             self.write(|writer| writer.append(piece)).await?;
         }
         Ok(())
     }
 
-    pub(super) async fn abandon(&mut self) -> Result<(), CliError> {
+    pub(super) async fn abandon(&mut self) -> Result<(), Error> {
         self.write(Writer::abandon).await
     }
 
+    pub(super) async fn omit(&mut self, key: &str, reason: &str) -> Result<(), Error> {
+        self.write(|writer| writer.omit(key, reason)).await
+    }
+
+    pub(super) async fn gap(&mut self, reason: &str) -> Result<(), Error> {
+        self.write(|writer| writer.gap(reason)).await
+    }
+
     /// Writes the end of the backup, and returns the output.
-    pub(super) async fn finish(self) -> Result<W, CliError> {
+    pub(super) async fn finish(self) -> Result<W, Error> {
         let Self { name, writer, writing } = self;
         let finish = async {
             let (out, _) = writing.await??;
             start_write(out, writer.finish()?).await?
         };
-        finish.await.map(|(out, _)| out).map_err(|error: io::Error| unwritable(&name, &error))
+        finish.await.map(|(out, _)| out).map_err(|error: io::Error| unwritable(&name, error))
     }
 
-    async fn write(&mut self, add: impl FnOnce(&mut Writer<Vec<u8>>) -> io::Result<()>) -> Result<(), CliError> {
-        let failed = |error: io::Error| unwritable(&self.name, &error);
+    async fn write(&mut self, add: impl FnOnce(&mut Writer<Vec<u8>>) -> io::Result<()>) -> Result<(), Error> {
+        let failed = |error: io::Error| unwritable(&self.name, error);
         add(&mut self.writer).map_err(failed)?;
         if self.writer.get_mut().len() >= BUFFER_BYTES {
             let (out, empty) = (&mut self.writing).await.unwrap_or_else(|error| Err(error.into())).map_err(failed)?;

@@ -2,29 +2,25 @@
 
 use std::io::Write;
 
-use indicatif::ProgressBar;
-use star::{ClientError, ErrorCode, ListEntry, Object, ObjectInfo, ObjectReader, StarClient};
-use star_core::object::CHUNK_BYTES;
+use star_client::{ClientError, ErrorCode, ListEntry, Object, ObjectInfo, ObjectReader, StarClient};
+use star_core::{object::CHUNK_BYTES, planted::is_planted};
 
-use super::{Totals, sink::Sink};
+use super::{Event, Summary, sink::Sink};
 use crate::{
-    backup_file::is_plain,
-    error::CliError,
+    Error, Flaw,
     fetch::{self, Fetcher},
-    output, value,
+    file::is_plain,
 };
 
 /// The maximum number of reads of a key that is listed but not found, or whose object is replaced.
 const READ_ATTEMPTS: usize = 16;
 
-pub(super) struct Copier<W> {
+pub(super) struct Copier<'a, W> {
     client: StarClient,
     fetcher: Fetcher,
     sink: Sink<W>,
-    totals: Totals,
-    progress: ProgressBar,
-    /// The error of the first damaged object.
-    damage: Option<CliError>,
+    pub(super) summary: Summary,
+    on_event: &'a mut dyn FnMut(Event<'_>),
 }
 
 /// Returns whether an object probably has chunks, which a batch would make the server assemble.
@@ -32,14 +28,12 @@ fn is_streamed(entry: &ListEntry) -> bool {
     entry.object.as_ref().is_some_and(|info| info.size > CHUNK_BYTES as u64 && !is_plain(info))
 }
 
-impl<W: Write + Send + 'static> Copier<W> {
-    pub(super) fn new(client: &StarClient, sink: Sink<W>) -> Self {
-        let fetcher = Fetcher::new(client);
-        let progress = value::waiting("reading", None);
-        Self { client: client.clone(), fetcher, sink, totals: Totals::default(), progress, damage: None }
+impl<'a, W: Write + Send + 'static> Copier<'a, W> {
+    pub(super) fn new(client: &StarClient, sink: Sink<W>, on_event: &'a mut dyn FnMut(Event<'_>)) -> Self {
+        Self { client: client.clone(), fetcher: Fetcher::new(client), sink, summary: Summary::default(), on_event }
     }
 
-    pub(super) async fn copy_page(&mut self, page: &[ListEntry]) -> Result<(), CliError> {
+    pub(super) async fn copy_page(&mut self, page: &[ListEntry]) -> Result<(), Error> {
         for entries in page.chunk_by(|one, next| !is_streamed(one) && !is_streamed(next)) {
             match entries {
                 [entry] if is_streamed(entry) => self.copy_one(&entry.key).await?,
@@ -49,13 +43,20 @@ impl<W: Write + Send + 'static> Copier<W> {
         Ok(())
     }
 
-    /// Returns the totals and the output, unless an object was damaged.
-    pub(super) fn finish(self) -> Result<(Totals, Sink<W>), CliError> {
-        self.progress.finish_and_clear();
-        self.damage.map_or(Ok((self.totals, self.sink)), Err)
+    /// Records that objects with unknown keys may be missing.
+    pub(super) async fn add_gap(&mut self, reason: String) -> Result<(), Error> {
+        self.sink.gap(&reason).await?;
+        self.summary.gaps += 1;
+        (self.on_event)(Event::Flaw(&Flaw::Gap(reason)));
+        Ok(())
     }
 
-    async fn copy_batches(&mut self, entries: &[ListEntry]) -> Result<(), CliError> {
+    /// Writes the end of the backup, and returns the output.
+    pub(super) async fn finish(self) -> Result<(Summary, W), Error> {
+        Ok((self.summary, self.sink.finish().await?))
+    }
+
+    async fn copy_batches(&mut self, entries: &[ListEntry]) -> Result<(), Error> {
         let keys: Vec<&str> = entries.iter().map(|entry| entry.key.as_str()).collect();
         let mut done = 0;
         while let Some(first) = keys.get(done) {
@@ -69,7 +70,7 @@ impl<W: Write + Send + 'static> Copier<W> {
                     continue;
                 }
                 Err(error) if fetch::needs_stream(&error) => self.copy_one(first).await?,
-                Err(error) => self.read_failed(first, error)?,
+                Err(error) => self.read_failed(first, error).await?,
             }
             done += 1;
         }
@@ -77,7 +78,7 @@ impl<W: Write + Send + 'static> Copier<W> {
     }
 
     /// Writes the result of a batch. The listed description applies only to the listed version.
-    async fn add(&mut self, entry: &ListEntry, object: Option<Object>) -> Result<(), CliError> {
+    async fn add(&mut self, entry: &ListEntry, object: Option<Object>) -> Result<(), Error> {
         let Some(Object { value, version, encoding }) = object else { return self.copy_one(&entry.key).await };
         let plain = ObjectInfo::plain(version, value.len() as u64, encoding);
         let info = entry.object.as_ref().unwrap_or(&plain);
@@ -91,7 +92,7 @@ impl<W: Write + Send + 'static> Copier<W> {
     }
 
     /// Copies a key's latest object, or confirms that the key was deleted.
-    async fn copy_one(&mut self, key: &str) -> Result<(), CliError> {
+    async fn copy_one(&mut self, key: &str) -> Result<(), Error> {
         let mut was_replaced = false;
         for _ in 0..READ_ATTEMPTS {
             let read = match self.client.reader(key, ..).await {
@@ -102,18 +103,16 @@ impl<W: Write + Send + 'static> Copier<W> {
             };
             match read {
                 Err(error) if error.has_code(ErrorCode::Replaced) => was_replaced = true,
-                read => return read.or_else(|error| self.read_failed(key, error)),
+                Err(error) => return self.read_failed(key, error).await,
+                Ok(()) => return Ok(()),
             }
         }
-        let (why, hint) = if was_replaced {
-            (
-                "it keeps being replaced, and the servers have no space to keep a version",
-                "free some space, or pause its writer",
-            )
+        let reason = if was_replaced {
+            "it kept being replaced, and the servers had no space to keep a version. Free some space, or pause its writer"
         } else {
-            ("the key is listed, but reads do not find it", "write or delete that key")
+            "the key was listed, but reads did not find it. Write or delete that key"
         };
-        Err(CliError::new(format!("cannot back up {key:?}: {why}")).hint(hint))
+        self.omit(key, reason).await
     }
 
     async fn is_listed(&self, key: &str) -> Result<bool, ClientError> {
@@ -126,7 +125,7 @@ impl<W: Write + Send + 'static> Copier<W> {
         key: &str,
         mut reader: ObjectReader,
         holds_now: bool,
-    ) -> Result<Result<(), ClientError>, CliError> {
+    ) -> Result<Result<(), ClientError>, Error> {
         if holds_now {
             // The read may succeed without a hold.
             let _ = reader.hold().await;
@@ -149,23 +148,28 @@ impl<W: Write + Send + 'static> Copier<W> {
         }
     }
 
-    /// Fails, unless the object is damaged. The backup then fails at its end, so that it can list every damaged key.
-    fn read_failed(&mut self, key: &str, error: ClientError) -> Result<(), CliError> {
-        if !fetch::is_damaged(&error) {
-            return Err(fetch::unreadable(key, error));
+    /// Omits a damaged object. Any other error concerns more than this key, and ends the run.
+    async fn read_failed(&mut self, key: &str, error: ClientError) -> Result<(), Error> {
+        if !fetch::is_damaged(&error) || is_planted("backup-stops-at-damage") {
+            return Err(Error::ReadObject { key: key.to_owned(), error });
         }
-        self.progress.suspend(|| output::note(format!("damaged: {}", output::key_field(key))));
-        self.damage.get_or_insert_with(|| fetch::unreadable(key, error));
+        self.omit(key, Flaw::DAMAGED).await
+    }
+
+    async fn omit(&mut self, key: &str, reason: &str) -> Result<(), Error> {
+        self.sink.omit(key, reason).await?;
+        self.summary.omitted += 1;
+        (self.on_event)(Event::Flaw(&Flaw::Omitted { key: key.to_owned(), reason: reason.to_owned() }));
         Ok(())
     }
 
     fn count(&mut self, value_bytes: u64) {
-        self.totals.objects += 1;
-        self.totals.value_bytes += value_bytes;
+        self.summary.objects += 1;
+        self.summary.value_bytes += value_bytes;
     }
 
-    fn show_progress(&self, unfinished_bytes: u64) {
-        let totals = Totals { objects: self.totals.objects, value_bytes: self.totals.value_bytes + unfinished_bytes };
-        self.progress.set_message(totals.summary(&self.sink.name));
+    fn show_progress(&mut self, unfinished_bytes: u64) {
+        let value_bytes = self.summary.value_bytes + unfinished_bytes;
+        (self.on_event)(Event::Progress(Summary { value_bytes, ..self.summary }));
     }
 }

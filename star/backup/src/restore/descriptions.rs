@@ -1,6 +1,6 @@
 //! Looks up the attributes and expiry times of ascending keys in the pages of a listing, which is cheaper than one request for each key.
 
-use star::{ClientError, ListEntry, ObjectInfo, StarClient, Version};
+use star_client::{ClientError, ListEntry, ObjectInfo, StarClient, Version};
 
 const PAGE_KEYS: u32 = 1000;
 

@@ -1,8 +1,6 @@
 //! Reads the objects of a long list of keys from the cluster, in order. Each request is sized for about 1 MiB of values, to bound memory.
 
-use star::{Object, StarClient};
-
-use crate::error::CliError;
+use star_client::{ClientError, ErrorCode, NetworkError, Object, StarClient};
 
 /// The target size of the values in one response. The server caps a response that turns out larger.
 const RESPONSE_BYTES: usize = 1 << 20;
@@ -20,7 +18,7 @@ impl Fetcher {
     }
 
     /// Reads one or more keys from the start of a non-empty list. An error applies to the first key.
-    pub(crate) async fn get_leading(&mut self, keys: &[&str]) -> Result<Vec<Option<Object>>, star::ClientError> {
+    pub(crate) async fn get_leading(&mut self, keys: &[&str]) -> Result<Vec<Option<Object>>, ClientError> {
         let found = self.client.get_leading(&keys[..keys.len().min(self.keys_per_request)]).await?;
         let bytes: usize = found.iter().flatten().map(|object| object.value.len()).sum();
         let fitting = RESPONSE_BYTES * found.len() / bytes.max(1);
@@ -30,18 +28,12 @@ impl Fetcher {
     }
 }
 
-/// Adds the key to the error of a read.
-pub(crate) fn unreadable(key: &str, error: star::ClientError) -> CliError {
-    CliError::from(error).context(format!("cannot read {key:?}"))
-}
-
 /// Returns whether a read failed because the object does not fit into one response.
-pub(crate) fn needs_stream(error: &star::ClientError) -> bool {
-    error.has_code(star::ErrorCode::TooLarge)
-        || matches!(error, star::ClientError::Network(star::NetworkError::AnswerTooLarge { .. }))
+pub(crate) fn needs_stream(error: &ClientError) -> bool {
+    error.has_code(ErrorCode::TooLarge) || matches!(error, ClientError::Network(NetworkError::AnswerTooLarge { .. }))
 }
 
 /// Returns whether a read failed because no server has an intact copy.
-pub(crate) fn is_damaged(error: &star::ClientError) -> bool {
-    matches!(error, star::ClientError::Refused(failure) if failure.code == star_core::ErrorCode::Damaged)
+pub(crate) fn is_damaged(error: &ClientError) -> bool {
+    error.has_code(ErrorCode::Damaged)
 }

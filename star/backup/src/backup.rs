@@ -1,0 +1,137 @@
+//! Copies the objects of a running cluster into a backup.
+
+mod copier;
+mod listing;
+mod sink;
+
+use std::{io::Write, time::Duration};
+
+use star_client::{ErrorCode, StarClient};
+use star_core::{ClusterState, StarId, object::OBJECTS_LEVEL, planted::is_planted};
+
+use self::{copier::Copier, listing::Listing, sink::Sink};
+use crate::{
+    Error, Flaw, cluster_state,
+    s3::{is_selected, record_prefixes},
+};
+
+/// The settings of a backup.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Options {
+    /// Selects the keys with this prefix, and their S3 records.
+    pub prefix: String,
+    /// How long to wait for a server that reports the cluster's state.
+    pub timeout: Duration,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self { prefix: String::new(), timeout: cluster_state::DEFAULT_TIMEOUT }
+    }
+}
+
+/// What a backup has and lacks.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Summary {
+    /// The number of saved objects.
+    pub objects: u64,
+    /// The total size of their values.
+    pub value_bytes: u64,
+    /// The number of objects that could not be read.
+    pub omitted: u64,
+    /// The number of events because of which unknown objects may be missing.
+    pub gaps: u64,
+}
+
+impl Summary {
+    /// Returns whether the backup has every selected key that existed throughout the run.
+    pub fn is_complete(&self) -> bool {
+        self.omitted == 0 && self.gaps == 0
+    }
+}
+
+/// What a running backup reports.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Event<'a> {
+    /// This much is copied so far.
+    Progress(Summary),
+    /// The backup lacks something. The file records that too.
+    Flaw(&'a Flaw),
+}
+
+/// Writes a backup of all readable objects to `out`, and returns `out` unsynced. `name` is its name in errors.
+///
+/// Check [`Summary::is_complete`] before the backup replaces an earlier one. If the cluster fails during the run, the backup keeps the
+/// objects so far, and is incomplete.
+pub async fn write<W: Write + Send + 'static>(
+    client: &StarClient,
+    options: &Options,
+    out: W,
+    name: &str,
+    on_event: &mut dyn FnMut(Event<'_>),
+) -> Result<(Summary, W), Error> {
+    // A list waits until every star has its first view.
+    let unlisted = match client.list(&options.prefix, None, 1).await {
+        Err(error) if !error.retry() => return Err(error.into()),
+        listed => listed.err(),
+    };
+    let before = cluster_state::current(client, options.timeout).await?;
+    let mut copier = Copier::new(client, Sink::new(out, name)?, on_event);
+    let mut stars = None;
+    if let Some(error) = unlisted {
+        let (served, unserved) = listing::probe_stars(client, &options.prefix, before.stars.len()).await;
+        if served.is_empty() {
+            return Err(error.into());
+        }
+        for star in unserved {
+            copier.add_gap(format!("star {star} was not served")).await?;
+        }
+        stars = Some(served);
+    }
+    match copy_all(client, options, stars, &before, &mut copier).await {
+        Ok(()) => {}
+        Err(error @ Error::Write { .. }) => return Err(error),
+        Err(error) if copier.summary.objects == 0 || is_planted("backup-stops-at-damage") => return Err(error),
+        Err(error) => copier.add_gap(format!("the run ended early: {error}")).await?,
+    }
+    copier.finish().await
+}
+
+/// Copies the selected objects of `stars`, or of all stars. `before` is the cluster's state at the start.
+async fn copy_all<W: Write + Send + 'static>(
+    client: &StarClient,
+    options: &Options,
+    stars: Option<Vec<StarId>>,
+    before: &ClusterState,
+    copier: &mut Copier<'_, W>,
+) -> Result<(), Error> {
+    let mut listing = Listing::new(client, &options.prefix, stars.clone());
+    while let Some(page) = listing.next().await? {
+        copier.copy_page(&page).await?;
+    }
+    let prefixes = if listing.lacks_descriptions() { Vec::new() } else { record_prefixes(&options.prefix) };
+    for prefix in prefixes {
+        let mut records = Listing::new(client, &prefix, stars.clone());
+        loop {
+            let mut page = match records.next().await {
+                Ok(Some(page)) => page,
+                // A backup has what its key may read.
+                Err(error) if !error.has_code(ErrorCode::Forbidden) => return Err(error.into()),
+                Ok(None) | Err(_) => break,
+            };
+            page.retain(|entry| is_selected(&entry.key, &options.prefix));
+            copier.copy_page(&page).await?;
+        }
+    }
+    let after = cluster_state::current(client, options.timeout).await?;
+    // Objects may have had attributes since then.
+    let upgrade = (listing.lacks_descriptions() && after.level() >= OBJECTS_LEVEL)
+        .then(|| "the last server was upgraded".to_owned());
+    match cluster_state::loss_between(before, &after).or(upgrade) {
+        Some(loss) => copier.add_gap(format!("{loss} during the run")).await,
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,117 @@
+//! Lists the objects of a backup with their descriptions, one page ahead of the copying.
+
+use futures_util::future::{join_all, try_join_all};
+use star_client::{ClientError, ErrorCode, ListEntry, StarClient};
+use star_core::{
+    StarId,
+    message::{ObjectRequest, ObjectResponse, ResponseBody},
+};
+use tokio::task::JoinHandle;
+
+const PAGE_KEYS: u32 = 1000;
+/// The least number of keys that are requested from one star.
+const STAR_PAGE_KEYS_MIN: u32 = 16;
+
+/// The pages of a listing. If a server is older than 0.1.2, all objects are plain, and the entries have no descriptions.
+pub(super) struct Listing {
+    client: StarClient,
+    prefix: String,
+    /// The stars to list, if not all are served.
+    stars: Option<Vec<StarId>>,
+    lacks_descriptions: bool,
+    next: Option<JoinHandle<Result<Page, ClientError>>>,
+}
+
+struct Page {
+    entries: Vec<ListEntry>,
+    more: bool,
+    lacks_descriptions: bool,
+}
+
+impl Listing {
+    pub(super) fn new(client: &StarClient, prefix: &str, stars: Option<Vec<StarId>>) -> Self {
+        let lacks_descriptions = client.value_bytes_max().is_none();
+        let mut listing =
+            Self { client: client.clone(), prefix: prefix.to_owned(), stars, lacks_descriptions, next: None };
+        listing.request(None);
+        listing
+    }
+
+    /// Returns whether some page came without descriptions.
+    pub(super) fn lacks_descriptions(&self) -> bool {
+        self.lacks_descriptions
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<ListEntry>>, ClientError> {
+        let Some(next) = self.next.take() else { return Ok(None) };
+        let page = next.await.expect("list tasks neither panic nor are aborted")?;
+        self.lacks_descriptions = page.lacks_descriptions;
+        if let Some(last) = page.entries.last().filter(|_| page.more) {
+            self.request(Some(last.key.clone()));
+        }
+        Ok(Some(page.entries))
+    }
+
+    fn request(&mut self, after: Option<String>) {
+        let client = self.client.clone();
+        let prefix = self.prefix.clone();
+        let stars = self.stars.clone();
+        let only_keys = self.lacks_descriptions;
+        self.next = Some(tokio::spawn(async move {
+            if let Some(stars) = stars {
+                return scan_stars(&client, &prefix, after.as_deref(), &stars).await;
+            }
+            if !only_keys {
+                match client.scan(&prefix, "", after.as_deref(), PAGE_KEYS).await {
+                    Ok(page) => return Ok(Page { entries: page.entries, more: page.more, lacks_descriptions: false }),
+                    Err(error) if error.has_code(ErrorCode::Disabled) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            let page = client.list(&prefix, after.as_deref(), PAGE_KEYS).await?;
+            let entries = page.keys.into_iter().map(|key| ListEntry::new(key, None)).collect();
+            Ok(Page { entries, more: page.more, lacks_descriptions: true })
+        }));
+    }
+}
+
+/// Returns the stars that can be listed, and those that cannot. The cluster has `count` stars.
+pub(super) async fn probe_stars(client: &StarClient, prefix: &str, count: usize) -> (Vec<StarId>, Vec<StarId>) {
+    let stars = (0..count).map(|star| StarId(star as u16));
+    let pages = join_all(stars.clone().map(|star| scan_star(client, prefix, None, star, 1))).await;
+    stars.partition(|star| pages[usize::from(star.0)].is_ok())
+}
+
+/// Lists each star by itself, and merges the pages up to the first key after which one of them continues.
+async fn scan_stars(
+    client: &StarClient,
+    prefix: &str,
+    after: Option<&str>,
+    stars: &[StarId],
+) -> Result<Page, ClientError> {
+    let limit = (PAGE_KEYS / stars.len() as u32).max(STAR_PAGE_KEYS_MIN);
+    let pages = try_join_all(stars.iter().map(|star| scan_star(client, prefix, after, *star, limit))).await?;
+    let ends = pages.iter().filter(|page| page.more).filter_map(|page| page.entries.last());
+    let end = ends.map(|entry| &entry.key).min().cloned();
+    let mut entries: Vec<_> = pages.into_iter().flat_map(|page| page.entries).collect();
+    entries.retain(|entry| end.as_ref().is_none_or(|end| entry.key <= *end));
+    entries.sort_by(|one, other| one.key.cmp(&other.key));
+    Ok(Page { entries, more: end.is_some(), lacks_descriptions: false })
+}
+
+async fn scan_star(
+    client: &StarClient,
+    prefix: &str,
+    after: Option<&str>,
+    star: StarId,
+    limit: u32,
+) -> Result<Page, ClientError> {
+    let after = after.map(Into::into);
+    let scan = ObjectRequest::Scan { prefix: prefix.into(), after, delimiter: "".into(), limit, stars: vec![star] };
+    if let ResponseBody::Object(response) = client.call(scan.into()).await?.body
+        && let ObjectResponse::Entries { entries, more } = *response
+    {
+        return Ok(Page { entries, more, lacks_descriptions: false });
+    }
+    Err(ClientError::Unexpected("a listing without entries".to_owned()))
+}

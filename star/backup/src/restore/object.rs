@@ -1,0 +1,312 @@
+//! Restores one object: compares it with the cluster's, and writes it by compare-and-set.
+
+use bytes::Bytes;
+use star_client::{
+    CasOutcome, Condition, ErrorCode, Expiry, ObjectInfo, ObjectReader, StarClient, Version, WriteOptions,
+};
+use star_core::object::{CHUNK_BYTES, is_system};
+use star_s3::S3Error;
+
+use super::{Status, Value};
+use crate::{
+    Error,
+    fetch::is_damaged,
+    file::is_plain,
+    s3::{Merger, Plan},
+};
+
+/// When an object is written. Under every rule, it replaces a damaged object of the same version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rule {
+    /// If the key has no object.
+    Add,
+    /// Unless the key has an equal object.
+    Overwrite,
+    /// If the key has no object or a damaged one. It is the content of a version, which never changes.
+    Immutable,
+    /// Like `Immutable`, for a current object that supplies the content of its version. Their descriptions may differ.
+    FillContent,
+    /// In no other case. The key's versions decide what it holds.
+    Covered,
+    /// In no other case, and other cases have no outcome. With `Options::overwrite` the rule would be `RepairAnyVersion`.
+    Repair,
+    /// Like `Repair`, for a record of which no older state may return.
+    RepairRecord,
+    /// If the key has a damaged object. Other cases have no outcome.
+    RepairAnyVersion,
+}
+
+impl Rule {
+    /// Returns whether only damaged objects are written.
+    pub(super) fn only_repairs(self) -> bool {
+        matches!(self, Self::Covered | Self::Repair | Self::RepairRecord | Self::RepairAnyVersion)
+    }
+
+    fn replaces_any_damaged_version(self) -> bool {
+        matches!(self, Self::Overwrite | Self::Immutable | Self::FillContent | Self::RepairAnyVersion)
+    }
+}
+
+/// An object to restore.
+pub(super) struct Wanted {
+    pub(super) key: String,
+    pub(super) info: ObjectInfo,
+    pub(super) rule: Rule,
+}
+
+impl Wanted {
+    /// Adds the key to an error.
+    pub(super) fn failed(&self, error: Error) -> Error {
+        Error::RestoreObject { key: self.key.clone(), error: Box::new(error) }
+    }
+}
+
+/// What a key holds in the cluster, compared with the backup.
+#[derive(Clone, Copy)]
+pub(super) enum Found {
+    Nothing,
+    /// A damaged object whose version is not known yet.
+    Unreadable,
+    /// An object with the same bytes, whose description is not known yet.
+    SameBytes(Version),
+    Equal(Version),
+    Different(Version),
+    /// An object whose value is unreadable at every server.
+    Damaged(Version),
+}
+
+/// Returns whether two objects are equal if their bytes are. Versions and modification times only tell when they were written.
+pub(super) fn is_same_description(one: &ObjectInfo, other: &ObjectInfo) -> bool {
+    (one.size, one.encoding, one.expires_ms) == (other.size, other.encoding, other.expires_ms)
+        && one.attributes == other.attributes
+}
+
+/// The next step for a key.
+enum Step {
+    Done(Option<Status>),
+    Compare,
+    FindVersion,
+    /// Write the object in place of this version. No other object is lost by that.
+    Write(Version),
+    /// Write the object in place of this version of another object.
+    Replace(Version),
+}
+
+/// The cluster that a restore writes to.
+pub(super) struct Target {
+    pub(super) client: StarClient,
+    /// `None` if S3 records are written like objects.
+    pub(super) merger: Option<Merger>,
+    pub(super) is_dry_run: bool,
+    /// The generation of the new versions; `None` if some server cannot restore versions.
+    pub(super) generation: Option<u32>,
+    /// Some server stores no attributes, times or chunks.
+    pub(super) only_plain: bool,
+    /// The longest value of one request.
+    pub(super) value_bytes_max: u64,
+}
+
+impl Target {
+    /// Returns whether an object is written in one request. A plain one stays plain, so that older clients still read it in place.
+    pub(super) fn is_one_write(&self, info: &ObjectInfo) -> bool {
+        info.size <= self.value_bytes_max && (info.size <= CHUNK_BYTES as u64 || self.only_plain || is_plain(info))
+    }
+
+    /// Adapts an object to the versions of its key. Returns its final status if that fails.
+    pub(super) async fn plan(&self, wanted: &mut Wanted) -> Result<Option<Status>, Error> {
+        let Some(merger) = self.merger_of(wanted) else { return Ok(None) };
+        match merger.plan_object(&wanted.key, &wanted.info).await {
+            Ok(Plan::Ordinary) => {}
+            Ok(Plan::Content(key)) => {
+                wanted.key = key;
+                wanted.info.expires_ms = None;
+                wanted.rule = Rule::FillContent;
+            }
+            Ok(_) => wanted.rule = Rule::Covered,
+            Err(error) => return self.not_merged(&wanted.key, error).await.map(Some),
+        }
+        Ok(None)
+    }
+
+    /// Returns the merger, unless the object is itself a record.
+    fn merger_of(&self, wanted: &Wanted) -> Option<&Merger> {
+        self.merger.as_ref().filter(|_| !is_system(&wanted.key))
+    }
+
+    /// Returns the status for an error of the merger. Fails if the cluster does not answer, because then all other keys would fail too.
+    pub(super) async fn not_merged(&self, key: &str, error: S3Error) -> Result<Status, Error> {
+        self.version_of(key).await?;
+        Ok(Status::NotMerged(error))
+    }
+
+    /// Returns the version of a key's object, which may be damaged; 0 if there is none.
+    pub(super) async fn version_of(&self, key: &str) -> Result<Version, Error> {
+        match self.client.stat(key).await {
+            Err(error) if is_damaged(&error) => {}
+            found => return Ok(found?.unwrap_or_default().version),
+        }
+        let first = self.client.scan(key, "", None, 1).await?.entries.into_iter().find(|entry| entry.key == key);
+        Ok(first.and_then(|entry| entry.object).unwrap_or_default().version)
+    }
+
+    fn next_step(&self, wanted: &Wanted, found: Found) -> Step {
+        let Wanted { info, rule, .. } = wanted;
+        let unchanged = Step::Done(Some(Status::Unchanged));
+        let conflict = |version, is_damaged| {
+            let is_replaceable = matches!(rule, Rule::Add | Rule::Repair);
+            Step::Done(Some(Status::Conflict { version, is_damaged, is_replaceable }))
+        };
+        match (found, rule) {
+            (Found::Unreadable, _) => Step::FindVersion,
+            (Found::Damaged(has), _) if has == info.version => Step::Write(has),
+            (Found::Damaged(has), _) if rule.replaces_any_damaged_version() => Step::Replace(has),
+            (Found::Damaged(has), _) => conflict(has, true),
+            (_, Rule::Repair | Rule::RepairRecord | Rule::RepairAnyVersion) => Step::Done(None),
+            (_, Rule::Covered) => unchanged,
+            (Found::Nothing, _) => Step::Write(Version(0)),
+            (_, Rule::FillContent) | (Found::SameBytes(_) | Found::Equal(_), Rule::Immutable) => unchanged,
+            (Found::SameBytes(_), _) => Step::Compare,
+            (Found::Equal(has), _) if has >= info.version || self.generation.is_none() => unchanged,
+            (Found::Equal(has), _) => Step::Write(has),
+            (Found::Different(has), Rule::Overwrite) => Step::Replace(has),
+            (Found::Different(has), _) => conflict(has, false),
+        }
+    }
+
+    /// Writes an object by compare-and-set, as far as its rule allows. Returns `None` if the rule does not concern the key.
+    pub(super) async fn put(
+        &self,
+        wanted: &Wanted,
+        value: &impl Value,
+        mut found: Found,
+    ) -> Result<Option<Status>, Error> {
+        // The futures of the rare steps are boxed, so that they do not enlarge the task of every small object.
+        loop {
+            let (expected, status) = match self.next_step(wanted, found) {
+                Step::Done(status) => return Ok(status),
+                Step::Compare => {
+                    found = Box::pin(self.compare(wanted, value)).await?;
+                    continue;
+                }
+                Step::FindVersion => {
+                    found = Box::pin(self.find_damaged_version(wanted, value)).await?;
+                    continue;
+                }
+                Step::Write(expected) => (expected, Status::Restored),
+                Step::Replace(expected) => (expected, Status::Replaced),
+            };
+            if self.is_dry_run {
+                return Ok(Some(status));
+            }
+            if let (Status::Replaced, Some(merger)) = (&status, self.merger_of(wanted))
+                && let Err(error) = Box::pin(merger.before_overwrite(&wanted.key)).await
+            {
+                return Box::pin(self.not_merged(&wanted.key, error)).await.map(Some);
+            }
+            found = match self.write(wanted, value, expected).await? {
+                CasOutcome::Written(_) => return Ok(Some(status)),
+                CasOutcome::Conflict(Version(0)) => Found::Nothing,
+                CasOutcome::Conflict(has) if wanted.rule == Rule::Overwrite => Found::Different(has),
+                CasOutcome::Conflict(_) => Box::pin(self.compare(wanted, value)).await?,
+            };
+        }
+    }
+
+    /// Reads the version first. If the object is unreadable afterwards, a write that expects this version replaces no intact object.
+    async fn find_damaged_version(&self, wanted: &Wanted, value: &impl Value) -> Result<Found, Error> {
+        let version = if self.is_dry_run {
+            self.version_of(&wanted.key).await?
+        } else {
+            // No object has this version, so the conflict returns the real one, also from a server before 0.1.2.
+            let (CasOutcome::Conflict(has) | CasOutcome::Written(has)) =
+                self.write(wanted, value, Version(u64::MAX)).await?;
+            has
+        };
+        Ok(match self.compare(wanted, value).await? {
+            Found::Unreadable => Found::Damaged(version),
+            found => found,
+        })
+    }
+
+    async fn write(&self, wanted: &Wanted, value: &impl Value, expected: Version) -> Result<CasOutcome, Error> {
+        let Wanted { key, info, .. } = wanted;
+        let condition = match self.generation {
+            Some(generation) => Condition::Restore { expected, generation },
+            None => Condition::IfVersion(expected),
+        };
+        if is_plain(info) && self.is_one_write(info) {
+            Ok(self.client.write(key, value.read_all(info.size)?, info.encoding, condition).await?)
+        } else {
+            Box::pin(self.upload(wanted, value, condition)).await
+        }
+    }
+
+    async fn upload(&self, wanted: &Wanted, value: &impl Value, condition: Condition) -> Result<CasOutcome, Error> {
+        let Wanted { key, info, .. } = wanted;
+        let mut options = WriteOptions::default();
+        options.encoding = info.encoding;
+        options.attributes = info.attributes.clone();
+        options.expiry = info.expires_ms.map_or(Expiry::Never, Expiry::AtMs);
+        options.modified_ms = Some(info.modified_ms.unwrap_or(0));
+        let mut writer = self.client.writer(key, options);
+        let mut offset = 0;
+        while offset < info.size {
+            let piece = value.read_at(offset)?;
+            writer.append(&piece).await?;
+            offset += piece.len() as u64;
+        }
+        Ok(writer.commit(condition).await?)
+    }
+
+    /// Compares a key's object with the backup's, as streams.
+    pub(super) async fn compare(&self, wanted: &Wanted, value: &impl Value) -> Result<Found, Error> {
+        let mut was_replaced = false;
+        loop {
+            let reader = match self.client.reader(&wanted.key, ..).await {
+                Ok(Some(reader)) => reader,
+                Ok(None) => return Ok(Found::Nothing),
+                Err(error) if is_damaged(&error) => return Ok(Found::Unreadable),
+                Err(error) => return Err(error.into()),
+            };
+            if was_replaced {
+                // The read may succeed without a hold.
+                let _ = reader.hold().await;
+            }
+            match compare_version(reader, wanted, value).await? {
+                Some(found) => return Ok(found),
+                None => was_replaced = true,
+            }
+        }
+    }
+}
+
+/// Compares one version. Returns `None` if it was replaced during the read.
+async fn compare_version(
+    mut reader: ObjectReader,
+    wanted: &Wanted,
+    value: &impl Value,
+) -> Result<Option<Found>, Error> {
+    let version = reader.info().version;
+    let mut is_equal = is_same_description(reader.info(), &wanted.info);
+    let mut ours = Bytes::new();
+    let mut offset = 0;
+    // Only a read of all its bytes shows that an object is not damaged.
+    while is_equal || !matches!(wanted.rule, Rule::Add | Rule::Overwrite) {
+        let mut theirs = match reader.next_bytes().await {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) => break,
+            Err(error) if is_damaged(&error) => return Ok(Some(Found::Damaged(version))),
+            Err(error) if error.has_code(ErrorCode::Replaced) => return Ok(None),
+            Err(error) => return Err(error.into()),
+        };
+        while is_equal && !theirs.is_empty() {
+            if ours.is_empty() {
+                ours = value.read_at(offset)?;
+                offset += ours.len() as u64;
+            }
+            let length = ours.len().min(theirs.len());
+            is_equal = length > 0 && ours.split_to(length) == theirs.split_to(length);
+        }
+    }
+    Ok(Some(if is_equal { Found::Equal(version) } else { Found::Different(version) }))
+}

@@ -1,0 +1,96 @@
+//! What a restore did with each object, and the totals.
+
+use star_core::Version;
+use star_s3::S3Error;
+
+/// What a restore did with one object, bucket or version. In a dry run, what it would do.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Outcome {
+    /// The key. [`describe`](crate::describe) names it for people.
+    pub key: String,
+    /// The id of an S3 version of that key.
+    pub version_id: Option<String>,
+    /// What happened.
+    pub status: Status,
+}
+
+impl Outcome {
+    pub(super) fn new(key: String, status: Status) -> Self {
+        Self { key, version_id: None, status }
+    }
+}
+
+/// The kinds of [`Outcome`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Status {
+    /// It was missing or damaged, or had a lower version.
+    Restored,
+    /// It took the place of a different object.
+    Replaced,
+    /// The cluster has it already.
+    Unchanged,
+    /// Its expiry time has passed.
+    Expired,
+    /// The key holds a different object, which stays.
+    Conflict {
+        /// The version of that object.
+        version: Version,
+        /// Whether its value is unreadable.
+        is_damaged: bool,
+        /// Whether [`Options::overwrite`](super::Options::overwrite) would replace it.
+        is_replaceable: bool,
+    },
+    /// It has attributes or an expiry time, which servers before 0.1.2 cannot store.
+    UnsupportedAttributes,
+    /// It needs chunks, which servers before 0.1.2 cannot store.
+    UnsupportedSize,
+    /// Neither the source nor the cluster has the content of this version.
+    ContentMissing,
+    /// It could not be merged with the cluster's S3 records.
+    NotMerged(S3Error),
+}
+
+/// The number of outcomes of each kind.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Totals {
+    /// Restored or replaced.
+    pub restored: u64,
+    /// Already in the cluster.
+    pub unchanged: u64,
+    /// Skipped, because their keys hold different objects.
+    pub conflicts: u64,
+    /// The conflicts that [`Options::overwrite`](super::Options::overwrite) would resolve.
+    pub replaceable: u64,
+    /// Skipped, because their expiry time has passed.
+    pub expired: u64,
+    /// Skipped, because older servers cannot store them.
+    pub unsupported: u64,
+    /// Versions without content, and what could not be merged.
+    pub failed: u64,
+    /// Objects whose modification time older servers cannot store. These are also counted by their outcome.
+    pub without_time: u64,
+}
+
+impl Totals {
+    /// Returns the number of all outcomes.
+    pub fn all(&self) -> u64 {
+        self.restored + self.unchanged + self.conflicts + self.expired + self.unsupported + self.failed
+    }
+
+    pub(super) fn count(&mut self, status: &Status) {
+        match status {
+            Status::Restored | Status::Replaced => self.restored += 1,
+            Status::Unchanged => self.unchanged += 1,
+            Status::Expired => self.expired += 1,
+            Status::Conflict { is_replaceable, .. } => {
+                self.conflicts += 1;
+                self.replaceable += u64::from(*is_replaceable);
+            }
+            Status::UnsupportedAttributes | Status::UnsupportedSize => self.unsupported += 1,
+            Status::ContentMissing | Status::NotMerged(_) => self.failed += 1,
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Runs the passes of a restore, and decides how each key is restored.
+
+use std::rc::Rc;
+
+use star_client::{Attributes, ObjectInfo, StarClient};
+use star_core::{Clock, Version, object::OBJECTS_LEVEL};
+use tokio::task::LocalSet;
+
+use super::{
+    Options, Outcome, Pass, Source, Status, Totals, Value,
+    object::{Rule, Target, Wanted},
+    records::{Record, merge_bucket, merge_versions},
+    replaces_history,
+    scheduler::Scheduler,
+};
+use crate::{
+    Error, cluster_state,
+    file::ObjectHeader,
+    s3::{MergeOptions, Merger, Role, classify},
+};
+
+/// The limits of a batch of version records.
+const VERSION_RECORDS_MAX: usize = 256;
+const VERSION_BYTES_MAX: u64 = 4 << 20;
+
+/// One restore. Its futures are not `Send`.
+pub struct Restorer<'a> {
+    options: &'a Options,
+    target: Rc<Target>,
+    pass: Pass,
+    scheduler: Scheduler,
+    /// The next batch of version records, and the size of their values.
+    versions: Vec<Record>,
+    versions_bytes: u64,
+    totals: Totals,
+    on_outcome: &'a mut dyn FnMut(&Outcome),
+}
+
+impl<'a> Restorer<'a> {
+    /// Prepares a restore of objects whose versions are at most `highest`.
+    ///
+    /// Their new versions also exceed those that the old cluster assigned after the backup.
+    pub async fn new(
+        client: &StarClient,
+        options: &'a Options,
+        highest: Version,
+        on_outcome: &'a mut dyn FnMut(&Outcome),
+    ) -> Result<Self, Error> {
+        let generation = highest.after_loss().generation();
+        if generation > Version::GENERATION_MAX {
+            return Err(Error::VersionTooHigh(highest));
+        }
+        let level = cluster_state::current(client, options.timeout).await?.level();
+        let only_plain = level < OBJECTS_LEVEL;
+        let mut merge_options = MergeOptions::default();
+        merge_options.overwrite = options.overwrite;
+        merge_options.dry_run = options.dry_run;
+        let merges = !only_plain && !options.only_damaged && !replaces_history();
+        let target = Rc::new(Target {
+            client: client.clone(),
+            merger: merges.then(|| Merger::new(client, merge_options)),
+            is_dry_run: options.dry_run,
+            generation: (level >= 1).then_some(generation),
+            only_plain,
+            value_bytes_max: client.value_bytes_max().map_or(options.value_bytes_max, |limit| limit as u64),
+        });
+        Ok(Self {
+            options,
+            scheduler: Scheduler::new(Rc::clone(&target)),
+            target,
+            pass: Pass::Contents,
+            versions: Vec::new(),
+            versions_bytes: 0,
+            totals: Totals::default(),
+            on_outcome,
+        })
+    }
+
+    /// Returns whether restored objects get higher versions than they had. The servers of the first releases cannot do that.
+    pub fn raises_versions(&self) -> bool {
+        self.target.generation.is_some()
+    }
+
+    /// Returns the totals so far, also after [`Self::run`] has failed or was dropped.
+    pub fn totals(&self) -> Totals {
+        self.totals
+    }
+
+    /// Restores the selected objects of `source`. After an interruption, a new restore writes the rest.
+    pub async fn run(&mut self, source: &mut impl Source) -> Result<(), Error> {
+        let passes = async {
+            for pass in Pass::ALL {
+                self.pass = pass;
+                source.supply(self).await?;
+                self.scheduler.finish().await?;
+                self.report_finished_writes();
+                self.merge_versions().await?;
+            }
+            Ok(())
+        };
+        LocalSet::new().run_until(Box::pin(passes)).await
+    }
+
+    /// Returns whether the current call of [`Source::supply`] should add this key's object.
+    pub fn wants(&self, key: &str) -> bool {
+        self.options.pass_of(key) == Some(self.pass)
+    }
+
+    pub(super) fn pass(&self) -> Pass {
+        self.pass
+    }
+
+    /// Restores an object, now or in a later batch.
+    pub async fn add(&mut self, header: ObjectHeader, value: &impl Value) -> Result<(), Error> {
+        let ObjectHeader { key, mut info } = header;
+        if let Some(status) = self.admit(&mut info) {
+            self.report(&Outcome::new(key, status));
+            return Ok(());
+        }
+        let target = Rc::clone(&self.target);
+        match (classify(&key).role, &target.merger) {
+            (Role::Bucket, Some(merger)) => {
+                let bytes = value.read_all(info.size)?;
+                self.report(&merge_bucket(&target, merger, &(key, info, bytes)).await?);
+            }
+            (Role::Versions, Some(_)) => {
+                let bytes = value.read_all(info.size)?;
+                self.versions_bytes += info.size;
+                self.versions.push((key, info, bytes));
+                if self.versions.len() >= VERSION_RECORDS_MAX || self.versions_bytes >= VERSION_BYTES_MAX {
+                    self.merge_versions().await?;
+                }
+            }
+            (role, _) => {
+                self.scheduler.add(Wanted { key, info, rule: self.rule(role) }, value).await?;
+                self.report_finished_writes();
+            }
+        }
+        Ok(())
+    }
+
+    fn rule(&self, role: Role) -> Rule {
+        let Options { overwrite, only_damaged, .. } = *self.options;
+        match role {
+            Role::Versions | Role::Transient if only_damaged => Rule::RepairRecord,
+            _ if only_damaged && overwrite => Rule::RepairAnyVersion,
+            _ if only_damaged => Rule::Repair,
+            Role::Content => Rule::Immutable,
+            _ if overwrite => Rule::Overwrite,
+            _ => Rule::Add,
+        }
+    }
+
+    /// Returns why an object cannot be restored, if so. For older servers, it removes the modification time.
+    fn admit(&mut self, info: &mut ObjectInfo) -> Option<Status> {
+        if info.expires_ms.is_some_and(|deadline| deadline <= Clock.unix_ms()) {
+            Some(Status::Expired)
+        } else if !self.target.only_plain {
+            None
+        } else if info.expires_ms.is_some() || info.attributes != Attributes::default() {
+            Some(Status::UnsupportedAttributes)
+        } else if info.size > self.target.value_bytes_max {
+            Some(Status::UnsupportedSize)
+        } else {
+            self.totals.without_time += u64::from(info.modified_ms.take().is_some());
+            None
+        }
+    }
+
+    async fn merge_versions(&mut self) -> Result<(), Error> {
+        let batch = std::mem::take(&mut self.versions);
+        self.versions_bytes = 0;
+        let Some(merger) = self.target.merger.as_ref().filter(|_| !batch.is_empty()) else { return Ok(()) };
+        let outcomes = merge_versions(&self.target, merger, &batch).await?;
+        outcomes.iter().for_each(|outcome| self.report(outcome));
+        Ok(())
+    }
+
+    fn report_finished_writes(&mut self) {
+        self.scheduler.take_outcomes().iter().for_each(|outcome| self.report(outcome));
+    }
+
+    fn report(&mut self, outcome: &Outcome) {
+        self.totals.count(&outcome.status);
+        (self.on_outcome)(outcome);
+    }
+}

@@ -1,0 +1,147 @@
+//! Prints the outcomes and the totals of `star restore`.
+
+use indicatif::ProgressBar;
+use serde_json::{Value, json};
+use star_backup::{
+    describe,
+    restore::{Options, Outcome, Status, Totals},
+};
+
+use crate::{
+    args::GlobalArgs,
+    error::{CliResult, Exit},
+    output,
+};
+
+/// Prints an object that was skipped, or that a dry run would write.
+pub(super) fn print_outcome(global: &GlobalArgs, options: &Options, outcome: &Outcome, progress: &ProgressBar) {
+    let Outcome { key, version_id, status, .. } = outcome;
+    let name = || match version_id {
+        Some(id) => format!("version {} of {}", output::printable(id), describe(key)),
+        None => describe(key),
+    };
+    let (code, text) = match status {
+        Status::Restored if options.dry_run => ("WOULD_RESTORE", format!("would restore {}", name())),
+        Status::Replaced if options.dry_run => ("WOULD_REPLACE", format!("would replace {}", name())),
+        Status::Conflict { version, is_damaged, .. } => {
+            let reason = match (is_damaged, star_core::object::is_system(key)) {
+                (false, false) => " holds a different object",
+                (true, false) => " holds a damaged object that differs from the backup",
+                (false, true) => ": the cluster has a different record",
+                (true, true) => ": the cluster has a damaged record that differs from the backup",
+            };
+            ("CONFLICT", format!("skipped: {}{reason}, version {version}", name()))
+        }
+        Status::UnsupportedAttributes => {
+            ("UNSUPPORTED", format!("skipped: {} has attributes or an expiry time", name()))
+        }
+        Status::UnsupportedSize => ("UNSUPPORTED", format!("skipped: {} exceeds [limits] value_bytes_max", name())),
+        Status::ContentMissing => ("CONTENT_MISSING", format!("skipped: {} has no content in the backup", name())),
+        Status::NotMerged(error) => ("NOT_MERGED", format!("skipped: {}: {error}", name())),
+        _ => return,
+    };
+    // The restore continues if its output is closed.
+    let _ = progress.suspend(|| {
+        if global.json {
+            let mut line = json!({"status": code, "key": key, "message": text});
+            if let Status::Conflict { version, .. } = status {
+                line["version"] = json!(version);
+            }
+            if let Some(id) = version_id {
+                line["version_id"] = json!(id);
+            }
+            output::json_line(&line)
+        } else if matches!(status, Status::Restored | Status::Replaced) {
+            output::line(text)
+        } else {
+            output::note(text);
+            Ok(())
+        }
+    });
+}
+
+pub(super) fn summary(options: &Options, totals: Totals) -> String {
+    let restored = output::objects(totals.restored);
+    let verb = if options.dry_run { "would be restored" } else { "restored" };
+    let unchanged = output::count(totals.unchanged);
+    let expired =
+        if totals.expired > 0 { format!(", {} expired", output::count(totals.expired)) } else { String::new() };
+    format!("{restored} {verb}, {unchanged} unchanged{expired}")
+}
+
+/// Prints the totals and the next steps. The fields of `details` extend or replace those of the JSON line.
+pub(super) fn print_totals(global: &GlobalArgs, options: &Options, totals: Totals, details: Value) -> CliResult {
+    let Totals { restored, unchanged, conflicts, expired, unsupported, failed, .. } = totals;
+    let (status, exit) = match (conflicts, unsupported + failed) {
+        (0, 0) => ("OK", Exit::Done),
+        (_, 0) => ("CONFLICT", Exit::Error),
+        _ => ("INCOMPLETE", Exit::Error),
+    };
+    let printed = if global.json {
+        let mut line = json!({
+            "status": status,
+            "restored": restored,
+            "unchanged": unchanged,
+            "others": conflicts,
+            "expired": expired,
+            "unsupported": unsupported,
+            "failed": failed,
+            "dry_run": options.dry_run,
+        });
+        if let (Value::Object(line), Value::Object(details)) = (&mut line, details) {
+            line.extend(details);
+        }
+        output::json_line(&line)
+    } else {
+        output::line(summary(options, totals))
+    };
+    print_advice(global, options, totals);
+    // A closed stdout must not hide that keys were skipped.
+    if exit == Exit::Done {
+        printed?;
+    }
+    Ok(exit)
+}
+
+fn print_advice(global: &GlobalArgs, options: &Options, totals: Totals) {
+    let Totals { conflicts, replaceable, unsupported, failed, without_time, .. } = totals;
+    let (was, were) = if options.dry_run { ("would be", "would be") } else { ("was", "were") };
+    match replaceable {
+        0 => {}
+        1 => output::note(format!(
+            "1 key {was} skipped because it holds a different object; use --overwrite to replace it"
+        )),
+        _ => output::note(format!(
+            "{} keys {were} skipped because they hold different objects; use --overwrite to replace them",
+            output::count(replaceable)
+        )),
+    }
+    if conflicts > replaceable {
+        output::note(format!(
+            "skipped {} that would replace S3 versions, which a restore never does. If those are damaged, restore a later backup",
+            output::objects(conflicts - replaceable)
+        ));
+    }
+    if without_time > 0 {
+        let objects = output::objects(without_time);
+        output::note(format!("warning: servers before 0.1.2 store no modification times. This affects {objects}"));
+    }
+    if unsupported > 0 {
+        let objects = output::objects(unsupported);
+        output::note(format!(
+            "skipped {objects} that older servers cannot store. Upgrade them, and run the restore again"
+        ));
+    }
+    if failed > 0 {
+        output::note(format!(
+            "the restore is incomplete: {} could not be merged with the cluster's S3 records. Remove the causes above, or restore \
+             another backup that has the missing contents, and run the restore again",
+            output::objects(failed)
+        ));
+    }
+    if options.only_damaged && !global.json {
+        output::note("damaged objects that are not in the backup stay damaged: `star backup` lists them");
+    } else if !options.only_damaged && !options.prefix.is_empty() && totals.all() == 0 {
+        output::note(format!("warning: the backup has no key that starts with {:?}", options.prefix));
+    }
+}
