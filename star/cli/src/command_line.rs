@@ -30,6 +30,7 @@ use crate::{
         status::StatusArgs,
         store::StoreArgs,
         up::UpArgs,
+        upgrade::UpgradeArgs,
         watch::WatchArgs,
     },
 };
@@ -117,6 +118,8 @@ pub(crate) enum Command {
     Backup(BackupArgs),
     /// Restore a backup into a running cluster
     Restore(RestoreArgs),
+    /// Show whether an upgrade is finalized, or finalize it
+    Upgrade(UpgradeArgs),
     /// Inspect or salvage this machine's mapped stores and journals (write-ahead logs)
     Store(StoreArgs),
     /// Run commands interactively, or from a script on stdin

@@ -95,7 +95,7 @@ impl Code {
     }
 
     pub(crate) fn because(self, message: impl Into<String>) -> S3Error {
-        S3Error { code: self, message: message.into(), headers: Vec::new() }
+        S3Error { code: self, message: message.into(), headers: Vec::new(), is_no_space: false }
     }
 }
 
@@ -119,6 +119,8 @@ pub struct S3Error {
     pub(crate) message: String,
     /// Further headers of the response.
     pub(crate) headers: Vec<(&'static str, String)>,
+    /// Whether the servers have refused a write for lack of space.
+    is_no_space: bool,
 }
 
 impl S3Error {
@@ -126,9 +128,25 @@ impl S3Error {
         Code::NotImplemented.because(format!("Star does not support {feature}"))
     }
 
-    /// Returns an error whose status does not claim that nothing has changed.
+    /// Returns the reason, without S3's error code.
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+
+    /// Returns whether the operation is known to have had no effect.
+    pub(crate) fn is_refusal(&self) -> bool {
+        self.code.status().is_client_error() || self.is_no_space
+    }
+
+    /// Returns an error that is no [refusal](Self::is_refusal).
     pub(crate) fn into_server_error(self) -> Self {
-        if self.code.status().is_server_error() { self } else { Self { code: Code::InternalError, ..self } }
+        let code = if self.code.status().is_server_error() { self.code } else { Code::InternalError };
+        Self { code, is_no_space: false, ..self }
+    }
+
+    /// Names the key that it is about.
+    pub(crate) fn about(self, key: &str) -> Self {
+        Self { message: format!("{key:?}: {}", self.message), ..self }
     }
 
     pub(crate) fn with_header(mut self, name: &'static str, value: impl Into<String>) -> Self {
@@ -145,7 +163,7 @@ impl From<ClientError> for S3Error {
             _ if error.has_code(ErrorCode::TooLarge) => Code::InvalidRequest,
             _ => Code::InternalError,
         };
-        code.because(error.to_string())
+        Self { is_no_space: error.has_code(ErrorCode::NoSpace), ..code.because(error.to_string()) }
     }
 }
 

@@ -25,8 +25,10 @@ mod http;
 #[doc(hidden)]
 pub mod http_server;
 mod lifecycle;
+pub mod restore;
 mod server;
 mod store;
+pub mod upgrade;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -85,11 +87,6 @@ pub async fn create_bucket(client: &StarClient, name: &str) -> Result<(), S3Erro
 
 /// Returns the names of all buckets.
 pub async fn bucket_names(client: &StarClient) -> Result<Vec<String>, S3Error> {
-    let store = store::Store::new(client.clone());
-    let mut names = Vec::new();
-    for name in store.bucket_names().await? {
-        // Records of a deleted bucket may remain.
-        names.extend(store.find_bucket(&name).await?.map(|_| name));
-    }
-    Ok(names)
+    let buckets = store::Store::new(client.clone()).buckets().await?;
+    Ok(buckets.iter().map(|bucket| bucket.name.clone()).collect())
 }

@@ -23,6 +23,7 @@ pub(crate) mod stat;
 pub(crate) mod status;
 pub(crate) mod store;
 pub(crate) mod up;
+pub(crate) mod upgrade;
 pub(crate) mod watch;
 
 use crate::{
@@ -56,6 +57,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Store(args) => store::run(&global, &args),
         Command::Backup(args) => backup::run(&global, &args),
         Command::Restore(args) => restore::run(&global, &args),
+        Command::Upgrade(args) => upgrade::run(&global, &args),
         Command::Shell(args) => shell::run(&global, &args),
         Command::Check(args) => check::run(&global, &args),
         Command::Demo(args) => demo::run(&global, &args),

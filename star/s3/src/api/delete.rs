@@ -61,11 +61,7 @@ pub(super) async fn many(call: &Call, list: &Element) -> Result<Response> {
         };
         by_key.entry(object.required("Key")?).or_default().push((index, delete));
     }
-    let of_key = |(key, deletes)| {
-        stream::iter(deletes)
-            .then(move |(index, delete)| async move { (index, one(call, key, delete).await) })
-            .collect::<Vec<_>>()
-    };
+    let of_key = |(key, deletes)| Box::pin(delete_of_key(call, key, deletes));
     let mut results = stream::iter(by_key).map(of_key).buffer_unordered(KEYS_IN_FLIGHT).concat().await;
     results.sort_by_key(|(index, _)| *index);
     let is_quiet = list.text_of("Quiet").is_some_and(|text| text.trim().eq_ignore_ascii_case("true"));
@@ -73,13 +69,19 @@ pub(super) async fn many(call: &Call, list: &Element) -> Result<Response> {
     Ok(Response::xml(&Element::new("DeleteResult").with_all(shown)))
 }
 
-async fn one(call: &Call, key: &str, delete: Delete<'_>) -> Element {
-    let deleted = async {
-        let Target { bucket, name } = call.target(Right::Write, &call.request.bucket, key).await?;
-        call.store().delete(&bucket, &name, delete).await
+/// Returns the results of one key's deletes, with their indexes in the request.
+async fn delete_of_key(call: &Call, key: &str, indexed: Vec<(usize, Delete<'_>)>) -> Vec<(usize, Element)> {
+    let deletes: Vec<_> = indexed.iter().map(|(_, delete)| *delete).collect();
+    let results = match call.target(Right::Write, &call.request.bucket, key).await {
+        Ok(Target { bucket, name }) => call.store().delete_each(&bucket, &name, &deletes).await,
+        Err(error) => deletes.iter().map(|_| Err(error.clone())).collect(),
     };
+    indexed.into_iter().zip(results).map(|((index, delete), result)| (index, describe(key, delete, result))).collect()
+}
+
+fn describe(key: &str, delete: Delete<'_>, deleted: Result<Deleted>) -> Element {
     let result = |name| Element::new(name).field("Key", key).optional("VersionId", delete.version_id);
-    match Box::pin(deleted).await {
+    match deleted {
         Ok(Deleted { version_id, is_marker: true }) => {
             result("Deleted").field("DeleteMarker", true).optional("DeleteMarkerVersionId", version_id)
         }

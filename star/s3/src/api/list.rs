@@ -120,8 +120,8 @@ pub(super) async fn versions(call: &Call, bucket: &Bucket) -> Result<Response> {
         .field("KeyMarker", page.text(page.query.after))
         .field("VersionIdMarker", after_id.unwrap_or_default())
         .optional("NextKeyMarker", page.last(&rows).map(|(key, _)| page.text(key)))
-        .optional("NextVersionIdMarker", page.last(&rows).and_then(|(_, row)| Some(&row.as_ref()?.entry.id)));
-    Ok(page.respond(root, &rows, |key, VersionRow { entry, is_latest }| {
+        .optional("NextVersionIdMarker", page.last(&rows).and_then(|(_, row)| Some(&row.as_ref()?.marker)));
+    Ok(page.respond(root, &rows, |key, VersionRow { entry, is_latest, .. }| {
         let row = |name, modified_ms| {
             let row = Element::new(name).field("Key", key).field("VersionId", &entry.id).field("IsLatest", is_latest);
             row.field("LastModified", iso_time(modified_ms)).with(owner("Owner"))

@@ -102,6 +102,6 @@ pub(super) fn written(object: &Object) -> Response {
 
 /// Proposes a version id, and returns a response that names it, for an operation whose headers may have to precede its result.
 pub(super) fn announce(target: &Target, object: &mut Object) -> Response {
-    object.meta.version_id = Some(target.bucket.new_version_id()).filter(|id| id != crate::store::NULL_VERSION);
+    object.meta.version_id = target.bucket.propose_version_id();
     Response::default().with_optional(headers::VERSION_ID, object.meta.version_id.as_ref())
 }

@@ -26,7 +26,7 @@ pub(crate) struct Rule {
     removes_markers: bool,
     noncurrent_days: Option<u64>,
     /// How many noncurrent versions stay at any age.
-    newer_versions: u64,
+    pub(super) newer_versions: u64,
     pub(super) upload_days: Option<u64>,
 }
 
@@ -153,30 +153,31 @@ impl Rule {
             .filter(|_| self.covers(key, object.info.size, &object.meta.labels.tags))
     }
 
-    /// Removes the noncurrent versions that have expired, and then a delete marker that is alone.
-    pub(super) fn prune(&self, key: &str, versions: &mut Vec<Entry>, now_ms: u64, day_ms: u64) {
-        let covers = |entry: &Entry| {
-            self.covers(key, entry.content.as_ref().map_or(0, |content| content.size), &entry.labels.tags)
-        };
-        let mut replaced_ms = versions.last().map_or(0, |newest| newest.added_ms);
-        let mut newer = 0;
-        for index in (0..versions.len().saturating_sub(1)).rev() {
-            let entry = &versions[index];
-            let is_old = self.noncurrent_days.is_some_and(|days| after_days(replaced_ms, days, day_ms) <= now_ms);
-            let is_expired =
-                is_old && newer >= self.newer_versions && covers(entry) && entry.check_unlocked(false).is_ok();
-            replaced_ms = entry.added_ms;
-            newer += u64::from(entry.content.is_some());
-            if is_expired {
-                versions.remove(index);
-            }
-        }
-        if let [marker @ Entry { content: None, .. }] = &versions[..]
-            && covers(marker)
-            && (self.removes_markers
-                || self.deadline_after(Some(marker.added_ms), day_ms).is_some_and(|deadline| deadline <= now_ms))
-        {
-            versions.clear();
-        }
+    fn covers_entry(&self, key: &str, entry: &Entry) -> bool {
+        self.covers(key, entry.content.as_ref().map_or(0, |content| content.size), &entry.labels.tags)
+    }
+
+    pub(super) fn expires_noncurrent(&self) -> bool {
+        self.noncurrent_days.is_some()
+    }
+
+    /// Returns whether an entry that has been noncurrent since `replaced_ms` has expired.
+    pub(super) fn removes_noncurrent(
+        &self,
+        key: &str,
+        entry: &Entry,
+        replaced_ms: u64,
+        now_ms: u64,
+        day_ms: u64,
+    ) -> bool {
+        self.noncurrent_days.is_some_and(|days| after_days(replaced_ms, days, day_ms) <= now_ms)
+            && self.covers_entry(key, entry)
+            && entry.check_unlocked(false).is_ok()
+    }
+
+    /// Returns whether an entry is a delete marker that has expired, if it is the key's only entry.
+    pub(super) fn removes_lone_marker(&self, key: &str, entry: &Entry, now_ms: u64, day_ms: u64) -> bool {
+        let is_old = self.deadline_after(Some(entry.added_ms), day_ms).is_some_and(|deadline| deadline <= now_ms);
+        entry.content.is_none() && self.covers_entry(key, entry) && (self.removes_markers || is_old)
     }
 }

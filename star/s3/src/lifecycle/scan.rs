@@ -7,10 +7,13 @@ use star_client::{CasOutcome, Condition, WriteOptions};
 use star_core::{Clock, security::Rights};
 use tracing::warn;
 
-use super::rules::{self, Rule, after_days};
+use super::{
+    prune::Pruner,
+    rules::{self, Rule, after_days},
+};
 use crate::{
     error::{Result, ensure},
-    store::{Bucket, Entry, Listed, Name, Object, Query, Records, Store},
+    store::{Bucket, Listed, Name, Object, Query, Records, Space, Store},
 };
 
 const SCANS_PER_DAY: u32 = 24;
@@ -37,7 +40,7 @@ async fn scan_bucket(store: &Store, name: &str, day: Duration, interval: Duratio
     let Some(configuration) = &bucket.lifecycle else { return Ok(()) };
     // One gateway scans in each interval. The record's time is the servers', so that a gateway's wrong clock deletes nothing early.
     let key = Records::Expiry.key(name, "");
-    let options = WriteOptions::default().ttl(interval * 9 / 10);
+    let options = Space::Reserve.apply(WriteOptions::default().ttl(interval * 9 / 10));
     let CasOutcome::Written(_) = store.client.put(&key, "", options, Condition::IfAbsent).await? else { return Ok(()) };
     let Some(cluster_ms) = store.client.stat(&key).await?.and_then(|info| info.modified_ms) else { return Ok(()) };
     let now_ms = cluster_ms.min(Clock.unix_ms());
@@ -75,13 +78,8 @@ impl Scan<'_> {
             self.for_each(async |query| store.list_objects(query).await, expire).await?;
         }
         if rule.expires_versions() && bucket.is_versioned() {
-            let prune = async |name: &Name, _| {
-                let change = |versions: &mut Vec<Entry>| {
-                    rule.prune(name.key(), versions, now_ms, day_ms);
-                    Ok(())
-                };
-                store.change_versions(name, change).await
-            };
+            let pruner = Pruner { store, bucket, rule, now_ms, day_ms };
+            let prune = async |name: &Name, _| Box::pin(pruner.prune(name)).await;
             self.for_each(async |query| store.list_histories(query).await, prune).await?;
         }
         if let Some(days) = rule.upload_days {

@@ -6,10 +6,13 @@ use serde::{Deserialize, Serialize};
 use star_client::Version;
 use star_core::{Clock, object::SYSTEM_PREFIX};
 
-use super::{Backoff, DefaultRetention, NULL_VERSION, Name, Records, Store, Tags, check_bucket_name, decode, encode};
+use super::{
+    Backoff, DefaultRetention, Format, NULL_VERSION, Name, Position, Records, Space, Store, Tags, check_bucket_name,
+    decode, encode, object::is_default,
+};
 use crate::{
     error::{Code, Result, ensure},
-    http::{text::random_id, xml::Element},
+    http::xml::Element,
     lifecycle::rules::{self, Rule},
 };
 
@@ -44,6 +47,9 @@ pub(crate) struct Bucket {
     pub(crate) tags: Tags,
     pub(crate) cors: Option<Element>,
     pub(crate) lifecycle: Option<Element>,
+    /// The format of new version records. A gateway of 0.1.2 refuses the field, and shows its name.
+    #[serde(rename = "format (upgrade this gateway to 0.2.0 or later)", skip_serializing_if = "is_default")]
+    pub(crate) format: Format,
     #[serde(skip)]
     rules: OnceCell<Vec<Rule>>,
 }
@@ -59,8 +65,23 @@ impl Bucket {
         self.versioning != Versioning::Never
     }
 
-    pub(crate) fn new_version_id(&self) -> String {
-        if self.versioning == Versioning::Enabled { random_id() } else { NULL_VERSION.to_owned() }
+    /// Returns the id that every new version gets, unless each gets its own.
+    pub(super) fn fixed_version_id(&self) -> Option<&'static str> {
+        (self.versioning != Versioning::Enabled).then_some(NULL_VERSION)
+    }
+
+    /// Returns an id for a version that is announced before it is written.
+    pub(crate) fn propose_version_id(&self) -> Option<String> {
+        self.fixed_version_id().is_none().then(|| Position::MIN.next().id())
+    }
+
+    /// Returns the settings for the bucket `name`, without a delete in progress.
+    pub(super) fn reopened(self, name: &str) -> Self {
+        Self { name: name.to_owned(), is_closing: false, ..self }
+    }
+
+    pub(super) fn created_at(self, created_ms: u64) -> Self {
+        Self { created_ms, ..self }
     }
 }
 
@@ -96,6 +117,16 @@ impl Store {
         Ok(names)
     }
 
+    /// Returns all buckets, in ascending order.
+    pub(crate) async fn buckets(&self) -> Result<Vec<Rc<Bucket>>> {
+        let mut buckets = Vec::new();
+        for name in self.bucket_names().await? {
+            // Records of a deleted bucket may remain.
+            buckets.extend(self.find_bucket(&name).await?);
+        }
+        Ok(buckets)
+    }
+
     /// Returns whether the bucket is new.
     pub(crate) async fn create_bucket(
         &self,
@@ -103,10 +134,16 @@ impl Store {
         region: Option<String>,
         has_object_lock: bool,
     ) -> Result<bool> {
-        check_bucket_name(name)?;
+        let key = Records::Bucket.key(name, "");
+        // A gateway must also start on a full cluster.
+        if self.find_bucket(name).await?.is_some() {
+            return Ok(false);
+        }
         let versioning = if has_object_lock { Versioning::Enabled } else { Versioning::Never };
-        let bucket = Bucket { created_ms: Clock.unix_ms(), region, versioning, has_object_lock, ..Bucket::default() };
-        Ok(self.write_record(&Records::Bucket.key(name, ""), &bucket, Version(0)).await?.is_some())
+        let format = Box::pin(self.fix_cluster_format()).await?;
+        let bucket =
+            Bucket { region, versioning, has_object_lock, format, ..Bucket::default() }.created_at(Clock.unix_ms());
+        Ok(self.write_record(&key, &bucket, Version(0), Space::Ordinary).await?.is_some())
     }
 
     /// Changes a bucket's record, and returns its new version.
@@ -118,14 +155,16 @@ impl Store {
         let mut backoff = Backoff::default();
         loop {
             backoff.wait().await?;
-            let mut bucket = Bucket { is_closing: false, ..Rc::unwrap_or_clone(self.bucket(name).await?) };
+            let mut bucket = Rc::unwrap_or_clone(self.bucket(name).await?).reopened(name);
             change(&mut bucket)?;
             ensure!(
                 encode(&bucket).len() <= RECORD_BYTES_MAX,
                 InvalidRequest,
                 "the bucket's settings exceed {RECORD_BYTES_MAX} bytes"
             );
-            if let Some(version) = self.write_record(&Records::Bucket.key(name, ""), &bucket, bucket.version).await? {
+            // A full cluster must accept lifecycle rules, and the delete of a bucket.
+            let key = Records::Bucket.key(name, "");
+            if let Some(version) = self.write_record(&key, &bucket, bucket.version, Space::Reserve).await? {
                 return Ok(version);
             }
         }
@@ -160,9 +199,9 @@ impl Store {
             let histories = Records::Histories.key(name, "");
             let mut after = None;
             while let Some(key) = self.client.list(&histories, after.as_deref(), 1).await?.keys.pop() {
-                let history = self.history(&Name::listed(name, &key[histories.len()..])).await?;
+                let object = Name::listed(name, &key[histories.len()..]);
                 ensure!(
-                    history.versions.is_empty(),
+                    self.history(&object).await?.count() == 0,
                     BucketNotEmpty,
                     "the bucket has versions or delete markers. Delete them first"
                 );
@@ -171,10 +210,8 @@ impl Store {
             // Listed before the delete, so that none belongs to a later bucket of this name.
             let records = self.scan_all(&Records::root(name), "").await?;
             if self.delete_version(&Records::Bucket.key(name, ""), version).await? {
-                for (key, info) in records.into_iter().filter_map(|entry| Some((entry.key, entry.object?))) {
-                    self.delete_version(&key, info.version).await?;
-                }
-                return Ok(());
+                let keys = records.into_iter().filter_map(|entry| Some((entry.key, entry.object?.version)));
+                return self.delete_versions(&keys.collect::<Vec<_>>()).await;
             }
         }
     }

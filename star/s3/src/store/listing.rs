@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use star_client::{ListEntry, ObjectInfo};
 use star_core::security::Rights;
 
-use super::{Bucket, Entry, NULL_VERSION, Name, Object, Records, Store};
+use super::{Bucket, Entry, Name, Object, Position, Records, Store};
 use crate::error::Result;
 
 pub(super) const PAGE_ENTRIES: u32 = 1000;
@@ -41,6 +41,8 @@ pub(crate) type Listed<T> = (String, Option<T>);
 pub(crate) struct VersionRow {
     pub(crate) entry: Entry,
     pub(crate) is_latest: bool,
+    /// The `version-id-marker` of a page that follows it.
+    pub(crate) marker: String,
 }
 
 impl Store {
@@ -104,10 +106,11 @@ impl Store {
         query: Query<'_>,
         after_version: Option<&str>,
     ) -> Result<Vec<Listed<VersionRow>>> {
-        let row = |key: &str, entry, is_latest| (key.to_owned(), Some(VersionRow { entry, is_latest }));
         if !query.bucket.is_versioned() {
-            let only =
-                |object| VersionRow { entry: Entry::of(NULL_VERSION.to_owned(), None, &object), is_latest: true };
+            let only = |object| {
+                let entry = Entry::null(&object);
+                VersionRow { marker: entry.id.clone(), entry, is_latest: true }
+            };
             return Ok(self
                 .list_objects(query)
                 .await?
@@ -115,21 +118,22 @@ impl Store {
                 .map(|(key, object)| (key, object.map(only)))
                 .collect());
         }
-        let rows_of = async |key: &str, after: Option<&str>| -> Result<Vec<_>> {
-            let mut versions = self.history(&Name::listed(&query.bucket.name, key)).await?.versions;
-            let count = versions.len();
-            // If that version was deleted, repeating newer ones is better than skipping older ones.
-            versions.truncate(versions.iter().position(|entry| Some(entry.id.as_str()) == after).unwrap_or(count));
-            Ok(versions
-                .into_iter()
-                .enumerate()
-                .rev()
-                .map(|(index, entry)| row(key, entry, index + 1 == count))
-                .collect())
+        let rows_of = async |key: &str, after: Option<&str>, limit: usize| -> Result<Vec<_>> {
+            let name = Name::listed(&query.bucket.name, key);
+            let history = self.dated_history(query.bucket, &name).await?;
+            let position = match after {
+                Some(id) => history.position_of_marker(id).await?,
+                None => Position::MAX,
+            };
+            let row = |entry: Entry| {
+                let is_latest = history.newest() == Some(&entry);
+                (key.to_owned(), Some(VersionRow { marker: history.marker_for(&entry), entry, is_latest }))
+            };
+            Ok(history.below(position, limit).await?.into_iter().map(row).collect())
         };
         let continues =
             after_version.is_some() && query.shows(query.after) && query.common_prefix(query.after).is_none();
-        let mut rows = if continues { rows_of(query.after, after_version).await? } else { Vec::new() };
+        let mut rows = if continues { rows_of(query.after, after_version, query.limit).await? } else { Vec::new() };
         let mut after = query.after.to_owned();
         while rows.len() < query.limit {
             let next = Query { after: &after, ..query };
@@ -141,7 +145,7 @@ impl Store {
             for (key, info) in keys.into_iter().take(query.limit) {
                 match info {
                     _ if rows.len() >= query.limit => break,
-                    Some(_) => rows.extend(rows_of(&key, None).await?),
+                    Some(_) => rows.extend(rows_of(&key, None, query.limit - rows.len()).await?),
                     None => rows.push((key.clone(), None)),
                 }
                 after = key;

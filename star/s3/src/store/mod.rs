@@ -1,10 +1,14 @@
 //! Buckets, objects, versions and uploads as objects of Star. `DESIGN/s3.md` describes the layout, and why it is consistent.
 
 mod buckets;
+mod delete;
+mod format;
 mod history;
 mod listing;
+mod merge;
 mod names;
 mod object;
+mod position;
 mod read;
 mod retention;
 #[cfg(test)]
@@ -15,23 +19,53 @@ mod write;
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Serialize, de::DeserializeOwned};
 use star_client::{CasOutcome, Condition, StarClient, Version, WriteOptions};
 use star_core::session::random_number;
 
+use self::format::FormatTwo;
 pub use self::names::check_bucket_name;
 pub(crate) use self::{
     buckets::{Bucket, Versioning},
+    delete::{Delete, Deleted, REMOVALS_MAX},
+    format::{Format, cluster_record_key},
+    history::{Change, History},
     listing::{Listed, Query, VersionRow},
+    merge::entries_of,
     names::{Name, Records},
     object::{EqualParts, Labels, Object, Tags},
+    position::Position,
     read::Found,
     retention::{DefaultRetention, Mode, Retention},
     uploads::{Completed, Part, Upload, UploadState},
     versions::{Entry, NULL_VERSION},
-    write::{Delete, Deleted},
 };
 use crate::error::{Code, Result, ensure};
+
+/// The most writes or deletes of records that one request has in flight.
+const WRITES_IN_FLIGHT: usize = 64;
+
+/// Which space a write may use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Space {
+    #[default]
+    Ordinary,
+    /// Also the servers' reserve: for writes that free space, or that complete a decided change.
+    Reserve,
+}
+
+impl Space {
+    pub(crate) fn apply(self, mut options: WriteOptions) -> WriteOptions {
+        options.uses_reserve = self == Self::Reserve;
+        options
+    }
+
+    /// Unlike a plain SET, such a write is refused while an older server would list the record as an object.
+    fn record_options(self) -> WriteOptions {
+        self.apply(WriteOptions::default().content_type("application/json"))
+    }
+}
 
 /// One thread's access to the cluster.
 #[derive(Debug)]
@@ -51,10 +85,25 @@ impl Store {
     }
 
     /// Returns the new version, or `None` if the record does not have the `expected` one.
-    async fn write_record(&self, key: &str, record: &impl Serialize, expected: Version) -> Result<Option<Version>> {
-        // Unlike a plain SET, this is refused while an older server would list the record as an object.
-        let options = WriteOptions::default().content_type("application/json");
-        Ok(written(self.client.put(key, encode(record), options, Condition::IfVersion(expected)).await?))
+    async fn write_record(
+        &self,
+        key: &str,
+        record: &impl Serialize,
+        expected: Version,
+        space: Space,
+    ) -> Result<Option<Version>> {
+        Ok(written(self.client.put(key, encode(record), space.record_options(), Condition::IfVersion(expected)).await?))
+    }
+
+    /// Returns an existing key with its version.
+    async fn key_with_version(&self, key: String) -> Result<Option<(String, Version)>> {
+        Ok(self.client.stat(&key).await?.map(|info| (key, info.version)))
+    }
+
+    /// Deletes the keys that still have these versions.
+    async fn delete_versions(&self, keys: &[(String, Version)]) -> Result<()> {
+        let deletes = stream::iter(keys).map(|(key, version)| self.delete_version(key, *version));
+        deletes.buffer_unordered(WRITES_IN_FLIGHT).map_ok(drop).try_collect().await
     }
 
     /// Returns whether the key had this version, and is deleted now.

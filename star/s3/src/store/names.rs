@@ -24,17 +24,42 @@ pub fn check_bucket_name(name: &str) -> Result<(), S3Error> {
 }
 
 /// The kinds of a bucket's records.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Records {
+    Aliases,
     Bucket,
     Expiry,
+    FirstSeen,
     Histories,
+    Index,
     Parts,
     Uploads,
     Versions,
 }
 
+/// What the key of a record says.
+#[derive(Debug)]
+pub(crate) struct RecordKey<'a> {
+    pub(crate) kind: Records,
+    pub(crate) bucket: &'a str,
+    /// The object that it belongs to.
+    pub(crate) name: Option<Name>,
+}
+
 impl Records {
+    /// Backups read keys in ascending order. They rely on histories coming before the index, and that before the contents.
+    const NAMES: [(Self, &'static str); 9] = [
+        (Self::Aliases, "alias/"),
+        (Self::Bucket, "bucket"),
+        (Self::Expiry, "expiry"),
+        (Self::FirstSeen, "first-seen/"),
+        (Self::Histories, "history/"),
+        (Self::Index, "index/"),
+        (Self::Parts, "part/"),
+        (Self::Uploads, "upload/"),
+        (Self::Versions, "version/"),
+    ];
+
     /// Returns what the keys of all records of a bucket begin with.
     pub(super) fn root(bucket: &str) -> String {
         [SYSTEM_PREFIX, bucket, "/#"].concat()
@@ -42,20 +67,26 @@ impl Records {
 
     /// Returns the key of such a record, or a prefix of such keys.
     pub(crate) fn key(self, bucket: &str, rest: &str) -> String {
-        let kind = match self {
-            Self::Bucket => "bucket",
-            Self::Expiry => "expiry",
-            Self::Histories => "history/",
-            Self::Parts => "part/",
-            Self::Uploads => "upload/",
-            Self::Versions => "version/",
+        [SYSTEM_PREFIX, bucket, "/#", Self::NAMES[self as usize].1, rest].concat()
+    }
+
+    pub(crate) fn parse(key: &str) -> Option<RecordKey<'_>> {
+        let (bucket, rest) = key.strip_prefix(SYSTEM_PREFIX)?.split_once("/#")?;
+        let (kind, rest) = Self::NAMES.iter().find_map(|(kind, name)| Some((*kind, rest.strip_prefix(name)?)))?;
+        let object = match kind {
+            Self::Bucket | Self::Expiry if !rest.is_empty() => return None,
+            Self::Bucket | Self::Expiry | Self::Parts => None,
+            Self::FirstSeen | Self::Histories => Some(rest),
+            Self::Aliases | Self::Index | Self::Uploads => Some(rest.rsplit_once('\0')?.0),
+            Self::Versions => Some(rest.rsplit_once('/')?.0),
         };
-        Self::root(bucket) + kind + rest
+        check_bucket_name(bucket).ok()?;
+        Some(RecordKey { kind, bucket, name: object.map(|object| Name::listed(bucket, object)) })
     }
 }
 
 /// An object's name: `bucket/key`, which is also its key in Star.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Name {
     full: String,
     slash: usize,
@@ -93,6 +124,18 @@ impl Name {
 
     pub(super) fn history(&self) -> String {
         Records::Histories.key(self.bucket(), self.key())
+    }
+
+    pub(super) fn index(&self, sort_key: &str) -> String {
+        Records::Index.key(self.bucket(), &[self.key(), "\0", sort_key].concat())
+    }
+
+    pub(super) fn alias(&self, hash: &str) -> String {
+        Records::Aliases.key(self.bucket(), &[self.key(), "\0", hash].concat())
+    }
+
+    pub(super) fn first_seen(&self) -> String {
+        Records::FirstSeen.key(self.bucket(), self.key())
     }
 
     /// Returns the key of a version's content.

@@ -164,6 +164,11 @@ impl Object {
         options.metadata(ATTRIBUTE, text)
     }
 
+    /// Returns the id of a version that a native client has written.
+    pub(super) fn unrecorded_id(&self) -> String {
+        format!("{:032x}", self.info.version.0)
+    }
+
     pub(crate) fn quoted_etag(&self) -> String {
         ["\"", &self.meta.etag, "\""].concat()
     }

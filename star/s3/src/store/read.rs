@@ -2,10 +2,7 @@
 
 use star_client::{ByteRange, ObjectReader};
 
-use super::{
-    Backoff, Bucket, Name, Object, Store,
-    versions::{select, unrecorded},
-};
+use super::{Backoff, Bucket, NULL_VERSION, Name, Object, Store, versions::not_found};
 use crate::error::{Result, ensure};
 
 #[derive(Debug)]
@@ -35,10 +32,11 @@ impl Store {
         range: Option<ByteRange>,
     ) -> Result<Found> {
         if !bucket.is_versioned() {
-            let mut found = self.open(name.as_str(), range).await?;
-            found.iter_mut().for_each(|found| found.object.meta.version_id = None);
-            select(unrecorded(&[], bucket.version, found.as_ref().map(|found| &found.object)).as_slice(), version_id)?;
-            return Ok(found.expect("a version was selected"));
+            let found =
+                self.open(name.as_str(), range).await?.filter(|_| version_id.is_none_or(|id| id == NULL_VERSION));
+            let mut found = found.ok_or_else(|| not_found(version_id))?;
+            found.object.meta.version_id = None;
+            return Ok(found);
         }
         if version_id.is_none()
             && let Some(found) = self.open(name.as_str(), range).await?
@@ -54,10 +52,14 @@ impl Store {
         loop {
             backoff.wait().await?;
             let history = self.history(name).await?;
-            let entry = &history.versions[select(&history.versions, version_id)?];
+            let entry = match history.select(version_id).await {
+                Ok(entry) => entry,
+                Err(error) if history.is_current().await? => return Err(error),
+                Err(_) => continue,
+            };
             let found = if let Some(id) = entry.content_id() {
                 let found = self.open(&name.content(id), range).await?;
-                let is_missing = found.is_none() && self.has_revision(name, history.revision).await?;
+                let is_missing = found.is_none() && history.is_current().await?;
                 ensure!(
                     !is_missing,
                     InternalError,

@@ -103,6 +103,8 @@ impl Store {
             condition = Condition::Always;
             options = options.content_type(COMPLETED);
         }
+        // A full cluster must not leave an upload in a state in which it cannot be aborted.
+        options.uses_reserve = upload.version != Version(0) && !matches!(state, UploadState::Completing { .. });
         upload.state = state;
         let version = written(self.client.put(&name.upload(&upload.id), encode(upload), options, condition).await?);
         upload.version = version.unwrap_or(upload.version);

@@ -1,11 +1,10 @@
-//! The list of a key's versions, and how it relates to the key's object in Star.
+//! A version's description, and how it relates to the key's object in Star.
 
 use serde::{Deserialize, Serialize};
-use star_client::Version;
-use star_core::Clock;
+use star_core::{Clock, planted::is_planted};
 
-use super::{Labels, Object, object::is_default};
-use crate::error::{Code, Result, ensure};
+use super::{Labels, Object, Position, object::is_default};
+use crate::error::{Code, Result, S3Error, ensure};
 
 /// The id of a version that was written while versioning was not enabled.
 pub(crate) const NULL_VERSION: &str = "null";
@@ -15,7 +14,10 @@ pub(crate) const NULL_VERSION: &str = "null";
 #[serde(deny_unknown_fields)]
 pub(crate) struct Entry {
     pub(crate) id: String,
-    /// When it entered the list. The entry before it is noncurrent since then, or longer.
+    /// Format 1 does not store it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) position: Position,
+    /// When it entered the history. The entry before it is noncurrent since then, or longer.
     pub(crate) added_ms: u64,
     /// `None` for a delete marker.
     pub(crate) content: Option<Content>,
@@ -34,18 +36,32 @@ pub(crate) struct Content {
 }
 
 impl Entry {
-    pub(super) fn marker(id: String) -> Self {
-        Self { id, added_ms: Clock.unix_ms(), content: None, labels: Labels::default() }
+    pub(super) fn marker(id: String, position: Position) -> Self {
+        Self { id, position, added_ms: Clock.unix_ms(), content: None, labels: Labels::default() }
     }
 
-    pub(super) fn of(id: String, content_id: Option<String>, Object { info, meta }: &Object) -> Self {
+    /// Returns the only version of an object in a bucket without versioning.
+    pub(super) fn null(object: &Object) -> Self {
+        Self::marker(NULL_VERSION.to_owned(), Position::MIN).with_content(None, object)
+    }
+
+    pub(super) fn with_content(self, content_id: Option<String>, Object { info, meta }: &Object) -> Self {
         let content =
             Content { id: content_id, etag: meta.etag.clone(), size: info.size, modified_ms: info.modified_ms };
-        Self { content: Some(content), labels: meta.labels.clone(), ..Self::marker(id) }
+        Self { content: Some(content), labels: meta.labels.clone(), ..self }
     }
 
     pub(super) fn content_id(&self) -> Option<&str> {
         self.content.as_ref()?.id.as_deref()
+    }
+
+    pub(super) fn etag(&self) -> Option<&str> {
+        self.content.as_ref().map(|content| content.etag.as_str())
+    }
+
+    /// Returns whether its id does not name its position.
+    pub(super) fn has_foreign_id(&self) -> bool {
+        Position::of_id(&self.id) != Some(self.position)
     }
 
     /// Completes the description of its content.
@@ -57,6 +73,9 @@ impl Entry {
     }
 
     pub(crate) fn check_unlocked(&self, bypasses_governance: bool) -> Result<()> {
+        if is_planted("ignore-lock") {
+            return Ok(());
+        }
         ensure!(self.labels.legal_hold != Some(true), AccessDenied, "the version is under a legal hold");
         self.labels
             .retention
@@ -64,47 +83,32 @@ impl Entry {
     }
 }
 
-/// Returns the newest entry, unless that is a delete marker.
-pub(super) fn current(versions: &[Entry]) -> Option<&Entry> {
-    versions.last().filter(|entry| entry.content.is_some())
+/// Returns the entry, unless it is a delete marker.
+pub(super) fn unless_marker(entry: Option<&Entry>) -> Option<&Entry> {
+    entry.filter(|entry| entry.content.is_some())
 }
 
-/// Returns whether the key's object is what `versions` says.
-pub(super) fn is_published(versions: &[Entry], object: Option<&Object>) -> bool {
-    current(versions).map(|entry| (entry.content_id(), &entry.labels))
+/// Returns whether the key's object is what the newest entry says.
+pub(super) fn is_published(newest: Option<&Entry>, object: Option<&Object>) -> bool {
+    unless_marker(newest).map(|entry| (entry.content_id(), &entry.labels))
         == object.map(|object| (object.meta.content_id.as_deref(), &object.meta.labels))
 }
 
-/// Returns an entry for a write or delete that the list does not know: one of a native client, or from before versioning.
-pub(super) fn unrecorded(versions: &[Entry], of_list: Version, object: Option<&Object>) -> Option<Entry> {
-    if is_published(versions, object) {
-        return None;
-    }
-    let Some(object) = object else { return Some(Entry::marker(format!("d{:031x}", of_list.0))) };
-    let own = object.meta.version_id.as_deref().or(versions.is_empty().then_some(NULL_VERSION));
-    let unused = own.filter(|id| versions.iter().all(|entry| entry.id != *id));
-    Some(Entry::of(unused.map_or_else(|| format!("{:032x}", object.info.version.0), str::to_owned), None, object))
-}
-
-/// Returns the index of a version that has content, or of the current one.
-pub(super) fn select(versions: &[Entry], id: Option<&str>) -> Result<usize> {
-    let index = versions.iter().rposition(|entry| id.is_none_or(|id| entry.id == id)).ok_or_else(|| match id {
+/// Returns the error for a version, or else a key, that does not exist.
+pub(super) fn not_found(id: Option<&str>) -> S3Error {
+    match id {
         Some(_) => Code::NoSuchVersion.because("the key has no version with this id"),
         None => Code::NoSuchKey.because("the key has no object").with_header("x-amz-delete-marker", "false"),
-    })?;
-    let error = match (&versions[index].content, id) {
-        (Some(_), _) => return Ok(index),
+    }
+}
+
+/// Returns what a request for a version, or else for the newest, has found. Fails unless that has content.
+pub(super) fn require_content(found: Option<Entry>, id: Option<&str>) -> Result<Entry> {
+    let entry = found.ok_or_else(|| not_found(id))?;
+    let error = match (&entry.content, id) {
+        (Some(_), _) => return Ok(entry),
         (None, Some(_)) => Code::MethodNotAllowed.because("the version is a delete marker"),
         (None, None) => Code::NoSuchKey.because("the key's newest version is a delete marker"),
     };
-    Err(error.with_header("x-amz-delete-marker", "true").with_header("x-amz-version-id", &versions[index].id))
-}
-
-/// Adds the newest entry. A null version replaces the previous one.
-pub(super) fn push(versions: &mut Vec<Entry>, entry: Entry) -> Result<()> {
-    if let Some(index) = versions.iter().position(|old| old.id == entry.id) {
-        versions.remove(index).check_unlocked(false)?;
-    }
-    versions.push(entry);
-    Ok(())
+    Err(error.with_header("x-amz-delete-marker", "true").with_header("x-amz-version-id", entry.id))
 }

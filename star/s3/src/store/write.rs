@@ -1,50 +1,13 @@
-//! Writes and deletes objects, and changes their labels.
+//! Writes objects, and changes their labels.
 
 use star_client::{Condition, Staged};
 use star_core::Clock;
 
-use super::{
-    Backoff, Bucket, Entry, Labels, NULL_VERSION, Name, Object, Store, Versioning,
-    versions::{current, push, select},
-    written,
-};
+use super::{Backoff, Bucket, Change, Entry, History, Labels, NULL_VERSION, Name, Object, Space, Store, written};
 use crate::{
-    error::{Code, Result, ensure},
-    http::conditions::{Preconditions, matches},
+    error::{Code, Result},
+    http::conditions::Preconditions,
 };
-
-/// What to delete, and on which conditions.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Delete<'a> {
-    pub(crate) version_id: Option<&'a str>,
-    pub(crate) bypasses_governance: bool,
-    pub(crate) etag: Option<&'a str>,
-    pub(crate) size: Option<u64>,
-    pub(crate) modified_ms: Option<u64>,
-}
-
-impl Delete<'_> {
-    fn is_conditional(self) -> bool {
-        self.etag.is_some() || self.size.is_some() || self.modified_ms.is_some()
-    }
-
-    /// The conditions hold if there is nothing to delete.
-    fn check(self, bucket: &Bucket, entry: Option<&Entry>) -> Result<()> {
-        let Some(content) = entry.and_then(|entry| entry.content.as_ref()) else { return Ok(()) };
-        let holds = self.etag.is_none_or(|list| matches(list, &content.etag))
-            && self.size.is_none_or(|size| size == content.size)
-            && self.modified_ms.is_none_or(|ms| ms / 1000 == content.modified_ms.unwrap_or(bucket.created_ms) / 1000);
-        ensure!(holds, PreconditionFailed, "the object does not meet the conditions of the delete");
-        Ok(())
-    }
-}
-
-/// The version that a delete has removed, or the marker that it has added.
-#[derive(Debug, Default)]
-pub(crate) struct Deleted {
-    pub(crate) version_id: Option<String>,
-    pub(crate) is_marker: bool,
-}
 
 impl Store {
     /// Makes `staged` the key's object. Sets the size, time and version id of `object`, which may propose the id.
@@ -64,11 +27,10 @@ impl Store {
         let labels = &mut object.meta.labels;
         labels.retention = labels.retention.or(bucket.default_retention.map(|default| default.starting_at(now_ms)));
         if bucket.is_versioned() {
-            let id = proposed
-                .filter(|_| bucket.versioning == Versioning::Enabled)
-                .unwrap_or_else(|| bucket.new_version_id());
-            object.meta.version_id = (id != NULL_VERSION).then(|| id.clone());
-            return Box::pin(self.put_version(&bucket, name, (id, staged, object), conditions)).await;
+            let id = bucket.fixed_version_id().or(proposed.as_deref());
+            let id = Box::pin(self.put_version(&bucket, name, (id, staged, object), conditions)).await?;
+            object.meta.version_id = Some(id).filter(|id| id != NULL_VERSION);
+            return Ok(());
         }
         let mut backoff = Backoff::default();
         let version = loop {
@@ -90,93 +52,40 @@ impl Store {
         confirmed
     }
 
+    /// Returns the version's id.
     async fn put_version(
         &self,
         bucket: &Bucket,
         name: &Name,
-        (id, staged, object): (String, &Staged, &Object),
+        (id, staged, object): (Option<&str>, &Staged, &Object),
         conditions: Preconditions<'_>,
-    ) -> Result<()> {
-        let content_id = self.store_content(name, staged, object.clone()).await?;
-        let add = |versions: &mut Vec<Entry>| {
-            conditions.check(current(versions).and_then(|entry| Some(entry.content.as_ref()?.etag.as_str())))?;
-            push(versions, Entry::of(id.clone(), Some(content_id.clone()), object))
+    ) -> Result<String> {
+        let content_id = self.store_content(name, staged, object.clone(), Space::Ordinary).await?;
+        let add = async |history: &History<'_>| {
+            conditions.check(history.newest().and_then(Entry::etag))?;
+            let entry = history.next_entry(id).with_content(Some(content_id.clone()), object);
+            let id = entry.id.clone();
+            Ok((history.push(entry).await?, id))
         };
-        if let Err(error) = self.change_versions(name, add).await {
-            // After any other error, the history may name the content.
-            if error.code.status().is_client_error() {
-                self.client.delete(&name.content(&content_id), Condition::Always).await?;
-            }
-            return Err(error);
+        let added = self.change_versions(bucket, name, add).await;
+        // After any other error, the history may name the content.
+        if added.as_ref().is_err_and(crate::S3Error::is_refusal) {
+            self.client.delete(&name.content(&content_id), Condition::Always).await?;
         }
-        self.confirm_version(bucket, name, &id).await
+        let id = added?;
+        self.confirm_version(bucket, name, &id).await.map(|()| id)
     }
 
     /// Removes a new version again if its bucket was deleted meanwhile.
-    async fn confirm_version(&self, bucket: &Bucket, name: &Name, id: &str) -> Result<()> {
+    pub(super) async fn confirm_version(&self, bucket: &Bucket, name: &Name, id: &str) -> Result<()> {
         let confirmed = self.confirm_bucket(bucket).await;
         if confirmed.as_ref().is_err_and(|error| error.code == Code::NoSuchBucket) {
-            let remove = |versions: &mut Vec<Entry>| {
-                versions.retain(|entry| entry.id != id);
-                Ok(())
+            let remove = async |history: &History<'_>| {
+                Ok((Change { removed: Vec::from_iter(history.find(id).await?), ..Change::freeing_space() }, ()))
             };
-            self.change_versions(name, remove).await?;
+            Box::pin(self.change_versions(bucket, name, remove)).await?;
         }
         confirmed
-    }
-
-    pub(crate) async fn delete(&self, bucket: &Bucket, name: &Name, delete: Delete<'_>) -> Result<Deleted> {
-        if bucket.is_versioned() {
-            return Box::pin(self.delete_versioned(bucket, name, delete)).await;
-        }
-        ensure!(delete.version_id.is_none_or(|id| id == NULL_VERSION), InvalidArgument, "the bucket has no versions");
-        if !delete.is_conditional() {
-            self.client.delete(name.as_str(), Condition::Always).await?;
-            return Ok(Deleted::default());
-        }
-        let mut backoff = Backoff::default();
-        while let Some(object) = self.stat(name.as_str()).await? {
-            delete.check(bucket, Some(&Entry::of(String::new(), None, &object)))?;
-            if self.delete_version(name.as_str(), object.info.version).await? {
-                break;
-            }
-            backoff.wait().await?;
-        }
-        Ok(Deleted::default())
-    }
-
-    async fn delete_versioned(&self, bucket: &Bucket, name: &Name, delete: Delete<'_>) -> Result<Deleted> {
-        let Some(id) = delete.version_id else {
-            let id = bucket.new_version_id();
-            let mark = |versions: &mut Vec<Entry>| {
-                delete.check(bucket, versions.iter().rfind(|entry| entry.content.is_some()))?;
-                push(versions, Entry::marker(id.clone()))
-            };
-            self.change_versions(name, mark).await?;
-            self.confirm_version(bucket, name, &id).await?;
-            return Ok(Deleted { version_id: Some(id), is_marker: true });
-        };
-        let remove = |versions: &mut Vec<Entry>| {
-            let Some(index) = versions.iter().position(|entry| entry.id == id) else { return Ok(false) };
-            let entry = versions.remove(index);
-            delete.check(bucket, Some(&entry))?;
-            entry.check_unlocked(delete.bypasses_governance).map(|()| entry.content.is_none())
-        };
-        Ok(Deleted { version_id: Some(id.to_owned()), is_marker: self.change_versions(name, remove).await? })
-    }
-
-    /// Deletes the current object like a client, unless it has changed since it was listed.
-    pub(crate) async fn expire(&self, bucket: &Bucket, name: &Name, listed: &Object) -> Result<()> {
-        if !bucket.is_versioned() {
-            return self.delete_version(name.as_str(), listed.info.version).await.map(drop);
-        }
-        let expected = Entry::of(String::new(), listed.meta.content_id.clone(), listed);
-        let mark = |versions: &mut Vec<Entry>| {
-            let is_same = current(versions)
-                .is_some_and(|entry| entry.content == expected.content && entry.labels == expected.labels);
-            if is_same { push(versions, Entry::marker(bucket.new_version_id())) } else { Ok(()) }
-        };
-        self.change_versions(name, mark).await
     }
 
     /// Changes the labels of a version, and returns its id.
@@ -194,12 +103,22 @@ impl Store {
             change(&mut object.meta.labels)?;
             object.check_size()?;
             let is_done = if bucket.is_versioned() {
-                let relabel = |versions: &mut Vec<Entry>| {
-                    let index = select(versions, version_id)?;
-                    let is_same = versions[index].content_id() == object.meta.content_id.as_deref();
-                    if is_same { change(&mut versions[index].labels).map(|()| true) } else { Ok(false) }
+                let relabel = async |history: &History<'_>| {
+                    let old = history.select(version_id).await?;
+                    if old.content_id() != object.meta.content_id.as_deref() {
+                        return Ok((Change::default(), false));
+                    }
+                    let mut new = old.clone();
+                    change(&mut new.labels)?;
+                    // Lifting a lock may be the first step of a delete.
+                    let changes_only_lock = new.labels.tags == old.labels.tags && old.content_id().is_some();
+                    let space = if changes_only_lock { Space::Reserve } else { Space::Ordinary };
+                    Ok((
+                        Change { updated: Vec::from_iter((new != old).then_some(new)), space, ..Change::default() },
+                        true,
+                    ))
                 };
-                self.change_versions(name, relabel).await?
+                Box::pin(self.change_versions(bucket, name, relabel)).await?
             } else if let Some(staged) = self.stage_copy(name, name.as_str(), &object).await? {
                 written(
                     staged.commit(name.as_str(), object.options(), Condition::IfVersion(object.info.version)).await?,

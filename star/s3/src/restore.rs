@@ -1,0 +1,234 @@
+//! What a backup or restore must know about the gateway's records.
+//!
+//! A restore merges the versions of a backup with those of the cluster, and removes none. It needs three passes, each finished before the
+//! next: the roles [`Role::Bucket`], [`Role::Data`] and [`Role::Content`], then [`Role::Object`], and then [`Role::Versions`].
+
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use star_client::{ObjectInfo, StarClient};
+use star_core::object::SYSTEM_PREFIX;
+
+use crate::{
+    error::S3Error,
+    store::{Bucket, Entry, Name, Object, Records, Store, check_bucket_name, cluster_record_key, entries_of},
+};
+
+const KEYS_IN_FLIGHT: usize = 32;
+const CACHED_BUCKETS_MAX: usize = 4096;
+
+/// What a restore does with a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Role {
+    /// A user's key: ask [`Merger::plan_object`].
+    Object,
+    /// A bucket's settings: pass them to [`Merger::bucket`].
+    Bucket,
+    /// An upload, a part, or an unknown record: restore it like any object.
+    Data,
+    /// The bytes of a version. They never change, so replace them only if they are damaged.
+    Content,
+    /// Describes versions: pass it to [`Merger::versions`].
+    Versions,
+    /// Belongs to its cluster, and is never restored.
+    Transient,
+}
+
+/// What a key is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyInfo {
+    /// What a restore does with it.
+    pub role: Role,
+    /// The bucket that a record belongs to.
+    pub bucket: Option<String>,
+    /// The `bucket/key` that a record belongs to, if its key says so.
+    pub object: Option<String>,
+}
+
+/// Describes a key.
+pub fn classify(key: &str) -> KeyInfo {
+    let Some(record) = Records::parse(key) else {
+        let role = match key {
+            _ if key == cluster_record_key() => Role::Transient,
+            _ if key.starts_with(SYSTEM_PREFIX) => Role::Data,
+            _ => Role::Object,
+        };
+        return KeyInfo { role, bucket: None, object: None };
+    };
+    let role = match record.kind {
+        Records::Bucket => Role::Bucket,
+        Records::Parts | Records::Uploads => Role::Data,
+        Records::Versions => Role::Content,
+        Records::Histories | Records::Index => Role::Versions,
+        Records::Aliases | Records::Expiry | Records::FirstSeen => Role::Transient,
+    };
+    let object = record.name.map(|name| name.as_str().to_owned());
+    KeyInfo { role, bucket: Some(record.bucket.to_owned()), object }
+}
+
+/// Returns whether a key belongs to the objects under `prefix`. Unfinished uploads belong only to whole buckets.
+pub fn is_selected(key: &str, prefix: &str) -> bool {
+    let KeyInfo { role, bucket, object } = classify(key);
+    let Some(folder) = bucket.map(|bucket| bucket + "/") else { return key.starts_with(prefix) };
+    match role {
+        _ if folder.starts_with(prefix) || key.starts_with(prefix) => true,
+        Role::Bucket => prefix.starts_with(&folder),
+        Role::Content | Role::Versions => object.is_some_and(|object| object.starts_with(prefix)),
+        _ => false,
+    }
+}
+
+/// Returns the prefixes of system keys that cover the records of the objects under `prefix`, in ascending order.
+///
+/// They may cover more, so filter the keys with [`is_selected`].
+pub fn record_prefixes(prefix: &str) -> Vec<String> {
+    match prefix.split_once('/') {
+        Some((bucket, folder)) if !folder.is_empty() => {
+            let of_keys = [Records::Histories, Records::Index, Records::Versions].map(|kind| kind.key(bucket, folder));
+            [Records::Bucket.key(bucket, "")].into_iter().chain(of_keys).collect()
+        }
+        _ => vec![[SYSTEM_PREFIX, prefix].concat()],
+    }
+}
+
+/// How a [`Merger`] works.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct MergeOptions {
+    /// Whether the backup's settings replace those of an existing bucket. Versioning and object lock stay on in any case.
+    pub overwrite: bool,
+    /// Whether to report only what would change.
+    pub dry_run: bool,
+}
+
+/// What has become of a bucket's settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Merged {
+    /// They were written.
+    Restored,
+    /// The bucket had them already.
+    Unchanged,
+    /// The bucket keeps different ones.
+    Conflict,
+}
+
+/// How to restore the object of a user's key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Plan {
+    /// Like any object.
+    Ordinary,
+    /// Not at all: it is one of the key's versions.
+    Covered,
+    /// Under this key, unless that exists: it is the only copy of a version's bytes.
+    Content(String),
+}
+
+/// What has become of a version or delete marker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VersionOutcome {
+    /// Its `bucket/key`.
+    pub object: String,
+    /// Its id in the cluster.
+    pub version_id: String,
+    /// Whether it was added.
+    pub status: VersionStatus,
+}
+
+/// Whether a version was added.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum VersionStatus {
+    /// It was added.
+    Restored,
+    /// The key had it already.
+    Unchanged,
+    /// Neither the backup nor the cluster has its bytes.
+    ContentMissing,
+}
+
+/// Merges a backup's buckets and versions into a cluster. Its client needs admin rights.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Merger {
+    store: Store,
+    options: MergeOptions,
+    /// `None` for a name without a versioned bucket.
+    versioned: RefCell<BTreeMap<String, Option<Rc<Bucket>>>>,
+}
+
+impl Merger {
+    /// Creates a merger for one restore.
+    pub fn new(client: &StarClient, options: MergeOptions) -> Self {
+        Self { store: Store::new(client.clone()), options, versioned: RefCell::default() }
+    }
+
+    /// Restores a record with the role [`Role::Bucket`].
+    pub async fn bucket(&self, key: &str, value: &[u8]) -> Result<Merged, S3Error> {
+        let Some(record) = Records::parse(key) else { return Ok(Merged::Unchanged) };
+        let (outcome, bucket) = Box::pin(self.store.merge_bucket(record.bucket, value, self.options)).await?;
+        self.remember(record.bucket, Some(Rc::new(bucket)));
+        Ok(outcome)
+    }
+
+    /// Decides how to restore a key with the role [`Role::Object`].
+    pub async fn plan_object(&self, key: &str, info: &ObjectInfo) -> Result<Plan, S3Error> {
+        let Some((_, name)) = self.in_versioned_bucket(key).await? else { return Ok(Plan::Ordinary) };
+        Box::pin(self.store.plan_object(&name, &Object::new(key, info.clone()), self.options)).await
+    }
+
+    /// Keeps the object of a key in a versioned bucket as a version. Call it before replacing that object.
+    pub async fn before_overwrite(&self, key: &str) -> Result<(), S3Error> {
+        match self.in_versioned_bucket(key).await? {
+            Some((bucket, name)) if !self.options.dry_run => Box::pin(self.store.record_object(&bucket, &name)).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds the missing versions of records with the role [`Role::Versions`]. The records are in the order of their keys.
+    pub async fn versions(&self, records: &[(String, ObjectInfo, Bytes)]) -> Result<Vec<VersionOutcome>, S3Error> {
+        let mut by_key = BTreeMap::<Name, Vec<Entry>>::new();
+        for (key, _, value) in records {
+            let Some((kind, name)) = Records::parse(key).and_then(|record| Some((record.kind, record.name?))) else {
+                continue;
+            };
+            by_key.entry(name).or_default().extend(entries_of(kind, key, value)?);
+        }
+        let merge = async |(name, mut entries): (Name, Vec<Entry>)| {
+            entries.sort_by_key(|entry| std::cmp::Reverse(entry.position));
+            let mut ids = std::collections::BTreeSet::new();
+            entries.retain(|entry| ids.insert(entry.id.clone()));
+            let bucket = self.store.versioned_bucket(name.bucket(), self.options).await?;
+            let merged = self.store.merge_versions(&bucket, &name, &entries, self.options).await;
+            merged.map_err(|error| error.about(name.as_str()))
+        };
+        let keys = by_key.into_iter().filter(|(_, entries)| !entries.is_empty());
+        Box::pin(stream::iter(keys).map(merge).buffered(KEYS_IN_FLIGHT).try_concat()).await
+    }
+
+    async fn in_versioned_bucket(&self, key: &str) -> Result<Option<(Rc<Bucket>, Name)>, S3Error> {
+        let parts = key.split_once('/').filter(|(bucket, rest)| !rest.is_empty() && check_bucket_name(bucket).is_ok());
+        let Some((bucket, rest)) = parts else { return Ok(None) };
+        let cached = self.versioned.borrow().get(bucket).cloned();
+        let found = match cached {
+            Some(found) => found,
+            None => self.remember(bucket, self.store.find_bucket(bucket).await?),
+        };
+        Ok(found.map(|found| (found, Name::listed(bucket, rest))))
+    }
+
+    fn remember(&self, name: &str, bucket: Option<Rc<Bucket>>) -> Option<Rc<Bucket>> {
+        let versioned = bucket.filter(|bucket| bucket.is_versioned());
+        let mut cache = self.versioned.borrow_mut();
+        if cache.len() >= CACHED_BUCKETS_MAX {
+            cache.clear();
+        }
+        cache.insert(name.to_owned(), versioned.clone());
+        versioned
+    }
+}

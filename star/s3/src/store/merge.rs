@@ -1,0 +1,243 @@
+//! Merges the records of a backup into a cluster. No version is removed or changed.
+
+use std::rc::Rc;
+
+use star_client::Version;
+
+use super::{
+    Backoff, Bucket, Change, Entry, History, NULL_VERSION, Name, Object, Position, Records, Space, Store, Versioning,
+    decode, encode,
+    history::{Record, index::IndexRecord},
+};
+use crate::{
+    error::Result,
+    restore::{MergeOptions, Merged, Plan, VersionOutcome, VersionStatus},
+};
+
+/// The most versions that one change adds.
+const ADDITIONS_MAX: usize = 100;
+
+/// Returns the entries of a backup's history or index record, the newest first.
+pub(crate) fn entries_of(kind: Records, key: &str, value: &[u8]) -> Result<Vec<Entry>> {
+    if kind == Records::Index {
+        return Ok(vec![decode::<IndexRecord>(key, value)?.entry]);
+    }
+    let mut entries = match Record::decode(key, value)? {
+        Record::List(list) => list.versions,
+        // A backup reads the index after the head. It lacks only what a change in progress has not written yet.
+        Record::Head(head) => head.intent.map(|intent| intent.written).unwrap_or_default(),
+    };
+    entries.sort_by_key(|entry| std::cmp::Reverse(entry.position));
+    Ok(entries)
+}
+
+/// Returns a bucket's settings after a restore. Versioning and object lock are turned on, but never off.
+fn merged_settings(live: &Bucket, saved: &Bucket, overwrites: bool) -> Bucket {
+    let mut merged = if overwrites { saved.clone() } else { live.clone() };
+    merged.format = live.format;
+    merged.has_object_lock = live.has_object_lock || saved.has_object_lock;
+    merged.default_retention = merged.default_retention.or(live.default_retention);
+    merged.versioning = match live.versioning {
+        _ if merged.has_object_lock => Versioning::Enabled,
+        Versioning::Never => saved.versioning,
+        kept => kept,
+    };
+    merged
+}
+
+impl Store {
+    /// Returns the outcome, and the bucket afterwards.
+    pub(crate) async fn merge_bucket(
+        &self,
+        name: &str,
+        value: &[u8],
+        options: MergeOptions,
+    ) -> Result<(Merged, Bucket)> {
+        let key = Records::Bucket.key(name, "");
+        let saved = decode::<Bucket>(&key, value)?.reopened(name);
+        let mut backoff = Backoff::default();
+        loop {
+            backoff.wait().await?;
+            let live = self.find_bucket(name).await?;
+            let (outcome, merged) = match &live {
+                Some(live) => {
+                    let merged = merged_settings(live, &saved, options.overwrite);
+                    let wanted = merged_settings(live, &saved, true).created_at(merged.created_ms);
+                    let is_unchanged = encode(&merged) == encode(&**live);
+                    let outcome = match () {
+                        () if encode(&merged.clone().reopened(name)) != encode(&wanted) => Merged::Conflict,
+                        () if is_unchanged => Merged::Unchanged,
+                        () => Merged::Restored,
+                    };
+                    if is_unchanged {
+                        return Ok((outcome, merged));
+                    }
+                    (outcome, merged)
+                }
+                None => (Merged::Restored, saved.clone()),
+            };
+            if options.dry_run {
+                return Ok((outcome, merged));
+            }
+            let mut merged = merged.reopened(name);
+            if live.is_none() {
+                merged.format = self.fix_cluster_format().await?;
+            }
+            let expected = live.map_or(Version(0), |live| live.version);
+            if self.write_record(&key, &merged, expected, Space::Ordinary).await?.is_some() {
+                return Ok((outcome, merged));
+            }
+        }
+    }
+
+    /// Returns a versioned bucket for restored versions, also if the backup has lost its record.
+    pub(crate) async fn versioned_bucket(&self, name: &str, options: MergeOptions) -> Result<Rc<Bucket>> {
+        if let Some(bucket) = self.find_bucket(name).await?.filter(|bucket| bucket.is_versioned()) {
+            return Ok(bucket);
+        }
+        let mut needed = Bucket::default().created_at(star_core::Clock.unix_ms());
+        needed.versioning = Versioning::Enabled;
+        let options = MergeOptions { overwrite: false, ..options };
+        Ok(Rc::new(self.merge_bucket(name, encode(&needed).as_bytes(), options).await?.1))
+    }
+
+    /// Decides how to restore the object of a key in a versioned bucket.
+    pub(crate) async fn plan_object(&self, name: &Name, saved: &Object, options: MergeOptions) -> Result<Plan> {
+        let history = self.history(name).await?;
+        if history.count() == 0 && history.is_new() {
+            return Ok(Plan::Ordinary);
+        }
+        if let Some(id) = &saved.meta.content_id {
+            // It is a copy of a version. A dry run has not restored the content.
+            let key = name.content(id);
+            let is_missing = !options.dry_run && self.client.stat(&key).await?.is_none();
+            return Ok(if is_missing { Plan::Content(key) } else { Plan::Covered });
+        }
+        // It was unrecorded, and may have been recorded since.
+        for id in [NULL_VERSION.to_owned(), saved.unrecorded_id()] {
+            let recorded = history.find(&id).await?.filter(|entry| entry.content_id().is_some());
+            if recorded.is_some_and(|entry| is_same_write(&entry, &Entry::null(saved))) {
+                return Ok(Plan::Covered);
+            }
+        }
+        Ok(Plan::Ordinary)
+    }
+
+    /// Records the key's object, so that a native write does not destroy it.
+    pub(crate) async fn record_object(&self, bucket: &Bucket, name: &Name) -> Result<()> {
+        let record = async |history: &History<'_>| {
+            Ok((Change { records_unrecorded: history.unrecorded.is_some(), ..Change::default() }, ()))
+        };
+        self.change_versions(bucket, name, record).await
+    }
+
+    /// Adds those of a key's `saved` entries that it lacks. They are in descending order.
+    pub(crate) async fn merge_versions(
+        &self,
+        bucket: &Bucket,
+        name: &Name,
+        saved: &[Entry],
+        options: MergeOptions,
+    ) -> Result<Vec<VersionOutcome>> {
+        let mut outcomes = Vec::new();
+        let mut ceiling = Position::MAX;
+        for batch in saved.chunks(ADDITIONS_MAX) {
+            let add = async |history: &History<'_>| {
+                let mut merge = Merge::new(self, name, history, ceiling, options);
+                merge.add_all(batch).await?;
+                let change = if options.dry_run { Change::default() } else { merge.change };
+                Ok((change, (merge.outcomes, merge.ceiling)))
+            };
+            let (of_batch, lowest) = self.change_versions(bucket, name, add).await?;
+            outcomes.extend(of_batch);
+            ceiling = lowest;
+        }
+        Ok(outcomes)
+    }
+}
+
+/// Returns whether two entries with the id `null` describe the same write or delete.
+fn is_same_write(first: &Entry, second: &Entry) -> bool {
+    match (&first.content, &second.content) {
+        (Some(first), Some(second)) => first.etag == second.etag && first.modified_ms == second.modified_ms,
+        (None, None) => first.added_ms == second.added_ms,
+        _ => false,
+    }
+}
+
+/// One attempt to add a batch of entries.
+struct Merge<'a> {
+    store: &'a Store,
+    name: &'a Name,
+    history: &'a History<'a>,
+    options: MergeOptions,
+    /// The position of the previous entry. The positions in a list may differ between the backup and the cluster.
+    ceiling: Position,
+    change: Change,
+    outcomes: Vec<VersionOutcome>,
+}
+
+impl<'a> Merge<'a> {
+    fn new(
+        store: &'a Store,
+        name: &'a Name,
+        history: &'a History<'a>,
+        ceiling: Position,
+        options: MergeOptions,
+    ) -> Self {
+        Self { store, name, history, options, ceiling, change: Change::default(), outcomes: Vec::new() }
+    }
+
+    async fn add_all(&mut self, batch: &[Entry]) -> Result<()> {
+        // In a key without a history, the restore has put the object as it was in the backup.
+        let restored = self.history.object.as_ref().filter(|_| self.history.is_new());
+        let copy = restored.filter(|object| object.meta.content_id.is_some()).zip(self.history.unrecorded.as_ref());
+        self.change.keeps_object = self.history.is_new() && copy.is_none();
+        for saved in batch {
+            let is_copied = copy.is_some_and(|(object, _)| saved.content_id() == object.meta.content_id.as_deref());
+            let (version_id, status) = self.add(saved.clone(), is_copied).await?;
+            self.outcomes.push(VersionOutcome { object: self.name.as_str().to_owned(), version_id, status });
+        }
+        let Some((object, unrecorded)) = copy else { return Ok(()) };
+        if self.change.added.iter().all(|added| added.id != unrecorded.id) {
+            // Its record is in a later batch, or lost.
+            let added_ms = object.info.modified_ms.unwrap_or(unrecorded.added_ms);
+            let position = Position::MIN.next_for(&unrecorded.id, added_ms);
+            let entry = Entry { position, added_ms, ..unrecorded.clone() };
+            let ceiling = std::mem::replace(&mut self.ceiling, Position::MAX);
+            self.add(entry.with_content(object.meta.content_id.clone(), object), true).await?;
+            self.ceiling = ceiling;
+        }
+        self.change.removed.push(unrecorded.clone());
+        Ok(())
+    }
+
+    /// `is_copied` says whether the key's unrecorded object is a copy of this version.
+    async fn add(&mut self, mut entry: Entry, is_copied: bool) -> Result<(String, VersionStatus)> {
+        let mut live = self.history.find_recorded(&entry.id).await?;
+        if entry.id == NULL_VERSION && live.as_ref().is_some_and(|live| !is_same_write(live, &entry)) {
+            let identity = entry.content_id().unwrap_or(NULL_VERSION);
+            entry.id = Position::MIN.next_for(identity, entry.added_ms).id();
+            live = self.history.find_recorded(&entry.id).await?;
+        }
+        if let Some(live) = live {
+            self.ceiling = live.position;
+            return Ok((entry.id, VersionStatus::Unchanged));
+        }
+        let id = entry.id.clone();
+        if let Some(content) = entry.content.as_mut().filter(|_| !self.options.dry_run) {
+            let key = self.name.content(content.id.as_deref().unwrap_or_default());
+            if self.store.client.stat(&key).await?.is_none() {
+                if !is_copied {
+                    return Ok((id, VersionStatus::ContentMissing));
+                }
+                // The change stores the object as the content.
+                content.id = None;
+            }
+        }
+        entry.position = self.history.free_position(entry.position.min(self.ceiling.just_below())).await?;
+        self.ceiling = entry.position;
+        self.change.added.push(entry);
+        Ok((id, VersionStatus::Restored))
+    }
+}
