@@ -8,12 +8,10 @@ use std::{io::Write, time::Duration};
 
 use star_client::{ErrorCode, StarClient};
 use star_core::{ClusterState, StarId, object::OBJECTS_LEVEL, planted::is_planted};
+use star_s3::restore::{is_selected, record_prefixes};
 
 use self::{copier::Copier, listing::Listing, sink::Sink};
-use crate::{
-    Error, Flaw, cluster_state,
-    s3::{is_selected, record_prefixes},
-};
+use crate::{Error, Flaw, cluster_state};
 
 /// The settings of a backup.
 #[derive(Clone, Debug)]

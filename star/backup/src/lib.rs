@@ -28,6 +28,5 @@ pub mod file;
 mod flaw;
 mod names;
 pub mod restore;
-mod s3;
 
 pub use self::{error::Error, flaw::Flaw, names::describe};

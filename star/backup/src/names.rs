@@ -1,8 +1,7 @@
 //! Names keys in messages.
 
 use star_core::object::SYSTEM_PREFIX;
-
-use crate::s3::{Role, classify};
+use star_s3::restore::{Role, classify};
 
 /// Returns a key in quotes. A record of the S3 gateway is named by its bucket and its object instead.
 ///

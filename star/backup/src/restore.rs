@@ -14,6 +14,7 @@ mod source;
 use std::time::Duration;
 
 use star_core::planted::is_planted;
+use star_s3::restore::{Role, classify, is_selected};
 
 pub use self::{
     checked_file::CheckedFile,
@@ -21,10 +22,7 @@ pub use self::{
     restorer::Restorer,
     source::{Source, Value},
 };
-use crate::{
-    cluster_state,
-    s3::{Role, classify, is_selected},
-};
+use crate::cluster_state;
 
 /// The settings of a restore.
 #[derive(Clone, Debug)]

@@ -1,13 +1,15 @@
-"""Tests that `star backup` and `star restore` keep buckets and versions."""
+"""Tests that `star backup` and `star restore` keep buckets and versions, also after damage."""
 
 from __future__ import annotations
 
+import json
+import subprocess
 from pathlib import Path
 
 import pytest
 from buckets import Bucket
 from checks import MIB, data, etag, refused
-from gateway import S3, single
+from gateway import S3, TIMEOUT, Gateway, single
 
 
 def contents(s3: S3) -> dict[str, object]:
@@ -67,3 +69,113 @@ def test_overwrite_replaces_the_first_bucket(backup: tuple[str, dict[str, object
     with single(tmp_path, "--bucket", "history") as gateway:
         gateway.star("restore", "--overwrite", file)
         assert contents(gateway.client()) == expected
+
+
+def attempt(gateway: Gateway, *words: str) -> subprocess.CompletedProcess[str]:
+    """Runs `star` on the store. The command may fail."""
+    command = gateway.star_command(*words)
+    return subprocess.run(command, cwd=gateway.directory, capture_output=True, text=True, timeout=3 * TIMEOUT)
+
+
+def bodies(bucket: Bucket, key: str) -> list[bytes]:
+    """Returns the contents of a key's versions, the newest first."""
+    return [bucket.read(key, VersionId=version) for version in bucket.versions(Prefix=key)]
+
+
+def test_a_restore_adds_versions_and_removes_none(tmp_path: Path) -> None:
+    with single(tmp_path) as gateway:
+        s3 = gateway.client()
+        for number, flags in enumerate([[], ["--overwrite"]]):
+            bucket = Bucket.create(s3, f"vault{number}", ObjectLockEnabledForBucket=True)
+            january = bucket.put("ledger", b"january")["VersionId"]
+            bucket.put("ledger", b"february")
+            bucket.put("deleted", b"old")
+            purged = bucket.put("purged", b"only")["VersionId"]
+            bucket.put("native", b"saved")
+            gateway.star("backup", "file", "--bucket", bucket.name)
+            bucket.put(
+                "ledger", b"march", ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate="2100-01-01T00:00:00Z"
+            )
+            bucket.delete("deleted")
+            gateway.star("set", f"{bucket.name}/native", "newer")
+            wanted = contents(s3)
+            bucket.delete("ledger", VersionId=january)
+            bucket.delete("purged", VersionId=purged)
+
+            before = contents(s3)
+            planned = [
+                json.loads(line) for line in gateway.star("restore", "file", "--dry-run", "--json", *flags).splitlines()
+            ]
+            assert {line["version_id"] for line in planned if "version_id" in line} == {january, purged}
+            assert contents(s3) == before
+
+            gateway.star("restore", "file", *flags)
+            assert contents(s3) == wanted
+            assert gateway.star("restore", "file", *flags).startswith("0 objects restored")
+
+
+def test_a_restore_keeps_the_versions_of_a_bucket_that_had_none(tmp_path: Path) -> None:
+    with single(tmp_path) as gateway:
+        bucket = Bucket.create(gateway.client())
+        bucket.put("k", b"saved")
+        gateway.star("backup", "file")
+        bucket.set_versioning().put("k", b"newer")
+        bucket.delete("k", VersionId="null")
+        gateway.star("set", f"{bucket.name}/k", "native")
+        gateway.star("restore", "file", "--overwrite")
+        assert bucket.get_bucket_versioning()["Status"] == "Enabled"
+        assert bodies(bucket, "k") == [b"saved", b"native", b"newer"]
+
+
+def test_a_prefix_selects_the_versions_of_its_keys_and_their_bucket(tmp_path: Path) -> None:
+    (tmp_path / "new").mkdir()
+    with single(tmp_path) as gateway:
+        s3 = gateway.client()
+        for name in ["photos", "photos-2"]:
+            bucket = Bucket.create(s3, name, ObjectLockEnabledForBucket=True)
+            for key in ["dir/a", "dir/a", "dirt", "other"]:
+                bucket.put(key, data(len(bucket.versions())))
+        wanted = Bucket(s3, "photos").list_object_versions(Prefix="dir/")["Versions"]
+        gateway.star("backup", "all")
+        gateway.star("backup", "part", "--prefix", "photos/dir/")
+    for words in [["../part"], ["../all", "--prefix", "photos/dir/"]]:
+        with single(tmp_path / "new") as gateway:
+            gateway.star("restore", *words)
+            bucket = Bucket(gateway.client(), "photos")
+            assert bucket.list_object_versions()["Versions"] == wanted
+            assert bodies(bucket, "dir/a") == [data(1), data(0)]
+            assert bucket.get_object_lock_configuration()["ObjectLockConfiguration"]["ObjectLockEnabled"] == "Enabled"
+            assert "photos-2" not in contents(gateway.client())
+
+
+def flip(path: Path, text: bytes) -> bool:
+    """Flips a bit of `text` in a file, and returns whether the file has it."""
+    stored = bytearray(path.read_bytes())
+    if (at := stored.find(text)) >= 0:
+        stored[at] ^= 1
+        path.write_bytes(stored)
+    return at >= 0
+
+
+def test_a_damaged_version_costs_only_itself(tmp_path: Path) -> None:
+    old = b"<the old version>" + data(100_000)
+    with single(tmp_path, "--data", "data") as gateway:
+        bucket = Bucket.create(gateway.client(), "vault", ObjectLockEnabledForBucket=True)
+        version = bucket.put("ledger", old, ObjectLockLegalHoldStatus="ON")["VersionId"]
+        bucket.put("ledger", b"new")
+        gateway.star("backup", "file")
+    assert [path for path in tmp_path.glob("data/journal/*/*/values-*") if flip(path, b"<the old version>")]
+
+    with single(tmp_path, "--data", "data") as gateway:
+        failed = attempt(gateway, "backup", "file")
+        assert failed.returncode == 1 and 'damaged: the content of a version of "vault/ledger"' in failed.stderr
+        gateway.star("restore", "file", "--damaged")
+        assert bodies(Bucket(gateway.client(), "vault"), "ledger") == [b"new", old]
+
+    assert flip(tmp_path / "file", b"<the old version>")
+    for file in ["file.incomplete-1", "file"]:
+        with single(tmp_path) as gateway:
+            done = attempt(gateway, "restore", file)
+            assert done.returncode == 1 and "is incomplete" in done.stderr, done.stderr
+            assert f'version {version} of "vault/ledger" has no content' in done.stderr
+            assert bodies(Bucket(gateway.client(), "vault"), "ledger") == [b"new"]

@@ -5,15 +5,13 @@ use star_client::{
     CasOutcome, Condition, ErrorCode, Expiry, ObjectInfo, ObjectReader, StarClient, Version, WriteOptions,
 };
 use star_core::object::{CHUNK_BYTES, is_system};
-use star_s3::S3Error;
+use star_s3::{
+    S3Error,
+    restore::{Merger, Plan},
+};
 
 use super::{Status, Value};
-use crate::{
-    Error,
-    fetch::is_damaged,
-    file::is_plain,
-    s3::{Merger, Plan},
-};
+use crate::{Error, fetch::is_damaged, file::is_plain};
 
 /// When an object is written. Under every rule, it replaces a damaged object of the same version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

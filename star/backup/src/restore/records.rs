@@ -2,15 +2,13 @@
 
 use bytes::Bytes;
 use star_client::ObjectInfo;
+use star_s3::restore::{Merged, Merger, VersionOutcome, VersionStatus};
 
 use super::{
     Outcome, Status,
     object::{Rule, Target, Wanted},
 };
-use crate::{
-    Error,
-    s3::{Merged, Merger, VersionOutcome, VersionStatus},
-};
+use crate::Error;
 
 /// A record's key, description and value.
 pub(super) type Record = (String, ObjectInfo, Bytes);

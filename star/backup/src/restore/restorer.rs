@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use star_client::{Attributes, ObjectInfo, StarClient};
 use star_core::{Clock, Version, object::OBJECTS_LEVEL};
+use star_s3::restore::{MergeOptions, Merger, Role, classify};
 use tokio::task::LocalSet;
 
 use super::{
@@ -13,11 +14,7 @@ use super::{
     replaces_history,
     scheduler::Scheduler,
 };
-use crate::{
-    Error, cluster_state,
-    file::ObjectHeader,
-    s3::{MergeOptions, Merger, Role, classify},
-};
+use crate::{Error, cluster_state, file::ObjectHeader};
 
 /// The limits of a batch of version records.
 const VERSION_RECORDS_MAX: usize = 256;

@@ -65,8 +65,7 @@ pub(super) struct JournalSource<'a> {
 impl Source for JournalSource<'_> {
     async fn supply(&mut self, restorer: &mut Restorer<'_>) -> Result<(), Error> {
         // The iterator reads every value that it passes.
-        let Some(last) = self.objects.merged.objects.keys().filter(|key| restorer.wants(key.as_str())).next_back()
-        else {
+        let Some(last) = self.objects.merged.objects.keys().rfind(|key| restorer.wants(key.as_str())) else {
             return Ok(());
         };
         for (key, object) in self.objects.iter().take_while(|(key, _)| *key <= last) {
