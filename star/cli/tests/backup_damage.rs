@@ -1,11 +1,11 @@
 //! Tests of backups of damaged clusters, of restores from damaged backups, and of restores that select keys or change nothing.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, fs, io::Read, path::Path};
 
 use serde_json::{Value, json};
 use star::{BlockingClient, Options};
 use star_core::Key;
-use star_test_support::{Cluster, Place, Run, Signal, run_with_input, star, wait_until};
+use star_test_support::{Cluster, Place, Process, Run, Signal, run_with_input, star, wait_until};
 
 type Objects = BTreeMap<String, String>;
 
@@ -190,6 +190,27 @@ fn a_backup_has_the_served_stars_if_one_is_lost() {
         restored == objects && run.stderr.contains(&format!("star {} was not served", star_of("key-025"))),
         "{run:#?}"
     );
+}
+
+#[test]
+fn a_backup_keeps_its_objects_if_the_cluster_fails_during_the_run() {
+    let place = Place::new(1).without_journals();
+    let mut server = Cluster::serve(&place);
+    let objects = write(&place, "key-", 60, 200_000);
+    let mut backup = Process::spawn(star(place.path(), &["backup", "-", "--transport=tcp", "--timeout=4s"]));
+    let mut pipe = backup.stdout.take().expect("a pipe");
+    // The backup cannot finish until the pipe is read.
+    let mut bytes = vec![0; 100];
+    pipe.read_exact(&mut bytes).expect("the start of the backup");
+    server.kill("a");
+    pipe.read_to_end(&mut bytes).expect("the rest");
+    assert_eq!(backup.wait().expect("it ends").code(), Some(1));
+
+    let new = Place::new(1).without_journals();
+    let _new_server = Cluster::serve(&new);
+    let (run, restored) = restore_flawed(&new, &bytes);
+    assert!((5..objects.len()).contains(&restored.len()) && run.stderr.contains("the run ended early"), "{run:#?}");
+    assert!(restored.iter().eq(objects.iter().take(restored.len())));
 }
 
 #[test]
