@@ -1,9 +1,10 @@
 //! The log: one line an event, to standard error, as text for people or as JSON for programs.
 //!
 //! A log that takes no lines, or takes them slowly, never stops the program: lines are dropped and counted, and the count
-//! is logged when the log takes lines again.
+//! is logged when the log takes lines again. A repeated warning or error is logged once a minute, with a count.
 
 mod lines;
+mod repeats;
 mod rotation;
 
 use std::{
@@ -21,9 +22,12 @@ use tracing_subscriber::{
         FmtContext, FormatEvent, FormatFields,
         format::{Format, JsonFields, Writer},
     },
+    layer::SubscriberExt,
     registry::LookupSpan,
+    util::SubscriberInitExt,
 };
 
+use self::repeats::RepeatFilter;
 use crate::config::{LogConfig, LogFormat};
 
 /// Libraries that speak of every step they take, also where nothing is wrong: silent unless they are asked for by name.
@@ -52,10 +56,16 @@ pub fn init(config: &LogConfig, server: &str) -> Result<(), LogError> {
     let ansi = std::io::stderr().is_terminal();
     let server = server.to_owned();
     let set_up = match config.format {
-        LogFormat::Text => builder.with_ansi(ansi).event_format(Text { server, line: Format::default() }).try_init(),
+        LogFormat::Text => builder
+            .with_ansi(ansi)
+            .event_format(Text { server, line: Format::default() })
+            .finish()
+            .with(RepeatFilter)
+            .try_init(),
         LogFormat::Json => {
             let line = Format::default().json().flatten_event(true);
-            builder.with_ansi(false).fmt_fields(JsonFields::new()).event_format(Json { server, line }).try_init()
+            let builder = builder.with_ansi(false).fmt_fields(JsonFields::new());
+            builder.event_format(Json { server, line }).finish().with(RepeatFilter).try_init()
         }
     };
     // An error says that the process has a log already.

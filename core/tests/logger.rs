@@ -55,6 +55,31 @@ fn json_lines_are_objects_with_the_server() {
     assert_eq!((&line["message"], &line["stars"]), (&"a \"star\" is up".into(), &8.into()), "{line}");
 }
 
+/// Logs some problems a hundred times each.
+#[test]
+#[ignore = "child process"]
+fn child_that_repeats() {
+    logger::init(&LogConfig::default(), "a").unwrap();
+    for round in 0..100 {
+        for error in [format!("star {round} lacks {round} bytes"), format!("no response within {round}ms")] {
+            tracing::warn!(target: "star_s3::api", id = round, path = format!("/b/{round}"), error, "a request failed");
+        }
+        for path in ["log-1", "log-2"] {
+            tracing::error!(path, free = round, "cannot write");
+        }
+        tracing::warn!(star = round % 3, "a star is damaged");
+        tracing::info!("a round is over");
+    }
+}
+
+#[test]
+fn a_repeated_problem_is_logged_once_and_hides_no_other() {
+    let log = String::from_utf8(child_process("logger::child_that_repeats").output().unwrap().stderr).unwrap();
+    let counts =
+        ["lacks", "no response", "log-1", "log-2", "is damaged", "is over"].map(|text| log.matches(text).count());
+    assert_eq!(counts, [1, 1, 1, 1, 3, 100], "{log}");
+}
+
 #[test]
 fn a_level_that_is_no_filter_is_an_error() {
     let config = LogConfig { level: "a=b=c".to_owned(), format: LogFormat::Text };

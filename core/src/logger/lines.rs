@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use super::rotation::LogFile;
+use super::{repeats, rotation::LogFile};
 use crate::Clock;
 
 /// The most bytes of lines that wait to be written.
@@ -108,10 +108,10 @@ impl Queue {
 
     fn write_all(&self, mut writer: Writer) {
         loop {
-            let mut state = self.state();
-            while state.waiting.is_empty() {
-                state = self.filled.wait(state).unwrap_or_else(PoisonError::into_inner);
-            }
+            repeats::log_counts();
+            let pause = repeats::next_due().unwrap_or(Duration::MAX);
+            let waited = self.filled.wait_timeout_while(self.state(), pause, |state| state.waiting.is_empty());
+            let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
             let lines = std::mem::take(&mut state.waiting);
             state.waiting_bytes = 0;
             drop(state);
