@@ -248,6 +248,21 @@ pub trait Store {
         true
     }
 
+    /// Returns whether the values that are placed leave the memory reserve free. Only writes that free space may use it.
+    fn keeps_reserve(&self) -> bool {
+        true
+    }
+
+    /// Returns whether the reserves of memory and disk can take a placed value of this size.
+    fn has_reserve_for(&self, _value_bytes: usize) -> bool {
+        true
+    }
+
+    /// Like [`Store::place`], but a new key may also take one of the index entries that are kept in reserve.
+    fn place_in_reserve(&mut self, key: &Key, encoding: StoredEncoding, value_bytes: usize) -> Result<Place, NoSpace> {
+        self.place(key, encoding, value_bytes)
+    }
+
     /// Replaces what is noted of a star: whoever opens the store after a crash finds this note or the one before, whole.
     fn note(&mut self, star: StarId, note: &Note);
 
@@ -318,6 +333,16 @@ pub trait Store {
     /// Whether the disk of the journal has room for more objects. Where it has little, keys can still be deleted.
     fn has_disk_room(&self) -> bool {
         true
+    }
+
+    /// Like [`Store::has_disk_room`], but measures the disk again for a large value.
+    fn has_disk_room_for(&self, _value_bytes: usize) -> bool {
+        self.has_disk_room()
+    }
+
+    /// Returns since when the journal has been unable to write its next batch, for lack of space, inodes or file descriptors.
+    fn journal_blocked_since(&self) -> Option<Time> {
+        None
     }
 
     /// Since when the disk of the journal has kept writes waiting for too long, or has had too little room.

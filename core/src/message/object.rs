@@ -107,6 +107,30 @@ pub enum ObjectRequest {
         /// Only keys of these stars; of all if it is empty.
         stars: Vec<StarId>,
     },
+    /// A `Put` that may use the servers' reserve. From a client without admin rights, it is a plain `Put`. Since release 0.2.0.
+    PutFromReserve {
+        /// The key.
+        key: Key,
+        /// What is stored beside the bytes.
+        options: WriteOptions,
+        /// Uploaded runs in the key's star.
+        runs: Vec<Run>,
+        /// When to do it.
+        condition: Condition,
+        /// Names the write, so that it takes effect once.
+        request_id: RequestId,
+    },
+    /// A `Hold` that may use the servers' reserve. From a client without admin rights, it is a plain `Hold`. Since release 0.2.0.
+    HoldFromReserve {
+        /// The key of the object.
+        key: Key,
+        /// The hold's name.
+        hold: RunId,
+        /// The runs to keep.
+        runs: Vec<RunId>,
+        /// Names the write, so that it takes effect once.
+        request_id: RequestId,
+    },
 }
 
 /// What a write stores beside an object's bytes.
@@ -123,7 +147,9 @@ pub struct WriteOptions {
     pub modified_ms: Option<u64>,
     /// A hold in the key's star. The write fails with `INCOMPLETE` once that has ended.
     pub fence: Option<RunId>,
-    /// Whether the write may use the space that servers reserve for freeing space. It needs admin rights.
+    /// Whether the write may use the memory and disk space that servers reserve for freeing space. Chunks never use it.
+    ///
+    /// It has no effect without admin rights, or while a server is older than 0.2.0.
     #[serde(skip)]
     pub uses_reserve: bool,
 }
@@ -176,6 +202,8 @@ impl ObjectRequest {
     pub fn key(&self) -> Option<&Key> {
         match self {
             Self::Put { key, .. }
+            | Self::PutFromReserve { key, .. }
+            | Self::HoldFromReserve { key, .. }
             | Self::PutChunk { key, .. }
             | Self::Hold { key, .. }
             | Self::Read { key, .. }
@@ -187,14 +215,39 @@ impl ObjectRequest {
     /// Returns the request id of a write.
     pub fn request_id_mut(&mut self) -> Option<&mut RequestId> {
         match self {
-            Self::Put { request_id, .. } | Self::PutChunk { request_id, .. } | Self::Hold { request_id, .. } => {
-                Some(request_id)
-            }
+            Self::Put { request_id, .. }
+            | Self::PutFromReserve { request_id, .. }
+            | Self::PutChunk { request_id, .. }
+            | Self::Hold { request_id, .. }
+            | Self::HoldFromReserve { request_id, .. } => Some(request_id),
             Self::Read { .. }
             | Self::ReadChunk { .. }
             | Self::Scan { .. }
             | Self::DeletePrefix { .. }
             | Self::ListWithin { .. } => None,
+        }
+    }
+
+    /// Returns whether this is a write that may use the servers' reserve.
+    pub fn uses_reserve(&self) -> bool {
+        matches!(self, Self::PutFromReserve { .. } | Self::HoldFromReserve { .. })
+    }
+
+    /// Returns a `Put` or a `Hold` in the form that may, or may not, use the servers' reserve. Other requests stay as they are.
+    #[must_use]
+    pub fn using_reserve(self, uses_reserve: bool) -> Self {
+        match (self, uses_reserve) {
+            (Self::Put { key, options, runs, condition, request_id }, true) => {
+                Self::PutFromReserve { key, options, runs, condition, request_id }
+            }
+            (Self::PutFromReserve { key, options, runs, condition, request_id }, false) => {
+                Self::Put { key, options, runs, condition, request_id }
+            }
+            (Self::Hold { key, hold, runs, request_id }, true) => Self::HoldFromReserve { key, hold, runs, request_id },
+            (Self::HoldFromReserve { key, hold, runs, request_id }, false) => {
+                Self::Hold { key, hold, runs, request_id }
+            }
+            (other, _) => other,
         }
     }
 

@@ -46,7 +46,8 @@ pub fn store_object(
         return false; // A malformed message.
     }
     let value = values.split_to(value_bytes);
-    let Ok(place) = store.place(key, encoding, value_bytes) else { return false };
+    // The source may hold keys in its reserve.
+    let Ok(place) = store.place_in_reserve(key, encoding, value_bytes) else { return false };
     store.fill(place, 0, &value);
     store.publish(key, place, version, false);
     true

@@ -176,6 +176,11 @@ impl Lists {
         self.ready.extend(self.open.extract_if(.., |_, list| list.stars.contains(&star)).map(|(_, list)| list));
     }
 
+    /// Takes out a list that still waits, so that it can be refused.
+    pub fn take_waiting(&mut self, number: u64) -> Option<List> {
+        self.open.remove(&number)
+    }
+
     /// Takes out the next list that can be answered now.
     #[inline]
     pub fn next_ready(&mut self) -> Option<List> {

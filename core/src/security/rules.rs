@@ -7,7 +7,8 @@ use crate::{
     admission::refuse_request_id,
     ids::RequestId,
     message::{Condition, Local, ObjectRequest, RequestBody},
-    object::is_system,
+    object::{Attributes, is_system},
+    planted::is_planted,
 };
 
 /// An action that a key does not allow. The message completes the words "may not".
@@ -99,15 +100,23 @@ fn check_request(record: &KeyRecord, body: &mut RequestBody) -> Decision {
 
 fn check_object_request(record: &KeyRecord, request: &mut ObjectRequest) -> Decision {
     let rights = &record.rights;
+    if request.uses_reserve() && !rights.admin {
+        *request = request.clone().using_reserve(false);
+    }
     match request {
-        ObjectRequest::Put { key, condition, request_id, .. } => {
+        ObjectRequest::Put { key, options, condition, request_id, .. }
+        | ObjectRequest::PutFromReserve { key, options, condition, request_id, .. } => {
+            // A refusal would break clients that pass on the attributes that they have read.
+            if !rights.admin && !is_planted("forge-attribute") {
+                options.attributes.metadata.remove(Attributes::S3_ENTRY);
+            }
             check_write(record, key.as_str(), *condition, request_id)
         }
         ObjectRequest::PutChunk { key, request_id, .. } => {
             check_write(record, key.as_str(), Condition::Always, request_id)
         }
         // A slow reader takes a hold. Only who could read an object knows the random ids of its runs.
-        ObjectRequest::Hold { key, request_id, .. } => {
+        ObjectRequest::Hold { key, request_id, .. } | ObjectRequest::HoldFromReserve { key, request_id, .. } => {
             scope(record, request_id);
             check_read(rights, key.as_str())
         }

@@ -36,9 +36,9 @@ impl Operation {
             RequestBody::SetMany { .. } => Self::SetMany,
             RequestBody::Status => Self::Status,
             RequestBody::Object(request) => match **request {
-                ObjectRequest::Put { .. } => Self::Set,
+                ObjectRequest::Put { .. } | ObjectRequest::PutFromReserve { .. } => Self::Set,
                 ObjectRequest::PutChunk { .. } => Self::SetChunk,
-                ObjectRequest::Hold { .. } => Self::Other,
+                ObjectRequest::Hold { .. } | ObjectRequest::HoldFromReserve { .. } => Self::Other,
                 ObjectRequest::Read { .. } => Self::Get,
                 ObjectRequest::ReadChunk { .. } => Self::GetChunk,
                 ObjectRequest::Scan { .. } | ObjectRequest::ListWithin { .. } => Self::List,

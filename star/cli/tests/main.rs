@@ -25,6 +25,7 @@ mod plane;
 mod reader_histories;
 mod recover;
 mod replace_all;
+mod reserve;
 mod restarts;
 mod restore_journal;
 mod s3_command;

@@ -3,7 +3,7 @@
 use std::{pin::Pin, time::Duration};
 
 use star_core::{
-    Clock, ErrorCode, Key, Time,
+    Clock, ErrorCode, Failure, Key, Time,
     message::{Request, RequestBody, Response, ResponseBody},
     network::NetworkError,
 };
@@ -56,6 +56,7 @@ impl StarClient {
     async fn go(&self, request: &Request, mut course: Course) -> Outcome {
         let servers = &self.inner.servers;
         let mut may_be_done = false;
+        let mut is_unfinished = false;
         loop {
             let directory = servers.directory();
             directory.look_after_silent();
@@ -82,6 +83,13 @@ impl StarClient {
             if is_bulk(request) && course.attempt.number < BULK_ATTEMPTS_MAX {
                 course.deadline = course.deadline + Clock.now().since(began);
             }
+            if is_unfinished && let ClientError::Refused(Failure { code: ErrorCode::NoSpace, message }) = &error {
+                // After `NO_SPACE`, callers write again under a new request id.
+                let text =
+                    format!("an earlier attempt of the write may still be applied. The last one failed: {message}");
+                return (Err(ClientError::refused(ErrorCode::Unfinished, text)), true);
+            }
+            is_unfinished |= error.has_code(ErrorCode::Unfinished);
             if !error.retry() || Clock.now() + course.pause >= course.deadline {
                 return (Err(error), may_be_done);
             }

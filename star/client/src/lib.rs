@@ -118,6 +118,8 @@ struct Inner {
     under_way: AtomicUsize,
     refresh: refresh::Schedule,
     no_space: objects::RetryQueue,
+    /// A queue of its own, so that writes that free space do not wait behind those that need it.
+    no_space_in_reserve: objects::RetryQueue,
 }
 
 /// Counts a request as long as it is under way.
@@ -178,7 +180,10 @@ impl StarClient {
         let servers = Servers::discover(&addrs, &options).await?;
         let (names, under_way) = (Names::new(), AtomicUsize::new(0));
         let (refresh, no_space) = (refresh::Schedule::new(), objects::RetryQueue::default());
-        Ok(Self { inner: Arc::new(Inner { servers, options, names, under_way, refresh, no_space }) })
+        let no_space_in_reserve = objects::RetryQueue::default();
+        Ok(Self {
+            inner: Arc::new(Inner { servers, options, names, under_way, refresh, no_space, no_space_in_reserve }),
+        })
     }
 
     /// Returns the addresses of the servers that this client currently uses. Another client can connect with them.

@@ -4,6 +4,7 @@ mod fence;
 mod hold;
 mod no_space;
 mod reader;
+mod reserve;
 mod staged;
 mod upload;
 mod writer;
@@ -127,9 +128,15 @@ impl StarClient {
         options: WriteOptions,
         condition: Condition,
     ) -> Result<CasOutcome, ClientError> {
+        let uses_reserve = options.uses_reserve;
         let request = ObjectRequest::Put { key: key.clone(), options, runs, condition, request_id: RequestId::Unnamed };
-        let request = request.with_value(value);
-        outcome(self.inner.no_space.run(|| self.call_object(request.clone())).await?.body)
+        let response = if uses_reserve {
+            Box::pin(self.call_with_reserve(request, value)).await
+        } else {
+            let request = request.with_value(value);
+            self.inner.no_space.run(|| self.call_object(request.clone())).await
+        };
+        outcome(response?.body)
     }
 
     /// Returns a writer that stores a stream of any length under `key`, with bounded memory.
@@ -309,7 +316,7 @@ pub(crate) fn explain_old_server(error: ClientError) -> ClientError {
 /// Keeps `DISABLED` from being reported for a PUT of which an earlier attempt may have been applied, at the end of an upgrade. Its caller
 /// would write the object a second time, as a plain value.
 pub(crate) fn keep_doubt(request: &Request, error: ClientError) -> ClientError {
-    let is_put = matches!(&request.body, RequestBody::Object(object) if matches!(**object, ObjectRequest::Put { .. }));
+    let is_put = matches!(&request.body, RequestBody::Object(object) if matches!(**object, ObjectRequest::Put { .. } | ObjectRequest::PutFromReserve { .. }));
     if is_put && explain_old_server(error.clone()).has_code(ErrorCode::Disabled) {
         let text = "the write may or may not have been applied: one server did not respond, and another does not accept it yet";
         return ClientError::refused(ErrorCode::Unfinished, text);

@@ -73,6 +73,11 @@ impl DiskHealth {
         self.fast_for.store(wanted.as_nanos() as u64, Relaxed);
     }
 
+    /// Returns the start of the batch in flight.
+    pub(crate) fn batch_begun(&self) -> Option<Time> {
+        Some(Time(self.begun.load(Relaxed))).filter(|begun| begun.0 > 0)
+    }
+
     pub(crate) fn is_nearly_full(&self) -> bool {
         self.nearly_full_since.load(Relaxed) != 0
     }

@@ -196,7 +196,33 @@ impl Engine {
 
     /// Removes the ballast file, if there is one, to make space for a snapshot.
     pub fn release_ballast(&self) {
-        self.shared.release_ballast();
+        self.shared.shrink_ballast(u64::MAX);
+    }
+
+    /// Frees at least `bytes` of the ballast, or all of it, to make space for a snapshot. Returns false if there is none.
+    pub fn shrink_ballast(&self, bytes: u64) -> bool {
+        self.shared.shrink_ballast(bytes)
+    }
+
+    /// Sets the bytes that snapshots of all stars would write. The ballast holds that much, up to a limit.
+    pub fn expect_snapshots(&self, bytes: u64) {
+        self.shared.gauges.expected_snapshot_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Measures the disk, so that [`Engine::has_space`] notices if another program has filled it. This makes a system call.
+    pub fn measure_space(&self) {
+        self.shared.notice_full_disk();
+    }
+
+    /// Returns this journal's share of the disk's free space, with its ballast. This makes a system call.
+    pub fn usable_bytes(&self) -> u64 {
+        self.shared.usable_bytes()
+    }
+
+    /// Returns the start of the batch in flight, if it waits for disk space, an inode or a file descriptor.
+    pub fn blocked_since(&self) -> Option<Time> {
+        let is_blocked = self.shared.gauges.blocked_threads.load(Ordering::Relaxed) > 0;
+        is_blocked.then(|| self.shared.health.batch_begun())?
     }
 
     /// Returns whether the disk is nearly full or within `margin` of that, given [this journal's share](IoPool::available_bytes).

@@ -46,6 +46,8 @@ pub(crate) struct Volume {
     pub(crate) is_memory: bool,
     /// `u64::MAX` if the file system reports no size.
     pub(crate) free_bytes: u64,
+    /// `u64::MAX` if the file system has no fixed number of inodes.
+    pub(crate) free_inodes: u64,
 }
 
 /// Operations on paths. A creation, rename or removal is durable only after an fsync of its directory.
@@ -81,6 +83,11 @@ pub(crate) trait File: Debug + Send + Sync {
     fn try_lock(&self, is_shared: bool) -> Result<(), TryLockError>;
     /// Maps the file with all pages read in. `None` if a page is unreadable, or the kernel cannot tell.
     fn map(&self) -> Option<Mmap>;
+
+    /// Takes disk space for the bytes from `start` to `end`, which hold nothing yet.
+    fn allocate(&self, start: u64, end: u64) -> io::Result<()> {
+        self.write_all_at(&vec![0; (end - start) as usize], start)
+    }
 
     /// Writes consecutive slices, with as few calls as possible.
     fn write_all_vectored_at(&self, slices: &mut [IoSlice<'_>], mut at: u64) -> io::Result<()> {
@@ -179,7 +186,8 @@ impl FileSystem for Os {
         let found = rustix::fs::statfs(path)?;
         let unit = if found.f_frsize > 0 { found.f_frsize } else { found.f_bsize } as u64;
         let free_bytes = if found.f_blocks == 0 { u64::MAX } else { found.f_bavail.saturating_mul(unit) };
-        Ok(Volume { is_memory: matches!(found.f_type as u32, TMPFS | RAMFS), free_bytes })
+        let free_inodes = if found.f_files == 0 { u64::MAX } else { found.f_ffree };
+        Ok(Volume { is_memory: matches!(found.f_type as u32, TMPFS | RAMFS), free_bytes, free_inodes })
     }
 
     fn boot_id(&self) -> io::Result<String> {
@@ -223,6 +231,13 @@ impl File for OsFile {
             at += written as u64;
         }
         Ok(())
+    }
+
+    fn allocate(&self, start: u64, end: u64) -> io::Result<()> {
+        match rustix::fs::fallocate(&self.0, rustix::fs::FallocateFlags::empty(), start, end - start) {
+            Err(rustix::io::Errno::OPNOTSUPP) => self.write_all_at(&vec![0; (end - start) as usize], start),
+            result => Ok(result?),
+        }
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {

@@ -148,7 +148,12 @@ impl IoPool {
     }
 
     /// Returns this journal's equal share of the disk's free space, less what queued jobs will write. This makes a system call.
+    ///
+    /// It is 0 if no further file can be created.
     pub fn available_bytes(&self) -> u64 {
+        if !self.work.journal.can_create_file() {
+            return 0;
+        }
         let share = self.files().free_share(self.work.journal.journals_on_disk());
         share.saturating_sub(self.work.waiting_bytes.load(Relaxed))
     }

@@ -21,6 +21,7 @@
 //! `DESIGN/durable.md` describes the formats.
 
 mod archive;
+mod ballast;
 mod batch;
 mod checkpoint;
 mod contents;

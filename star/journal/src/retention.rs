@@ -232,6 +232,10 @@ impl Retention {
         (self.damaged.len() + self.stars.iter().filter(|star| star.is_damaged).count()) as u64
     }
 
+    pub(crate) fn stars_without_snapshot(&self) -> u64 {
+        self.stars.iter().filter(|star| star.snapshot.is_none()).count() as u64
+    }
+
     pub(crate) fn has_all_snapshots(&self) -> bool {
         self.stars.iter().all(|star| star.snapshot.is_some())
     }

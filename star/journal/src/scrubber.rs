@@ -53,6 +53,7 @@ impl Scrubber {
 
     /// Runs until the engine closes or fails.
     pub(crate) fn run(mut self) {
+        self.shared.keep_ballast();
         let rate = self.shared.options.scrub_bytes_per_second;
         let interval = self.shared.options.scrub_interval;
         let mut pause = interval.min(FIRST_PAUSE);

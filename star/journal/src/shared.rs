@@ -17,6 +17,7 @@ use tracing::{info, warn};
 
 use crate::{
     Event, JournalOptions,
+    ballast::Ballast,
     directory::{Directory, Name},
     disk_health::DiskHealth,
     fs::{File, if_found, is_out_of_descriptors},
@@ -82,7 +83,10 @@ pub(crate) struct Gauges {
     pub(crate) unstored_bytes: AtomicU64,
     /// How many other journals share the disk.
     pub(crate) neighbours: AtomicU64,
-    pub(crate) has_ballast: AtomicBool,
+    /// The bytes that snapshots of all stars would write.
+    pub(crate) expected_snapshot_bytes: AtomicU64,
+    /// How many threads wait for disk space or for a file descriptor.
+    pub(crate) blocked_threads: AtomicU64,
     /// How long the log may get before snapshots shorten it.
     pub(crate) log_bytes_max: AtomicU64,
     /// The log is much longer than that, so writes wait for the snapshot in flight.
@@ -111,7 +115,7 @@ pub(crate) struct Gauges {
     pub(crate) scrubbed_at: AtomicU64,
 }
 
-/// Locks are taken in this order: `reclaiming`, `log`, then `retention` or `waiting`.
+/// Locks are taken in this order: `reclaiming`, `log`, then `retention`, `waiting` or `ballast`.
 pub(crate) struct Shared {
     pub(crate) options: JournalOptions,
     pub(crate) directory: Directory,
@@ -120,6 +124,7 @@ pub(crate) struct Shared {
     pub(crate) log: Mutex<Log>,
     pub(crate) retention: Mutex<Retention>,
     pub(crate) waiting: Mutex<Waiting>,
+    pub(crate) ballast: Mutex<Ballast>,
     pub(crate) has_work: Condvar,
     is_synced: Condvar,
     pub(crate) values: Arc<ValueLog>,
@@ -156,6 +161,7 @@ impl Shared {
             log: Mutex::new(log),
             retention: Mutex::new(retention),
             waiting: Mutex::default(),
+            ballast: Mutex::default(),
             has_work: Condvar::new(),
             is_synced: Condvar::new(),
             values,
@@ -233,13 +239,16 @@ impl Shared {
         loop {
             match attempt() {
                 Err(error) if is_full(&error) && self.remove_spare().is_ok_and(|removed| removed) => {}
-                Err(error) if is_full(&error) && self.release_ballast() => {}
+                Err(error) if is_full(&error) && self.release_some_ballast() => {}
                 Err(error) if (is_full(&error) || is_out_of_descriptors(&error)) && !is_over() => {
                     if !std::mem::replace(&mut has_waited, true) {
+                        self.gauges.blocked_threads.fetch_add(1, Ordering::Relaxed);
                         // The next written batch measures the free space, and ends this state.
-                        self.health.set_nearly_full(Some(Clock.now()));
+                        if !self.health.is_nearly_full() {
+                            self.health.set_nearly_full(Some(Clock.now()));
+                        }
                         if is_full(&error) {
-                            warn!(%directory, %error, "the journal's disk is full, so writes are blocked: free space on it");
+                            warn!(%directory, %error, "the journal's disk is full, so writes are blocked: free space on it, or inodes if `df -i` shows none");
                         } else {
                             warn!(%directory, %error, "the journal is out of file descriptors, so writes are blocked: raise `ulimit -n`");
                         }
@@ -247,6 +256,7 @@ impl Shared {
                     std::thread::park_timeout(RETRY_PAUSE);
                 }
                 done => {
+                    self.gauges.blocked_threads.fetch_sub(has_waited.into(), Ordering::Relaxed);
                     if has_waited && done.is_ok() {
                         info!(%directory, "journal writes have resumed");
                     }

@@ -66,7 +66,9 @@ impl SnapshotWriter {
             match command {
                 Command::Begin { ticket, state, turn } => {
                     self.end(None);
-                    let file = NewSnapshot::begin(&self.shared.directory, ticket.star, &state);
+                    // This takes an inode from the ballast if necessary, and does not wait for one.
+                    let file =
+                        self.shared.retry(|| true, || NewSnapshot::begin(&self.shared.directory, ticket.star, &state));
                     self.in_flight = Some(InFlight { ticket, turn, file });
                 }
                 Command::Piece(Piece::Objects(objects)) => {

@@ -1,22 +1,22 @@
-//! Reserves disk space so that deletes and snapshots still work on a nearly full disk. It computes how much the journal's own writes must
-//! leave free, and keeps a ballast file to delete when other programs fill the disk.
+//! Reserves disk space and inodes, so that deletes and snapshots still work on a nearly full disk. It computes how much the journal's own
+//! writes must leave free, and detects when less is.
 
 use std::{path::Path, sync::atomic::Ordering::Relaxed};
 
+use star_core::Clock;
+use tracing::{info, warn};
+
 use crate::{
-    directory::Name,
-    fs::{FileSystem, Mode},
+    fs::{FileSystem, Volume},
     shared::Shared,
 };
 
 /// The disk space that is kept free for deletes and compaction.
-const KEPT_FREE_BYTES: u64 = 64 << 20;
+pub(crate) const KEPT_FREE_BYTES: u64 = 64 << 20;
 
-/// The ballast file's name; no log file has number 0. Like every spare file it is removed at startup, which frees space on a full disk.
-const BALLAST: Name = Name::Spare(0);
-
-/// The ballast is this fraction of a log file.
-const BALLAST_DIVISOR: u64 = 4;
+/// The free inodes, for each journal, below which the disk is nearly full, and from which it is usable again.
+const KEPT_FREE_INODES: u64 = 3;
+const RECOVERED_INODES: u64 = 4;
 
 impl Shared {
     /// Returns the free space below which the disk is nearly full.
@@ -52,27 +52,69 @@ impl Shared {
         }
     }
 
-    /// Writes the ballast file if it is missing, the disk has space, and the journal is large enough for deletes to free some.
-    pub(crate) fn keep_ballast(&self) {
-        let segment_bytes = self.options.segment_bytes;
-        let directory = &self.directory;
-        let bytes = segment_bytes / BALLAST_DIVISOR;
-        if self.gauges.has_ballast.load(Relaxed)
-            || self.backlog() + self.values.bytes() < segment_bytes
-            || self.values.free_bytes() < KEPT_FREE_BYTES / 2 + bytes
-        {
-            return;
+    /// Measures the disk.
+    pub(crate) fn volume(&self) -> Option<Volume> {
+        self.directory.fs.volume(&self.directory.path).ok()
+    }
+
+    /// Returns this journal's share of the free space, with its ballast.
+    pub(crate) fn usable_bytes(&self) -> u64 {
+        self.values.free_share(self.journals_on_disk()).saturating_add(self.ballast.lock().bytes)
+    }
+
+    /// Returns whether the disk has a free inode, or the ballast has one.
+    pub(crate) fn can_create_file(&self) -> bool {
+        self.ballast.lock().inodes > 0 || self.volume().is_none_or(|volume| volume.free_inodes > 0)
+    }
+
+    /// Returns whether a disk has less than the journal needs. A disk that is nearly full needs a margin to count as usable again.
+    pub(crate) fn is_short(&self, volume: Volume) -> bool {
+        let (bytes, inodes) = if self.health.is_nearly_full() {
+            (self.recovered_bytes(), RECOVERED_INODES)
+        } else {
+            (self.reserved_bytes(), KEPT_FREE_INODES)
+        };
+        volume.free_bytes < bytes || volume.free_inodes < inodes * self.journals_on_disk()
+    }
+
+    /// Updates whether the disk is nearly full. The remaining space is then reserved for deletes, and for snapshots, which shorten the log.
+    pub(crate) fn check_free_space(&self) {
+        let Some(mut volume) = self.volume() else { return };
+        if self.is_short(volume) && self.remove_spare().is_ok_and(|removed| removed) {
+            volume = self.volume().unwrap_or(volume);
         }
-        let path = directory.path_of(BALLAST);
-        match directory.fs.open(&path, Mode::Write).and_then(|file| file.write_all_at(&vec![0; bytes as usize], 0)) {
-            Ok(()) => self.gauges.has_ballast.store(true, Relaxed),
-            Err(_) => drop(directory.remove(&path)),
+        if self.is_short(volume) {
+            self.record_nearly_full(volume);
+        } else if self.health.is_nearly_full() {
+            self.health.set_nearly_full(None);
+            info!(directory = %self.directory.path.display(), free = volume.free_bytes, "the journal's disk has enough free space again");
         }
     }
 
-    /// Removes the ballast file, because the disk is full. Returns false if there is none.
-    pub(crate) fn release_ballast(&self) -> bool {
-        self.gauges.has_ballast.swap(false, Relaxed) && self.directory.remove(&self.directory.path_of(BALLAST)).is_ok()
+    /// Marks the disk as nearly full if it is, without removing a file. Only [`Self::check_free_space`] ends that state.
+    pub(crate) fn notice_full_disk(&self) {
+        if self.health.is_nearly_full() {
+            return;
+        }
+        let Some(volume) = self.volume().filter(|volume| self.is_short(*volume)) else { return };
+        // Removing spare files may be enough, unless the disk has lost much space at once.
+        if volume.free_bytes < KEPT_FREE_BYTES / 2 || volume.free_inodes < KEPT_FREE_INODES {
+            self.record_nearly_full(volume);
+            // The log's thread then measures the disk at intervals.
+            drop(self.waiting.lock());
+            self.has_work.notify_all();
+        }
+    }
+
+    fn record_nearly_full(&self, volume: Volume) {
+        if self.health.is_nearly_full() {
+            return;
+        }
+        self.health.set_nearly_full(Some(Clock.now()));
+        let directory = self.directory.path.display();
+        let lacks = if volume.free_inodes < KEPT_FREE_INODES * self.journals_on_disk() { "inodes" } else { "bytes" };
+        warn!(%directory, lacks, free = volume.free_bytes, needed = self.reserved_bytes(), "the journal's disk is nearly full: free space on it. \
+               The other servers continue without this one where they can; otherwise writes that need space are refused, but deletes still work");
     }
 }
 

@@ -7,6 +7,7 @@ use star_core::StarId;
 
 use crate::{
     Engine, Event, Journal, JournalError, JournalOptions,
+    ballast::Ballast,
     checkpoint::CheckpointFile,
     directory::{Directory, Name},
     fs::Mode,
@@ -43,7 +44,7 @@ impl Journal {
         let Self {
             options, directory, lock, listing, is_incomplete, lacks_end, values, log, checkpoint, damage, ..
         } = self;
-        listing.leftovers.iter().try_for_each(|path| directory.remove(path))?;
+        let ballast = Ballast::adopt(&directory, &listing.leftovers)?;
         if log.segments.is_empty() {
             directory.sync_parents()?;
         }
@@ -64,7 +65,9 @@ impl Journal {
         // This also covers renames that a killed process left unsynced.
         directory.sync()?;
         file.write_watermark(log.durable);
-        Ok((Shared::new(options, directory, lock, log, retention, values, (is_incomplete, lacks_end), notify), file))
+        let shared = Shared::new(options, directory, lock, log, retention, values, (is_incomplete, lacks_end), notify);
+        *shared.ballast.lock() = ballast;
+        Ok((shared, file))
     }
 
     fn retention(&self, stars: u16, mut referenced: Vec<BTreeSet<u32>>) -> Retention {

@@ -68,6 +68,8 @@ pub(crate) struct Log {
     end: u64,
     /// The length of the file. The padding of the last batch may be missing.
     written: u64,
+    /// Whether the file grows ahead of its batches.
+    pub(crate) preallocates: bool,
     chain: Chain,
     /// The number of the last batch that is known to be durable.
     pub(crate) durable: u64,
@@ -142,6 +144,7 @@ impl Log {
             block,
             end: FIRST_BATCH as u64,
             written,
+            preallocates: true,
             chain,
             durable: chain.number(),
             recent: VecDeque::from([RecentBatch::default()]),
@@ -214,6 +217,11 @@ impl Log {
         self.end > FIRST_BATCH as u64 && self.end + batch as u64 > self.options.segment_bytes
     }
 
+    /// Returns the offset behind the last batch.
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.end
+    }
+
     /// Returns the length of the file.
     pub(crate) fn bytes(&self) -> u64 {
         self.written
@@ -242,7 +250,7 @@ impl Log {
         }
         if grows {
             self.written = end;
-            if self.block == BLOCK && bytes <= GROWS_FOR_BYTES_MAX {
+            if self.preallocates && self.block == BLOCK && bytes <= GROWS_FOR_BYTES_MAX {
                 // A failed preallocation only makes later batches slower.
                 let _ = self.grow();
             }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use star_core::{Clock, Time};
-use tracing::{info, warn};
+use tracing::warn;
 
 use crate::{
     Event,
@@ -39,6 +39,9 @@ const CHECKPOINT_POLL: Duration = Duration::from_millis(50);
 /// On a nearly full disk, a log file is sealed at this fraction of its usual length.
 const EARLY_SEAL_DIVISOR: u64 = 4;
 
+/// No file is sealed early with less free space than this.
+const SEAL_FREE_BYTES_MIN: u64 = 128 << 10;
+
 fn bytes_of(turns: &[Vec<u8>]) -> usize {
     turns.iter().map(Vec::len).sum()
 }
@@ -58,8 +61,10 @@ pub(crate) struct WalWriter {
     has_lost_file: bool,
     /// The length of the log when the free space was last measured.
     measured_at_bytes: u64,
-    /// The disk is nearly full, and the next batch goes into a new file.
-    seals_early: bool,
+    /// On a nearly full disk, the length from which the next batch goes into a new file.
+    seals_at_bytes: u64,
+    /// So little space is left that the log takes none for preallocation or for probes.
+    is_scarce: bool,
 }
 
 enum Next {
@@ -69,6 +74,8 @@ enum Next {
         last_value: Option<Spot>,
     },
     Sync,
+    /// Measure the free space, without writing.
+    Measure,
     /// Store these records of a durable turn.
     Checkpoint {
         turn: u64,
@@ -91,7 +98,8 @@ impl WalWriter {
             is_settled,
             has_lost_file: false,
             measured_at_bytes,
-            seals_early: false,
+            seals_at_bytes: u64::MAX,
+            is_scarce: false,
         }
     }
 
@@ -115,6 +123,7 @@ impl WalWriter {
                     self.let_snapshots_catch_up(bytes_of(&turns) as u64);
                 }
                 Next::Sync => self.sync(&mut shared.log.lock())?,
+                Next::Measure => self.measure(),
                 Next::Checkpoint { turn, records: bytes } => {
                     let batch = shared.log.lock().batch_of(turn);
                     if let Some((batch, ends_batch)) = batch {
@@ -150,6 +159,9 @@ impl WalWriter {
                 None => shared.has_work.wait(&mut waiting),
                 Some(pause) => {
                     if shared.has_work.wait_for(&mut waiting, pause).timed_out() && due.is_none() && probe.is_some() {
+                        if self.is_scarce {
+                            return Next::Measure;
+                        }
                         // An empty batch shows whether the disk has recovered.
                         waiting.turns.push(Vec::new());
                     }
@@ -215,10 +227,12 @@ impl WalWriter {
             }
             self.checkpoint.keep_linked(&shared.directory);
         }
-        let seals_early = std::mem::take(&mut self.seals_early);
-        if seals_early || log.is_full(bytes_of(turns)) || shared.gauges.needs_new_file.load(Ordering::Acquire) {
+        let is_long = log.used_bytes() > self.seals_at_bytes || log.is_full(bytes_of(turns));
+        // Without an inode for the next file, this one grows further.
+        if is_long && shared.can_create_file() || shared.gauges.needs_new_file.load(Ordering::Acquire) {
             self.begin_file(log)?;
         }
+        log.preallocates = !self.is_scarce;
         shared.retry(|| shared.is_over(), || log.add(turns, last))?;
         self.written = last;
         if !log.is_linked() {
@@ -335,34 +349,36 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Updates whether the disk is nearly full. The remaining space is then reserved for snapshots, which shorten the log.
+    /// Measures a disk with very little space, and has the log file sealed if that is due.
+    fn measure(&mut self) {
+        self.check_free_space(true);
+        if self.shared.log.lock().used_bytes() > self.seals_at_bytes && self.shared.can_create_file() {
+            self.shared.write_empty_batch(|_| ());
+        }
+    }
+
+    /// Measures the disk if the journal has grown, or if the disk is nearly full.
     fn check_free_space(&mut self, has_values: bool) {
-        let Shared { directory, gauges, health, .. } = &*self.shared;
+        let shared = &*self.shared;
+        let Shared { gauges, health, options, .. } = shared;
         let log_bytes = gauges.sealed_bytes.load(Ordering::Relaxed) + gauges.current_bytes.load(Ordering::Relaxed);
-        let was_nearly_full = health.is_nearly_full();
-        if std::mem::replace(&mut self.measured_at_bytes, log_bytes) == log_bytes && !was_nearly_full && !has_values {
+        if std::mem::replace(&mut self.measured_at_bytes, log_bytes) == log_bytes
+            && !health.is_nearly_full()
+            && !has_values
+        {
             return;
         }
-        let needed = if was_nearly_full { self.shared.recovered_bytes() } else { self.shared.reserved_bytes() };
-        let free = || directory.fs.volume(&directory.path).map(|volume| volume.free_bytes);
-        let Ok(mut free_bytes) = free() else { return };
-        if free_bytes < needed && self.shared.remove_spare().is_ok_and(|removed| removed) {
-            free_bytes = free().unwrap_or(free_bytes);
-        }
-        let is_nearly_full = free_bytes < needed;
+        shared.check_free_space();
+        let usable_bytes = if health.is_nearly_full() { shared.usable_bytes() } else { u64::MAX };
+        let early_bytes = options.segment_bytes / EARLY_SEAL_DIVISOR;
+        self.is_scarce = usable_bytes < 2 * early_bytes;
         // Deletes fill the log too, and snapshots can free only sealed files.
-        let early_bytes = self.shared.options.segment_bytes / EARLY_SEAL_DIVISOR;
-        self.seals_early =
-            is_nearly_full && free_bytes > early_bytes && gauges.current_bytes.load(Ordering::Relaxed) > early_bytes;
-        if is_nearly_full != was_nearly_full {
-            health.set_nearly_full(is_nearly_full.then(|| Clock.now()));
-        }
-        let directory = directory.path.display();
-        if is_nearly_full && !was_nearly_full {
-            warn!(%directory, free = free_bytes, needed, "the journal's disk is nearly full: free space on it. The other servers \
-                   continue without this one where they can; otherwise writes that need space are refused, but deletes still work");
-        } else if was_nearly_full && !is_nearly_full {
-            info!(%directory, free = free_bytes, "the journal's disk has enough free space again");
-        }
+        self.seals_at_bytes = if !health.is_nearly_full() || usable_bytes < SEAL_FREE_BYTES_MIN {
+            u64::MAX
+        } else if self.is_scarce && shared.sealed_backlog() == 0 {
+            (usable_bytes / EARLY_SEAL_DIVISOR).max(SEAL_FREE_BYTES_MIN)
+        } else {
+            early_bytes
+        };
     }
 }

@@ -6,6 +6,7 @@
 //! a change of view, and `repair` heals what a broken link lost. The whole design is in `DESIGN/star.md`.
 
 mod acks;
+mod blocked_journal;
 mod catch_up;
 mod commit;
 pub mod config;
@@ -28,6 +29,7 @@ mod read;
 mod recent_changes;
 mod repair;
 pub mod replica;
+mod reserve;
 mod resume;
 mod ring;
 pub mod salvage;

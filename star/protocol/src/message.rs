@@ -179,7 +179,8 @@ pub enum Body {
     },
     /// To the leader: the sender is short of memory, so ask before each write.
     MemoryLow,
-    /// From the leader to an origin: the reason for this write's [`Outcome::NoSpace`] is the disk.
+    /// From the leader to an origin: the reason for this write's [`Outcome::NoSpace`] is the disk. Members send it too. With the write number 0,
+    /// it says that the sender cannot write its journal (see `blocked_journal`).
     DiskFull {
         /// The write.
         write: WriteId,
@@ -232,7 +233,7 @@ pub struct WriteHead {
     /// The value's length; 0 for a delete.
     pub value_bytes: u32,
     /// How many numbers before this write's the origin's oldest unfinished write of this star is: all that are older
-    /// are finished, so a late copy of one is dropped.
+    /// are finished, so a late copy of one is dropped. Bit 63 is not part of the number: it marks a write that may use the reserve.
     pub behind: u64,
     /// To whom the receiver passes it on.
     pub pass_on: PassOn,

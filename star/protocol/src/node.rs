@@ -30,6 +30,7 @@ use super::{
     objects::Arrived,
     peer_batch::Section,
     replica::Replica,
+    reserve::Allowance,
     status::PlaneStatus,
 };
 
@@ -291,7 +292,7 @@ impl<S: Store> Requests<Message> for StarNode<S> {
 
     fn begin<E: Effects<Message>>(&mut self, effects: &mut E, asker: Asker, write: NewWrite) {
         let (replica, mut cx) = self.parts(write.key.star(self.config.stars).0.into(), effects);
-        replica.begin(&mut cx, asker, write);
+        replica.begin(&mut cx, asker, write, Allowance::Ordinary);
     }
 
     fn list<E: Effects<Message>>(&mut self, _effects: &mut E, list: List) {

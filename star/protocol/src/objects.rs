@@ -28,6 +28,7 @@ use crate::{
     context::Context,
     message::Message,
     replica::{Buffered, Replica},
+    reserve::Allowance,
 };
 
 /// The leader starts no delete of its own while this many of the star's writes are uncommitted, so that clients' writes come first.
@@ -66,7 +67,8 @@ impl Replica {
         let operation = Operation::Delete;
         let request_id = RequestId::Unnamed;
         let value = Bytes::new();
-        self.originate(cx, None, NewWrite { key, operation, condition, request_id, value, is_admitted: true }, None);
+        let write = NewWrite { key, operation, condition, request_id, value, is_admitted: true };
+        self.originate(cx, None, write, None, Allowance::Ordinary);
     }
 
     /// Deletes expired objects and unreferenced chunks, and continues the reads that wait for chunks or for expiry.

@@ -17,6 +17,7 @@ use super::{
     context::Context,
     message::{Body, Message, PassOn, WriteHead, WriteId},
     replica::{Buffered, Replica},
+    reserve::Allowance,
     ring::{RINGS, links_of, next_on_ring, ring_of},
     sessions::Standing,
     space::FREE_MEMORY,
@@ -29,8 +30,9 @@ impl Replica {
         cx: &mut Context<'_, S, E>,
         asker: Asker,
         write: NewWrite,
+        allowance: Allowance,
     ) {
-        let refusal = self.refuse_service(cx).or_else(|| {
+        let refusal = self.refuse_service(cx).or_else(|| self.refuse_while_blocked(cx)).or_else(|| {
             if write.is_admitted { None } else { cx.refuse_overload(charged_bytes(write.value.len() as u32)) }
         });
         if let Some(refusal) = refusal {
@@ -38,13 +40,13 @@ impl Replica {
             return;
         }
         let place = match write.operation {
-            Operation::Set(encoding) => match place(cx, &write.key, encoding, &write.value) {
+            Operation::Set(encoding) => match place(cx, &write.key, encoding, &write.value, allowance) {
                 Ok(place) => Some(place),
                 Err(refusal) => return cx.answer(asker, &refusal, &[]),
             },
             Operation::Delete => None,
         };
-        self.originate(cx, Some(asker), write, place);
+        self.originate(cx, Some(asker), write, place, allowance);
         self.advance(cx);
     }
 
@@ -56,6 +58,7 @@ impl Replica {
         asker: Option<Asker>,
         write: NewWrite,
         place: Option<Place>,
+        allowance: Allowance,
     ) {
         let value_bytes = write.value.len() as u32;
         cx.shared.last_write += 1;
@@ -69,7 +72,7 @@ impl Replica {
             operation: write.operation,
             condition: write.condition,
             value_bytes,
-            behind: number - self.oldest_own(cx.me(), number),
+            behind: (number - self.oldest_own(cx.me(), number)) | allowance.bits(),
             pass_on: self.way_of(cx, number, value_bytes as usize),
         };
         if self.installed {
@@ -100,7 +103,7 @@ impl Replica {
     /// Whether this is a late copy of a write that needs nothing any more.
     fn is_finished(&mut self, me: ServerId, head: &WriteHead) -> bool {
         let finished_below = self.finished_below.entry(head.id.origin).or_default();
-        *finished_below = (*finished_below).max(head.id.number - head.behind.min(head.id.number));
+        *finished_below = (*finished_below).max(head.id.number - head.numbers_behind().min(head.id.number));
         if let Some(write) = self.buffer.get(&head.id) {
             return write.is_own;
         }
@@ -290,6 +293,11 @@ impl Replica {
                 } else {
                     cx.store.place(&head.key, encoding, value_bytes)
                 };
+                let placed = placed.or_else(|refusal| {
+                    let allowance = if self.missing.contains_key(&id) { Allowance::Reserve } else { head.allowance() };
+                    let whole = if is_whole { bytes } else { &[] };
+                    allowance.place_after(refusal, cx.store, (&head.key, encoding, value_bytes), whole)
+                });
                 // Without room the write stays unknown here; `repair` asks for it again.
                 let Ok(place) = placed else { return self.no_room_for(cx, &head) };
                 Some(place)
@@ -403,8 +411,10 @@ fn place<S: Store, E: Effects<Message>>(
     key: &Key,
     encoding: StoredEncoding,
     value: &Bytes,
+    allowance: Allowance,
 ) -> Result<Place, ResponseBody> {
-    match cx.store.place_value(key, encoding, value) {
+    let placed = cx.store.place_value(key, encoding, value);
+    match placed.or_else(|refusal| allowance.place_after(refusal, cx.store, (key, encoding, value.len()), value)) {
         Ok(place) => Ok(place),
         Err(full) => {
             cx.shared.counters.no_space += 1;

@@ -316,7 +316,7 @@ impl Replica {
             Body::AskSpace(head) => self.on_ask_space(cx, from, head),
             Body::Space { write, is_allocated } => self.on_space(cx, from, write, is_allocated),
             Body::MemoryLow => self.on_memory_low(cx.now),
-            Body::DiskFull { write } => self.on_disk_full(write),
+            Body::DiskFull { write } => self.on_disk_full(cx.now, write),
             Body::Hello { installed, ready } => self.on_hello(cx, from, installed, ready),
             Body::Sounding { origin, number } => self.on_sounding(cx, from, origin, number),
             Body::SlowLinks { from: senders } => cx.shared.slow.on_told(cx.now, from, &senders),
@@ -396,6 +396,7 @@ impl Replica {
         self.sessions.expire(cx.now, cx.config.session_age_max);
         self.release_writes(cx);
         self.maintain_space(cx);
+        self.answer_while_blocked(cx);
         self.repair(cx);
         self.ask_reads_again(cx);
         self.tend_catch_up(cx);

@@ -2,7 +2,7 @@
 //! members.
 //!
 //! The leader *promises* a write that fits its share of the space that every store has. For any other write it *asks* the members first,
-//! and they allocate the value before they respond.
+//! and they allocate the value before they respond. Ordinary writes must leave each member's `reserve` free.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,20 +20,25 @@ use star_core::{
 };
 
 use crate::{
+    blocked_journal::{BLOCKED_NUMBER, Blockage},
     context::Context,
     message::{Body, Message, Operation, WriteHead, WriteId},
     replica::Replica,
+    reserve::Allowance,
 };
 
 /// The feature level that decodes the messages of this module.
-const LEVEL: u32 = 3;
+pub(crate) const LEVEL: u32 = 3;
 
 /// How often a member repeats [`Body::MemoryLow`], and how long the leader acts on it.
-const WARN_EVERY: Duration = Duration::from_millis(250);
-const WARNING_LASTS: Duration = Duration::from_secs(1);
+pub(crate) const WARN_EVERY: Duration = Duration::from_millis(250);
+pub(crate) const WARNING_LASTS: Duration = Duration::from_secs(1);
 
 /// A member offers to leave once it has had no space for a stamped write for this long. Eviction or a delete may free some before.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A member with a full disk leaves its stars within this time, if the others can continue without it.
+pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What to do about [`ErrorCode::NoSpace`], if memory is full.
 pub(crate) const FREE_MEMORY: &str =
@@ -50,8 +55,9 @@ pub(crate) struct Space {
     next_warning: Time,
     /// At a member: `ready` when a stamped write first found no space, and the time.
     stalled: Option<(Seq, Time)>,
-    /// At an origin: its writes that the leader refuses because of its disk.
+    /// At an origin: its writes that a member refuses because of its disk.
     disk_refusals: BTreeSet<WriteId>,
+    pub(crate) blockage: Blockage,
 }
 
 /// A write about which the leader has asked the members.
@@ -76,7 +82,7 @@ impl Replica {
         if head.operation == Operation::Delete {
             return Some(true);
         }
-        if !cx.store.has_disk_room() {
+        if !head.is_allowed_in(cx.store) {
             return Some(false);
         }
         let promised_bytes = cx.shared.promised_bytes + u64::from(head.value_bytes);
@@ -139,8 +145,17 @@ impl Replica {
         head: WriteHead,
     ) {
         let write = head.id;
+        let lacks_disk = head.allowance() == Allowance::Ordinary && !cx.store.has_disk_room();
+        if lacks_disk && cx.store.disk_trouble().is_some_and(|since| cx.now.since(since) < LEAVE_TIMEOUT) {
+            // The write waits for a view without this server, or for the leader's next question.
+            return;
+        }
         self.take_write(cx, head, &[]);
-        let is_allocated = self.buffer.contains_key(&write) && self.keeps_promises(cx);
+        let is_allowed = self.buffer.get(&write).is_some_and(|write| write.head.is_allowed_in(cx.store));
+        let is_allocated = is_allowed && self.keeps_promises(cx);
+        if !is_allocated {
+            self.report_full_disk(cx, write);
+        }
         self.send(cx, from, Body::Space { write, is_allocated });
         self.advance(cx);
     }
@@ -163,13 +178,14 @@ impl Replica {
         }
     }
 
-    /// Reserves memory for the next writes, and warns the leader if there is none. The warning must precede the acks of this turn, because
-    /// they let the leader promise more.
+    /// Reserves memory for the next writes, and warns the leader if memory or disk are short. The warning must precede the acks of this
+    /// turn, because they let the leader promise more.
     #[inline]
     pub(crate) fn reserve_memory<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        if !cx.store.reserve_ahead(cx.now) && cx.now >= self.space.next_warning {
+        let is_short = !cx.store.reserve_ahead(cx.now) || !cx.store.has_disk_room();
+        if is_short && cx.now >= self.space.next_warning {
             let leader = self.view.leader;
-            if self.peers.contains(&leader) && cx.level_of(leader) >= LEVEL {
+            if self.view.is_member(cx.me()) && self.peers.contains(&leader) && cx.level_of(leader) >= LEVEL {
                 self.space.next_warning = cx.now + WARN_EVERY;
                 self.send(cx, leader, Body::MemoryLow);
             }
@@ -215,16 +231,25 @@ impl Replica {
         self.space.stalled.map(|(_, since)| since).filter(|since| now.since(*since) >= STALL_TIMEOUT)
     }
 
-    /// At the leader: counts a refusal, and tells the origin if the disk is the reason. A stamp has no field for that.
+    /// At the leader: counts a refusal.
     pub(crate) fn report_no_space<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, write: WriteId) {
         cx.shared.counters.no_space += 1;
+        self.report_full_disk(cx, write);
+    }
+
+    /// Tells the origin of a refused write if the disk is the reason. A stamp has no field for that.
+    fn report_full_disk<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, write: WriteId) {
         if !cx.store.has_disk_room() && self.peers.contains(&write.origin) && cx.level_of(write.origin) >= LEVEL {
             self.send(cx, write.origin, Body::DiskFull { write });
         }
     }
 
-    pub(crate) fn on_disk_full(&mut self, write: WriteId) {
-        self.space.disk_refusals.insert(write);
+    pub(crate) fn on_disk_full(&mut self, now: Time, write: WriteId) {
+        if write.number == BLOCKED_NUMBER {
+            self.space.blockage.record_notice(now, write.origin);
+        } else {
+            self.space.disk_refusals.insert(write);
+        }
     }
 
     /// At the origin: returns the response to a write that the leader has refused for lack of space.
@@ -238,7 +263,7 @@ impl Replica {
         let leader = self.view.leader;
         let why = if self.space.disk_refusals.contains(&write) || !cx.store.has_disk_room() {
             format!(
-                "the journal disk of a replica of star {star} is nearly full. Delete objects, or free space on that disk"
+                "the journal disk of a replica of star {star} is nearly full. Delete objects, or free space or inodes on that disk"
             )
         } else if self.leader_acks && cx.level_of(leader) < LEVEL {
             "the leader's memory or journal disk is nearly full. Delete objects; `star status` shows which".to_owned()

@@ -240,7 +240,11 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def _attributes(self, key: str) -> dict[str, Any]:
         found = self._stat(key)
-        return {} if found is None else {"content_type": found.content_type, "metadata": found.metadata or None}
+        if found is None:
+            return {}
+        # The S3 gateway's entry has the ETag, version id and lock of the old object.
+        metadata = {name: value for name, value in found.metadata.items() if name != "s3:"}
+        return {"content_type": found.content_type, "metadata": metadata or None}
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:  # noqa: ANN401
         """Moves files one by one, at once even in a transaction. Only the version that was copied is removed."""

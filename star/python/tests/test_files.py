@@ -148,6 +148,14 @@ def test_copies_keep_bytes_and_attributes(files: fsspec.AbstractFileSystem, tmp_
     assert (tmp_path / "down").read_bytes() == value
     info = files.info("copies/c")
     assert (info["content_type"], info["metadata"]) == ("image/png", {"by": "me"})
+
+
+def test_copies_and_appends_leave_out_the_entry_of_the_s3_gateway(files: fsspec.AbstractFileSystem) -> None:
+    files.pipe_file("entry/a", b"data", metadata={"by": "me", "s3:": "{}"})
+    files.cp_file("entry/a", "entry/b")
+    with files.open("entry/a", "ab") as file:
+        file.write(b"more")
+    assert files.info("entry/a")["metadata"] == files.info("entry/b")["metadata"] == {"by": "me"}
     assert files.find("copies") == ["copies/a", "copies/c"]
     files.rm("copies", recursive=True)
 

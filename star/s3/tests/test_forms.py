@@ -23,6 +23,15 @@ def test_a_form_writes_an_object(gateway: Gateway, presigning: Bucket, bucket: B
     assert (head["ContentType"], head["Metadata"]) == ("image/jpeg", {"a": "1"})
 
 
+def test_no_request_names_the_gateways_own_metadata_entry(gateway: Gateway, bucket: Bucket) -> None:
+    headers: dict[str, Any] = {"x-amz-meta-s3:": "{}"}
+    assert send(gateway, form(gateway, bucket, signed_fields(bucket, "k", **headers))).error == (400, "InvalidArgument")
+    assert bucket.keys() == []
+    # In a header, the first colon ends the name.
+    bucket.put("k", Metadata={"s3": ":{}"})
+    assert bucket.head("k")["Metadata"] == {"s3": ":{}"}
+
+
 def test_a_form_chooses_its_answer(gateway: Gateway, bucket: Bucket) -> None:
     answer = send(gateway, form(gateway, bucket, signed_fields(bucket, "k", success_action_status="201")))
     assert answer.status == 201 and b"<Key>k</Key>" in answer.body

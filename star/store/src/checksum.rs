@@ -33,6 +33,11 @@ impl Arriving {
         self.places.insert(place, Progress { hasher, hashed_bytes: 0, in_order: true });
     }
 
+    /// Returns the places of the values that are arriving, in any order.
+    pub(crate) fn places(&self) -> impl Iterator<Item = u64> {
+        self.places.keys().copied()
+    }
+
     pub(crate) fn fill(&mut self, place: u64, offset: usize, bytes: &[u8]) {
         let Some(progress) = self.places.get_mut(&place) else { return };
         if offset == progress.hashed_bytes {

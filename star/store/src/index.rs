@@ -334,6 +334,11 @@ impl Index {
         self.has_room(reserved, self.entries_max + self.entries_max / 8 + 16)
     }
 
+    /// Returns whether a new key may take an entry of the reserve, which is half of the extra space for marks.
+    pub(crate) fn has_room_in_reserve(&self, reserved: u64) -> bool {
+        self.has_room(reserved, self.entries_max + self.entries_max / 16 + 8)
+    }
+
     fn has_room(&self, reserved: u64, limit: u64) -> bool {
         self.taken + reserved < limit && self.free.len() as u64 > reserved
     }

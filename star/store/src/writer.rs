@@ -267,11 +267,26 @@ impl Store for MappedStore {
     }
 
     fn assured_bytes(&self) -> u64 {
-        self.bytes_that_replicas_have()
+        self.bytes_that_replicas_have().min(self.bytes_beside_reserve())
     }
 
     fn reserve_ahead(&mut self, now: Time) -> bool {
-        self.growth.is_none() || self.grow_ahead(now)
+        (self.growth.is_none() || self.grow_ahead(now)) && !self.is_close_to_reserve()
+    }
+
+    fn keeps_reserve(&self) -> bool {
+        self.leaves_free(self.memory_reserve())
+    }
+
+    fn has_reserve_for(&self, value_bytes: usize) -> bool {
+        self.reserves_take(value_bytes)
+    }
+
+    fn place_in_reserve(&mut self, key: &Key, encoding: StoredEncoding, value_bytes: usize) -> Result<Place, NoSpace> {
+        if !self.has_entry_for(key) && !self.index.has_room_in_reserve(self.placed) {
+            return Err(self.no_space(value_bytes));
+        }
+        self.place_with_entry(key, encoding, value_bytes).map(|block| Place(block.at as u64))
     }
 
     /// With many keys each bucket and each block lies in a page of its own, and to come to them takes longer than all else
@@ -395,6 +410,15 @@ impl Store for MappedStore {
         self.journaling.as_ref().is_none_or(Journaling::has_space)
     }
 
+    fn has_disk_room_for(&self, value_bytes: usize) -> bool {
+        self.measure_disk_for(value_bytes);
+        self.has_disk_room()
+    }
+
+    fn journal_blocked_since(&self) -> Option<Time> {
+        self.journaling.as_ref().filter(|journaling| !journaling.is_idle)?.engine.blocked_since()
+    }
+
     fn disk_trouble(&self) -> Option<Time> {
         self.journaling.as_ref().and_then(Journaling::degraded_since)
     }
@@ -472,6 +496,7 @@ mod moving;
 mod mutate;
 mod opening;
 mod rebuild;
+mod reserve;
 mod rooms;
 mod snapshots;
 mod tiering;

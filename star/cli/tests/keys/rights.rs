@@ -13,6 +13,7 @@ use star_core::{
 use star_test_support::wait_until;
 
 use crate::keys::{
+    cluster::KeysCluster,
     connection::{CODECS, Codec, Connection, auth, compact, get, outcome, set},
     server::{ORIGINAL, Server},
 };
@@ -264,4 +265,60 @@ fn large_objects_and_the_mapped_store_follow_the_rights() {
     assert_eq!(objects(&server), before);
     assert_eq!(restricted.delete_prefix("doc/").expect("a delete"), 3);
     server.assert_unchanged();
+}
+
+#[test]
+fn only_an_admin_key_writes_the_s3_entry() {
+    let server = Server::start(1, "auto", "");
+    let cluster = &server.cluster;
+    let writer = cluster.client(Some(&cluster.add_key("writer", &["--write", ""])));
+    let admin = cluster.client(Some(&cluster.add_key("admin", &["--admin"])));
+    let names = |key: &str| -> Vec<String> {
+        admin.stat(key).expect("a read").expect("an object").attributes.metadata.into_keys().collect()
+    };
+    let mut options = WriteOptions::default().metadata("s3:", "forged").metadata("user", "kept");
+    options.uses_reserve = true;
+    for bytes in [1, 1 << 20, 5 << 20] {
+        writer.put("doc/k", vec![1; bytes], options.clone(), Condition::Always).expect("a write");
+        assert_eq!(names("doc/k"), ["user"]);
+    }
+    admin.put("doc/k", "value", options.clone(), Condition::Always).expect("a write");
+    assert_eq!(names("doc/k"), ["s3:", "user"]);
+
+    let mut connection = server.log_in(&server.ports[0].addr, &cluster.new_key("raw", &["--write", "doc/"]));
+    connection
+        .ok(&json!({"type": "PUT", "key": "doc/json", "value": "v", "metadata": {"s3:": "forged", "user": "kept"}}));
+    assert_eq!(names("doc/json"), ["user"]);
+    let mut put_from_reserve = |key: &str, bytes: usize| {
+        let options = options.clone();
+        let request_id = RequestId::Unnamed;
+        let put = ObjectRequest::Put {
+            key: Key::new(key),
+            options,
+            runs: Vec::new(),
+            condition: Condition::Always,
+            request_id,
+        };
+        let request = put.using_reserve(true).with_value(vec![1; bytes].into());
+        outcome(&connection.exchange(&compact(FrameKind::Request, 1, &request))).to_owned()
+    };
+    assert_eq!(put_from_reserve("doc/reserve", 1), "OK");
+    assert_eq!(names("doc/reserve"), ["user"]);
+}
+
+#[test]
+fn only_an_admin_key_uses_the_reserve() {
+    let cluster = KeysCluster::stopped(1, "[control]\nlease_ttl_ms = 4000");
+    cluster.edit_config("[store]\n", "[store]\nentries_max = 8\n");
+    cluster.keys(&["init"]);
+    let cluster = cluster.started();
+    let writer = cluster.client(Some(&cluster.add_key("writer", &["--write", ""])));
+    let admin = cluster.client(Some(&cluster.add_key("admin", &["--admin"])));
+    for number in 0..8 {
+        writer.set(&number.to_string(), "value").expect("a write");
+    }
+    let mut options = WriteOptions::default();
+    options.uses_reserve = true;
+    assert_refused(writer.put("record", "value", options.clone(), Condition::Always), ErrorCode::NoSpace);
+    admin.put("record", "value", options, Condition::Always).expect("a write from the reserve");
 }

@@ -331,7 +331,11 @@ impl FileSystem for SimFs {
     }
 
     fn volume(&self, _: &Path) -> io::Result<Volume> {
-        Ok(Volume { is_memory: self.call(false, [Errno::IO; 2])?.image.is_memory, free_bytes: u64::MAX })
+        Ok(Volume {
+            is_memory: self.call(false, [Errno::IO; 2])?.image.is_memory,
+            free_bytes: u64::MAX,
+            free_inodes: u64::MAX,
+        })
     }
 
     fn boot_id(&self) -> io::Result<String> {

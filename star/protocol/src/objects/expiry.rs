@@ -67,7 +67,7 @@ impl Replica {
     #[cold]
     pub(crate) fn expire_before<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
         let Some(write) = self.buffer.get(&id).filter(|write| write.seq.is_none()) else { return };
-        let is_internal_delete = write.is_own && write.asker.is_none();
+        let is_internal_delete = write.is_own && write.asker.is_none() && write.place.is_none();
         let depends = write.head.condition != Condition::Always || write.head.operation == Operation::Delete;
         if depends && !is_internal_delete && !cx.config.has_bug(ObjectBug::ConditionSeesDueObject) {
             let key = write.head.key.clone();

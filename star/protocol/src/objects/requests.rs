@@ -22,6 +22,7 @@ use crate::{
     message::Message,
     node::StarNode,
     read::{Read, ReadKind},
+    reserve::Allowance,
 };
 
 /// The most runs of one object or hold: the number of parts that an S3 upload may have.
@@ -54,12 +55,17 @@ impl<S: Store> StarNode<S> {
         Arrived { at, token, request, value }: Arrived,
     ) {
         let asker = Asker::Client(token);
+        let wants_reserve = request.uses_reserve();
         match self.validate(effects, token, request, value) {
             Ok(Step::Read(key, kind)) => {
                 let (replica, mut cx) = self.parts(key.star(self.config.stars).0.into(), effects);
                 replica.read(&mut cx, Read { asker, key, kind });
             }
-            Ok(Step::Write(write)) => self.begin(effects, asker, write),
+            Ok(Step::Write(write)) => {
+                let (replica, mut cx) = self.parts(write.key.star(self.config.stars).0.into(), effects);
+                let allowance = Allowance::granted(&cx, wants_reserve);
+                replica.begin(&mut cx, asker, write, allowance);
+            }
             Ok(Step::List(list)) => self.begin_list(list),
             Ok(Step::AwaitClocks { request, value }) => {
                 self.await_clocks(effects, Arrived { at, token, request, value });
@@ -91,7 +97,7 @@ impl<S: Store> StarNode<S> {
             }
         }
         let extended = Operation::Set(StoredEncoding::Extended);
-        Ok(match request {
+        Ok(match request.using_reserve(false) {
             ObjectRequest::Put { key, options, runs, condition, request_id } => {
                 check(refuse_condition(condition))?;
                 write(key, extended, condition, request_id, extended_value(&value, options, runs, now_ms)?)

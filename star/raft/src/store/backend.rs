@@ -16,10 +16,15 @@ use redb::{BackendError, StorageBackend, backends::FileBackend};
 
 const PAGE: u64 = 4096;
 
+/// The disk space that the file holds beyond twice its length, which is how far `redb` grows it at once.
+const AHEAD_BYTES: u64 = 256 << 10;
+
 /// A file as `redb` uses it.
 #[derive(Debug)]
 pub(super) struct Backend {
     file: FileBackend,
+    /// The same file, to allocate its blocks; `None` on trial.
+    blocks: Option<File>,
     disk: SlowDisk,
     trial: Option<Mutex<Trial>>,
 }
@@ -33,13 +38,27 @@ struct Trial {
 
 impl Backend {
     pub(super) fn new(file: File, disk: SlowDisk) -> io::Result<Self> {
-        Ok(Self { file: backend(file)?, disk, trial: None })
+        let len = file.metadata()?.len();
+        let opened = Self { blocks: Some(file.try_clone()?), file: backend(file)?, disk, trial: None };
+        opened.allocate_for(len);
+        Ok(opened)
+    }
+
+    /// Takes disk space for a file of this length and its next growth. Without that, a full disk would stop the member, and with it the
+    /// leases that deletes need.
+    fn allocate_for(&self, len: u64) {
+        let Some(file) = &self.blocks else { return };
+        let is_ample =
+            rustix::fs::fstatvfs(file).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) > 8 * len);
+        let bytes = if is_ample { 2 * len + AHEAD_BYTES } else { len };
+        // After a failure, writes take their space when they need it.
+        let _ = rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, bytes);
     }
 
     /// The file stays as it is, whatever is written.
     pub(super) fn trial(file: File) -> io::Result<Self> {
         let trial = Trial { len: file.metadata()?.len(), pages: BTreeMap::new() };
-        Ok(Self { file: backend(file)?, disk: SlowDisk::default(), trial: Some(Mutex::new(trial)) })
+        Ok(Self { file: backend(file)?, blocks: None, disk: SlowDisk::default(), trial: Some(Mutex::new(trial)) })
     }
 
     fn on_trial(&self) -> Option<MutexGuard<'_, Trial>> {
@@ -93,7 +112,9 @@ impl StorageBackend for Backend {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let Some(mut trial) = self.on_trial() else {
             self.disk.works()?;
-            return self.file.set_len(len);
+            self.file.set_len(len)?;
+            self.allocate_for(len);
+            return Ok(());
         };
         trial.len = len;
         Ok(())

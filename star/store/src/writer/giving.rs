@@ -41,6 +41,17 @@ impl MappedStore {
         if !self.has_entry_for(key) {
             return Err(self.no_space(value_bytes));
         }
+        self.place_with_entry(key, encoding, value_bytes)
+    }
+
+    /// Implements [`Self::place_block`] once the index is known to have an entry for the key.
+    #[inline]
+    pub(super) fn place_with_entry(
+        &mut self,
+        key: &Key,
+        encoding: StoredEncoding,
+        value_bytes: usize,
+    ) -> Result<Block, NoSpace> {
         let block = self.new_block(key, encoding, value_bytes)?;
         if value_bytes >= LARGE_BYTES {
             self.arriving.start(block.at as u64);

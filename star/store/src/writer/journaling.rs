@@ -41,6 +41,8 @@ pub(super) struct Journaling {
     pub(super) referenced_files: BTreeSet<u32>,
     /// The values that the records of the current turn reference.
     pub(super) logged: Vec<(StarId, Spot)>,
+    /// While the disk is nearly full: the bytes of all objects when that began.
+    pub(super) bytes_when_full: Option<u64>,
 }
 
 impl Journaling {
@@ -165,6 +167,7 @@ impl MappedStore {
             snapshot: None,
             referenced_files: BTreeSet::new(),
             logged: Vec::new(),
+            bytes_when_full: None,
         });
         Ok(())
     }

@@ -143,8 +143,10 @@ impl MappedStore {
         room.state = State::Sealed;
         self.mend(&created);
         let place = created.block.at as u64;
-        self.arriving.start(place);
-        self.arriving.fill(place, 0, value);
+        if value.len() >= crate::block::LARGE_BYTES {
+            self.arriving.start(place);
+            self.arriving.fill(place, 0, value);
+        }
         Some(Place(place))
     }
 

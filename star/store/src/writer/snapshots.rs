@@ -63,17 +63,19 @@ impl MappedStore {
         let now = Clock.now();
         if self.maintain_values(now) {
             self.review_snapshots();
+            self.review_disk_reserve();
         }
         let journaling = self.journaling.as_ref().filter(|journaling| !journaling.is_idle)?;
         if journaling.snapshot.is_none() {
             let wanted = journaling.engine.wants_snapshot(self.allocator.used_bytes(), self.emptied_files());
             let star = wanted.or_else(|| self.is_disk_low().then(|| journaling.engine.oldest_snapshot())?)?;
-            let fits = self.tiering.disk_free_bytes >= self.snapshot_space() + 2 * self.snapshot_margin();
-            if !fits {
-                // Only snapshots free space, and without writes nothing else would remove the ballast.
-                journaling.engine.release_ballast();
+            let missing_bytes =
+                (self.snapshot_space() + 2 * self.snapshot_margin()).saturating_sub(self.tiering.disk_free_bytes);
+            // Only snapshots free space, and without writes nothing else would shrink the ballast.
+            if missing_bytes > 0 && journaling.engine.shrink_ballast(missing_bytes) {
+                self.tiering.measure_disk();
             }
-            return fits.then_some(star);
+            return (missing_bytes == 0).then_some(star);
         }
         if !journaling.engine.is_behind() && !self.tiering.is_behind() {
             self.copy_objects(now);

@@ -143,6 +143,16 @@ impl Tiering {
         self.large_bytes.saturating_sub(self.stored_bytes)
     }
 
+    /// Returns the bytes of blocks in memory whose values have a copy in the value log.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        self.stored_bytes
+    }
+
+    /// Returns the bytes of all live records in the value log.
+    pub(super) fn live_total_bytes(&self) -> u64 {
+        self.live_bytes.values().sum()
+    }
+
     /// Returns the bytes of blocks whose values a snapshot references instead of containing them.
     pub(super) fn large_bytes(&self) -> u64 {
         self.large_bytes
@@ -152,7 +162,7 @@ impl Tiering {
         self.disk_free_bytes >= LOG_RESERVE_BYTES + bytes as u64
     }
 
-    fn measure_disk(&mut self) {
+    pub(super) fn measure_disk(&mut self) {
         self.disk_free_bytes = match &self.disk {
             Disk::None => 0,
             Disk::Files(files) => files.available_bytes(),
@@ -264,7 +274,7 @@ impl MappedStore {
     }
 
     /// Returns whether values may be evicted. They may not while a restart would recover from the store file instead of the journal.
-    fn can_evict(&self) -> bool {
+    pub(super) fn can_evict(&self) -> bool {
         match self.tiering.disk {
             Disk::None => false,
             Disk::Files(_) => true,

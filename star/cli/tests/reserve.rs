@@ -1,0 +1,243 @@
+//! Tests that real servers accept the writes that free space when memory, index entries, disk space or inodes have run out.
+
+use std::{
+    fs::{self, File},
+    io::Write,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use star::{CasOutcome, ClientError, Condition, ErrorCode, Options, StarClient, Version, WriteOptions};
+use star_core::Clock;
+use star_test_support::{Cluster, Place, Signal, block_on, run_on_tmpfs};
+
+const MIB: usize = 1 << 20;
+const TIMEOUT: Duration = Duration::from_mins(2);
+
+fn place(servers: u16) -> Place {
+    Place::new(servers).with("[limits]\nvalue_bytes_max = \"8 MiB\"\n\n[control]\nlease_ttl_ms = 4000")
+}
+
+async fn connect(addrs: &[String]) -> StarClient {
+    let options = Options { give_up_after: TIMEOUT, only_given: true, ..Options::default() };
+    StarClient::connect(addrs, options).await.expect("a client")
+}
+
+fn from_reserve() -> WriteOptions {
+    let mut options = WriteOptions::default();
+    options.uses_reserve = true;
+    options
+}
+
+/// Returns false if a write was refused for lack of space.
+#[track_caller]
+fn is_accepted<T>(result: Result<T, ClientError>) -> bool {
+    let Err(error) = result else { return true };
+    assert!(error.has_code(ErrorCode::NoSpace), "{error}");
+    false
+}
+
+/// Writes ever smaller values under `fill/`, until even the smallest is refused.
+async fn fill(client: &StarClient, sizes: &[usize]) {
+    for bytes in sizes {
+        let mut number = 0;
+        while is_accepted(client.set(&format!("fill/{bytes}/{number}"), vec![1; *bytes]).await) {
+            number += 1;
+        }
+    }
+}
+
+async fn wait_until_writes_are_accepted(client: &StarClient) {
+    let deadline = Clock.now() + TIMEOUT;
+    while !is_accepted(client.set("new", vec![2; 10_000]).await) {
+        assert!(Clock.now() < deadline, "the space does not come back");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Does what the S3 gateway does to delete a newest version: writes a record under a fence, and republishes the object `old`.
+async fn delete_a_version(client: &StarClient, key: &str, old: &Bytes) {
+    assert!(!is_accepted(client.set("ordinary", vec![0; 1000]).await));
+    let fence = client.create_fence(key).await.expect("a fence");
+    client.put(&format!("record/{key}"), "record", from_reserve(), Condition::IfAbsent).await.expect("a record");
+    let version = client.stat("old").await.expect("a read").expect("an object").version;
+    let staged = client.concatenate(key, &[("old".to_owned(), version)]).await.expect("the bytes");
+    let mut options = from_reserve();
+    options.fence = Some(fence);
+    let written = staged.commit(key, options, Condition::IfVersion(Version(0))).await.expect("a commit");
+    assert!(matches!(written, CasOutcome::Written(_)));
+    client.end_fence(key, fence).await.expect("the fence ends");
+    assert!(client.get(key).await.expect("a read").expect("an object").value == old);
+    assert_eq!(client.list("record/", None, 10).await.expect("a list").keys, [format!("record/{key}")]);
+    client.delete_many(&[key.to_owned(), format!("record/{key}")]).await.expect("deletes");
+}
+
+#[test]
+fn every_member_keeps_a_memory_reserve_also_after_a_restart() {
+    let place = place(3).with_capacity("48 MiB").without_journals();
+    let mut cluster = Cluster::serve_with(&place, |name, command| {
+        if name == "c" {
+            command.args(["--set", "store.capacity_bytes=40MiB"]);
+        }
+    });
+    let old = Bytes::from(vec![7; 4 * MIB]);
+    block_on(async {
+        let client = connect(&place.addrs).await;
+        client.set("old", old.clone()).await.expect("a write");
+        fill(&client, &[MIB, 30_000, 500]).await;
+        for addr in &place.addrs {
+            delete_a_version(&connect(std::slice::from_ref(addr)).await, "current", &old).await;
+        }
+        cluster.restart("b");
+        delete_a_version(&client, "current", &old).await;
+
+        let mut copies = 0;
+        while is_accepted(
+            client.put(&format!("fill/copy/{copies}"), vec![3; 100_000], from_reserve(), Condition::Always).await,
+        ) {
+            copies += 1;
+        }
+        assert!((30..50).contains(&copies), "the reserve has 5 MiB, and took {copies} values");
+        client
+            .put("last", "record", from_reserve(), Condition::Always)
+            .await
+            .expect("large values leave space for records");
+        client.delete_prefix("fill/").await.expect("deletes");
+        wait_until_writes_are_accepted(&client).await;
+    });
+}
+
+#[test]
+fn a_full_index_has_a_bounded_reserve_that_a_new_member_can_copy() {
+    let place = place(3).without_journals();
+    place.edit_config("[store]\n", "[store]\nentries_max = 64\n");
+    let mut cluster = Cluster::serve(&place);
+    let old = Bytes::from("old");
+    block_on(async {
+        let client = connect(&place.addrs).await;
+        client.set("old", old.clone()).await.expect("a write");
+        fill(&client, &[10]).await;
+        delete_a_version(&client, "current", &old).await;
+        let mut records = 0;
+        while is_accepted(client.put(&format!("fill/{records}"), "", from_reserve(), Condition::Always).await) {
+            records += 1;
+        }
+        assert_eq!(records, 12);
+        cluster.kill("c");
+        fs::remove_file(place.stores().join("test/c")).expect("the store of c");
+        cluster.start("c", &[]);
+        cluster.wait_until_up();
+        client.delete_prefix("fill/").await.expect("deletes");
+        wait_until_writes_are_accepted(&client).await;
+    });
+}
+
+/// Returns a cluster whose journals and control plane are on the small disk of [`run_on_tmpfs`], and that disk.
+fn on_the_small_disk(servers: u16) -> (Cluster, PathBuf) {
+    let disk = PathBuf::from(std::env::var_os("STAR_TEST_SMALL").expect("the parent test mounts a disk"));
+    let remounted = Command::new("mount").args(["-o", "remount,nr_inodes=1000"]).arg(&disk).status();
+    assert!(remounted.expect("mount runs").success());
+    let place = place(servers).with(&format!("[service]\ndirectory = \"{}/star\"", disk.display()));
+    fs::create_dir(disk.join("foreign")).expect("a directory");
+    (Cluster::serve(&place), disk.join("foreign"))
+}
+
+fn take_all_bytes(directory: &Path) {
+    let mut file = File::options().create(true).append(true).open(directory.join("bytes")).expect("a file");
+    for bytes in [MIB, 1] {
+        while file.write_all(&vec![1; bytes]).is_ok() {}
+    }
+}
+
+fn take_all_inodes(directory: &Path) {
+    let first = fs::read_dir(directory).expect("a directory").count();
+    assert!((first..2000).any(|number| File::create(directory.join(number.to_string())).is_err()));
+}
+
+#[test]
+fn deletes_and_restarts_work_after_another_program_took_all_bytes_on_a_small_disk() {
+    run_on_tmpfs("reserve::without_bytes", 400);
+}
+
+#[test]
+fn deletes_and_restarts_work_after_another_program_took_all_inodes_on_a_small_disk() {
+    run_on_tmpfs("reserve::without_inodes", 400);
+}
+
+#[test]
+#[ignore = "child process"]
+fn without_bytes() {
+    delete_on_a_full_disk(take_all_bytes);
+}
+
+#[test]
+#[ignore = "child process"]
+fn without_inodes() {
+    delete_on_a_full_disk(take_all_inodes);
+}
+
+fn delete_on_a_full_disk(take_all: fn(&Path)) {
+    let (mut cluster, foreign) = on_the_small_disk(3);
+    let old = Bytes::from(vec![7; 600_000]);
+    block_on(async {
+        let client = connect(&cluster.addrs).await;
+        client.set("old", old.clone()).await.expect("a write");
+        take_all(&foreign);
+        fill(&client, &[300_000, 10]).await;
+        delete_a_version(&client, "current", &old).await;
+
+        cluster.stop_all(Signal::KILL);
+        take_all(&foreign);
+        cluster.place.names.clone().iter().for_each(|name| cluster.start(name, &[]));
+        client.delete_many(&["absent".to_owned()]).await.expect("the servers have started");
+        take_all(&foreign);
+        fill(&client, &[10]).await;
+        delete_a_version(&client, "current", &old).await;
+        fs::remove_dir_all(foreign).expect("the other program's files");
+        wait_until_writes_are_accepted(&client).await;
+    });
+}
+
+#[test]
+fn requests_are_answered_while_the_journal_cannot_be_written_on_a_small_disk() {
+    run_on_tmpfs("reserve::without_ballast", 150);
+}
+
+#[test]
+#[ignore = "child process"]
+fn without_ballast() {
+    let (cluster, foreign) = on_the_small_disk(1);
+    block_on(async {
+        let client = connect(&cluster.addrs).await;
+        let keys: Vec<String> = (0..300).map(|number| format!("{number:03}{}", "k".repeat(1000))).collect();
+        for key in &keys {
+            client.set(key, "value").await.expect("a write");
+        }
+        let ballast = foreign.with_file_name("star/journal/test/a/spare-0");
+        fs::remove_file(ballast).expect("the ballast");
+        take_all_bytes(&foreign);
+        let mut deleted = 0;
+        let error = loop {
+            match client.delete(&keys[deleted], Condition::Always).await {
+                Ok(_) => deleted += 1,
+                Err(error) => break error,
+            }
+            take_all_bytes(&foreign);
+        };
+        assert!(error.has_code(ErrorCode::Unfinished) && error.to_string().contains("Remove other files"), "{error}");
+        let error = client.delete(&keys[deleted + 1], Condition::Always).await.expect_err("a refusal");
+        assert!(
+            error.has_code(ErrorCode::NoSpace) && error.to_string().contains("cannot write its journal"),
+            "{error}"
+        );
+        assert_eq!(client.list("", None, 1000).await.expect("a list").keys, keys[deleted..]);
+        assert_eq!(client.get(&keys[deleted]).await.expect("a read").expect("an object").value, "value");
+
+        fs::remove_dir_all(foreign).expect("the other program's files");
+        wait_until_writes_are_accepted(&client).await;
+        assert_eq!(client.get(&keys[deleted]).await.expect("a read"), None, "the unfinished delete is applied");
+        assert_eq!(cluster.log("a").matches("writes are blocked").count(), 1);
+    });
+}

@@ -1,0 +1,133 @@
+//! Answers requests while a member cannot write its journal, so that none of them waits for as long as a disk is full.
+//!
+//! No write commits without that member's ack. It normally leaves the star. If it is still there after a timeout, it notifies the others,
+//! and each of them refuses new writes and answers the requests that wait.
+
+use std::time::Duration;
+
+use star_core::{error::ErrorCode, ids::ServerId, message::ResponseBody, protocol::Effects, store::Store, time::Time};
+
+use crate::{
+    context::Context,
+    message::{Body, Message, WriteId},
+    replica::{Replica, Waiter},
+    space::{LEAVE_TIMEOUT, LEVEL, WARN_EVERY, WARNING_LASTS},
+};
+
+/// The write number in the [`Body::DiskFull`] that is the notice. No write has it, so older servers ignore the message.
+pub(crate) const BLOCKED_NUMBER: u64 = 0;
+
+/// The timeout of a star's only member. Removing unused files may free space meanwhile.
+const ALONE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a replica knows of blocked journals in its star.
+#[derive(Debug, Default)]
+pub(crate) struct Blockage {
+    /// The member that blocks the star, as of the last tick.
+    member: Option<ServerId>,
+    /// The sender of the last notice, and when the notice expires.
+    notice: Option<(ServerId, Time)>,
+    /// When this server may send its next notice.
+    next_notice: Time,
+}
+
+impl Blockage {
+    pub(crate) fn record_notice(&mut self, now: Time, from: ServerId) {
+        self.notice = Some((from, now + WARNING_LASTS));
+    }
+}
+
+#[cold]
+fn error<S, E>(cx: &Context<'_, S, E>, member: ServerId, code: ErrorCode, outcome: &str) -> ResponseBody {
+    let name = cx.shared.cluster.as_ref().map(|cluster| cluster.names([member].into_iter())).unwrap_or_default();
+    let text = format!(
+        "{outcome}: server {name} cannot write its journal, because it has no disk space, inodes or file descriptors left. Its log \
+         says which. Remove other files from that disk, or enlarge it, but keep the journal's files"
+    );
+    ResponseBody::error(code, text)
+}
+
+impl Replica {
+    /// Returns the response to a new write while the star is blocked.
+    #[inline]
+    pub(crate) fn refuse_while_blocked<S, E>(&self, cx: &Context<'_, S, E>) -> Option<ResponseBody> {
+        let member = self.space.blockage.member?;
+        Some(error(cx, member, ErrorCode::NoSpace, "this attempt of the write was not applied"))
+    }
+
+    /// Finds out whether the star is blocked, and if so answers all requests that wait for a commit.
+    pub(crate) fn answer_while_blocked<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        self.space.blockage.member = self.blocking_member(cx);
+        let Some(member) = self.space.blockage.member else { return };
+        if member == cx.me() {
+            self.notify_peers(cx);
+        }
+        let unfinished =
+            error(cx, member, ErrorCode::Unfinished, "the write is not finished, and may be applied later");
+        // A delete without a stamp keeps its client, because `expire_before` would take it for an internal one.
+        let waiting = self.buffer.values_mut().filter(|write| write.seq.is_some() || write.place.is_some());
+        for asker in waiting.filter_map(|write| write.asker.take()) {
+            cx.answer(asker, &unfinished, &[]);
+        }
+        self.answer_waiting_reads(cx, member);
+    }
+
+    fn blocking_member<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> Option<ServerId> {
+        let timeout = if self.peers.is_empty() { ALONE_TIMEOUT } else { LEAVE_TIMEOUT };
+        let is_blocked = cx.store.journal_blocked_since().is_some_and(|since| cx.now.since(since) >= timeout);
+        let peer = self.space.blockage.notice.filter(|(_, expiry)| cx.now < *expiry).map(|(peer, _)| peer);
+        is_blocked.then(|| cx.me()).or(peer).filter(|member| self.view.is_member(*member))
+    }
+
+    fn notify_peers<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        if cx.now < self.space.blockage.next_notice {
+            return;
+        }
+        self.space.blockage.next_notice = cx.now + WARN_EVERY;
+        let write = WriteId { origin: cx.me(), number: BLOCKED_NUMBER };
+        for peer in &self.peers {
+            if cx.level_of(*peer) >= LEVEL {
+                self.send(cx, *peer, Body::DiskFull { write });
+            }
+        }
+    }
+
+    /// Returns whether no write that is uncommitted here can be committed elsewhere, because this server has not acked it.
+    /// The committed objects are then the latest ones.
+    fn has_all_committed<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+        self.installed
+            && self.committed >= self.base
+            && self.committed >= self.ackable_seq(cx.config)
+            && self.refuse_service(cx).is_none()
+    }
+
+    /// Serves the reads and lists that wait from the committed objects where that is linearizable, and refuses the others.
+    fn answer_waiting_reads<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, member: ServerId) {
+        let refusal = error(cx, member, ErrorCode::NoSpace, "the read depends on a write that cannot finish");
+        let is_current = self.has_all_committed(cx);
+        let asked = std::mem::take(&mut self.asked).into_values().map(|(read, _)| read);
+        let mut reads: Vec<_> = asked.chain(std::mem::take(&mut self.postponed)).collect();
+        for waiter in std::mem::take(&mut self.waiting).into_values().flatten() {
+            match waiter {
+                Waiter::Read(read) => reads.push(read),
+                Waiter::List(number) if is_current => cx.shared.lists.release(self.star, number),
+                Waiter::List(number) => {
+                    if let Some(list) = cx.shared.lists.take_waiting(number) {
+                        cx.effects.reply(list.token, &refusal, &[]);
+                    }
+                }
+                // That server repeats its question, or answers the read itself.
+                Waiter::Remote { .. } => {}
+            }
+        }
+        for read in reads {
+            let header = cx.store.header_of(&read.key);
+            let may_be_expired = header.and_then(|header| header.trailer?.expires_ms()).is_some();
+            if is_current && !may_be_expired && cx.store.value_fault(&read.key).is_none() {
+                self.respond(cx, read);
+            } else {
+                cx.answer(read.asker, &refusal, &[]);
+            }
+        }
+    }
+}

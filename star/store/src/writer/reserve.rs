@@ -1,0 +1,111 @@
+//! The memory and disk space that a store keeps for writes that free space, such as the records of an S3 delete.
+//!
+//! Placing a value ignores the reserve. The protocol asks afterwards whether the write may be accepted.
+
+use star_core::store::{Place, Store};
+
+use super::MappedStore;
+
+/// The memory reserve is this fraction of the store. Its maximum holds one chunk, and stays below what a growing store reserves ahead.
+const MEMORY_DIVISOR: u64 = 8;
+const MEMORY_BYTES_MAX: u64 = 5 << 20;
+
+/// Longer values leave a part of each reserve to the shorter ones. Otherwise restoring old versions could make every delete fail.
+const RECORD_BYTES_MAX: usize = 64 << 10;
+
+/// The fraction of the memory reserve that only short values may use.
+const RECORDS_DIVISOR: u64 = 8;
+
+/// How far the objects may grow while the disk is nearly full, by long and by short values. The rest of its reserve is for compaction.
+const DISK_GROWTH_BYTES_MAX: u64 = 16 << 20;
+const DISK_GROWTH_BY_RECORDS_BYTES_MAX: u64 = 20 << 20;
+
+/// The disk space that long and short values leave for the log records of deletes.
+const DISK_FREE_BYTES_MIN: u64 = 512 << 10;
+const DISK_FREE_BESIDE_RECORDS_BYTES_MIN: u64 = 128 << 10;
+
+/// The disk is measured again before a value of this size is accepted, because a few of them could use up the ballast.
+const MEASURED_BYTES_MIN: usize = 256 << 10;
+
+impl MappedStore {
+    #[inline]
+    pub(super) fn memory_reserve(&self) -> u64 {
+        (self.allocator.limit_bytes() / MEMORY_DIVISOR).min(MEMORY_BYTES_MAX)
+    }
+
+    /// Returns the free bytes that ordinary writes may use.
+    #[inline]
+    pub(super) fn bytes_beside_reserve(&self) -> u64 {
+        self.free_bytes().saturating_sub(self.memory_reserve())
+    }
+
+    /// Returns whether leaders must ask before they accept a write, because it may take some of this store's reserve.
+    #[inline]
+    pub(super) fn is_close_to_reserve(&self) -> bool {
+        !self.leaves_free(2 * self.memory_reserve())
+    }
+
+    /// Returns whether this much memory is free, or can be freed by eviction once the writes in flight are committed.
+    #[inline]
+    pub(super) fn leaves_free(&self, bytes: u64) -> bool {
+        self.free_bytes() >= bytes || self.tiering_frees(bytes - self.free_bytes())
+    }
+
+    #[cold]
+    fn tiering_frees(&self, bytes: u64) -> bool {
+        self.can_evict() && self.arriving_bytes() + self.rooms.bytes().0 >= bytes
+    }
+
+    /// Returns the bytes of the large values that are placed.
+    fn arriving_bytes(&self) -> u64 {
+        self.arriving.places().map(|place| self.block_of(Place(place)).shape.value_bytes() as u64).sum()
+    }
+
+    /// Implements [`Store::has_reserve_for`].
+    pub(super) fn reserves_take(&self, value_bytes: usize) -> bool {
+        let is_record = value_bytes <= RECORD_BYTES_MAX;
+        let has_memory = is_record || self.leaves_free(self.memory_reserve() / RECORDS_DIVISOR);
+        has_memory && (self.has_disk_room_for(value_bytes) || self.disk_reserve_takes(is_record))
+    }
+
+    fn disk_reserve_takes(&self, is_record: bool) -> bool {
+        let Some(journaling) = &self.journaling else { return true };
+        let (growth_max, free_min, arriving_bytes) = if is_record {
+            (DISK_GROWTH_BY_RECORDS_BYTES_MAX, DISK_FREE_BESIDE_RECORDS_BYTES_MIN, 0)
+        } else {
+            (DISK_GROWTH_BYTES_MAX, DISK_FREE_BYTES_MIN, self.arriving_bytes())
+        };
+        let growth = journaling.bytes_when_full.map_or(0, |before| self.object_bytes().saturating_sub(before));
+        growth + arriving_bytes <= growth_max && journaling.engine.usable_bytes() >= free_min + arriving_bytes
+    }
+
+    /// Estimates the bytes of the objects that have no copy in the value log.
+    fn unstored_object_bytes(&self) -> u64 {
+        let placed_bytes = self.arriving_bytes() + self.rooms.bytes().0;
+        self.allocator.used_bytes().saturating_sub(self.tiering.stored_bytes() + placed_bytes)
+    }
+
+    /// Estimates the disk space that all objects need.
+    fn object_bytes(&self) -> u64 {
+        self.unstored_object_bytes() + self.tiering.live_total_bytes()
+    }
+
+    #[inline]
+    pub(super) fn measure_disk_for(&self, value_bytes: usize) {
+        if let Some(journaling) = self.journaling.as_ref().filter(|_| value_bytes >= MEASURED_BYTES_MIN) {
+            journaling.engine.measure_space();
+        }
+    }
+
+    /// Notices a disk that another program has filled, and tells the journal how much ballast its snapshots need.
+    pub(super) fn review_disk_reserve(&mut self) {
+        let Some(journaling) = self.journaling.as_ref().filter(|journaling| !journaling.is_idle) else { return };
+        journaling.engine.measure_space();
+        journaling.engine.expect_snapshots(self.unstored_object_bytes());
+        let bytes =
+            (!journaling.has_space()).then(|| journaling.bytes_when_full.unwrap_or_else(|| self.object_bytes()));
+        if let Some(journaling) = &mut self.journaling {
+            journaling.bytes_when_full = bytes;
+        }
+    }
+}
