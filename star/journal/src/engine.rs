@@ -102,6 +102,8 @@ impl Engine {
             shared.backlog() <= shared.backlog_max()
                 && !gauges.needs_new_file.load(Ordering::Acquire)
                 && !shared.has_failed()
+                // Only the log's thread notices that the disk has space again.
+                && !shared.health.is_nearly_full()
         };
         let log = if is_next && is_usual() { shared.log.try_lock() } else { None };
         let is_written = log.is_some_and(|mut log| log.write_at_once(turn, records));

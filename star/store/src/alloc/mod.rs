@@ -116,6 +116,16 @@ impl Allocator {
         self.limit_bytes.saturating_sub(self.used_bytes)
     }
 
+    /// The most that [`Self::stranded_bytes`] can be.
+    pub(crate) const STRANDED_BYTES_MAX: u64 = (CLASSES * PAGE_BYTES) as u64;
+
+    /// Estimates the free bytes that moving blocks cannot join: each size class keeps one page that is partly filled.
+    pub(crate) fn stranded_bytes(&self) -> u64 {
+        let slabs = self.classes.iter().filter_map(|class| self.slabs.get(class.first as usize));
+        let free_bytes = |slab: &Slab| usize::from(slab.blocks - slab.used) * CLASS_BYTES[usize::from(slab.class)];
+        slabs.filter(|slab| slab.used > 0).map(free_bytes).sum::<usize>() as u64
+    }
+
     /// The most bytes that may be in use.
     pub(crate) fn limit_bytes(&self) -> u64 {
         self.limit_bytes

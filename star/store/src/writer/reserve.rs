@@ -5,6 +5,7 @@
 use star_core::store::{Place, Store};
 
 use super::MappedStore;
+use crate::alloc::Allocator;
 
 /// The memory reserve is this fraction of the store. Its maximum holds one chunk, and stays below what a growing store reserves ahead.
 const MEMORY_DIVISOR: u64 = 8;
@@ -48,12 +49,13 @@ impl MappedStore {
     /// Returns whether this much memory is free, or can be freed by eviction once the writes in flight are committed.
     #[inline]
     pub(super) fn leaves_free(&self, bytes: u64) -> bool {
-        self.free_bytes() >= bytes || self.tiering_frees(bytes - self.free_bytes())
+        self.free_bytes() >= bytes + Allocator::STRANDED_BYTES_MAX || self.narrowly_leaves_free(bytes)
     }
 
     #[cold]
-    fn tiering_frees(&self, bytes: u64) -> bool {
-        self.can_evict() && self.arriving_bytes() + self.rooms.bytes().0 >= bytes
+    fn narrowly_leaves_free(&self, bytes: u64) -> bool {
+        let in_flight = if self.can_evict() { self.arriving_bytes() + self.rooms.bytes().0 } else { 0 };
+        self.free_bytes() + in_flight >= bytes + self.allocator.stranded_bytes()
     }
 
     /// Returns the bytes of the large values that are placed.
