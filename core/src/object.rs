@@ -24,6 +24,9 @@ use crate::{ids::Version, store::Encoding};
 /// The [feature level](crate::ServerRecord::LEVEL) from which servers store attributes, expiry times and chunks.
 pub const OBJECTS_LEVEL: u32 = 3;
 
+/// The [feature level](crate::ServerRecord::LEVEL) from which servers store the modification times of plain values.
+pub const TIMES_LEVEL: u32 = 4;
+
 /// What a writer may store beside an object's bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -60,7 +63,7 @@ pub struct ObjectInfo {
     pub size: u64,
     /// Whether it was written as raw bytes or as JSON.
     pub encoding: Encoding,
-    /// The time of its write, in milliseconds since 1970. A plain SET records none.
+    /// The time of its write, in milliseconds since 1970. A SET has none if a server before 0.2.0 was in the cluster.
     pub modified_ms: Option<u64>,
     /// The time at which it expires, in milliseconds since 1970.
     pub expires_ms: Option<u64>,

@@ -4,6 +4,7 @@
 
 mod encoding;
 mod memory;
+mod modified;
 mod reference;
 
 use serde::{Deserialize, Serialize};
@@ -12,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub use self::{
     encoding::{Header, StoredEncoding},
     memory::{MemoryStore, Snapshot},
+    modified::Modified,
     reference::{REFERENCED_BYTES_MIN, ValueFiles, ValueRef},
 };
 use crate::{
@@ -160,6 +162,11 @@ pub trait Store {
     /// The same for a key that may have been looked for.
     fn publish_at(&mut self, key: &Key, _hint: Hint, place: Place, version: Version, dirty: bool) {
         self.publish(key, place, version, dirty);
+    }
+
+    /// Like [`Store::publish_at`], with the version and the modification time that [`Store::header_of`] returns.
+    fn publish_with_time(&mut self, key: &Key, hint: Hint, place: Place, written: (Version, Modified), dirty: bool) {
+        self.publish_at(key, hint, place, written.0, dirty);
     }
 
     /// Removes the key's object. `dirty`: whether a later write to the key is under way.
@@ -399,7 +406,7 @@ pub trait Store {
 
     /// Publishes an object of which no server has readable bytes. It is [`ValueFault::Damaged`] from the start.
     ///
-    /// `trailer` is that of an extended value, and otherwise empty.
+    /// `trailer` is that of an extended value. For a plain value it is empty, or [its time](Modified::to_bytes).
     fn publish_damaged(
         &mut self,
         _key: &Key,

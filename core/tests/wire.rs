@@ -56,13 +56,13 @@ fn the_frames_on_the_page_are_what_is_sent() {
 fn the_requests_on_the_page_are_understood() {
     let rows = JSON_PAGE.lines().filter(|line| line.starts_with("| `{\"type\""));
     let requests: Vec<_> = rows.map(|row| row.split('`').nth(1).unwrap()).collect();
-    assert_eq!(requests.len(), 27);
+    assert_eq!(requests.len(), 28);
     for text in requests {
         json::asked(text.as_bytes()).expect(text);
     }
 }
 
-/// Keeps objects in a map and answers SET and GET on one connection.
+/// Keeps objects in a map and answers PUT and GET on one connection.
 fn serve(mut stream: TcpStream) {
     let mut objects = BTreeMap::new();
     let mut decoder = Decoder::new(1 << 20);
@@ -73,8 +73,8 @@ fn serve(mut stream: TcpStream) {
             let asked = json::asked(&text).unwrap();
             let Asked::Request(request) = asked else { panic!("{asked:?}") };
             let (body, value) = match request.body {
-                RequestBody::Set { key, .. } => {
-                    objects.insert(key, request.value);
+                RequestBody::Object(put) => {
+                    objects.insert(put.key().expect("a PUT has a key").clone(), request.value);
                     (ResponseBody::Written { version: Version(1) }, Bytes::new())
                 }
                 RequestBody::Get { key } => {

@@ -99,10 +99,19 @@ fn the_server_limit_decides_the_maximum_value_size() {
     let server = StarServer::start(&config, "a").expect("it starts");
     let client = connect(&[addr]);
     client.set("k", vec![1; 120 << 20]).expect("the client accepts any size that the server allows");
-    let has_time = |key| client.stat(key).expect("a read").expect("an object").modified_ms.is_some();
-    assert!(!has_time("k"), "it is one plain value");
+    let store =
+        star_objstore::Reader::open(config.store.directory.join(&config.cluster.name).join("a")).expect("a store");
+    let has_chunks = |key: &str| {
+        let mut described = None;
+        star_test_support::wait_until("the object is readable in place", || {
+            described = store.describe(star_core::KeyRef::new(key)).ok().flatten();
+            described.is_some()
+        });
+        described.is_some_and(|described| !described.runs.is_empty())
+    };
+    assert!(!has_chunks("k"), "it is one plain value");
     client.set("chunks", vec![1; (120 << 20) + 1]).expect("one more byte is stored in chunks");
-    assert!(has_time("chunks"));
+    assert!(has_chunks("chunks"));
     client.delete("chunks", star::Condition::Always).expect("a delete");
     let mut room = client.create("k", 120 << 20).expect("room");
     room.fill(2);

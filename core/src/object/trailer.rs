@@ -9,7 +9,7 @@ use super::{Attributes, ObjectInfo, Run, RunId};
 use crate::{
     ids::Version,
     message::{from_postcard, to_postcard},
-    store::Encoding,
+    store::{Encoding, Modified},
 };
 
 const FIXED_BYTES: usize = 32;
@@ -60,6 +60,24 @@ impl<'a> Trailer<'a> {
         let variable_bytes = u32::from_le_bytes(*fixed[24..].first_chunk()?) as usize;
         let (data, trailer) = value.split_at(value.len().checked_sub(FIXED_BYTES + variable_bytes)?);
         Some((data, Self(trailer)))
+    }
+
+    /// Returns the trailer with which a snapshot stores the time of a plain value. It is the only trailer without a postcard.
+    ///
+    /// Release 0.1.2 loads such a value as an extended one, with the same bytes and time.
+    #[inline]
+    pub fn for_plain(encoding: Encoding, size: usize, modified: Modified) -> [u8; FIXED_BYTES] {
+        let mut bytes = [0; FIXED_BYTES];
+        bytes[..8].copy_from_slice(&(size as u64).to_le_bytes());
+        bytes[8..16].copy_from_slice(&modified.to_bytes());
+        bytes[28] = u8::from(encoding == Encoding::Json);
+        bytes
+    }
+
+    /// If a value ends with the result of [`Self::for_plain`], returns the plain value, its encoding and its encoded time.
+    pub fn split_plain(value: &'a [u8]) -> Option<(&'a [u8], Encoding, &'a [u8])> {
+        let (data, trailer) = Self::split(value).filter(|(_, trailer)| trailer.0.len() == FIXED_BYTES)?;
+        Some((data, trailer.encoding(), &trailer.0[8..16]))
     }
 
     /// Returns its encoded form.
@@ -145,5 +163,15 @@ mod tests {
         let (data, trailer) = Trailer::split(&value).expect("a trailer");
         assert_eq!((data, trailer.info(Version(9)), trailer.runs()), (&b"data"[..], info, runs));
         assert!((5..value.len()).all(|start| Trailer::split(&value[start..]).is_none()));
+    }
+
+    #[test]
+    fn the_trailer_of_a_plain_value_is_valid_and_differs_from_all_others() {
+        let info = ObjectInfo { modified_ms: Some(6), ..ObjectInfo::plain(Version(9), 4, Encoding::Json) };
+        let modified = Modified::from_bits(6);
+        let value = [&b"data"[..], &Trailer::for_plain(Encoding::Json, 4, modified)].concat();
+        assert_eq!(Trailer::split_plain(&value), Some((&b"data"[..], Encoding::Json, &modified.to_bytes()[..])));
+        assert_eq!(Trailer::split(&value).map(|(_, trailer)| trailer.info(Version(9))), Some(info.clone()));
+        assert_eq!(Trailer::split_plain(&NewTrailer::new(info, Vec::new()).append_to(b"data")), None);
     }
 }

@@ -10,7 +10,7 @@ use crate::{
     ids::{Seq, ServerId, Version},
     key::Key,
     replication::retransmit::retransmit_timeout,
-    store::{Store, StoredEncoding},
+    store::{Hint, Modified, Store, StoredEncoding},
     time::Time,
 };
 
@@ -41,6 +41,18 @@ pub fn store_object(
     value_bytes: u32,
     values: &mut Bytes,
 ) -> bool {
+    store_object_with_time(store, key, (version, Modified::NONE), encoding, value_bytes, values)
+}
+
+/// Like [`store_object`], with the object's version and time.
+pub fn store_object_with_time(
+    store: &mut impl Store,
+    key: &Key,
+    written: (Version, Modified),
+    encoding: StoredEncoding,
+    value_bytes: u32,
+    values: &mut Bytes,
+) -> bool {
     let value_bytes = value_bytes as usize;
     if value_bytes > values.len() {
         return false; // A malformed message.
@@ -49,7 +61,7 @@ pub fn store_object(
     // The source may hold keys in its reserve.
     let Ok(place) = store.place_in_reserve(key, encoding, value_bytes) else { return false };
     store.fill(place, 0, &value);
-    store.publish(key, place, version, false);
+    store.publish_with_time(key, Hint::default(), place, written, false);
     true
 }
 

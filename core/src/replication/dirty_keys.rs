@@ -7,7 +7,7 @@ use crate::{
     ids::{Seq, StarId, Version},
     key::Key,
     replication::requests::Operation,
-    store::{Hint, Place, Store},
+    store::{Hint, Modified, Place, Store},
 };
 
 /// The dirty keys of a star at one server. The store marks the same keys as dirty.
@@ -34,14 +34,26 @@ pub fn apply(
     store: &mut impl Store,
     dirty: &mut DirtyKeys,
     seq: Seq,
-    (key, hint): (&Key, Hint),
+    key: (&Key, Hint),
     place: Option<Place>,
     version: Version,
+) {
+    apply_with_time(store, dirty, seq, key, place, (version, Modified::NONE));
+}
+
+/// Like [`apply`], with the write's version and time.
+pub fn apply_with_time(
+    store: &mut impl Store,
+    dirty: &mut DirtyKeys,
+    seq: Seq,
+    (key, hint): (&Key, Hint),
+    place: Option<Place>,
+    written: (Version, Modified),
 ) {
     // A key rarely has several writes in flight, so removing first saves a lookup.
     let later = dirty.remove(key).filter(|dirty| dirty.last > seq);
     match place {
-        Some(place) => store.publish_at(key, hint, place, version, later.is_some()),
+        Some(place) => store.publish_with_time(key, hint, place, written, later.is_some()),
         None => store.remove(key, later.is_some()),
     }
     if let Some(later) = later {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Encoding, Object};
+use super::{Encoding, Modified, Object};
 use crate::{
     ids::Version,
     object::{ObjectInfo, Trailer},
@@ -81,12 +81,20 @@ pub struct Header<'a> {
     pub value_bytes: usize,
     /// The trailer of an extended value.
     pub trailer: Option<Trailer<'a>>,
+    /// The modification time of a plain value. An extended value has its time in its trailer, and none here.
+    pub modified: Modified,
 }
 
 impl<'a> Header<'a> {
     /// Creates the header of a value of `value_bytes` bytes. `end` is any end of the value that includes its trailer.
     pub fn new(version: Version, encoding: StoredEncoding, value_bytes: usize, end: &'a [u8]) -> Self {
-        Self { version, encoding, value_bytes, trailer: encoding.trailer(end) }
+        Self { version, encoding, value_bytes, trailer: encoding.trailer(end), modified: Modified::NONE }
+    }
+
+    /// Adds the modification time, if the value is plain.
+    #[must_use]
+    pub fn with_time(self, modified: Modified) -> Self {
+        if self.encoding.plain().is_some() { Self { modified, ..self } } else { self }
     }
 
     /// Returns the object's length, with its chunks and without its trailer.
@@ -96,13 +104,16 @@ impl<'a> Header<'a> {
 
     /// Returns the object's description.
     pub fn info(&self) -> ObjectInfo {
-        let plain = || ObjectInfo::plain(self.version, self.size(), self.encoding.plain().unwrap_or_default());
+        let plain = || ObjectInfo {
+            modified_ms: self.modified.ms(),
+            ..ObjectInfo::plain(self.version, self.size(), self.encoding.plain().unwrap_or_default())
+        };
         self.trailer.map_or_else(plain, |trailer| trailer.info(self.version))
     }
 }
 
 impl<'a> Object<'a> {
-    /// Returns its header.
+    /// Returns its header, without the time of a plain value.
     pub fn header(&self) -> Header<'a> {
         Header::new(self.version, self.encoding, self.value.len(), self.value)
     }

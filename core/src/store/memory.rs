@@ -3,6 +3,7 @@
 
 mod journal;
 mod references;
+mod snapshot;
 
 use std::{
     cell::RefCell,
@@ -10,7 +11,10 @@ use std::{
 };
 
 use self::references::References;
-use super::{Entry, Header, NoSpace, Object, Place, Store, StoredEncoding, Summary, Usage, ValueFault, ValueRef};
+pub use self::snapshot::Snapshot;
+use super::{
+    Entry, Header, Hint, Modified, NoSpace, Object, Place, Store, StoredEncoding, Summary, Usage, ValueFault, ValueRef,
+};
 use crate::{
     collections::Map,
     ids::{Seq, StarId, Version},
@@ -72,23 +76,11 @@ struct DiskReads {
     requested: BTreeSet<Key>,
 }
 
-/// A star as it was at the end of a turn.
-#[derive(Clone, Debug)]
-pub struct Snapshot {
-    /// The star.
-    pub star: StarId,
-    /// The protocol's encoded state for the star.
-    pub state: Vec<u8>,
-    /// Its objects.
-    pub objects: Vec<(Key, StoredEncoding, Version, Vec<u8>)>,
-    /// Whether it answers [`Store::request_snapshot`].
-    pub is_requested: bool,
-}
-
 #[derive(Debug)]
 struct Placed {
     encoding: StoredEncoding,
     value: Vec<u8>,
+    modified: Modified,
 }
 
 impl Placed {
@@ -149,15 +141,6 @@ impl MemoryStore {
                 self.damage.values.insert(key.clone(), summary);
                 self.fill(Place(place), 0, &vec![0; data_bytes]);
             }
-        }
-    }
-
-    /// Loads the objects of a snapshot. The store must have no objects of that star.
-    pub fn restore(&mut self, snapshot: &Snapshot) {
-        for (key, encoding, version, value) in &snapshot.objects {
-            let place = self.place(key, *encoding, value.len()).expect("the snapshot fits into the store");
-            self.fill(place, 0, value);
-            self.publish(key, place, *version, false);
         }
     }
 
@@ -232,7 +215,8 @@ impl Store for MemoryStore {
         }
         self.used_bytes += wanted_bytes;
         self.next_place += 1;
-        self.places.insert(self.next_place, Placed { encoding: encoding.into(), value: vec![0; value_bytes] });
+        let placed = Placed { encoding: encoding.into(), value: vec![0; value_bytes], modified: Modified::NONE };
+        self.places.insert(self.next_place, placed);
         Ok(Place(self.next_place))
     }
 
@@ -270,6 +254,11 @@ impl Store for MemoryStore {
     fn publish(&mut self, key: &Key, place: Place, version: Version, dirty: bool) {
         self.replace(key, Some((place.0, version)), dirty);
         self.mark_if_referenced(key, place, version);
+    }
+
+    fn publish_with_time(&mut self, key: &Key, _: Hint, place: Place, written: (Version, Modified), dirty: bool) {
+        self.places.get_mut(&place.0).expect("a place is published while it is held").modified = written.1;
+        self.publish(key, place, written.0, dirty);
     }
 
     fn remove(&mut self, key: &Key, dirty: bool) {
@@ -321,7 +310,7 @@ impl Store for MemoryStore {
             return Some(*summary);
         }
         let (place, version) = self.entries.get(key)?.object?;
-        let Placed { encoding, value } = &self.places[&place];
+        let Placed { encoding, value, .. } = &self.places[&place];
         let digest = Object { value, encoding: *encoding, version }.digest();
         Some(Summary { version, value_bytes: value.len(), digest })
     }
@@ -416,13 +405,7 @@ impl Store for MemoryStore {
     }
 
     fn begin_snapshot(&mut self, star: StarId, state: &[u8]) {
-        let of_star = self.entries.iter().filter(|(key, _)| key.star(self.stars) == star);
-        let objects = of_star.filter_map(|(key, slot)| {
-            let (place, version) = slot.object?;
-            let Placed { encoding, value } = &self.places[&place];
-            Some((key.clone(), *encoding, version, value.clone()))
-        });
-        let objects = objects.collect();
+        let objects = self.snapshot_objects(star);
         let is_requested = self.damage.requested.remove(&star);
         self.snapshots.push(Snapshot { star, state: state.to_vec(), objects, is_requested });
     }
@@ -480,17 +463,18 @@ impl Store for MemoryStore {
         summary: Summary,
         trailer: &[u8],
     ) -> Result<(), NoSpace> {
+        let (modified, trailer) = Modified::split_trailer(encoding, trailer);
         let place = self.place(key, encoding, summary.value_bytes.max(trailer.len()))?;
         self.fill(place, summary.value_bytes.saturating_sub(trailer.len()), trailer);
-        self.publish(key, place, summary.version, false);
+        self.publish_with_time(key, Hint::default(), place, (summary.version, modified), false);
         self.damage.values.insert(key.clone(), summary);
         Ok(())
     }
 
     fn header_of(&self, key: &Key) -> Option<Header<'_>> {
         let (place, version) = self.entries.get(key)?.object?;
-        let Placed { encoding, value } = &self.places[&place];
-        Some(Header::new(version, *encoding, value.len(), value))
+        let Placed { encoding, value, modified } = &self.places[&place];
+        Some(Header::new(version, *encoding, value.len(), value).with_time(*modified))
     }
 
     fn catalog(&self, star: StarId) -> &Catalog {

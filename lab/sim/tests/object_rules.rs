@@ -10,7 +10,7 @@ use star_core::{
     message::{Condition, ObjectRequest, Request, RequestBody, ResponseBody, WriteOptions},
     object::Run,
     protocol::{Effect, Input, Protocol, TICK_MS, Token},
-    store::MemoryStore,
+    store::{Encoding, MemoryStore, Store},
     time::Time,
 };
 use star_protocol::{Control, Message, NodeConfig, ObjectBug};
@@ -121,6 +121,22 @@ impl Net {
     }
 }
 
+/// Sets the key at one server, and returns the time that all servers then have for it.
+fn time_of_set(net: &mut Net, server: u16) -> Option<u64> {
+    let key = Key::new("k");
+    let body = RequestBody::Set {
+        key: key.clone(),
+        encoding: Encoding::Raw,
+        condition: Condition::Always,
+        request_id: RequestId::Unnamed,
+    };
+    let write = net.ask(server, Request { body, value: VALUE });
+    assert!(net.is_written(write));
+    let time_at = |node: &Star| node.store().header_of(&key).expect("an object").modified.ms();
+    assert!(net.nodes.iter().all(|node| time_at(node) == time_at(&net.nodes[0])));
+    time_at(&net.nodes[0])
+}
+
 fn get() -> Request {
     RequestBody::Get { key: Key::new("k") }.into()
 }
@@ -224,6 +240,39 @@ fn a_write_with_a_lifetime_is_refused_if_no_clocks_arrive() {
     let write = net.ask(1, put(Some(HOUR_MS), Vec::new(), Condition::Always));
     (0..10).for_each(|_| net.settle());
     assert!(matches!(&net.responses[&write].0, ResponseBody::Error(failure) if failure.code.retry()));
+}
+
+#[test]
+fn one_wrong_clock_does_not_change_the_time_of_a_set() {
+    for wrong_ms in [HOUR_MS, 3 * HOUR_MS] {
+        let mut net = Net::new(None);
+        net.clocks_ms[1] = wrong_ms;
+        (0..4).for_each(|_| net.settle());
+        for server in [1, 0, 2] {
+            assert_eq!(time_of_set(&mut net, server), Some(2 * HOUR_MS + net.now_ms));
+        }
+    }
+}
+
+#[test]
+fn a_later_set_at_a_server_with_delayed_reports_has_no_earlier_time() {
+    check(ObjectBug::EarlierTimesIgnored, |net| {
+        net.stalled = vec![(0, 1), (2, 1)];
+        (0..4).for_each(|_| net.settle());
+        net.resume_links();
+        time_of_set(net, 0) <= time_of_set(net, 1)
+    });
+}
+
+#[test]
+fn a_set_has_no_time_while_the_cluster_has_an_older_server() {
+    let mut net = Net::new(None);
+    for (level, has_time) in [(ServerRecord::LEVEL, true), (3, false), (ServerRecord::LEVEL, true)] {
+        net.state.servers[2].level = level;
+        net.elect(0);
+        net.deliver();
+        assert_eq!(time_of_set(&mut net, 1).is_some(), has_time);
+    }
 }
 
 #[test]

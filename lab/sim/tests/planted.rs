@@ -104,7 +104,7 @@ const WITH_DISASTERS: [(Bug, Mode, &str, u64); 5] = [
 ];
 
 /// The bugs of chunks and expiry.
-const WITH_OBJECTS: [(Bug, Mode, &str, u64); 10] = [
+const WITH_OBJECTS: [(Bug, Mode, &str, u64); 11] = [
     (Bug::Object(Object::ChunksNotChecked), Mode::Turnover, "a head has all its chunks", 5),
     (Bug::Object(Object::UncommittedDeleteIgnored), Mode::Turnover, "a head has all its chunks", 20),
     (Bug::Object(Object::UncommittedReferenceIgnored), Mode::Turnover, "a head has all its chunks", 20),
@@ -115,10 +115,12 @@ const WITH_OBJECTS: [(Bug, Mode, &str, u64); 10] = [
     (Bug::Object(Object::OwnClockTrusted), Mode::Turnover, "not linearizable", 60),
     (Bug::Object(Object::DueObjectServed), Mode::Turnover, "no read after the deadline", 20),
     (Bug::Object(Object::DeadlineByOwnClock), Mode::Turnover, "a deadline follows from the lifetime", 40),
+    (Bug::Object(Object::TimesNotCopied), Mode::Turnover, "replicas agree on times", 20),
 ];
 
 /// Those that hardly any seed shows; `object_rules.rs` has a script for each.
-const OBJECT_SCRIPTS: [Object; 7] = [
+const OBJECT_SCRIPTS: [Object; 8] = [
+    Object::EarlierTimesIgnored,
     Object::FenceIgnored,
     Object::ReferencesNotRechecked,
     Object::ExpiryUnconditional,

@@ -98,9 +98,10 @@ pub(crate) enum Command {
     /// Print an object's size, version, times and attributes
     Stat(StatArgs),
     /// Delete an object, or all objects with a prefix
-    #[command(visible_alias = "rm")]
+    #[command(visible_aliases = ["delete", "rm"])]
     Del(DelArgs),
     /// List keys
+    #[command(visible_alias = "scan")]
     Ls(LsArgs),
     /// Copy files to the cluster, or objects to files
     Cp(CpArgs),

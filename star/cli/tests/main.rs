@@ -39,6 +39,7 @@ mod store;
 mod store_journal;
 mod streams;
 mod test_programs;
+mod times;
 mod up;
 mod warm_restart;
 mod watch;

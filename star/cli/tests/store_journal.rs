@@ -42,7 +42,8 @@ fn a_journal_is_shown_checked_and_dumped_and_not_changed() {
     assert!(intact.stdout.contains(": 2 objects and ") && intact.stdout.contains(" 0 errors"), "{intact:#?}");
     assert_eq!(place.run(&["store", "dump", path]).expect(0).stdout, "1\t6\tjson\n2\t7\ttext\n");
     let some = place.run(&["store", "dump", path, "--json", "--prefix", "js"]).expect(0).stdout;
-    assert_eq!(some, "{\"status\":\"OK\",\"key\":\"json\",\"value\":[1.50],\"version\":1}\n");
+    let line = "{\"status\":\"OK\",\"key\":\"json\",\"value\":[1.50],\"version\":1,\"modified_ms\":...}\n";
+    assert!(star_test_support::is_match(line, &some), "{some}");
     assert!(files(&journal) == before, "reading changes nothing");
 
     fs::write(journal.join("incomplete"), "").expect("a file");

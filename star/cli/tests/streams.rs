@@ -57,7 +57,14 @@ fn only_flags_and_sizes_above_the_limit_leave_the_plain_form() {
     let is_plain = |length: usize| {
         place.run(&["get", "k", "-o", "copy"]).expect(0);
         assert!(fs::read(place.path().join("copy")).expect("a file") == bytes[..length], "{length}");
-        place.run(&["stat", "k", "--json"]).expect(0).json().get("modified_ms").is_none()
+        assert!(place.run(&["stat", "k", "--json"]).expect(0).json()["modified_ms"].is_u64(), "{length}");
+        let store = star_objstore::Reader::open(place.stores().join("test/a")).expect("the server's store");
+        let mut described = None;
+        wait_until("the object is readable in place", || {
+            described = store.describe(star_core::KeyRef::new("k")).ok().flatten();
+            described.is_some()
+        });
+        described.is_some_and(|described| described.runs.is_empty())
     };
     for (length, plain) in [(0, true), (10 * MIB, true), (10 * MIB + 1, false)] {
         fs::write(place.path().join("file"), &bytes[..length]).expect("a file");
@@ -130,7 +137,10 @@ fn attributes_are_stored_listed_and_escaped() {
 
     place.run(&["set", "b", "plain"]).expect(0);
     let listed = place.run(&["ls", "-l", "-d", "/", "--json"]).expect(0).json();
-    let objects = json!([{"key": "b", "version": listed["objects"][0]["version"], "size": 5, "encoding": "raw"}]);
+    let info = place.run(&["stat", "b", "--json"]).expect(0).json();
+    let objects = json!([
+        {"key": "b", "version": info["version"], "size": 5, "encoding": "raw", "modified_ms": info["modified_ms"]}
+    ]);
     assert_eq!(listed, json!({"objects": objects, "prefixes": ["a/"], "more": false}));
     let first = place.run(&["ls", "-d", "/", "--limit", "1", "--json"]).expect(0).json();
     assert_eq!(first, json!({"keys": [], "prefixes": ["a/"], "more": true}));

@@ -76,6 +76,20 @@ impl StarClient {
         }
     }
 
+    /// Like [`Self::put`], but never splits `value` into chunks. It may have up to [`Self::value_bytes_max`] bytes.
+    ///
+    /// This is for restores. With [`Condition::Restore`] and only `options.modified_ms`, the object is stored as by [`Self::set`], but
+    /// with that time. Clients of all releases then read it in place.
+    pub async fn put_unchunked(
+        &self,
+        key: &str,
+        value: impl Into<Bytes>,
+        options: WriteOptions,
+        condition: Condition,
+    ) -> Result<CasOutcome, ClientError> {
+        self.put_head(&Key::new(key), (value.into(), Vec::new()), options, condition).await
+    }
+
     /// Writes a value that is longer than a chunk: as one value if it fits, and otherwise in chunks.
     pub(crate) async fn write_large(
         &self,

@@ -5,7 +5,7 @@ use std::{borrow::Cow, path::Path, sync::Arc};
 
 use star_core::{
     StarId,
-    store::{Store, ValueFault},
+    store::{Hint, Store, ValueFault},
 };
 
 use crate::{
@@ -103,7 +103,7 @@ impl Journal {
             let place = store.place(key, *encoding, value.len());
             let place = place.map_err(|_| self.no_room(store.usage().capacity_bytes))?;
             store.fill(place, 0, &value);
-            store.publish(key, place, *version, false);
+            store.publish_with_time(key, Hint::default(), place, (*version, entry.modified()), false);
         }
         Ok(())
     }

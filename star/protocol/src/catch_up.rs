@@ -12,6 +12,7 @@
 mod apply;
 mod requests;
 mod source;
+mod times;
 mod write_limit;
 
 use star_core::{

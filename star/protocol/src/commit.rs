@@ -233,7 +233,8 @@ impl Replica {
         if let Some(version) = stamp.effect() {
             let after = (head.operation != Operation::Delete).then_some(version);
             cx.store.note_applying(self.star, seq, key, after);
-            dirty_keys::apply(cx.store, &mut self.dirty, seq, (key, write.hint), write.place, version);
+            let written = (version, head.modified());
+            dirty_keys::apply_with_time(cx.store, &mut self.dirty, seq, (key, write.hint), write.place, written);
             self.recent.push(seq, key, self.changes_retained(cx.config));
         } else if let Some(place) = write.place {
             cx.store.discard(place);

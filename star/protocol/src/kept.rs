@@ -9,6 +9,7 @@ use star_core::{
     collections::{Map, Set},
     ids::{StarId, Version},
     key::Key,
+    object::TIMES_LEVEL,
     store::{Store, Summary, ValueFault},
 };
 
@@ -26,18 +27,20 @@ pub(crate) struct Offer {
     /// How many of them are not found to be the same; 0, too, if nothing was offered.
     left: usize,
     compares: bool,
+    /// The asker's feature level.
+    level: u32,
 }
 
 impl Offer {
-    pub(crate) fn new(kept: &[Kept], config: &NodeConfig) -> Self {
+    pub(crate) fn new(kept: &[Kept], config: &NodeConfig, level: u32) -> Self {
         let compares = !config.has_bug(Bug::KeptUncompared);
-        Self { kept: kept.iter().map(|one| (one.key_hash, *one)).collect(), left: kept.len(), compares }
+        Self { kept: kept.iter().map(|one| (one.key_hash, *one)).collect(), left: kept.len(), compares, level }
     }
 
     /// Whether the asker holds a key's object.
     pub(crate) fn has(&mut self, key: &Key, store: &impl Store) -> bool {
         let Some(kept) = self.kept.get(&key.hash()) else { return false };
-        let here = store.summary(key);
+        let here = summary(store, key, self.level);
         let is_same =
             here.is_some_and(|here| !self.compares || (kept.version == here.version && kept.digest == here.digest));
         self.left -= usize::from(is_same && self.left > 0);
@@ -57,8 +60,23 @@ impl Offer {
     }
 }
 
-/// What a server holds of a star after a key, as much as it offers at a time.
-pub(crate) fn offer(store: &impl Store, config: &NodeConfig, star: StarId, after: Option<&str>) -> Vec<Kept> {
+/// Returns an object's summary. Its digest also covers its time, if the other server's feature level has times.
+fn summary(store: &impl Store, key: &Key, level: u32) -> Option<Summary> {
+    let mut summary = store.summary(key)?;
+    if level >= TIMES_LEVEL {
+        summary.digest ^= store.header_of(key)?.modified.bits();
+    }
+    Some(summary)
+}
+
+/// What a server holds of a star after a key, as much as it offers at a time to a source of this feature level.
+pub(crate) fn offer(
+    store: &impl Store,
+    config: &NodeConfig,
+    star: StarId,
+    after: Option<&str>,
+    level: u32,
+) -> Vec<Kept> {
     let (mut kept, mut bytes) = (Vec::new(), 0);
     store.list(star, "", after, &mut |key| {
         if kept.len() >= config.part_entries || bytes >= config.part_bytes.saturating_mul(PARTS_OFFERED) {
@@ -66,7 +84,7 @@ pub(crate) fn offer(store: &impl Store, config: &NodeConfig, star: StarId, after
         }
         let key = Key::new(key);
         let is_readable = store.value_fault(&key) != Some(ValueFault::Damaged);
-        if let Some(Summary { version, value_bytes, digest }) = store.summary(&key).filter(|_| is_readable) {
+        if let Some(Summary { version, value_bytes, digest }) = summary(store, &key, level).filter(|_| is_readable) {
             bytes += value_bytes;
             kept.push(Kept { key_hash: key.hash(), version, digest });
         }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use star_core::{
     ids::{Epoch, Incarnation, Seq, ServerId},
     protocol::Effects,
-    replication::{catch_up::store_object, retransmit::retransmit_timeout},
+    replication::{catch_up::store_object_with_time, retransmit::retransmit_timeout},
     store::{Store, ValueFault},
     time::Time,
     view::{Claim, LogEnd, RecoveryGoal},
@@ -272,11 +272,17 @@ impl Replica {
             let (Some(version), Some(head)) = (stamp.effect(), head) else { continue };
             self.version_floor = self.version_floor.max(version);
             if let Operation::Set(encoding) = head.operation {
+                let written = (version, head.modified());
                 let is_stored = match reference {
-                    Some(reference) => publish_reference(cx.store, &head.key, (version, encoding), reference),
-                    None => {
-                        store_object(cx.store, &head.key, (version, encoding), head.value_bytes, &mut value.clone())
-                    }
+                    Some(reference) => publish_reference(cx.store, &head.key, written, encoding, reference),
+                    None => store_object_with_time(
+                        cx.store,
+                        &head.key,
+                        written,
+                        encoding,
+                        head.value_bytes,
+                        &mut value.clone(),
+                    ),
                 };
                 cx.shared.counters.no_space += u64::from(!is_stored);
             } else {

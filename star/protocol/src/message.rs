@@ -12,8 +12,10 @@ use star_core::{
     ids::{ClientId, Epoch, RequestId, Seq, ServerId, Version},
     key::Key,
     message::{Condition, PeerMessage},
-    store::StoredEncoding,
+    store::{Modified, StoredEncoding},
 };
+
+use crate::reserve::USES_RESERVE;
 
 /// A message between servers. Its tail has bytes of values for `Write`, `Piece` and `Changes`, and all of `Letter`.
 pub type Message = PeerMessage<Body>;
@@ -99,7 +101,8 @@ pub enum Body {
         /// Objects that are still the same are not sent again.
         kept: Vec<Kept>,
     },
-    /// The answer: a part of what the asker lacks. The values follow one another in the message's tail.
+    /// The answer: a part of what the asker lacks. The values follow one another in the message's tail, and then their times
+    /// (see `catch_up::times`).
     Changes {
         /// The asker's number.
         ask: u64,
@@ -233,10 +236,42 @@ pub struct WriteHead {
     /// The value's length; 0 for a delete.
     pub value_bytes: u32,
     /// How many numbers before this write's the origin's oldest unfinished write of this star is: all that are older
-    /// are finished, so a late copy of one is dropped. Bit 63 is not part of the number: it marks a write that may use the reserve.
+    /// are finished, so a late copy of one is dropped. This word may also hold the write's time, so read it with [`Self::distance`]
+    /// and [`Self::modified`]. Bit 63 marks a write that may use the reserve.
     pub behind: u64,
     /// To whom the receiver passes it on.
     pub pass_on: PassOn,
+}
+
+/// Set in a [`WriteHead::behind`] that has a time above the distance. A server before 0.2.0 takes such a word for a great distance,
+/// which is always safe: it claims that no write is finished.
+const HAS_TIME: u64 = 1 << 62;
+const DISTANCE_BITS: u32 = 62 - Modified::BITS;
+/// Stands for all distances that do not fit beside a time.
+const DISTANCE_MAX: u64 = (1 << DISTANCE_BITS) - 1;
+
+impl WriteHead {
+    /// Returns the value of [`Self::behind`] for a distance and a time.
+    #[inline]
+    pub(crate) fn pack_behind(distance: u64, modified: Modified) -> u64 {
+        if modified == Modified::NONE {
+            return distance.min(HAS_TIME - 1);
+        }
+        HAS_TIME | modified.bits() << DISTANCE_BITS | distance.min(DISTANCE_MAX)
+    }
+
+    /// Returns at least the distance from this write's number to that of its origin's oldest unfinished write.
+    #[inline]
+    pub fn distance(&self) -> u64 {
+        let distance = self.behind & DISTANCE_MAX;
+        if self.behind & HAS_TIME != 0 && distance < DISTANCE_MAX { distance } else { self.behind & !USES_RESERVE }
+    }
+
+    /// Returns the time that the origin gave the write.
+    #[inline]
+    pub fn modified(&self) -> Modified {
+        if self.behind & HAS_TIME == 0 { Modified::NONE } else { Modified::from_bits(self.behind >> DISTANCE_BITS) }
+    }
 }
 
 /// To whom a server passes on what it gets of a write. The first two stand on the wire as the numbers 0 and 1, which is what
@@ -350,7 +385,7 @@ pub struct Kept {
     pub key_hash: u64,
     /// The object's version.
     pub version: Version,
-    /// See [`star_core::store::Object::digest`].
+    /// See [`star_core::store::Object::digest`]. Between servers of level 4 it also covers the time of a plain value.
     pub digest: u64,
 }
 

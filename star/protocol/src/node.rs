@@ -8,7 +8,7 @@ use star_core::{
     collections::Set,
     ids::{Epoch, Incarnation, ServerId, StarId},
     key::Key,
-    message::{ObjectRequest, RequestBody, ResponseBody},
+    message::{Condition, ObjectRequest, RequestBody, ResponseBody},
     note::cluster_mark,
     protocol::{Effects, Hosted, Input, Protocol, Token},
     replication::{
@@ -16,7 +16,7 @@ use star_core::{
         lists::List,
         requests::{Asker, NewWrite, RequestLimits, Requests},
     },
-    store::Store,
+    store::{Modified, Store},
     time::Time,
     view::{Claim, Offer},
 };
@@ -181,6 +181,7 @@ impl<S: Store> StarNode<S> {
                     self.store.rely_on_journal(cluster.relies_on_journals());
                     for (star, view) in cluster.stars.iter().enumerate().take(self.replicas.len()) {
                         let (replica, mut cx) = self.parts(star, effects);
+                        replica.write_clock.invalidate();
                         replica.adopt(&mut cx, view);
                         replica.verify(cx.shared);
                     }
@@ -292,7 +293,9 @@ impl<S: Store> Requests<Message> for StarNode<S> {
 
     fn begin<E: Effects<Message>>(&mut self, effects: &mut E, asker: Asker, write: NewWrite) {
         let (replica, mut cx) = self.parts(write.key.star(self.config.stars).0.into(), effects);
-        replica.begin(&mut cx, asker, write, Allowance::Ordinary);
+        // A restore uses a SET for an object that had no time.
+        let modified = matches!(write.condition, Condition::Restore { .. }).then_some(Modified::NONE);
+        replica.begin(&mut cx, asker, write, Allowance::Ordinary, modified);
     }
 
     fn list<E: Effects<Message>>(&mut self, _effects: &mut E, list: List) {

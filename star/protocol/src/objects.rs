@@ -8,6 +8,7 @@ mod clock_wait;
 mod expiry;
 mod requests;
 mod wall_clock;
+mod write_time;
 
 use bytes::Bytes;
 use star_core::{
@@ -17,12 +18,13 @@ use star_core::{
     object::Trailer,
     protocol::Effects,
     replication::requests::{NewWrite, Operation},
-    store::{Store, StoredEncoding},
+    store::{Modified, Store, StoredEncoding},
 };
 
 pub use self::bug::ObjectBug;
 pub(crate) use self::{
     assembly::Assembly, chunks::Collector, clock_wait::Arrived, expiry::Expiration, wall_clock::WallClock,
+    write_time::WriteClock,
 };
 use crate::{
     context::Context,
@@ -68,7 +70,7 @@ impl Replica {
         let request_id = RequestId::Unnamed;
         let value = Bytes::new();
         let write = NewWrite { key, operation, condition, request_id, value, is_admitted: true };
-        self.originate(cx, None, write, None, Allowance::Ordinary);
+        self.originate(cx, None, write, None, Allowance::Ordinary, Modified::NONE);
     }
 
     /// Deletes expired objects and unreferenced chunks, and continues the reads that wait for chunks or for expiry.

@@ -9,7 +9,7 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     replication::requests::{Asker, NewWrite, Operation, charged_bytes},
-    store::{Hint, Place, Store, StoredEncoding},
+    store::{Hint, Modified, Place, Store, StoredEncoding},
 };
 
 use super::{
@@ -24,13 +24,14 @@ use super::{
 };
 
 impl Replica {
-    /// A client's write: this server is its origin.
+    /// A client's write: this server is its origin. `modified` replaces the current time.
     pub(crate) fn begin<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         asker: Asker,
         write: NewWrite,
         allowance: Allowance,
+        modified: Option<Modified>,
     ) {
         let refusal = self.refuse_service(cx).or_else(|| self.refuse_while_blocked(cx)).or_else(|| {
             if write.is_admitted { None } else { cx.refuse_overload(charged_bytes(write.value.len() as u32)) }
@@ -46,7 +47,8 @@ impl Replica {
             },
             Operation::Delete => None,
         };
-        self.originate(cx, Some(asker), write, place, allowance);
+        let modified = modified.unwrap_or_else(|| self.write_time(cx));
+        self.originate(cx, Some(asker), write, place, allowance, modified);
         self.advance(cx);
     }
 
@@ -59,6 +61,7 @@ impl Replica {
         write: NewWrite,
         place: Option<Place>,
         allowance: Allowance,
+        modified: Modified,
     ) {
         let value_bytes = write.value.len() as u32;
         cx.shared.last_write += 1;
@@ -72,7 +75,7 @@ impl Replica {
             operation: write.operation,
             condition: write.condition,
             value_bytes,
-            behind: (number - self.oldest_own(cx.me(), number)) | allowance.bits(),
+            behind: WriteHead::pack_behind(number - self.oldest_own(cx.me(), number), modified) | allowance.bits(),
             pass_on: self.way_of(cx, number, value_bytes as usize),
         };
         if self.installed {
@@ -103,7 +106,7 @@ impl Replica {
     /// Whether this is a late copy of a write that needs nothing any more.
     fn is_finished(&mut self, me: ServerId, head: &WriteHead) -> bool {
         let finished_below = self.finished_below.entry(head.id.origin).or_default();
-        *finished_below = (*finished_below).max(head.id.number - head.numbers_behind().min(head.id.number));
+        *finished_below = (*finished_below).max(head.id.number - head.distance().min(head.id.number));
         if let Some(write) = self.buffer.get(&head.id) {
             return write.is_own;
         }
@@ -280,6 +283,7 @@ impl Replica {
         if self.is_finished(cx.me(), &head) {
             return;
         }
+        self.observe_time(cx, head.modified());
         if self.buffer.contains_key(&id) {
             return self.receive(cx, id, 0, bytes);
         }

@@ -12,7 +12,7 @@ use star_core::{
         catch_up::CatchUp, dirty_keys::DirtyKeys, early_messages::EarlyMessages, graceful_leave::GracefulLeave,
         log::Log, requests::Asker, retransmit::RetransmitTimer,
     },
-    store::{Hint, Place, Store},
+    store::{Hint, Modified, Place, Store},
     time::Time,
 };
 
@@ -25,7 +25,7 @@ use super::{
     journal::{Attachment, JournalProgress, Tally},
     log_repair::LogRepair,
     message::{Body, Message, Stamp, WriteHead, WriteId},
-    objects::{Assembly, Collector},
+    objects::{Assembly, Collector, WriteClock},
     peer_batch::Section,
     read::Read,
     recent_changes::RecentChanges,
@@ -90,6 +90,7 @@ pub struct Replica {
     /// At the leader: reads of objects that are due, and cannot be deleted yet.
     pub(crate) postponed: Vec<Read>,
     pub(crate) collector: Collector,
+    pub(crate) write_clock: WriteClock,
     /// Questions for objects that wait for such values, one of each server.
     pub(crate) questions: Vec<Question>,
 
@@ -100,6 +101,8 @@ pub struct Replica {
     pub(crate) peers_support_batches: bool,
     /// The encoded writes of this turn, which are sent at its end.
     pub(crate) write_batch: BytesMut,
+    /// The time of the last write in `write_batch`.
+    pub(crate) write_batch_time: Modified,
     /// Stamps given in this turn, to be sent at its end; the last is at `log.last()`.
     pub(crate) stamps_due: Vec<Stamp>,
     /// Whether `ready` has changed in this turn.
@@ -209,11 +212,13 @@ impl Replica {
             assemblies: Vec::new(),
             postponed: Vec::new(),
             collector: Collector::default(),
+            write_clock: WriteClock::default(),
             questions: Vec::new(),
             promised_bytes: 0,
             space: Space::default(),
             peers_support_batches: false,
             write_batch: BytesMut::new(),
+            write_batch_time: Modified::NONE,
             stamps_due: Vec::new(),
             ack_due: false,
             ack_awaited_by: Vec::new(),
@@ -393,6 +398,7 @@ impl Replica {
 
     /// Some time has passed.
     pub(crate) fn on_tick<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        self.write_clock.invalidate();
         self.sessions.expire(cx.now, cx.config.session_age_max);
         self.release_writes(cx);
         self.maintain_space(cx);

@@ -17,7 +17,7 @@ use crate::{
 const LEVEL: u32 = 4;
 
 /// The bit of [`WriteHead::behind`] that marks such a write. The released message cannot gain a field.
-const USES_RESERVE: u64 = 1 << 63;
+pub(crate) const USES_RESERVE: u64 = 1 << 63;
 
 /// Which space a write may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,12 +61,6 @@ impl WriteHead {
     #[inline]
     pub(crate) fn allowance(&self) -> Allowance {
         if self.behind & USES_RESERVE == 0 { Allowance::Ordinary } else { Allowance::Reserve }
-    }
-
-    /// Returns [`Self::behind`] without the mark.
-    #[inline]
-    pub(crate) fn numbers_behind(&self) -> u64 {
-        self.behind & !USES_RESERVE
     }
 
     /// Returns whether a store that has placed this write's value may keep it.

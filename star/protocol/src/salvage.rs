@@ -15,7 +15,7 @@ use star_core::{
     ids::{Epoch, Seq, ServerId, StarId, Version},
     key::Key,
     object::RunId,
-    store::{MemoryStore, Object, Store, StoredEncoding},
+    store::{MemoryStore, Modified, Object, Store, StoredEncoding},
     view::{LogEnd, RecoveryGoal},
 };
 
@@ -42,6 +42,8 @@ pub struct Found<'a> {
     pub version: Version,
     /// How its value is encoded.
     pub encoding: StoredEncoding,
+    /// The modification time of a plain value.
+    pub modified: Modified,
     /// Its value, or the [digest](Object::digest) of a value that the replay did not have in memory.
     pub value: Result<&'a [u8], u64>,
 }
@@ -210,8 +212,9 @@ impl<'a> Merged<'a> {
                 if is_base || is_chunk(key) && !merged.objects.contains_key(key) {
                     let absent = store.value_fault(key).and_then(|_| store.summary(key));
                     let value = absent.map_or(Ok(value), |summary| Err(summary.digest));
-                    let encoding = store.header_of(key).map(|header| header.encoding).unwrap_or_default();
-                    merged.objects.insert(key.clone(), Found { version, encoding, value });
+                    let header = store.header_of(key);
+                    let (encoding, modified) = header.map(|one| (one.encoding, one.modified)).unwrap_or_default();
+                    merged.objects.insert(key.clone(), Found { version, encoding, modified, value });
                 }
             }
         }
@@ -308,7 +311,7 @@ impl<'a> Merged<'a> {
         let (Some(version), Some(head)) = (entry.stamp.effect(), &entry.head) else { return };
         if let Operation::Set(encoding) = head.operation {
             let value = entry.reference.as_ref().map_or(Ok(&entry.value[..]), |reference| Err(reference.digest));
-            self.objects.insert(head.key.clone(), Found { version, encoding, value });
+            self.objects.insert(head.key.clone(), Found { version, encoding, modified: head.modified(), value });
         } else if !is_chunk(&head.key) {
             self.objects.remove(&head.key);
             self.deleted.insert(head.key.clone(), version);
@@ -317,12 +320,23 @@ impl<'a> Merged<'a> {
 
     /// Adds an object from the readable part of a damaged snapshot, if its star has no prefix and its key has no later write.
     pub fn add_remnant(&mut self, key: &Key, version: Version, encoding: StoredEncoding, digest: u64) {
+        self.add_remnant_with_time(key, (version, Modified::NONE), encoding, digest);
+    }
+
+    /// Like [`Self::add_remnant`], with the object's version and time.
+    pub fn add_remnant_with_time(
+        &mut self,
+        key: &Key,
+        (version, modified): (Version, Modified),
+        encoding: StoredEncoding,
+        digest: u64,
+    ) {
         let star = key.star(self.stars);
         let loss = self.losses.iter().find(|loss| loss.star == star);
         let has_no_prefix = loss.and_then(|loss| loss.missing.first()).is_some_and(|first| *first.start() == 1);
         let known = self.objects.get(key).map(|found| found.version).max(self.deleted.get(key).copied());
         if has_no_prefix && known < Some(version) {
-            self.objects.insert(key.clone(), Found { version, encoding, value: Err(digest) });
+            self.objects.insert(key.clone(), Found { version, encoding, modified, value: Err(digest) });
         }
     }
 

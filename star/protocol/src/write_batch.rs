@@ -12,6 +12,8 @@
 //!  +-----------+----------+------------+--------+--------+--------------+--------------+--------+---------+-----+-------+
 //!                                       `-- of the write --'`-- of the request; `client born` is 0 if it has no id  --'
 //! ```
+//!
+//! The operation [`TIME`] is followed by only a time (8 bytes), which applies to all further writes. Only servers of level 4 get it.
 
 use std::ops::Range;
 
@@ -21,13 +23,14 @@ use star_core::{
     key::KeyRef,
     message::Condition,
     protocol::Effects,
-    store::{Store, StoredEncoding},
+    store::{Modified, Store, StoredEncoding},
 };
 
 use super::{
     context::Context,
     message::{Message, Operation, PassOn, WriteHead, WriteId},
     replica::Replica,
+    reserve::Allowance,
 };
 
 /// The largest value in a batch. For larger ones the cost of a separate message is negligible.
@@ -36,6 +39,9 @@ const VALUE_BYTES_MAX: usize = 4 << 10;
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// The size of the fixed fields before a key.
 const HEADER_BYTES: usize = 41;
+
+/// The first byte of an entry that changes the time.
+const TIME: u8 = 4;
 
 /// A decoded write: its head, and the range of its value in the batch.
 pub(crate) type BatchedWrite = (WriteHead, Range<usize>);
@@ -51,7 +57,8 @@ impl Replica {
         if self.peers.is_empty() {
             return true;
         }
-        let is_added = self.peers_support_batches && encode(&mut self.write_batch, head, value).is_some();
+        let is_added = self.peers_support_batches
+            && encode(&mut self.write_batch, &mut self.write_batch_time, head, value).is_some();
         if self.write_batch.len() >= MESSAGE_BYTES_MAX {
             self.flush_write_batch(cx);
         }
@@ -69,8 +76,9 @@ impl Replica {
             return;
         }
         let mut at = 0;
+        let mut time = Modified::NONE;
         if !self.leads(cx.me()) {
-            while let Some((head, value)) = decode(from, batch, at) {
+            while let Some((head, value)) = decode(from, batch, at, &mut time) {
                 at = value.end;
                 self.take_write(cx, head, &batch[value]);
             }
@@ -78,7 +86,7 @@ impl Replica {
         }
         // Prefetch only at the leader: no other member looks up the keys immediately.
         let mut writes = std::mem::take(&mut cx.shared.decoded_writes);
-        while let Some((head, value)) = decode(from, batch, at) {
+        while let Some((head, value)) = decode(from, batch, at, &mut time) {
             at = value.end;
             cx.store.expect_soon(&head.key);
             writes.push((head, value));
@@ -94,8 +102,9 @@ impl Replica {
 /// Decodes the heads of a batch's writes, for display.
 pub(crate) fn decode_heads(batch: &[u8]) -> Vec<WriteHead> {
     let mut at = 0;
+    let mut time = Modified::NONE;
     std::iter::from_fn(|| {
-        let (head, value) = decode(ServerId::default(), batch, at)?;
+        let (head, value) = decode(ServerId::default(), batch, at, &mut time)?;
         at = value.end;
         Some(head)
     })
@@ -103,7 +112,9 @@ pub(crate) fn decode_heads(batch: &[u8]) -> Vec<WriteHead> {
 }
 
 /// Appends a write to a batch. Returns `None` and appends nothing if it does not fit the encoding.
-fn encode(out: &mut BytesMut, head: &WriteHead, value: &[u8]) -> Option<()> {
+///
+/// `time` is that of the batch's last write.
+fn encode(out: &mut BytesMut, time: &mut Modified, head: &WriteHead, value: &[u8]) -> Option<()> {
     let operation = match head.operation {
         Operation::Set(StoredEncoding::Raw) => 0,
         Operation::Set(StoredEncoding::Json) => 1,
@@ -118,17 +129,26 @@ fn encode(out: &mut BytesMut, head: &WriteHead, value: &[u8]) -> Option<()> {
     if value.len() > VALUE_BYTES_MAX || head.condition != Condition::Always || head.pass_on != PassOn::No {
         return None;
     }
+    if head.allowance() == Allowance::Reserve {
+        return None;
+    }
     let key = head.key.as_str().as_bytes();
     let mut header = [0; HEADER_BYTES];
     header[0] = operation;
     header[1..3].copy_from_slice(&u16::try_from(key.len()).ok()?.to_le_bytes());
     header[3..5].copy_from_slice(&(value.len() as u16).to_le_bytes());
     header[5..13].copy_from_slice(&head.id.number.to_le_bytes());
-    header[13..17].copy_from_slice(&u32::try_from(head.behind).ok()?.to_le_bytes());
+    header[13..17].copy_from_slice(&u32::try_from(head.distance()).ok()?.to_le_bytes());
     header[17..25].copy_from_slice(&client.born.to_le_bytes());
     header[25..29].copy_from_slice(&client.draw.to_le_bytes());
     header[29..37].copy_from_slice(&number.to_le_bytes());
     header[37..41].copy_from_slice(&u32::try_from(behind).ok()?.to_le_bytes());
+    let before = if out.is_empty() { Modified::NONE } else { *time };
+    *time = head.modified();
+    if *time != before {
+        out.extend_from_slice(&[TIME]);
+        out.extend_from_slice(&time.to_bytes());
+    }
     out.reserve(HEADER_BYTES + key.len() + value.len());
     out.extend_from_slice(&header);
     out.extend_from_slice(key);
@@ -137,7 +157,13 @@ fn encode(out: &mut BytesMut, head: &WriteHead, value: &[u8]) -> Option<()> {
 }
 
 /// Decodes the write at offset `at` of a batch from `origin`. Returns `None` at the end of the batch, or if the bytes are malformed.
-fn decode(origin: ServerId, batch: &[u8], at: usize) -> Option<BatchedWrite> {
+///
+/// `time` is that of the write before it.
+fn decode(origin: ServerId, batch: &[u8], mut at: usize, time: &mut Modified) -> Option<BatchedWrite> {
+    if *batch.get(at)? == TIME {
+        *time = Modified::from_bytes(batch.get(at + 1..=at + Modified::BYTES)?);
+        at += 1 + Modified::BYTES;
+    }
     let header: &[u8; HEADER_BYTES] = batch.get(at..)?.first_chunk()?;
     let operation = match header[0] {
         0 => Operation::Set(StoredEncoding::Raw),
@@ -167,7 +193,7 @@ fn decode(origin: ServerId, batch: &[u8], at: usize) -> Option<BatchedWrite> {
         operation,
         condition: Condition::Always,
         value_bytes: u16_at(3).into(),
-        behind: u32_at(13).into(),
+        behind: WriteHead::pack_behind(u32_at(13).into(), *time),
         pass_on: PassOn::No,
     };
     Some((head, value))
@@ -198,30 +224,48 @@ mod tests {
 
     #[test]
     fn batched_writes_round_trip() {
+        let at_time = |ms, head| WriteHead { behind: WriteHead::pack_behind(7, Modified::from_bits(ms)), ..head };
         let writes = [
             (head(1 << 60, Operation::Set(StoredEncoding::Raw), counted(5), 5), &b"value"[..]),
             (head(2, Operation::Set(StoredEncoding::Json), RequestId::Unnamed, 0), b""),
+            (at_time(5, head(5, Operation::Delete, counted(0), 0)), b""),
+            (at_time(5, head(6, Operation::Delete, counted(0), 0)), b""),
+            (at_time(u64::MAX, head(7, Operation::Delete, counted(0), 0)), b""),
             (head(3, Operation::Delete, counted(0), 0), b""),
             (head(4, Operation::Set(StoredEncoding::Raw), counted(1), 4096), &[7; 4096]),
         ];
         let mut batch = BytesMut::new();
+        let mut time = Modified::MAX;
         for (head, value) in &writes {
-            assert_eq!(encode(&mut batch, head, value), Some(()));
+            assert_eq!(encode(&mut batch, &mut time, head, value), Some(()));
         }
         let mut at = 0;
         for (sent, value) in &writes {
-            let (head, range) = decode(ServerId(3), &batch, at).expect("a write");
+            let (head, range) = decode(ServerId(3), &batch, at, &mut time).expect("a write");
             at = range.end;
             assert_eq!((&head, &batch[range]), (sent, *value));
         }
         assert_eq!(at, batch.len());
-        assert!(decode(ServerId(3), &batch, at).is_none());
+        assert!(decode(ServerId(3), &batch, at, &mut time).is_none());
         for end in 0..batch.len() - 4096 {
             let mut at = 0;
-            while let Some((_, value)) = decode(ServerId(3), &batch[..end], at) {
+            while let Some((_, value)) = decode(ServerId(3), &batch[..end], at, &mut time) {
                 at = value.end;
             }
             assert!(at <= end, "a truncated write is rejected");
+        }
+    }
+
+    #[test]
+    fn a_time_never_shortens_the_distance_for_any_release() {
+        for modified in [Modified::NONE, Modified::from_bits(1), Modified::MAX] {
+            for distance in [0, 1, (1 << 20) - 2, (1 << 20) - 1, 1 << 20, 1 << 61] {
+                let behind = WriteHead::pack_behind(distance, modified);
+                let head = WriteHead { behind, ..head(1, Operation::Delete, RequestId::Unnamed, 0) };
+                assert_eq!(head.modified(), modified);
+                assert!(head.behind >= distance && head.distance() >= distance);
+                assert!(distance >= (1 << 20) - 1 || head.distance() == distance);
+            }
         }
     }
 
@@ -234,15 +278,17 @@ mod tests {
             (WriteHead { condition: Condition::IfAbsent, ..fits.clone() }, 1),
             (WriteHead { pass_on: PassOn::Chain, ..fits.clone() }, 1),
             (WriteHead { behind: 1 << 32, ..fits.clone() }, 1),
+            (WriteHead { behind: Allowance::Reserve.bits(), ..fits.clone() }, 1),
             (head(1, set, text, 1), 1),
             (head(1, set, counted(1 << 32), 1), 1),
             (head(1, set, counted(0), 4097), 4097),
         ];
         let mut batch = BytesMut::new();
+        let mut time = Modified::NONE;
         for (head, value_bytes) in unbatchable {
-            assert_eq!(encode(&mut batch, &head, &vec![0; value_bytes]), None, "{head:?}");
+            assert_eq!(encode(&mut batch, &mut time, &head, &vec![0; value_bytes]), None, "{head:?}");
         }
         assert!(batch.is_empty());
-        assert!(encode(&mut batch, &fits, b"v").is_some());
+        assert!(encode(&mut batch, &mut time, &fits, b"v").is_some());
     }
 }

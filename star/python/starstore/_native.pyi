@@ -114,7 +114,7 @@ class ObjectInfo:
     def size(self) -> int: ...
     @property
     def modified(self) -> datetime | None:
-        """The time of the write, in UTC. A write of one value without attributes or `ttl` records none."""
+        """The time of the write, in UTC. It may be missing if a server before 0.2.0 was in the cluster then."""
     @property
     def expires(self) -> datetime | None: ...
     @property

@@ -100,6 +100,10 @@ class AsyncClient:
         """Stores `value` under `key`, and returns the version. Raises `ConflictError` if a condition does not hold."""
         return await self.set_parts(key, [value], **options)
 
+    async def put(self, key: str, value: Buffer, **options: Unpack[WriteOptions]) -> int:
+        """Stores `value` under `key`, and returns the version. `set` is another name for it."""
+        return await self.set(key, value, **options)
+
     async def set_parts(self, key: str, parts: Sequence[Buffer], **options: Unpack[WriteOptions]) -> int:
         """Stores the concatenation of `parts` like `set`, without joining them in memory first."""
         return await self._start(lambda client: client.set_parts(key, parts, **options))

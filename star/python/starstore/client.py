@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from numpy.typing import DTypeLike, NDArray
+    from typing_extensions import Buffer
 
 Transport = Literal["auto", "tcp", "shm"]
 
@@ -97,6 +98,10 @@ class Client(_native.Client):
                 '[store] group = "pin", space in its store, and at most 255 clients that read in place'
             )
         raise NotInPlaceError(f"{key!r} is only available as a copy: {reason}. Use get() if a copy is acceptable")
+
+    def put(self, key: str, value: Buffer, **options: Unpack[WriteOptions]) -> int:
+        """Stores `value` under `key`, and returns the new version. `set` is another name for it."""
+        return self.set(key, value, **options)
 
     def set_array(self, key: str, array: NDArray[Any], **options: Unpack[WriteOptions]) -> int:
         """Stores a numpy array with its dtype and shape, and returns the new version."""

@@ -58,7 +58,7 @@ def test_attributes_ranges_and_listings(cluster: Cluster) -> None:
     async def work() -> None:
         store = await starstore.aio.connect(*cluster.addresses, timeout=60, transport="tcp")
         await store.set_many({f"aioa/many/{number:04}": b"" for number in range(1001)})
-        await store.set("aioa/text", b"hello", content_type="text/plain", ttl=3600)
+        await store.put("aioa/text", b"hello", content_type="text/plain", ttl=3600)
         info = await store.stat("aioa/text")
         assert info is not None and info.content_type == "text/plain" and info.expires is not None
         assert await store.read("aioa/text", 1, 3) == b"ell"

@@ -37,6 +37,17 @@ def test_attributes_and_ranges(store: starstore.Client, size: int) -> None:
     assert store.stat("at/none") is None
 
 
+@pytest.mark.parametrize("size", [0, 5, 9_000_000])
+def test_every_write_has_a_time(store: starstore.Client, size: int) -> None:
+    earlier = datetime.now(UTC) - timedelta(minutes=10)
+    for write in (store.put, store.set, store.__setitem__, lambda key, value: store.set_many({key: value})):
+        write("time/k", LARGE[:size])
+        info = store.stat("time/k")
+        assert info is not None and info.modified is not None and earlier <= info.modified
+        assert [entry.modified for entry in store.scan("time/")] == [info.modified]
+        earlier = info.modified
+
+
 def test_an_object_expires(store: starstore.Client) -> None:
     changes = store.watch("ttl/")
     store.set_array("ttl/k", np.arange(3), ttl=0.05)

@@ -37,6 +37,16 @@ def test_s3_clients_read_native_objects(gateway: Gateway, any_bucket: Bucket, si
     bucket.put("k", IfMatch=bucket.head("k")["ETag"])
 
 
+def test_a_native_write_has_its_own_time(gateway: Gateway, any_bucket: Bucket) -> None:
+    key, store = f"{any_bucket.name}/k", gateway.native()
+    store[key] = b"native"
+    info = store.stat(key)
+    assert info is not None and info.modified is not None
+    assert any_bucket.head("k")["LastModified"] == info.modified.replace(microsecond=0)
+    (listed,) = any_bucket.listed("list_objects", "Contents", "LastModified")
+    assert listed in (info.modified, info.modified.replace(microsecond=0))
+
+
 def test_native_metadata_need_not_fit_a_header(gateway: Gateway, bucket: Bucket) -> None:
     gateway.native().set(f"{bucket.name}/k", b"data", metadata={"two words": "é", "lines": "a\r\nx-extra: 1"})
     assert bucket.read("k") == b"data"

@@ -182,6 +182,9 @@ impl LocalService<Node> for StoreService {
         if now.since(self.looked) >= LOOK_EVERY {
             self.looked = now;
             node.set_wall_clock(Clock.now(), Clock.unix_ms());
+            if star_core::planted::is_planted("set-without-time") {
+                node.plant_set_without_time();
+            }
             node.store_mut().release_pinned();
         }
         let has_lease = node.has_lease(now);

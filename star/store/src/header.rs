@@ -40,6 +40,7 @@ mod word {
     pub(super) const PID: usize = 16;
     pub(super) const BOOT: usize = 17;
     pub(super) const CLOCK: usize = 19;
+    pub(super) const TIMES: usize = 20;
     // The permission, in cache lines that change seldom.
     pub(super) const GENERATION: usize = 32;
     pub(super) const LEASE: usize = 33;
@@ -198,6 +199,7 @@ impl Header<'_> {
 
     pub(crate) fn set_writer(self, incarnation: Incarnation, pid: u32, boot: [u64; 2]) {
         self.set(word::INCARNATION, incarnation.0);
+        self.set(word::TIMES, !incarnation.0);
         self.set(word::PID, u64::from(pid));
         self.set(word::BOOT, boot[0]);
         self.set(word::BOOT + 1, boot[1]);
@@ -220,6 +222,11 @@ impl Header<'_> {
 
     pub(crate) fn incarnation(self) -> Incarnation {
         Incarnation(self.get(word::INCARNATION))
+    }
+
+    /// Returns whether the blocks have modification times. A server before 0.2.0 changes only one of these two words.
+    pub(crate) fn has_times(self) -> bool {
+        self.get(word::TIMES) == !self.get(word::INCARNATION)
     }
 
     pub(crate) fn pid(self) -> u64 {

@@ -9,7 +9,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use star_core::{Clock, Incarnation, Key, StarId, Time, Version, object::is_internal, store::StoredEncoding};
+use star_core::{
+    Clock, Incarnation, Key, StarId, Time, Version,
+    object::is_internal,
+    store::{Modified, StoredEncoding},
+};
 
 use self::chunks::ChunkCheck;
 pub use self::chunks::{ChunkState, Lookup};
@@ -144,7 +148,7 @@ struct Still {
 
 /// What stands in a slot: an object, a mark, or neither.
 enum Content {
-    Object(Found, Block),
+    Object(Found, Block, Modified),
     Mark,
     Damaged(&'static str),
     WrongChecksum(Key),
@@ -241,7 +245,7 @@ impl StoreFile {
                         continue;
                     }
                     Content::WrongChecksum(_) => "an object that does not match its checksum",
-                    Content::Object(found, block) => {
+                    Content::Object(found, block, _) => {
                         match (!still || keys.insert(found.key.clone()), !still || takes(&mut rooms, block)) {
                             (false, _) => "a duplicate key",
                             (_, false) => "an object that overlaps another",
@@ -267,12 +271,17 @@ impl StoreFile {
     /// Calls `visit` for each intact object, but no chunk or hold, in no order, until it returns false. Of a live file each object is as it was at
     /// some moment: this is no linearizable read, and shows what a server without lease has.
     pub fn dump(&self, mut visit: impl FnMut(Found) -> bool) {
+        self.dump_with_times(|found, _| visit(found));
+    }
+
+    /// Like [`Self::dump`], with the modification time of each plain value.
+    pub fn dump_with_times(&self, mut visit: impl FnMut(Found, Modified) -> bool) {
         let state = self.state(!self.in_use());
         for home in self.homes(&state) {
             for content in self.contents(home, &state).unwrap_or_default() {
-                if let Content::Object(found, _) = content
+                if let Content::Object(found, _, modified) = content
                     && !is_internal(found.key.as_str())
-                    && !visit(found)
+                    && !visit(found, modified)
                 {
                     return;
                 }
@@ -382,12 +391,11 @@ impl StoreFile {
         let copied = self.memory.copy(block.value_at() / WORD, block.shape.value_bytes(), &mut value);
         let (version, dirty) = (block.version(&self.memory), slot.is_dirty());
         // The key is compared as words too, with what fills the last one; that is not under the checksum.
-        let sound = copied
-            && block.has_key(&self.memory, key.as_str())
-            && block.intact(&self.memory, key.hash(), if is_evicted { 0 } else { checksum::of_value(&value) });
-        if !sound {
+        let value_hash = if is_evicted { 0 } else { checksum::of_value(&value) };
+        let verified = block.verify(&self.memory, key.hash(), value_hash);
+        let Some(modified) = verified.filter(|_| copied && block.has_key(&self.memory, key.as_str())) else {
             return Content::WrongChecksum(key);
-        }
+        };
         // Stubs may be in that area.
         if block.at < self.geometry.area_at && !is_evicted {
             return Content::Damaged("an object in the area for dirty marks");
@@ -395,7 +403,7 @@ impl StoreFile {
         if is_evicted {
             value.clear();
         }
-        Content::Object(Found { key, version, encoding, value, is_evicted, dirty }, block)
+        Content::Object(Found { key, version, encoding, value, is_evicted, dirty }, block, modified)
     }
 
     /// Whether a process writes the file now. A lease that runs says so too.

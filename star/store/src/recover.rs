@@ -54,7 +54,7 @@ pub(crate) struct Parts {
     pub(crate) torn: Vec<Torn>,
 }
 
-/// Mends the index and rebuilds the rest from it. Blocks are only read, so being killed in here loses nothing.
+/// Mends the index and rebuilds the rest from it. A block is valid before and after its one change, so being killed in here loses nothing.
 ///
 /// Buckets beyond `written` are zero, and may have no memory.
 pub(crate) fn recover(memory: &Memory, geometry: &Geometry, written: Buckets) -> Parts {
@@ -131,10 +131,10 @@ fn adopt(
     let key = Key::new(CompactString::from_utf8(own_bytes(memory, key_at, key_bytes)).ok()?);
     let value = own_bytes(memory, block.value_at(), block.shape.value_bytes());
     // The key is compared as words, with what fills the last one; that is not under the checksum.
-    let sound = block.has_key(memory, key.as_str())
-        && table.home(memory, key.hash()) == home
-        && slot.tag() == tag(key.hash())
-        && block.intact(memory, key.hash(), checksum::of_value(value));
+    let sound =
+        block.has_key(memory, key.as_str()) && table.home(memory, key.hash()) == home && slot.tag() == tag(key.hash());
+    let value_hash = checksum::of_value(value);
+    let modified = block.verify(memory, key.hash(), value_hash)?;
     let star = key.star(geometry.stars);
     let keys = &mut keys[usize::from(star.0)];
     if !sound || keys.contains(key.as_str()) {
@@ -145,6 +145,9 @@ fn adopt(
         return None;
     }
     keys.insert(CompactString::new(key.as_str()));
+    if block.modified(memory) != modified {
+        block.clear_time(memory);
+    }
     Some((star, block.version(memory)))
 }
 
@@ -194,6 +197,6 @@ pub(crate) fn adopt_pinned(
 #[allow(unsafe_code, reason = "recovery runs before there is a store that could change what it reads")]
 fn own_bytes(memory: &Memory, offset: usize, bytes: usize) -> &[u8] {
     // SAFETY: this process holds the file's lock, so it is the only writer; recovery runs on one thread, stores only
-    // to the index, and lets go of the slice before it returns.
+    // to the index and to the heads of blocks, and lets go of the slice before it returns.
     unsafe { memory.bytes(offset, bytes) }
 }

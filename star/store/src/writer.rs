@@ -9,8 +9,8 @@ use star_core::{
     note::Note,
     object::Catalog,
     store::{
-        self, Entry, Hint, JournalUsage, NoSpace, Object, Place, ReadersUsage, Store, StoredEncoding, Summary, Usage,
-        ValueFault, ValueRef,
+        self, Entry, Hint, JournalUsage, Modified, NoSpace, Object, Place, ReadersUsage, Store, StoredEncoding,
+        Summary, Usage, ValueFault, ValueRef,
     },
 };
 
@@ -223,7 +223,11 @@ impl Store for MappedStore {
     }
 
     fn publish_at(&mut self, key: &Key, hint: Hint, place: Place, version: Version, dirty: bool) {
-        self.replace_object(key, hint, place, version, dirty);
+        self.replace_object(key, hint, place, (version, Modified::NONE), dirty);
+    }
+
+    fn publish_with_time(&mut self, key: &Key, hint: Hint, place: Place, written: (Version, Modified), dirty: bool) {
+        self.replace_object(key, hint, place, written, dirty);
     }
 
     fn remove(&mut self, key: &Key, dirty: bool) {

@@ -22,4 +22,5 @@ mod reboot;
 mod resize;
 mod rooms;
 mod time_namespace;
+mod times;
 mod torture;

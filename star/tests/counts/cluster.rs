@@ -120,6 +120,7 @@ impl Cluster {
             cluster.servers.push(server(id, path, now, (stars, keeps_journals)));
         }
         for server in &mut cluster.servers {
+            server.node.set_wall_clock(now, Clock.unix_ms());
             for control in
                 [Control::Cluster(Arc::clone(&state)), Control::Lease { until: now + Duration::from_secs(86_400) }]
             {
@@ -244,6 +245,7 @@ fn state(stars: u16) -> ClusterState {
         name: format!("n{id}"),
         incarnation: Incarnation(1),
         knows_letters: true,
+        level: ServerRecord::LEVEL,
         ..ServerRecord::default()
     };
     let view = |star: u16| View {

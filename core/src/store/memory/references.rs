@@ -39,7 +39,7 @@ impl MemoryStore {
     }
 
     pub(super) fn append_to_files(&self, place: u64) -> Option<ValueRef> {
-        let placed @ Placed { encoding, value } = &self.places[&place];
+        let placed @ Placed { encoding, value, .. } = &self.places[&place];
         let location = self.references.files.as_ref()?.append_value(value)?;
         let digest = Object { value, encoding: *encoding, version: Version(0) }.digest();
         Some(ValueRef::new(location, value.len() as u32, digest, placed.trailer().map_or(&[], Trailer::as_bytes)))

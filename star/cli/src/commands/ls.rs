@@ -23,7 +23,7 @@ Examples:
   star ls                     the first 1000 keys
   star ls photos/ --all       every key that starts with photos/
   star ls --limit 10 --json   {\"keys\":[…],\"more\":true}
-  star ls -l photos/          with times (UTC) and sizes; an object of a plain `set` has no time
+  star ls -l photos/          with times (UTC) and sizes
   star ls photos/ -d /        one level, like a directory: photos/2026/ stands for all keys below it
   star ls tmp/ --all -z | xargs -0 -n 1 star stat
 Keys are fetched in pages, so a listing is not a point-in-time snapshot.";

@@ -18,7 +18,7 @@ const EXAMPLES: &str = "\
 Examples:
   star stat photos/cat
   star stat photos/cat --json    {\"status\":\"OK\",\"key\":…,\"version\":…,\"size\":…,\"modified_ms\":…}
-Times are in UTC. An object of a plain `set` has no time and no attributes. Exit code 3: key not found.";
+Times are in UTC. Exit code 3: key not found.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

@@ -2,7 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use star_core::{Key, Version, store::StoredEncoding};
+use star_core::{
+    Key, Version,
+    object::Trailer,
+    store::{Modified, StoredEncoding},
+};
 
 use crate::value_log::{FILE_NUMBER_MAX, Stored};
 
@@ -22,7 +26,7 @@ pub struct Entry<'a> {
     pub version: Version,
     /// Its value, or the value's location.
     pub body: Body<'a>,
-    /// The trailer of an extended value that is in the value log; otherwise empty.
+    /// The trailer of an extended value that is in the value log, or [the time](Self::modified) of a plain value; otherwise empty.
     pub trailer: &'a [u8],
 }
 
@@ -36,6 +40,11 @@ pub enum Body<'a> {
 }
 
 impl<'a> Entry<'a> {
+    /// Returns the modification time of a plain value.
+    pub fn modified(&self) -> Modified {
+        Modified::split_trailer(self.encoding, self.trailer).0
+    }
+
     /// Appends the encoded object to `out`.
     pub fn write(&self, out: &mut Vec<u8>) {
         let bytes;
@@ -46,13 +55,22 @@ impl<'a> Entry<'a> {
                 (&bytes[..], STORED)
             }
         };
+        // Release 0.1.2 ignores a time after a location, but would take one after a value for a part of that.
+        let plain_trailer;
+        let (encoding, trailer) = match self.encoding.plain() {
+            Some(plain) if flag == 0 && !self.trailer.is_empty() => {
+                plain_trailer = Trailer::for_plain(plain, value.len(), self.modified());
+                (StoredEncoding::Extended, &plain_trailer[..])
+            }
+            _ => (self.encoding, self.trailer),
+        };
         out.extend_from_slice(&self.version.0.to_le_bytes());
-        out.push(self.encoding as u8 | flag);
+        out.push(encoding as u8 | flag);
         out.extend_from_slice(&(self.key.len() as u32).to_le_bytes());
-        out.extend_from_slice(&((value.len() + self.trailer.len()) as u32).to_le_bytes());
+        out.extend_from_slice(&((value.len() + trailer.len()) as u32).to_le_bytes());
         out.extend_from_slice(self.key.as_str().as_bytes());
         out.extend_from_slice(value);
-        out.extend_from_slice(self.trailer);
+        out.extend_from_slice(trailer);
     }
 
     pub(crate) fn read(bytes: &mut &'a [u8]) -> Option<Self> {
@@ -63,10 +81,14 @@ impl<'a> Entry<'a> {
         *bytes = rest;
         let (value, trailer) =
             value.split_at_checked(if head[8] & STORED == 0 { value.len() } else { Stored::BYTES })?;
+        let encoding = StoredEncoding::of_byte(head[8]);
+        let plain = (head[8] == StoredEncoding::Extended as u8).then(|| Trailer::split_plain(value)).flatten();
+        let (value, encoding, trailer) =
+            plain.map_or((value, encoding, trailer), |(data, plain, time)| (data, plain.into(), time));
         Some(Self {
             trailer,
             key: Key::new(str::from_utf8(key).ok()?),
-            encoding: StoredEncoding::of_byte(head[8]),
+            encoding,
             version: Version(u64::from_le_bytes(std::array::from_fn(|byte| head[byte]))),
             body: if head[8] & STORED == 0 { Body::Here(value) } else { Body::Stored(Stored::from_bytes(value)?) },
         })

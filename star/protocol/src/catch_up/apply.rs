@@ -5,11 +5,11 @@ use star_core::{
     ids::Seq,
     key::Key,
     protocol::Effects,
-    replication::catch_up::{Since, store_object},
-    store::{Store, Summary},
+    replication::catch_up::{Since, store_object_with_time},
+    store::{Modified, Store, Summary},
 };
 
-use super::PLACEHOLDER_BYTES;
+use super::{PLACEHOLDER_BYTES, times};
 use crate::{
     config::Bug,
     context::Context,
@@ -81,8 +81,9 @@ fn take_objects<S: Store, E: Effects<Message>>(
     values: &Bytes,
     referenced: &CopiedValues,
 ) -> bool {
+    let times = times::read(objects, values, referenced);
     let mut values = values.clone();
-    for (index, Changed { key, object, .. }) in (0..).zip(objects) {
+    for ((index, Changed { key, object, .. }), modified) in (0..).zip(objects).zip(times) {
         let Some(object) = object else {
             if !cx.config.has_bug(Bug::ResurrectedByCatchUp) {
                 cx.store.remove(key, false);
@@ -90,7 +91,7 @@ fn take_objects<S: Store, E: Effects<Message>>(
             continue;
         };
         if object.is_kept && object.value_bytes > 0 {
-            if !take_placeholder(cx.store, key, object, &mut values) {
+            if !take_placeholder(cx.store, key, object, modified, &mut values) {
                 return false;
             }
             continue;
@@ -100,9 +101,10 @@ fn take_objects<S: Store, E: Effects<Message>>(
             continue;
         }
         cx.shared.counters.objects_taken += 1;
+        let written = (object.version, modified);
         let is_stored = match referenced.get(&index) {
-            Some(reference) => publish_reference(cx.store, key, (object.version, object.encoding), reference),
-            None => store_object(cx.store, key, (object.version, object.encoding), object.value_bytes, &mut values),
+            Some(reference) => publish_reference(cx.store, key, written, object.encoding, reference),
+            None => store_object_with_time(cx.store, key, written, object.encoding, object.value_bytes, &mut values),
         };
         if !is_stored {
             return false;
@@ -112,7 +114,13 @@ fn take_objects<S: Store, E: Effects<Message>>(
 }
 
 /// Stores an object whose value is damaged at the source, unless this server has that object. False if there is no space for it.
-fn take_placeholder(store: &mut impl Store, key: &Key, object: &ChangedObject, values: &mut Bytes) -> bool {
+fn take_placeholder(
+    store: &mut impl Store,
+    key: &Key,
+    object: &ChangedObject,
+    modified: Modified,
+    values: &mut Bytes,
+) -> bool {
     if !(PLACEHOLDER_BYTES..=values.len()).contains(&(object.value_bytes as usize)) {
         return false;
     }
@@ -120,5 +128,7 @@ fn take_placeholder(store: &mut impl Store, key: &Key, object: &ChangedObject, v
     let value_bytes = placeholder.get_u32_le() as usize;
     let digest = placeholder.get_u64_le();
     let summary = Summary { version: object.version, value_bytes, digest };
-    store.summary(key) == Some(summary) || store.publish_damaged(key, object.encoding, summary, &placeholder).is_ok()
+    let time = modified.to_bytes();
+    let trailer = if object.encoding.plain().is_some() { &time[..] } else { &placeholder };
+    store.summary(key) == Some(summary) || store.publish_damaged(key, object.encoding, summary, trailer).is_ok()
 }

@@ -125,7 +125,7 @@ impl Replica {
         let Some(source) = self.source(cx.me()) else { return };
         let kept = match &since {
             Since::Objects { after, .. } if !self.offers_nothing => {
-                kept::offer(cx.store, cx.config, self.star, after.as_deref())
+                kept::offer(cx.store, cx.config, self.star, after.as_deref(), cx.level_of(source))
             }
             _ => Vec::new(),
         };

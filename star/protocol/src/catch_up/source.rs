@@ -5,18 +5,19 @@ use star_core::{
     collections::{Map, Set},
     ids::{Seq, ServerId},
     key::Key,
-    object::{OBJECTS_LEVEL, Trailer},
+    object::{OBJECTS_LEVEL, TIMES_LEVEL, Trailer},
     protocol::Effects,
     replication::catch_up::Since,
     store::{Store, StoredEncoding, Summary, ValueFault},
 };
 
-use super::{PLACEHOLDER_BYTES, write_limit::RETAINED_PARTS};
+use super::{PLACEHOLDER_BYTES, times, write_limit::RETAINED_PARTS};
 use crate::{
     config::NodeConfig,
     context::Context,
     kept::Offer,
     message::{Body, Changed, ChangedObject, Changes, Kept, Message, Remembered},
+    objects::ObjectBug,
     replica::Replica,
 };
 
@@ -131,7 +132,7 @@ impl Replica {
             Since::Objects { begun, after } => {
                 // Older learners fetch no changes before the scan ends, so the set would only grow.
                 let deferred = begun.filter(|_| level >= 2).map(|begun| self.changed_keys(cx.config, begun));
-                let offer = Offer::new(kept, cx.config);
+                let offer = Offer::new(kept, cx.config, level);
                 let deferred = deferred.unwrap_or_default();
                 self.part_of_objects(cx, begun, after.as_deref(), offer, &deferred, &mut part)
             }
@@ -146,7 +147,10 @@ impl Replica {
             part.damaged.iter().for_each(|key| drop(self.repair_value(cx, key)));
             return self.questions.push(question);
         }
-        let Part { objects, remembered, values, .. } = part;
+        let Part { objects, remembered, mut values, .. } = part;
+        if level >= TIMES_LEVEL && !cx.config.has_bug(ObjectBug::TimesNotCopied) {
+            times::append(cx.store, &objects, &mut values);
+        }
         let forgotten = self.recent.forgotten();
         let evicted = self.sessions.evicted();
         let committed = self.committed;

@@ -8,7 +8,7 @@ use star_core::{
     ids::{StarId, Version},
     key::Key,
     protocol::Effects,
-    store::{REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault, ValueRef},
+    store::{Hint, Modified, REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault, ValueRef},
 };
 
 use super::{Change, Journal, Record, RecoverError};
@@ -56,6 +56,8 @@ pub(super) fn log_copied(
             None => rest.push(value),
         }
     }
+    // The times follow the values.
+    rest.push(values);
     (!referenced.is_empty()).then(|| (referenced, rest.concat()))
 }
 
@@ -63,10 +65,12 @@ pub(super) fn log_copied(
 pub(crate) fn publish_reference(
     store: &mut impl Store,
     key: &Key,
-    (version, encoding): (Version, StoredEncoding),
+    written: (Version, Modified),
+    encoding: StoredEncoding,
     reference: &ValueRef,
 ) -> bool {
-    store.place_reference(key, encoding, reference).map(|place| store.publish(key, place, version, false)).is_ok()
+    let place = store.place_reference(key, encoding, reference);
+    place.map(|place| store.publish_with_time(key, Hint::default(), place, written, false)).is_ok()
 }
 
 impl Replica {

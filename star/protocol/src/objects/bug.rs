@@ -38,10 +38,14 @@ pub enum ObjectBug {
     DeadlineWithoutMajority,
     /// The leader accepts a write whose fence has ended.
     FenceIgnored,
+    /// A server that catches up does not get the times of plain values.
+    TimesNotCopied,
+    /// An origin ignores the times of other origins' writes.
+    EarlierTimesIgnored,
 }
 
 impl ObjectBug {
-    /// All of them.
+    /// All bugs of release 0.1.2.
     pub const ALL: [Self; 17] = [
         Self::ChunksNotChecked,
         Self::UncommittedDeleteIgnored,
@@ -61,4 +65,7 @@ impl ObjectBug {
         Self::DeadlineWithoutMajority,
         Self::FenceIgnored,
     ];
+
+    /// The bugs in modification times.
+    pub const OF_TIMES: [Self; 2] = [Self::TimesNotCopied, Self::EarlierTimesIgnored];
 }

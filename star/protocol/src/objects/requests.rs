@@ -8,13 +8,13 @@ use star_core::{
     ids::{RequestId, StarId, Version},
     key::Key,
     message::{Condition, ObjectRequest, ObjectResponse, ReadPart, ResponseBody, WriteOptions},
-    object::{Attributes, CHUNKS_MAX, Expiry, NewTrailer, OBJECTS_LEVEL, ObjectInfo, Run, RunId},
+    object::{Attributes, CHUNKS_MAX, Expiry, NewTrailer, OBJECTS_LEVEL, ObjectInfo, Run, RunId, TIMES_LEVEL},
     protocol::{Effects, Token},
     replication::{
         lists::{List, ListKind},
         requests::{Asker, NewWrite, Operation, Requests},
     },
-    store::{Store, StoredEncoding},
+    store::{Modified, Store, StoredEncoding},
 };
 
 use super::{Arrived, ObjectBug, clock_wait::has_lifetime};
@@ -31,9 +31,13 @@ const RUNS_MAX: usize = 10_000;
 /// A request after its validation.
 enum Step {
     Read(Key, ReadKind),
-    Write(NewWrite),
+    /// A write, and the time that replaces the current one.
+    Write(NewWrite, Option<Modified>),
     List(List),
-    AwaitClocks { request: ObjectRequest, value: Bytes },
+    AwaitClocks {
+        request: ObjectRequest,
+        value: Bytes,
+    },
 }
 
 fn check(refusal: Option<ResponseBody>) -> Result<(), ResponseBody> {
@@ -45,7 +49,7 @@ fn ensure(holds: bool, code: ErrorCode, text: impl FnOnce() -> String) -> Result
 }
 
 fn write(key: Key, operation: Operation, condition: Condition, request_id: RequestId, value: Bytes) -> Step {
-    Step::Write(NewWrite { key, operation, condition, request_id, value, is_admitted: false })
+    Step::Write(NewWrite { key, operation, condition, request_id, value, is_admitted: false }, None)
 }
 
 impl<S: Store> StarNode<S> {
@@ -61,10 +65,10 @@ impl<S: Store> StarNode<S> {
                 let (replica, mut cx) = self.parts(key.star(self.config.stars).0.into(), effects);
                 replica.read(&mut cx, Read { asker, key, kind });
             }
-            Ok(Step::Write(write)) => {
+            Ok(Step::Write(write, modified)) => {
                 let (replica, mut cx) = self.parts(write.key.star(self.config.stars).0.into(), effects);
                 let allowance = Allowance::granted(&cx, wants_reserve);
-                replica.begin(&mut cx, asker, write, allowance);
+                replica.begin(&mut cx, asker, write, allowance, modified);
             }
             Ok(Step::List(list)) => self.begin_list(list),
             Ok(Step::AwaitClocks { request, value }) => {
@@ -89,7 +93,11 @@ impl<S: Store> StarNode<S> {
             check(refuse_request_id(request_id).or_else(|| refuse_value(value.len(), self.config.value_bytes_max)))?;
             let (replica, cx) = self.parts(star.0.into(), effects);
             check(replica.refuse_service(&cx))?;
-            now_ms = replica.write_time_ms(&cx);
+            now_ms = replica.median_time_ms(&cx);
+            // A deadline depends on the clocks alone.
+            if !has_lifetime(&request) {
+                now_ms = replica.write_clock.advance(now_ms);
+            }
             let lacks_clocks = has_lifetime(&request) && !replica.knows_time(&cx);
             self.check_level()?;
             if lacks_clocks {
@@ -100,6 +108,11 @@ impl<S: Store> StarNode<S> {
         Ok(match request.using_reserve(false) {
             ObjectRequest::Put { key, options, runs, condition, request_id } => {
                 check(refuse_condition(condition))?;
+                if let Some(modified) = self.restored_plain_time(&options, &runs, condition) {
+                    let operation = Operation::Set(options.encoding.into());
+                    let write = NewWrite { key, operation, condition, request_id, value, is_admitted: false };
+                    return Ok(Step::Write(write, Some(modified)));
+                }
                 write(key, extended, condition, request_id, extended_value(&value, options, runs, now_ms)?)
             }
             ObjectRequest::PutChunk { run, index, request_id, .. } => {
@@ -141,6 +154,21 @@ impl<S: Store> StarNode<S> {
             }
             _ => return Err(ResponseBody::error(ErrorCode::UnknownType, "this server does not know the request")),
         })
+    }
+
+    /// Returns the time of a restored object that needs no trailer. As a plain value, clients of all releases read it in place.
+    ///
+    /// Any other PUT keeps its trailer, because a client of 0.1.2 finds no other time in a mapped store.
+    fn restored_plain_time(&self, options: &WriteOptions, runs: &[Run], condition: Condition) -> Option<Modified> {
+        let needs_trailer = !matches!(condition, Condition::Restore { .. })
+            || !runs.is_empty()
+            || options.attributes != Attributes::default()
+            || options.expiry != Expiry::Never
+            || options.fence.is_some();
+        if needs_trailer || self.shared.cluster.as_ref()?.level() < TIMES_LEVEL {
+            return None;
+        }
+        Modified::from_ms(options.modified_ms?)
     }
 
     /// Refuses to store what some server of the cluster cannot replicate.

@@ -25,14 +25,15 @@ const VALID_FOR: Duration = Duration::from_secs(5);
 
 /// A wall-clock time in milliseconds since 1970, and this server's monotonic time when it was read or received.
 #[derive(Clone, Copy, Debug)]
-struct Reading {
-    unix_ms: u64,
-    taken_at: Time,
+pub(super) struct Reading {
+    pub(super) unix_ms: u64,
+    pub(super) taken_at: Time,
 }
 
 impl Reading {
-    fn at(self, now: Time) -> u64 {
-        self.unix_ms.saturating_add(now.since(self.taken_at).as_millis() as u64)
+    #[inline]
+    pub(super) fn at(self, now: Time) -> u64 {
+        self.unix_ms.saturating_add(now.0.saturating_sub(self.taken_at.0) / 1_000_000)
     }
 }
 
@@ -44,6 +45,8 @@ pub(crate) struct WallClock {
     /// The peers that have been sent this server's time since `round_began`.
     informed: BTreeSet<ServerId>,
     round_began: Time,
+    /// See [`StarNode::plant_set_without_time`].
+    pub(super) omits_set_times: bool,
 }
 
 impl WallClock {
@@ -59,6 +62,11 @@ impl WallClock {
     /// Has this server's time sent to a peer again, which may have lost it with its link or its process.
     pub(crate) fn on_link_up(&mut self, peer: ServerId) {
         self.informed.remove(&peer);
+    }
+
+    /// Returns whether this server knows its own clock and those of all `peers`.
+    pub(super) fn knows_all(&self, peers: &[ServerId]) -> bool {
+        self.own.is_some() && peers.iter().all(|peer| self.peers.contains_key(peer))
     }
 
     /// Returns the times of this server and of those `peers` that have reported lately, the latest first.
@@ -80,8 +88,8 @@ impl Replica {
         cx.shared.wall_clock.times(cx.now, &self.peers).get(self.view.members.len() / 2).copied()
     }
 
-    /// Returns the time of a new write: the median of the known clocks, or the later of two medians, so that doubt prolongs a lifetime.
-    pub(super) fn write_time_ms<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> u64 {
+    /// Returns the median of the known clocks, or the later of two medians, so that doubt prolongs a lifetime.
+    pub(super) fn median_time_ms<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> u64 {
         let peers = if cx.config.has_bug(ObjectBug::DeadlineByOwnClock) { &[][..] } else { &self.peers };
         let times = cx.shared.wall_clock.times(cx.now, peers);
         times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or_default()

@@ -63,9 +63,7 @@ fn name(head: &WriteHead) -> Name<'_> {
     match &head.request_id {
         RequestId::Counted { client, number, behind } => Name::Counted(counted(*client, *number, *behind)),
         RequestId::Text(text) => Name::Text(text),
-        RequestId::Unnamed => {
-            Name::Counted(counted(clients::origin(head.id.origin), head.id.number, head.numbers_behind()))
-        }
+        RequestId::Unnamed => Name::Counted(counted(clients::origin(head.id.origin), head.id.number, head.distance())),
     }
 }
 

@@ -85,7 +85,7 @@ impl<'f> Lookup<'f> {
                 file.each(home, state, |slot| {
                     if slot.tag() == tag(key.hash()) {
                         match file.content(home, extent(), slot, is_stable) {
-                            Content::Object(object, _) if object.key == *key => found.push(object),
+                            Content::Object(object, ..) if object.key == *key => found.push(object),
                             // Eviction changes the slot before it marks the block.
                             Content::Mark => is_changing = state.still.is_none(),
                             _ => {}

@@ -6,6 +6,7 @@ use star_core::{
 };
 
 use super::{Reader, Reason, Ref, look::Live, slow_path::split};
+use crate::header::Header;
 
 /// An object as its key stores it.
 #[derive(Debug)]
@@ -48,11 +49,15 @@ impl Reader {
         let holder = self.holder.as_ref().ok_or(Reason::NoPin)?;
         let found = self.read(key.into(), &mut Live(&self.clock), |found| {
             let encoding = found.block.unmarked_encoding()?;
-            Some(holder.pin(found.block.at).map(|pin| (Ref::new(pin, found.head()), encoding)).ok_or(Reason::NoPin))
+            let modified_ms = found.block.modified(found.memory).ms().filter(|_| Header(found.memory).has_times());
+            let stored = holder.pin(found.block.at).map(|pin| Ref::new(pin, found.head()));
+            Some(stored.map(|stored| (stored, encoding, modified_ms)).ok_or(Reason::NoPin))
         })?;
-        let Some((stored, encoding)) = found else { return Ok(None) };
+        let Some((stored, encoding, modified_ms)) = found else { return Ok(None) };
         let (info, runs, bytes) = if let Some(encoding) = encoding.plain() {
-            (ObjectInfo::plain(stored.version(), stored.len() as u64, encoding), Vec::new(), stored.len())
+            let mut info = ObjectInfo::plain(stored.version(), stored.len() as u64, encoding);
+            info.modified_ms = modified_ms;
+            (info, Vec::new(), stored.len())
         } else {
             let (bytes, trailer) = split(&stored)?;
             (trailer.info(stored.version()), trailer.runs(), bytes)

@@ -14,7 +14,8 @@ impl MappedStore {
     pub(super) fn header_at(&self, block: Block) -> Header<'_> {
         let value_bytes =
             if block.is_evicted() { self.location_of(block).value_bytes as usize } else { block.shape.value_bytes() };
-        Header::new(block.version(&self.memory), block.told_encoding(), value_bytes, self.value_of(block))
+        let (version, modified) = block.written(&self.memory);
+        Header::new(version, block.told_encoding(), value_bytes, self.value_of(block)).with_time(modified)
     }
 
     /// Returns the encoded trailer in a block or a stub; empty if it has none.

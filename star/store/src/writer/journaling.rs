@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, sync::Arc, thread, time::Duration};
 use compact_str::CompactString;
 use star_core::{
     Clock, Key, StarId, Time, Version,
-    store::{JournalUsage, NoSpace, Store, StoredEncoding},
+    store::{JournalUsage, Modified, NoSpace, Store, StoredEncoding},
 };
 use tracing::warn;
 
@@ -101,12 +101,14 @@ impl MappedStore {
             chunk.iter().for_each(|entry| self.index.table.prefetch(&self.memory, entry.key.hash()));
             for Entry { key, encoding, version, body, trailer } in chunk {
                 names.push(CompactString::new(key.as_str()));
+                let (modified, trailer) = Modified::split_trailer(encoding, trailer);
+                let written = (version, modified);
                 let restored = match body {
-                    Body::Here(value) => self.insert_resident(&key, (encoding, version), value),
+                    Body::Here(value) => self.insert_resident(&key, encoding, written, value),
                     Body::Stored(stored) => {
                         files.insert(stored.spot.file);
                         let is_missing = lengths.get(&stored.spot.file).is_none_or(|end| stored.end(key.len()) > *end);
-                        self.insert_evicted(&key, (encoding, version), (stored, trailer), is_missing)
+                        self.insert_evicted(&key, encoding, written, (stored, trailer), is_missing)
                     }
                 };
                 restored.map_err(|_| journal.no_room(self.usage().capacity_bytes))?;
@@ -118,7 +120,8 @@ impl MappedStore {
     fn insert_resident(
         &mut self,
         key: &Key,
-        (encoding, version): (StoredEncoding, Version),
+        encoding: StoredEncoding,
+        written: (Version, Modified),
         value: &[u8],
     ) -> Result<(), NoSpace> {
         if !self.has_entry_for(key) {
@@ -126,7 +129,7 @@ impl MappedStore {
         }
         let block = self.new_block(key, encoding, value.len())?;
         self.memory.write(block.value_at(), value);
-        block.seal(&self.memory, version, key.hash(), checksum::of_value(value));
+        block.seal(&self.memory, written, key.hash(), checksum::of_value(value));
         self.insert(key, Slot::new(key.hash(), block.at, true, false));
         self.count_published(block);
         self.add_to_catalog(key, block);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use compact_str::CompactString;
 use star_core::{
     Key, Version,
-    store::{Hint, NoSpace, Place, StoredEncoding},
+    store::{Hint, Modified, NoSpace, Place, StoredEncoding},
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -47,11 +47,18 @@ impl MappedStore {
     }
 
     /// Publishes a placed value as the key's object, and records the change for watchers. `dirty`: another write is in flight.
-    pub(super) fn replace_object(&mut self, key: &Key, hint: Hint, place: Place, version: Version, dirty: bool) {
+    pub(super) fn replace_object(
+        &mut self,
+        key: &Key,
+        hint: Hint,
+        place: Place,
+        written: (Version, Modified),
+        dirty: bool,
+    ) {
         self.copy_before_change(key);
         let block = self.block_of(place);
         if block.is_evicted() {
-            return self.publish_reference(key, block, version, dirty);
+            return self.publish_reference(key, block, written, dirty);
         }
         let value_bytes = block.shape.value_bytes();
         let hash = match value_bytes {
@@ -59,7 +66,7 @@ impl MappedStore {
             _ => block.noted_hash(&self.memory),
         };
         let hash = hash.unwrap_or_else(|| checksum::of_value(self.value_of(block)));
-        block.seal(&self.memory, version, key.hash(), hash);
+        block.seal(&self.memory, written, key.hash(), hash);
         let new = Slot::new(key.hash(), block.at, true, dirty);
         let old = self.find_at(key, hint);
         let had_object = old.is_some_and(|(_, old, old_block)| old.has_object() || old_block.is_hidden());
@@ -76,7 +83,7 @@ impl MappedStore {
         self.count_published(block);
         self.add_to_catalog(key, block);
         self.set_placed(self.placed - 1);
-        self.notify(key, version, Some(block));
+        self.notify(key, written.0, Some(block));
         if !had_object {
             self.objects += 1;
             self.star_keys(key).insert(CompactString::new(key.as_str()));

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, ops::Bound, time::Duration};
 
 use compact_str::CompactString;
-use star_core::{Clock, Key, StarId, Time, collections::Set};
+use star_core::{Clock, Key, StarId, Time, collections::Set, store::Modified};
 
 use super::{MappedStore, tiering::LOG_RESERVE_BYTES};
 use crate::journal::{Body, Entry, Piece, Spot};
@@ -32,6 +32,9 @@ const FREE_BYTES_MAX: u64 = LOG_RESERVE_BYTES / 4;
 
 /// Copied objects are sent to the snapshot writer once they reach this size.
 const PIECE_BYTES: usize = 256 << 10;
+
+/// About how much longer an object's entry is than its block, because of the trailer with its time.
+const ENTRY_EXTRA_BYTES: u64 = 16;
 
 /// A snapshot that is being taken.
 #[derive(Debug)]
@@ -101,7 +104,8 @@ impl MappedStore {
 
     /// Estimates the file size of one star's snapshot.
     pub(super) fn snapshot_bytes_estimate(&self) -> u64 {
-        self.allocator.used_bytes().saturating_sub(self.tiering.large_bytes()) / u64::from(self.geometry.stars)
+        let block_bytes = self.allocator.used_bytes().saturating_sub(self.tiering.large_bytes());
+        (block_bytes + self.objects * ENTRY_EXTRA_BYTES) / u64::from(self.geometry.stars)
     }
 
     /// Returns the disk space that one star's snapshot takes, with the values that it must write.
@@ -219,7 +223,7 @@ impl MappedStore {
         let found = self.find(key).filter(|(_, slot, block)| slot.has_object() || block.is_hidden());
         let Some((.., block)) = found else { return 0 };
         let encoding = block.told_encoding();
-        let version = block.version(&self.memory);
+        let (version, modified) = block.written(&self.memory);
         let is_large = self.is_evictable(block);
         let before = snapshot.objects.len();
         let (stored, mut written) = match (block.is_evicted(), is_large) {
@@ -228,7 +232,12 @@ impl MappedStore {
             _ => (None, 0),
         };
         let body = stored.map_or_else(|| Body::Here(self.value_of(block)), Body::Stored);
-        let trailer = if stored.is_some() { self.trailer_at(block) } else { &[] };
+        let time = modified.to_bytes();
+        let trailer = match encoding.plain() {
+            Some(_) if modified != Modified::NONE => &time,
+            None if stored.is_some() => self.trailer_at(block),
+            _ => &[][..],
+        };
         Entry { key: key.clone(), encoding, version, body, trailer }.write(&mut snapshot.objects);
         if let Some(stored) = stored {
             snapshot.values.insert(stored.spot.file);

@@ -15,7 +15,7 @@ use star_core::{
     Clock, Key, StarId, Time, Version,
     collections::Map,
     note::Note,
-    store::{NoSpace, Object, StoredEncoding, Summary},
+    store::{Modified, NoSpace, Object, StoredEncoding, Summary},
 };
 use tracing::warn;
 use xxhash_rust::xxh3::xxh3_64;
@@ -291,12 +291,13 @@ impl MappedStore {
     pub(super) fn insert_evicted(
         &mut self,
         key: &Key,
-        (encoding, version): (StoredEncoding, Version),
+        encoding: StoredEncoding,
+        written: (Version, Modified),
         (stored, trailer): (Stored, &[u8]),
         is_missing: bool,
     ) -> Result<(), NoSpace> {
         let block = self.new_stub(key, encoding, trailer.len())?;
-        let block = self.fill_stub(block, key, version, (stored, trailer), 0);
+        let block = self.fill_stub(block, key, written, (stored, trailer), 0);
         self.add_to_catalog(key, block);
         self.count_evicted(key, stored);
         self.insert(key, Slot::new(key.hash(), block.at, false, true));
@@ -334,13 +335,13 @@ impl MappedStore {
         &self,
         block: Block,
         key: &Key,
-        version: Version,
+        written: (Version, Modified),
         (stored, trailer): (Stored, &[u8]),
         flags: u8,
     ) -> Block {
         self.memory.write(block.value_at() + Stored::BYTES, trailer);
         self.memory.write(block.value_at(), &stored.to_bytes());
-        block.seal(&self.memory, version, key.hash(), 0);
+        block.seal(&self.memory, written, key.hash(), 0);
         block.mark(&self.memory, EVICTED | flags);
         Block::read(&self.memory, &self.geometry, block.at).expect("the stub was just written")
     }

@@ -5,7 +5,7 @@
 use star_core::{
     key::Key,
     object::is_internal,
-    store::{MemoryStore, Store},
+    store::{Hint, MemoryStore, Store},
 };
 
 use crate::{campaign::Star, random::Random};
@@ -25,12 +25,12 @@ pub(super) fn damage_one(node: &mut Star, random: &mut Random) -> Option<Key> {
     let key = (is_settled && !keys.is_empty()).then(|| (*random.pick(&keys)).clone())?;
     let value = bytes_of(store, &key)?;
     let header = store.header_of(&key)?;
-    let version = header.version;
+    let written = (header.version, header.modified);
     let encoding = header.encoding;
     let is_dirty = store.look_up(&key).1;
     // Publishing a copy yields the place at which the bytes can be restored.
     let place = store.place_value(&key, encoding, &value).ok()?;
-    store.publish(&key, place, version, is_dirty);
+    store.publish_with_time(&key, Hint::default(), place, written, is_dirty);
     store.damage_value(&key);
     store.fill(place, 0, &value);
     store.value_fault(&key).map(|_| key)

@@ -5,6 +5,7 @@ use std::{borrow::Cow, ops::Range};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use star_core::{
+    collections::Map,
     ids::Version,
     key::Key,
     object::{ChunkRange, ChunkRanges, Expiry, ObjectInfo, Run},
@@ -89,11 +90,25 @@ pub(super) struct Ledger {
     pub(super) counts: ObjectCounts,
     /// Whether a star may have lost acknowledged writes. Only the checks that need no history apply then.
     pub(super) has_lost: bool,
+    /// The time that was first seen of each version of a key, by the key's hash.
+    times_ms: Map<(u64, Version), u64>,
 }
 
 impl Ledger {
     pub(super) fn new(keys: Vec<Key>) -> Self {
-        Self { keys, writes: Vec::new(), records: Vec::new(), counts: ObjectCounts::default(), has_lost: false }
+        let counts = ObjectCounts::default();
+        Self { keys, writes: Vec::new(), records: Vec::new(), counts, has_lost: false, times_ms: Map::default() }
+    }
+
+    /// Checks that a version has a modification time, and the same in all stores and responses.
+    pub(super) fn check_time(&mut self, key: &Key, version: Version, time_ms: Option<u64>) -> Result<(), String> {
+        let time_ms = time_ms.ok_or_else(|| format!("replicas agree on times: version {version} of {key} has none"))?;
+        let first_ms = *self.times_ms.entry((key.hash(), version)).or_insert(time_ms);
+        // After a loss, a version may be given again.
+        if first_ms == time_ms || self.has_lost {
+            return Ok(());
+        }
+        Err(format!("replicas agree on times: version {version} of {key} has {time_ms}, and had {first_ms}"))
     }
 
     /// Returns the record of an operation with an unknown outcome.
@@ -110,6 +125,7 @@ impl Ledger {
         clocks: &Clocks,
         now: u64,
     ) -> Result<Option<usize>, String> {
+        self.check_time(key, info.version, info.modified_ms)?;
         let Some(number) = info.attributes.metadata.get(WRITE_NUMBER) else { return Ok(None) };
         let number: usize = number.parse().map_err(|_| format!("{key} has metadata that no client wrote: {info:?}"))?;
         let write = &mut self.writes[number];

@@ -15,7 +15,7 @@ use crate::campaign::Star;
 /// Longer than any short lifetime, so that nothing expires while the final checks run.
 const SOON_MS: u64 = 60_000;
 
-/// Checks that the catalogs match the objects, and that each readable head has all its chunks.
+/// Checks the modification times, that the catalogs match the objects, and that each readable head has all its chunks.
 pub(super) fn check(node: &Star, ledger: &mut Ledger, clocks: &Clocks, now: u64) -> Result<(), String> {
     let store = node.store();
     let stars = node.config().stars;
@@ -25,6 +25,9 @@ pub(super) fn check(node: &Star, ledger: &mut Ledger, clocks: &Clocks, now: u64)
         let header = store.header_of(key).expect("a listed key has an object");
         let star = key.star(stars);
         catalogs[usize::from(star.0)].add(key, header.trailer);
+        if header.trailer.is_none() {
+            ledger.check_time(key, header.version, header.modified.ms())?;
+        }
         if header.trailer.is_none() || is_internal(key.as_str()) {
             continue;
         }

@@ -18,6 +18,7 @@ use crate::{
     interrupt::Interrupt,
     transfer::{Download, Input, Upload, blocking},
 };
+use star_core::object::Attributes;
 
 /// What an upload or a download in chunks buffers at most.
 const STREAM_BUFFER_BYTES: u64 = 20 << 20;
@@ -120,16 +121,16 @@ impl Job {
         }
     }
 
-    /// Estimates the job's memory.
-    pub(super) fn buffer_bytes(&self) -> u64 {
+    /// Estimates the job's memory. An object of up to `value_bytes_max` may be one value, which arrives as a whole.
+    pub(super) fn buffer_bytes(&self, value_bytes_max: u64) -> u64 {
+        let streamed = self.size().saturating_mul(2).min(STREAM_BUFFER_BYTES);
         match self {
-            // An object without a time is a plain value, which arrives as a whole.
             Self::Download { info, .. } | Self::DownloadAs { info, .. } | Self::Upload { existing: Some(info), .. }
-                if info.modified_ms.is_none() =>
+                if info.size <= value_bytes_max && info.attributes == Attributes::default() =>
             {
-                self.size().max(info.size)
+                streamed.max(info.size)
             }
-            _ => self.size().saturating_mul(2).min(STREAM_BUFFER_BYTES),
+            _ => streamed,
         }
     }
 

@@ -24,23 +24,26 @@ pub(super) struct Queue {
     running: JoinSet<(Job, Result<Outcome, CliError>)>,
     jobs_max: usize,
     buffer_bytes: u64,
+    value_bytes_max: u64,
     /// Blocked downloads that wait for deletes. `None` if they are skipped at once.
     deferred: Option<Vec<Job>>,
 }
 
 impl Queue {
     pub(super) fn new(context: Arc<Context>, jobs_max: usize, report: Report) -> Self {
-        Self { context, report, running: JoinSet::new(), jobs_max, buffer_bytes: 0, deferred: None }
+        let value_bytes_max = context.client.value_bytes_max().map_or(u64::MAX, |limit| limit as u64);
+        Self { context, report, running: JoinSet::new(), jobs_max, buffer_bytes: 0, value_bytes_max, deferred: None }
     }
 
     /// Starts a job as soon as the limits allow. Fails if an earlier job has an error that all jobs would have.
     pub(super) async fn push(&mut self, job: Job) -> Result<(), CliError> {
+        let job_bytes = job.buffer_bytes(self.value_bytes_max);
         while self.running.len() >= self.jobs_max
-            || (!self.running.is_empty() && self.buffer_bytes + job.buffer_bytes() > BUFFER_BYTES_MAX)
+            || (!self.running.is_empty() && self.buffer_bytes + job_bytes > BUFFER_BYTES_MAX)
         {
             self.join_one().await?;
         }
-        self.buffer_bytes += job.buffer_bytes();
+        self.buffer_bytes += job_bytes;
         let context = Arc::clone(&self.context);
         self.running.spawn(async move {
             let result = Box::pin(job.run(&context)).await;
@@ -82,7 +85,7 @@ impl Queue {
     async fn join_one(&mut self) -> Result<(), CliError> {
         let Some(joined) = self.running.join_next().await else { return Ok(()) };
         let (job, result) = joined?;
-        self.buffer_bytes -= job.buffer_bytes();
+        self.buffer_bytes -= job.buffer_bytes(self.value_bytes_max);
         match (result, &mut self.deferred) {
             (Ok(Outcome::Copied(bytes)), _) => self.report.copied(&job, bytes),
             (Ok(Outcome::Deleted), _) => self.report.deleted(&job),

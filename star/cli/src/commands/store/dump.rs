@@ -91,7 +91,7 @@ mod tests {
     use star_core::{
         Key, Version,
         object::{NewTrailer, ObjectInfo, Run},
-        store::{Encoding, StoredEncoding},
+        store::{Encoding, Modified, StoredEncoding},
     };
 
     use super::{super::stored_object::Chunks, *};
@@ -114,7 +114,8 @@ mod tests {
         info.expires_ms = Some(7);
         let key = Key::new("k");
         let head = NewTrailer::new(info, vec![Run::new(1.into(), 4, 2)]).append_to(&[]);
-        let object = StoredObject::new(&SameChunks, &key, Version(3), StoredEncoding::Extended, head.into());
+        let object =
+            StoredObject::new(&SameChunks, &key, (Version(3), Modified::NONE), StoredEncoding::Extended, head.into());
         let mut out = Vec::new();
         stream(&mut out, &object.expect("a trailer"), true).expect("all chunks exist");
         assert_eq!(

@@ -14,7 +14,7 @@ use star_core::{
     Clock, Incarnation, ServerId,
     key::Key,
     object::is_internal,
-    store::{MemoryStore, Object, Store, Summary},
+    store::{Hint, MemoryStore, Modified, Object, Store, Summary},
 };
 use star_objstore::journal::{Body, Entry, Journal, JournalError};
 
@@ -80,7 +80,13 @@ impl OfflineJournal {
             let stored = match body {
                 Body::Here(value) => store.place(&key, encoding, value.len()).map(|place| {
                     store.fill(place, 0, value);
-                    store.publish(&key, place, version, false);
+                    store.publish_with_time(
+                        &key,
+                        Hint::default(),
+                        place,
+                        (version, Modified::from_bytes(trailer)),
+                        false,
+                    );
                 }),
                 Body::Stored(stored) => store.publish_damaged(
                     &key,
@@ -158,7 +164,7 @@ impl Contents<'_> {
     /// Returns a key's object; `None` if its stored value is unreadable.
     fn object<'s>(&'s self, key: &'s Key) -> Option<StoredObject<'s>> {
         let header = self.store.header_of(key)?;
-        StoredObject::new(self, key, header.version, header.encoding, self.value(key)?)
+        StoredObject::new(self, key, (header.version, header.modified), header.encoding, self.value(key)?)
     }
 
     /// Reads every object, and returns the keys of those that are not completely readable.

@@ -158,12 +158,18 @@ pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult 
     let mut written = Ok(());
     let mut evicted = 0;
     let mut exit = Exit::Done;
-    file.dump(|found| {
+    file.dump_with_times(|found, modified| {
         if !found.key.as_str().starts_with(prefix) {
             return true;
         }
         let state = if found.is_evicted { ChunkState::Evicted } else { lookup.chunks_of(&found) };
-        let object = StoredObject::new(&lookup, &found.key, found.version, found.encoding, Cow::Borrowed(&found.value));
+        let object = StoredObject::new(
+            &lookup,
+            &found.key,
+            (found.version, modified),
+            found.encoding,
+            Cow::Borrowed(&found.value),
+        );
         match (state, object) {
             (ChunkState::InMemory, Some(object)) => written = print_object(global, &object, false),
             (ChunkState::Evicted, _) => evicted += 1,

@@ -54,7 +54,8 @@ impl Journals {
         let mut entries = Entries::new();
         for journal in self.opened.iter().map(OfflineJournal::journal) {
             for entry in journal.salvage().flat_map(|(_, _, entries)| entries) {
-                merged.add_remnant(&entry.key, entry.version, entry.encoding, digest_of(&entry));
+                let written = (entry.version, entry.modified());
+                merged.add_remnant_with_time(&entry.key, written, entry.encoding, digest_of(&entry));
                 entries.entry(entry.key.clone()).or_default().push((journal, entry));
             }
         }
@@ -100,7 +101,12 @@ impl<'j> Objects<'j> {
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Key, Option<StoredObject<'_>>)> {
         self.merged.objects.iter().filter(|(key, _)| !is_internal(key.as_str())).map(move |(key, found)| {
             let value = self.value(key, *found);
-            (key, value.and_then(|value| StoredObject::new(self, key, found.version, found.encoding, value)))
+            (
+                key,
+                value.and_then(|value| {
+                    StoredObject::new(self, key, (found.version, found.modified), found.encoding, value)
+                }),
+            )
         })
     }
 

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use star_core::{
     Key, Version,
     object::{ChunkRanges, ObjectInfo, Run, Trailer},
-    store::{Header, StoredEncoding},
+    store::{Header, Modified, StoredEncoding},
 };
 
 /// Files that hold chunks.
@@ -32,11 +32,11 @@ impl<'s> StoredObject<'s> {
     pub(crate) fn new(
         chunks: &'s dyn Chunks,
         key: &'s Key,
-        version: Version,
+        (version, modified): (Version, Modified),
         encoding: StoredEncoding,
         value: Cow<'s, [u8]>,
     ) -> Option<Self> {
-        let header = Header::new(version, encoding, value.len(), &value);
+        let header = Header::new(version, encoding, value.len(), &value).with_time(modified);
         let runs = if encoding.plain().is_some() { Vec::new() } else { header.trailer.map(Trailer::runs)? };
         let info = header.info();
         Some(Self { key, info, value, runs, chunks })

@@ -99,7 +99,7 @@ impl MappedStore {
         let at = self.position_in(span, footprint);
         let copy = Block::create(&self.memory, at, &key, block.unmarked_encoding()?, block.shape);
         self.memory.write(copy.value_at(), old.value_of(block));
-        // Version and checksum: a value that is damaged on its way is found by whoever checks it next.
+        // Version, time and checksum: a value that is damaged on its way is found by whoever checks it next.
         for word in [1, 2] {
             self.memory.store(at / WORD + word, old.memory.load(block.at / WORD + word, Relaxed), Relaxed);
         }

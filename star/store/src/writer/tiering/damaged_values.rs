@@ -9,7 +9,7 @@ use std::{
 use compact_str::CompactString;
 use star_core::{
     Clock, Key, StarId, Time, Version,
-    store::{NoSpace, Object, StoredEncoding, Summary, ValueFault},
+    store::{Modified, NoSpace, Object, StoredEncoding, Summary, ValueFault},
 };
 use tracing::info;
 
@@ -172,10 +172,11 @@ impl MappedStore {
         }
         let value_bytes = u32::try_from(summary.value_bytes).map_err(|_| self.no_space(summary.value_bytes))?;
         let stored = Stored::without_bytes(value_bytes, summary.digest);
+        let (modified, trailer) = Modified::split_trailer(encoding, trailer);
         let block = self.new_stub(key, encoding, trailer.len())?;
         self.copy_before_change(key);
         let is_changing = self.find(key).is_some_and(|(_, slot, block)| is_dirty(slot, block));
-        self.publish_stub(key, block, summary.version, (stored, trailer), is_changing);
+        self.publish_stub(key, block, (summary.version, modified), (stored, trailer), is_changing);
         self.tiering.faults.mark_damaged(key);
         Ok(())
     }

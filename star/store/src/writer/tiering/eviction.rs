@@ -147,7 +147,7 @@ impl MappedStore {
             }
             let Ok(name) = str::from_utf8(self.key_of(block)) else { continue };
             let key = Key::new(name);
-            let version = block.version(&self.memory);
+            let written = block.written(&self.memory);
             let trailer = self.trailer_at(block).to_vec();
             let shape = Shape::new(key.len(), Stored::BYTES + trailer.len())
                 .expect("a stub is shorter than the value that it replaces");
@@ -157,7 +157,7 @@ impl MappedStore {
             let at = in_area.or_else(|| Some(self.geometry.marks_at + self.marks.allocate(shape.total())?));
             let Some(at) = at else { continue };
             let stub = Block::create(&self.memory, at, &key, block.told_encoding(), shape);
-            self.fill_stub(stub, &key, version, (stored, &trailer), if block.is_changing() { CHANGING } else { 0 });
+            self.fill_stub(stub, &key, written, (stored, &trailer), if block.is_changing() { CHANGING } else { 0 });
             Index::replace(&*self.memory, position, Slot::new(key.hash(), stub.at, false, true));
             self.tiering.take_copy(block);
             self.tiering.large_bytes = self.tiering.large_bytes.saturating_sub(block.shape.total() as u64);

@@ -225,7 +225,7 @@ impl MappedStore {
         let (position, _, stub) = self.find(key).expect("an evicted object has a stub");
         let block = Block::create(&self.memory, at, key, stub.told_encoding(), shape);
         self.memory.write(block.value_at(), value);
-        block.seal(&self.memory, stub.version(&self.memory), key.hash(), checksum::of_value(value));
+        block.seal(&self.memory, stub.written(&self.memory), key.hash(), checksum::of_value(value));
         Index::replace(&*self.memory, position, Slot::new(key.hash(), block.at, true, stub.is_changing()));
         self.tiering.add_copy(block, self.location_of(stub));
         self.count_published(block);

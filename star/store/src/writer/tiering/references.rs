@@ -2,7 +2,7 @@
 
 use star_core::{
     Key, Version,
-    store::{NoSpace, Place, StoredEncoding, ValueFault, ValueFiles, ValueRef},
+    store::{Modified, NoSpace, Place, StoredEncoding, ValueFault, ValueFiles, ValueRef},
 };
 
 use super::Disk;
@@ -51,7 +51,7 @@ impl MappedStore {
             stored = Stored::without_bytes(stored.value_bytes, stored.digest);
         }
         let block = self.new_stub(key, encoding, reference.trailer.len())?;
-        self.fill_stub(block, key, Version(0), (stored, &reference.trailer), 0);
+        self.fill_stub(block, key, (Version(0), Modified::NONE), (stored, &reference.trailer), 0);
         self.set_placed(self.placed + 1);
         Ok(Place(block.at as u64))
     }
@@ -77,10 +77,16 @@ impl MappedStore {
 
     /// Publishes a placed stub as an evicted object. It is damaged if its file is missing or too short.
     #[cold]
-    pub(in crate::writer) fn publish_reference(&mut self, key: &Key, stub: Block, version: Version, dirty: bool) {
+    pub(in crate::writer) fn publish_reference(
+        &mut self,
+        key: &Key,
+        stub: Block,
+        written: (Version, Modified),
+        dirty: bool,
+    ) {
         let stored = self.location_of(stub);
         let trailer = self.trailer_at(stub).to_vec();
-        self.publish_stub(key, stub, version, (stored, &trailer), dirty);
+        self.publish_stub(key, stub, written, (stored, &trailer), dirty);
         self.set_placed(self.placed - 1);
         if !self.has_record(key, stored) {
             self.tiering.faults.mark_damaged(key);
@@ -92,12 +98,12 @@ impl MappedStore {
         &mut self,
         key: &Key,
         stub: Block,
-        version: Version,
+        written: (Version, Modified),
         (stored, trailer): (Stored, &[u8]),
         is_changing: bool,
     ) {
         let old = self.find(key);
-        let block = self.fill_stub(stub, key, version, (stored, trailer), if is_changing { CHANGING } else { 0 });
+        let block = self.fill_stub(stub, key, written, (stored, trailer), if is_changing { CHANGING } else { 0 });
         self.count_evicted(key, stored);
         let slot = Slot::new(key.hash(), block.at, false, true);
         if let Some((position, old_slot, old_block)) = old {
@@ -111,6 +117,6 @@ impl MappedStore {
         }
         self.objects += u64::from(self.star_keys(key).insert(key.as_str().into()));
         self.add_to_catalog(key, block);
-        self.notify(key, version, Some(block));
+        self.notify(key, written.0, Some(block));
     }
 }

@@ -1,0 +1,103 @@
+//! Gives each write its modification time at its origin: the median clock of the star (shard), but no less than that of earlier writes.
+//!
+//! The members' medians differ by the delays of their reports. A completed write has reached every member, so the lower bound keeps
+//! a later write from getting an earlier time.
+
+use star_core::{
+    object::TIMES_LEVEL,
+    protocol::Effects,
+    store::{Modified, Store},
+};
+
+use super::{ObjectBug, wall_clock::Reading};
+use crate::{context::Context, message::Message, node::StarNode, replica::Replica};
+
+/// An earlier write's time is ignored if it is further ahead of the median. A client chose it, or the clocks were set back.
+const LEAD_MS_MAX: u64 = 1000;
+
+/// The source of the times of one star's writes.
+#[derive(Debug, Default)]
+pub(crate) struct WriteClock {
+    median: CachedMedian,
+    /// The latest time of a write that this server has seen.
+    latest_ms: u64,
+}
+
+/// The median clock, which is computed once for each tick.
+#[derive(Clone, Copy, Debug, Default)]
+enum CachedMedian {
+    #[default]
+    Invalid,
+    /// Some server of the cluster cannot store the times of plain values.
+    Disabled,
+    Valid(Reading),
+}
+
+impl WriteClock {
+    /// Has the next write compute the median again, and check the cluster's feature level.
+    pub(crate) fn invalidate(&mut self) {
+        self.median = CachedMedian::Invalid;
+    }
+
+    /// Returns the time of a new write, given the median clock.
+    #[inline]
+    pub(super) fn advance(&mut self, median_ms: u64) -> u64 {
+        // Also true if the latest time is below the median.
+        if self.latest_ms.wrapping_sub(median_ms) > LEAD_MS_MAX {
+            self.latest_ms = median_ms;
+        }
+        self.latest_ms
+    }
+}
+
+impl Replica {
+    /// Returns the time of a new write that has none in a trailer.
+    #[inline]
+    pub(crate) fn write_time<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) -> Modified {
+        let Some(median_ms) = self.cached_median_ms(cx) else { return Modified::NONE };
+        Modified::from_ms(self.write_clock.advance(median_ms)).unwrap_or(Modified::MAX)
+    }
+
+    /// Records the time of another origin's write.
+    #[inline]
+    pub(crate) fn observe_time<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>, modified: Modified) {
+        let time_ms = modified.bits();
+        if time_ms > self.write_clock.latest_ms
+            && self.cached_median_ms(cx).is_some_and(|median_ms| time_ms.saturating_sub(median_ms) <= LEAD_MS_MAX)
+            && !cx.config.has_bug(ObjectBug::EarlierTimesIgnored)
+        {
+            self.write_clock.latest_ms = time_ms;
+        }
+    }
+
+    #[inline]
+    fn cached_median_ms<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) -> Option<u64> {
+        match self.write_clock.median {
+            CachedMedian::Valid(reading) => Some(reading.at(cx.now)),
+            CachedMedian::Disabled => None,
+            CachedMedian::Invalid => self.compute_median_ms(cx),
+        }
+    }
+
+    #[cold]
+    fn compute_median_ms<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) -> Option<u64> {
+        let level = cx.shared.cluster.as_ref().map_or(0, |cluster| cluster.level());
+        if level < TIMES_LEVEL || cx.shared.wall_clock.omits_set_times {
+            self.write_clock.median = CachedMedian::Disabled;
+            return None;
+        }
+        let unix_ms = self.median_time_ms(cx);
+        // A report that is still missing must count as soon as it arrives.
+        if cx.shared.wall_clock.knows_all(&self.peers) {
+            self.write_clock.median = CachedMedian::Valid(Reading { unix_ms, taken_at: cx.now });
+        }
+        Some(unix_ms)
+    }
+}
+
+impl<S: Store> StarNode<S> {
+    /// Plants a bug for tests of real processes: from the next tick on, a SET records no time.
+    pub fn plant_set_without_time(&mut self) {
+        self.shared.wall_clock.omits_set_times = true;
+    }
+}

@@ -1,0 +1,91 @@
+//! Modification times in the mapped store, also in one that a server before 0.2.0 wrote.
+
+use std::{fs::OpenOptions, os::unix::fs::FileExt, path::Path};
+
+use star_core::{
+    Incarnation, Key, Version,
+    store::{Encoding, Hint, Modified, Store},
+};
+use star_objstore::{MappedStore, Options, Reader, StoreFile};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::common::{allow, options};
+
+const KEY: &str = "a key with a time";
+const TIME_MS: u64 = 1_800_000_000_000;
+const CAPACITY_BYTES: u64 = 1 << 20;
+
+/// The offset of the writer's incarnation in the file's header.
+const INCARNATION_AT: u64 = 15 * 8;
+
+fn store_with_object(path: &Path) -> MappedStore {
+    let mut store = MappedStore::create(&options(path, CAPACITY_BYTES)).unwrap();
+    let key = Key::new(KEY);
+    let place = store.place_value(&key, Encoding::Raw, b"value").unwrap();
+    store.publish_with_time(&key, Hint::default(), place, (Version(1), Modified::from_bits(TIME_MS)), false);
+    allow(&mut store);
+    store
+}
+
+fn time_in_place(path: &Path) -> Option<u64> {
+    Reader::open(path).unwrap().describe(&Key::new(KEY)).unwrap().unwrap().info.modified_ms
+}
+
+/// Returns the offset of the object's block, and the three words of its head.
+fn head(path: &Path) -> (u64, [u64; 3]) {
+    let bytes = std::fs::read(path).unwrap();
+    let at = bytes.windows(KEY.len()).position(|window| window == KEY.as_bytes()).unwrap() - 24;
+    (at as u64, std::array::from_fn(|word| u64::from_ne_bytes(bytes[at..].as_chunks().0[word])))
+}
+
+fn write_word(path: &Path, at: u64, word: u64) {
+    OpenOptions::new().write(true).open(path).unwrap().write_all_at(&word.to_ne_bytes(), at).unwrap();
+}
+
+#[test]
+fn a_time_survives_reopening_and_resizing_and_leaves_the_words_of_older_readers() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("store");
+    drop(store_with_object(&path));
+    assert_eq!(head(&path).1[..2], [5 | (KEY.len() as u64) << 32, 1]);
+    for capacity_bytes in [CAPACITY_BYTES, 2 * CAPACITY_BYTES] {
+        let (mut store, _) = MappedStore::open(&options(&path, capacity_bytes)).unwrap();
+        allow(&mut store);
+        assert_eq!(store.header_of(&Key::new(KEY)).unwrap().info().modified_ms, Some(TIME_MS));
+        assert_eq!(time_in_place(&path), Some(TIME_MS));
+    }
+}
+
+#[test]
+fn every_flipped_bit_of_a_time_or_a_checksum_is_found() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("store");
+    drop(store_with_object(&path));
+    let (at, words) = head(&path);
+    for bit in 0..64 {
+        write_word(&path, at + 16, words[2] ^ 1 << bit);
+        assert_eq!(StoreFile::open(&path).unwrap().verify().damage.len(), 1, "bit {bit}");
+    }
+}
+
+#[test]
+fn the_checksum_of_an_older_server_is_valid_and_is_never_taken_for_a_time() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("store");
+    let store = store_with_object(&path);
+    let (at, words) = head(&path);
+    let covered = [words[0], words[1], xxh3_64(KEY.as_bytes()), xxh3_64(b"value")].map(u64::to_ne_bytes);
+    write_word(&path, at + 16, xxh3_64(covered.as_flattened()));
+    write_word(&path, INCARNATION_AT, 2);
+    assert_eq!(time_in_place(&path), None);
+    drop(store);
+    for incarnation in [3, 4].map(Incarnation) {
+        assert!(StoreFile::open(&path).unwrap().verify().damage.is_empty());
+        let (mut store, recovered) =
+            MappedStore::open(&Options { incarnation, ..options(&path, CAPACITY_BYTES) }).unwrap();
+        allow(&mut store);
+        assert_eq!((recovered.objects, recovered.torn), (1, 0));
+        assert_eq!(store.header_of(&Key::new(KEY)).unwrap().modified, Modified::NONE);
+        assert_eq!(time_in_place(&path), None);
+    }
+}
