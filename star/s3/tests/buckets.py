@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+from botocore.exceptions import ClientError
 from gateway import S3, unique_name
 
 
@@ -36,6 +37,16 @@ class Bucket:
     def delete(self, key: str, **options: object) -> dict[str, Any]:
         return self.delete_object(Key=key, **options)
 
+    def delete_in_batch(self, key: str, **options: object) -> dict[str, Any]:
+        """Like `delete`, but by DeleteObjects. The error of the one entry is raised."""
+        names = {"VersionId": "VersionId", "IfMatch": "ETag"}
+        entry = {field: options.pop(name) for name, field in names.items() if name in options}
+        answer = self.delete_objects(Delete={"Objects": [{"Key": key, **entry}]}, **options)
+        for error in answer.get("Errors", []):
+            raise ClientError({"Error": error}, "DeleteObjects")
+        (deleted,) = answer["Deleted"]
+        return {"VersionId": deleted.get("DeleteMarkerVersionId", "null"), **deleted}
+
     def source(self, key: str, **version: str) -> dict[str, str]:
         """Returns the `CopySource` that names an object."""
         return {"Bucket": self.name, "Key": key, **version}
@@ -60,6 +71,11 @@ class Bucket:
     def markers(self, **options: object) -> list[str]:
         """Returns the ids of the delete markers."""
         return self.listed("list_object_versions", "DeleteMarkers", "VersionId", **options)
+
+    def version_pages(self, size: int, **options: object) -> Iterator[list[dict[str, Any]]]:
+        """Yields the versions and delete markers of each page. It asks for a page only when that is needed."""
+        for page in self.s3.get_paginator("list_object_versions").paginate(Bucket=self.name, MaxKeys=size, **options):
+            yield page.get("Versions", []) + page.get("DeleteMarkers", [])
 
     def uploads(self, **options: object) -> list[str]:
         """Returns the keys of the unfinished multipart uploads."""

@@ -53,6 +53,8 @@ class Key(NamedTuple):
 ADMIN = Key("TESTADMIN", "secret/of+the-tests")
 #: The flags of every gateway: a free port, a line of JSON when it is ready, and no process left behind.
 FLAGS = ("--listen", "127.0.0.1:0", "--json", "--until-stdin-closes")
+#: Makes a debug build begin with the records of versions that release 0.1.2 wrote.
+OLD_FORMAT = {"STAR_S3_FORMAT": "1"}
 
 
 def unique_name() -> str:
@@ -132,6 +134,6 @@ def running(command: list[str], directory: Path, environment: dict[str, str]) ->
     assert "panicked" not in log.read_text(), log.read_text()
 
 
-def single(directory: Path, *flags: str) -> AbstractContextManager[Gateway]:
+def single(directory: Path, *flags: str, **variables: str) -> AbstractContextManager[Gateway]:
     """Runs a gateway with a store of its own for the duration of a `with` block."""
-    return running([STAR, "s3", "--single", *FLAGS, *flags], directory, ADMIN.environment())
+    return running([STAR, "s3", "--single", *FLAGS, *flags], directory, {**ADMIN.environment(), **variables})

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 from buckets import Bucket, Upload
-from checks import MIB, data, etag, from_now, race, refused
+from checks import MIB, data, etag, from_now, outcome, race, refused
 from gateway import S3, Gateway
 from raw_http import Connection
 from signer import Signer
@@ -53,6 +53,59 @@ def test_conditional_deletes(any_bucket: Bucket) -> None:
     assert any_bucket.keys() == ["k"]
     any_bucket.delete("k", IfMatch=tag)
     assert any_bucket.keys() == []
+
+
+@pytest.fixture(params=["", "Enabled", "Suspended"], ids=["plain", "versioned", "suspended"])
+def jobs(request: pytest.FixtureRequest, bucket: Bucket) -> Bucket:
+    """Runs the test in each state of versioning."""
+    return bucket.set_versioning(request.param) if request.param else bucket
+
+
+def after_delete(bucket: Bucket) -> str:
+    """Returns the error of a conditional delete of a deleted key. Amazon documents 412 for a delete marker."""
+    return "PreconditionFailed" if "Status" in bucket.get_bucket_versioning() else "NoSuchKey"
+
+
+@pytest.mark.parametrize("delete", [Bucket.delete, Bucket.delete_in_batch])
+def test_a_conditional_delete_needs_a_current_object(jobs: Bucket, delete: Callable[..., object]) -> None:
+    tag = jobs.put("deleted")["ETag"]
+    jobs.delete("deleted")
+    before = jobs.versions(), jobs.markers()
+    for key, expected in [("deleted", after_delete(jobs)), ("never", "NoSuchKey")]:
+        for condition in (tag, "*", OTHER):
+            assert outcome(partial(delete, jobs, key, IfMatch=condition)) == expected
+    assert (jobs.versions(), jobs.markers()) == before
+
+
+def test_conditions_of_size_and_time_hold_without_an_object(jobs: Bucket) -> None:
+    jobs.delete("never", IfMatchSize=4)
+    jobs.delete("never", IfMatchLastModifiedTime=from_now())
+    with refused(404, "NoSuchKey"):
+        jobs.delete("other", IfMatchSize=4, IfMatch="*")
+
+
+def test_a_conditional_delete_judges_only_the_current_version(gateway: Gateway, versioned: Bucket) -> None:
+    old, new = (versioned.put("k", body)["ETag"] for body in (b"old", b"new"))
+    with refused(412, "PreconditionFailed"):
+        versioned.delete("k", IfMatch=old)
+    gateway.native().delete(f"{versioned.name}/k")
+    with refused(412, "PreconditionFailed"):
+        versioned.delete("k", IfMatch=new)
+
+
+@pytest.mark.parametrize("delete", [Bucket.delete, Bucket.delete_in_batch])
+def test_concurrent_deletes_have_one_winner(jobs: Bucket, s3: S3, second_s3: S3, delete: Callable[..., object]) -> None:
+    workers = [Bucket(client, jobs.name) for client in [s3, second_s3] * 4]
+    for key, condition in [("x", etag(b"data")), ("y", "*")]:
+        jobs.put(key)
+        outcomes = race(*(partial(delete, worker, key, IfMatch=condition) for worker in workers))
+        assert sorted(outcomes) == sorted(["OK"] + [after_delete(jobs)] * 7)
+        assert len(jobs.markers(Prefix=key)) == ("Status" in jobs.get_bucket_versioning())
+
+
+def test_one_batch_deletes_an_object_once(jobs: Bucket) -> None:
+    answer = jobs.delete_objects(Delete={"Objects": [{"Key": "k", "ETag": jobs.put("k")["ETag"]}] * 3})
+    assert len(answer["Deleted"]) == 1 and [error["Code"] for error in answer["Errors"]] == [after_delete(jobs)] * 2
 
 
 @pytest.mark.parametrize("kind", ["put", "multipart", "copy"])

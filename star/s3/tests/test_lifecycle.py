@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 from buckets import Bucket, Upload
 from checks import from_now, refused, wait_until
-from gateway import S3, single, unique_name
+from gateway import S3, Gateway, single, unique_name
 
 EXPIRE = {"Expiration": {"Days": 1}}
 NONCURRENT = {"NoncurrentVersionExpiration": {"NoncurrentDays": 1}}
@@ -15,9 +17,14 @@ NEVER = 100_000
 
 
 @pytest.fixture(scope="module")
-def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3]:
+def lifecycle_gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
     with single(tmp_path_factory.mktemp("lifecycle"), "--lifecycle-day", "1s") as gateway:
-        yield gateway.client()
+        yield gateway
+
+
+@pytest.fixture(scope="module")
+def s3(lifecycle_gateway: Gateway) -> S3:
+    return lifecycle_gateway.client()
 
 
 def rule(prefix: str, **fields: object) -> dict[str, object]:
@@ -84,6 +91,37 @@ def test_versions_and_markers_expire(versioned: Bucket) -> None:
     wait_until(lambda: {key: bucket.versions(Prefix=key) for key in ids} == expected)
     wait_until(lambda: bucket.markers(Prefix="marker") == [needed] and bucket.keys() == ["keep", "old"])
     assert len(bucket.markers(Prefix="current")) == 1
+
+
+@pytest.mark.parametrize("status", ["Enabled", "Suspended"])
+def test_versions_behind_a_native_change_expire(lifecycle_gateway: Gateway, versioned: Bucket, status: str) -> None:
+    bucket, store = versioned, lifecycle_gateway.native()
+    for key in ("deleted", "expired", "written") * 2:
+        bucket.put(key)
+    bucket.set_versioning(status)
+    store.delete(f"{bucket.name}/deleted")
+    store.set(f"{bucket.name}/expired", b"native", ttl=0.001)
+    store.set(f"{bucket.name}/written", b"native")
+    wait_until(lambda: bucket.keys() == ["written"])
+    markers, native = bucket.markers(), bucket.versions(Prefix="written")[0]
+    set_rules(bucket, rule("", **NONCURRENT))
+    wait_until(lambda: bucket.versions() == [native])
+    assert len(markers) == 2 and bucket.markers() == markers
+    assert bucket.read("written") == b"native"
+    # The markers are recorded, so their times no longer move.
+    times = partial(bucket.listed, "list_object_versions", "DeleteMarkers", "LastModified")
+    assert times() == times()
+
+
+def test_a_native_change_starts_the_noncurrent_days(lifecycle_gateway: Gateway, versioned: Bucket) -> None:
+    """A version's age counts from its successor's creation, and not from its own or from the file's time."""
+    old, file = versioned.put("k")["VersionId"], lifecycle_gateway.directory / "old-file"
+    file.write_text("native")
+    os.utime(file, (0, 0))
+    lifecycle_gateway.star("cp", str(file), f"star://{versioned.name}/k")
+    for _ in range(2):
+        apply_rules(versioned, rule("k", NoncurrentVersionExpiration={"NoncurrentDays": NEVER}))
+    assert versioned.versions(Prefix="k")[1:] == [old]
 
 
 def test_unfinished_uploads_expire(bucket: Bucket) -> None:
