@@ -8,6 +8,7 @@ use super::{
     Backoff, Bucket, Change, Entry, History, NULL_VERSION, Name, Object, Position, Records, Space, Store, Versioning,
     decode, encode,
     history::{Record, index::IndexRecord},
+    position::hash,
 };
 use crate::{
     error::Result,
@@ -165,6 +166,12 @@ fn is_same_write(first: &Entry, second: &Entry) -> bool {
     }
 }
 
+/// Returns the id that a restored null version gets if the key has another one.
+fn displaced_id(null: &Entry) -> String {
+    let identity = null.content_id().map_or_else(|| null.added_ms.to_string(), str::to_owned);
+    format!("{:032x}", hash(&identity))
+}
+
 /// One attempt to add a batch of entries.
 struct Merge<'a> {
     store: &'a Store,
@@ -199,7 +206,9 @@ impl<'a> Merge<'a> {
             self.outcomes.push(VersionOutcome { object: self.name.as_str().to_owned(), version_id, status });
         }
         let Some((object, unrecorded)) = copy else { return Ok(()) };
-        if self.change.added.iter().all(|added| added.id != unrecorded.id) {
+        let is_same =
+            |added: &Entry| added.id == unrecorded.id || added.content_id() == object.meta.content_id.as_deref();
+        if !self.change.added.iter().any(is_same) {
             // Its record is in a later batch, or lost.
             let added_ms = object.info.modified_ms.unwrap_or(unrecorded.added_ms);
             let position = Position::MIN.next_for(&unrecorded.id, added_ms);
@@ -212,17 +221,26 @@ impl<'a> Merge<'a> {
         Ok(())
     }
 
+    /// Finds a saved entry in the history. A null version may have its displaced id on either side, and must not be added twice: the
+    /// two would share their content.
+    async fn find_same(&self, saved: &Entry) -> Result<Option<Entry>> {
+        let is_null = saved.id == NULL_VERSION;
+        let id = if is_null { displaced_id(saved) } else { saved.id.clone() };
+        if let Some(live) = self.history.find_recorded(&id).await? {
+            return Ok(Some(live));
+        }
+        let null = self.history.find_recorded(NULL_VERSION).await?;
+        Ok(null.filter(|null| displaced_id(null) == id || is_null && is_same_write(null, saved)))
+    }
+
     /// `is_copied` says whether the key's unrecorded object is a copy of this version.
     async fn add(&mut self, mut entry: Entry, is_copied: bool) -> Result<(String, VersionStatus)> {
-        let mut live = self.history.find_recorded(&entry.id).await?;
-        if entry.id == NULL_VERSION && live.as_ref().is_some_and(|live| !is_same_write(live, &entry)) {
-            let identity = entry.content_id().unwrap_or(NULL_VERSION);
-            entry.id = Position::MIN.next_for(identity, entry.added_ms).id();
-            live = self.history.find_recorded(&entry.id).await?;
-        }
-        if let Some(live) = live {
+        if let Some(live) = self.find_same(&entry).await? {
             self.ceiling = live.position;
-            return Ok((entry.id, VersionStatus::Unchanged));
+            return Ok((live.id, VersionStatus::Unchanged));
+        }
+        if entry.id == NULL_VERSION && self.history.find_recorded(NULL_VERSION).await?.is_some() {
+            entry.id = displaced_id(&entry);
         }
         let id = entry.id.clone();
         if let Some(content) = entry.content.as_mut().filter(|_| !self.options.dry_run) {

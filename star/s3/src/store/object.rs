@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The name of [`Meta`] in the metadata. No header's name has a colon.
-const ATTRIBUTE: &str = "s3:";
+const ATTRIBUTE: &str = Attributes::S3_ENTRY;
 /// The space for what is added after [`Object::check_size`]: digests, ids and a retention.
 const RESERVED_BYTES: usize = 512;
 
