@@ -40,8 +40,3 @@ impl ObjectHeader {
         Self { key, info }
     }
 }
-
-/// Returns whether an object has nothing but its bytes and their encoding.
-pub(crate) fn is_plain(info: &ObjectInfo) -> bool {
-    *info == ObjectInfo::plain(info.version, info.size, info.encoding)
-}

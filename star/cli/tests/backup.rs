@@ -155,6 +155,38 @@ fn restored_versions_exceed_the_old_ones_and_keep_rising() {
 }
 
 #[test]
+fn a_restored_value_keeps_its_time_and_is_read_in_place() {
+    let place = Place::new(1).without_journals();
+    let _server = Cluster::serve(&place);
+    let client = client(&place);
+    client.set("small", "value").expect("written");
+    client.set("large", vec![7; 5 << 20]).expect("written");
+    let time = |key| client.stat(key).expect("an answer").expect("an object").modified_ms;
+    let times = [time("small"), time("large"), None];
+    assert!(times[0].is_some() && times[1].is_some());
+    place.run(&["backup", "new.bak"]).expect(0);
+    // Format 2 has no time for a SET: version, encoding, lengths, key, value, mark, end marker, count, checksum.
+    let [one, zero] = [1_u64, 0].map(u64::to_le_bytes);
+    let old = [b"STARBAK2", &one[..], b"\0\x03\0\0\0\0\0\0\0", &one, b"oldv\x01", &zero, &one].concat();
+    let checksum = xxhash_rust::xxh3::xxh3_64(&old).to_le_bytes();
+    fs::write(place.path().join("old.bak"), [&old[..], &checksum].concat()).expect("a file");
+
+    client.delete_prefix("").expect("deleted");
+    for (file, objects) in [("new.bak", 2), ("old.bak", 1)] {
+        for count in ["restored", "unchanged"] {
+            assert_eq!(place.run(&["restore", file, "--json"]).expect(0).json()[count], objects, "{file}");
+        }
+    }
+    let keys = ["small", "large", "old"];
+    assert_eq!(keys.map(time), times);
+    let store = star_objstore::Reader::open(place.stores().join("test/a")).expect("the server's store");
+    // The fast path reads only what every release reads in place.
+    wait_until("the values are plain", || {
+        keys.iter().all(|key| store.try_get(star_core::KeyRef::new(key), |_| Some(())).is_some())
+    });
+}
+
+#[test]
 fn links_stay_links_and_names_for_stdout_get_only_the_data() {
     let place = Place::new(1);
     let _servers = place.up(&[]);

@@ -9,7 +9,6 @@ use super::{Event, Summary, sink::Sink};
 use crate::{
     Error, Flaw,
     fetch::{self, Fetcher},
-    file::is_plain,
 };
 
 /// The maximum number of reads of a key that is listed but not found, or whose object is replaced.
@@ -23,9 +22,9 @@ pub(super) struct Copier<'a, W> {
     on_event: &'a mut dyn FnMut(Event<'_>),
 }
 
-/// Returns whether an object probably has chunks, which a batch would make the server assemble.
+/// Returns whether an object may have chunks, which a batch would make the server assemble.
 fn is_streamed(entry: &ListEntry) -> bool {
-    entry.object.as_ref().is_some_and(|info| info.size > CHUNK_BYTES as u64 && !is_plain(info))
+    entry.object.as_ref().is_some_and(|info| info.size > CHUNK_BYTES as u64)
 }
 
 impl<'a, W: Write + Send + 'static> Copier<'a, W> {

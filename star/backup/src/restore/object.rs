@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use star_client::{
-    CasOutcome, Condition, ErrorCode, Expiry, ObjectInfo, ObjectReader, StarClient, Version, WriteOptions,
+    Attributes, CasOutcome, Condition, ErrorCode, Expiry, ObjectInfo, ObjectReader, StarClient, Version, WriteOptions,
 };
 use star_core::object::{CHUNK_BYTES, is_system};
 use star_s3::{
@@ -11,7 +11,7 @@ use star_s3::{
 };
 
 use super::{Status, Value};
-use crate::{Error, fetch::is_damaged, file::is_plain};
+use crate::{Error, fetch::is_damaged};
 
 /// When an object is written. Under every rule, it replaces a damaged object of the same version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +77,11 @@ pub(super) enum Found {
 pub(super) fn is_same_description(one: &ObjectInfo, other: &ObjectInfo) -> bool {
     (one.size, one.encoding, one.expires_ms) == (other.size, other.encoding, other.expires_ms)
         && one.attributes == other.attributes
+}
+
+/// Returns whether an object has neither attributes nor an expiry time, so that it can be stored as by a SET.
+pub(super) fn is_plain(info: &ObjectInfo) -> bool {
+    info.expires_ms.is_none() && info.attributes == Attributes::default()
 }
 
 /// The next step for a key.
@@ -233,20 +238,22 @@ impl Target {
             None => Condition::IfVersion(expected),
         };
         if is_plain(info) && self.is_one_write(info) {
-            Ok(self.client.write(key, value.read_all(info.size)?, info.encoding, condition).await?)
-        } else {
-            Box::pin(self.upload(wanted, value, condition)).await
+            let bytes = value.read_all(info.size)?;
+            if info.modified_ms.is_none() {
+                return Ok(self.client.write(key, bytes, info.encoding, condition).await?);
+            }
+            match Box::pin(self.client.put_unchunked(key, bytes, write_options(info), condition)).await {
+                // One value needs memory in one piece, but chunks can go to disk one by one.
+                Err(error) if error.has_code(ErrorCode::NoSpace) && info.size > CHUNK_BYTES as u64 => {}
+                written => return Ok(written?),
+            }
         }
+        Box::pin(self.upload(wanted, value, condition)).await
     }
 
     async fn upload(&self, wanted: &Wanted, value: &impl Value, condition: Condition) -> Result<CasOutcome, Error> {
         let Wanted { key, info, .. } = wanted;
-        let mut options = WriteOptions::default();
-        options.encoding = info.encoding;
-        options.attributes = info.attributes.clone();
-        options.expiry = info.expires_ms.map_or(Expiry::Never, Expiry::AtMs);
-        options.modified_ms = Some(info.modified_ms.unwrap_or(0));
-        let mut writer = self.client.writer(key, options);
+        let mut writer = self.client.writer(key, write_options(info));
         let mut offset = 0;
         while offset < info.size {
             let piece = value.read_at(offset)?;
@@ -276,6 +283,15 @@ impl Target {
             }
         }
     }
+}
+
+fn write_options(info: &ObjectInfo) -> WriteOptions {
+    let mut options = WriteOptions::default();
+    options.encoding = info.encoding;
+    options.attributes = info.attributes.clone();
+    options.expiry = info.expires_ms.map_or(Expiry::Never, Expiry::AtMs);
+    options.modified_ms = Some(info.modified_ms.unwrap_or(0));
+    options
 }
 
 /// Compares one version. Returns `None` if it was replaced during the read.

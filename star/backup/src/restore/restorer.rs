@@ -2,14 +2,14 @@
 
 use std::rc::Rc;
 
-use star_client::{Attributes, ObjectInfo, StarClient};
+use star_client::{ObjectInfo, StarClient};
 use star_core::{Clock, Version, object::OBJECTS_LEVEL};
 use star_s3::restore::{MergeOptions, Merger, Role, classify};
 use tokio::task::LocalSet;
 
 use super::{
     Options, Outcome, Pass, Source, Status, Totals, Value,
-    object::{Rule, Target, Wanted},
+    object::{Rule, Target, Wanted, is_plain},
     records::{Record, merge_bucket, merge_versions},
     replaces_history,
     scheduler::Scheduler,
@@ -154,7 +154,7 @@ impl<'a> Restorer<'a> {
             Some(Status::Expired)
         } else if !self.target.only_plain {
             None
-        } else if info.expires_ms.is_some() || info.attributes != Attributes::default() {
+        } else if !is_plain(info) {
             Some(Status::UnsupportedAttributes)
         } else if info.size > self.target.value_bytes_max {
             Some(Status::UnsupportedSize)
