@@ -265,6 +265,11 @@ pub trait Store {
         true
     }
 
+    /// Returns whether the reserves could take a further value of this size, and would have space for concurrent ones too.
+    fn can_spare(&self, _value_bytes: usize) -> bool {
+        true
+    }
+
     /// Like [`Store::place`], but a new key may also take one of the index entries that are kept in reserve.
     fn place_in_reserve(&mut self, key: &Key, encoding: StoredEncoding, value_bytes: usize) -> Result<Place, NoSpace> {
         self.place(key, encoding, value_bytes)

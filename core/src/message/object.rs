@@ -131,6 +131,13 @@ pub enum ObjectRequest {
         /// Names the write, so that it takes effect once.
         request_id: RequestId,
     },
+    /// Asks whether the server has space, or enough of its reserve, for a value. It changes nothing. Since release 0.2.0.
+    CheckSpace {
+        /// The key of the future object.
+        key: Key,
+        /// The value's length.
+        value_bytes: u32,
+    },
 }
 
 /// What a write stores beside an object's bytes.
@@ -206,6 +213,7 @@ impl ObjectRequest {
             | Self::HoldFromReserve { key, .. }
             | Self::PutChunk { key, .. }
             | Self::Hold { key, .. }
+            | Self::CheckSpace { key, .. }
             | Self::Read { key, .. }
             | Self::ReadChunk { key, .. } => Some(key),
             Self::Scan { .. } | Self::DeletePrefix { .. } | Self::ListWithin { .. } => None,
@@ -221,6 +229,7 @@ impl ObjectRequest {
             | Self::Hold { request_id, .. }
             | Self::HoldFromReserve { request_id, .. } => Some(request_id),
             Self::Read { .. }
+            | Self::CheckSpace { .. }
             | Self::ReadChunk { .. }
             | Self::Scan { .. }
             | Self::DeletePrefix { .. }

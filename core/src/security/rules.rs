@@ -120,7 +120,9 @@ fn check_object_request(record: &KeyRecord, request: &mut ObjectRequest) -> Deci
             scope(record, request_id);
             check_read(rights, key.as_str())
         }
-        ObjectRequest::Read { key, .. } | ObjectRequest::ReadChunk { key, .. } => check_read(rights, key.as_str()),
+        ObjectRequest::Read { key, .. }
+        | ObjectRequest::ReadChunk { key, .. }
+        | ObjectRequest::CheckSpace { key, .. } => check_read(rights, key.as_str()),
         ObjectRequest::Scan { prefix, .. } if rights.may_read(prefix) => Ok(()),
         ObjectRequest::Scan { prefix, after, delimiter, limit, stars } => {
             let within = readable(rights, prefix)?;

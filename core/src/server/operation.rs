@@ -38,7 +38,9 @@ impl Operation {
             RequestBody::Object(request) => match **request {
                 ObjectRequest::Put { .. } | ObjectRequest::PutFromReserve { .. } => Self::Set,
                 ObjectRequest::PutChunk { .. } => Self::SetChunk,
-                ObjectRequest::Hold { .. } | ObjectRequest::HoldFromReserve { .. } => Self::Other,
+                ObjectRequest::Hold { .. }
+                | ObjectRequest::HoldFromReserve { .. }
+                | ObjectRequest::CheckSpace { .. } => Self::Other,
                 ObjectRequest::Read { .. } => Self::Get,
                 ObjectRequest::ReadChunk { .. } => Self::GetChunk,
                 ObjectRequest::Scan { .. } | ObjectRequest::ListWithin { .. } => Self::List,

@@ -241,3 +241,43 @@ fn without_ballast() {
         assert_eq!(cluster.log("a").matches("writes are blocked").count(), 1);
     });
 }
+
+#[test]
+fn a_server_answers_for_members_that_can_neither_write_nor_leave_on_a_small_disk() {
+    run_on_tmpfs("reserve::beside_blocked_members", 300);
+}
+
+#[test]
+#[ignore = "child process"]
+fn beside_blocked_members() {
+    let disk = PathBuf::from(std::env::var_os("STAR_TEST_SMALL").expect("the parent test mounts a disk"));
+    let place = place(3);
+    let _running = Cluster::serve_with(&place, |name, command| {
+        if name != "a" {
+            command.arg(format!("--set=journal.directory={}", disk.display()));
+        }
+    });
+    block_on(async {
+        let client = connect(&place.addrs[..1]).await;
+        let long_key = |number: usize| format!("{number:03}{}", "k".repeat(1000));
+        client.set("old", "old").await.expect("a write");
+        take_all_bytes(&disk);
+        fill(&client, &[10]).await;
+        delete_a_version(&client, "current", &Bytes::from("old")).await;
+
+        let mut number = 0;
+        let error = loop {
+            for name in ["b", "c"] {
+                let _ = fs::remove_file(disk.join("test").join(name).join("spare-0"));
+            }
+            take_all_bytes(&disk);
+            if let Err(error) = client.delete(&long_key(number), Condition::Always).await {
+                break error;
+            }
+            number += 1;
+        };
+        assert!(error.to_string().contains("cannot write its journal"), "{error}");
+        fs::remove_file(disk.join("bytes")).expect("the other program's file");
+        wait_until_writes_are_accepted(&client).await;
+    });
+}

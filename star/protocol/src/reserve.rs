@@ -3,7 +3,9 @@
 //! The reserve limits only what is accepted (see `space`). A member gives a stamped write whatever space it has.
 
 use star_core::{
+    error::ErrorCode,
     key::Key,
+    message::ResponseBody,
     protocol::Effects,
     store::{NoSpace, Place, Store, StoredEncoding},
 };
@@ -11,6 +13,7 @@ use star_core::{
 use crate::{
     context::Context,
     message::{Message, WriteHead},
+    replica::Replica,
 };
 
 /// The feature level that knows [`USES_RESERVE`].
@@ -54,6 +57,25 @@ impl Allowance {
         let place = store.place_in_reserve(key, encoding, value_bytes)?;
         store.fill(place, 0, bytes);
         Ok(place)
+    }
+}
+
+impl Replica {
+    /// Answers [`star_core::message::ObjectRequest::CheckSpace`] from this server's store. The other members are assumed to be alike.
+    pub(crate) fn check_space<S: Store, E: Effects<Message>>(
+        &self,
+        cx: &Context<'_, S, E>,
+        value_bytes: u32,
+    ) -> ResponseBody {
+        self.refuse_service(cx).unwrap_or_else(|| {
+            if cx.store.can_spare(value_bytes as usize) {
+                return ResponseBody::Done;
+            }
+            let name = &cx.config.name;
+            let text =
+                format!("server {name} is full, and its reserve cannot spare {value_bytes} bytes. Delete objects");
+            ResponseBody::error(ErrorCode::NoSpace, text)
+        })
     }
 }
 

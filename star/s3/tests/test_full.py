@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 import starstore
 from buckets import Bucket, Upload
-from checks import KIB, MIB, data, outcome, wait_until
+from checks import KIB, MIB, data, outcome, refused, wait_until
 from gateway import ADMIN, FLAGS, STAR, Gateway, running, single
 
 OLD = data(300 * KIB)
 FAST_DAYS = ("--lifecycle-day", "1s")
+SMALL_MEMORY = ("--set=journal.sync=off", "--set=limits.value_bytes_max=1MiB")
 
 
 class SmallDisk:
@@ -72,6 +73,14 @@ def fill(bucket: Bucket, *sizes: int) -> None:
     for size in sizes:
         while outcome(lambda: bucket.put("fill", data(size))) == "OK":  # noqa: B023
             pass
+
+
+def fill_memory(gateway: Gateway) -> None:
+    native = gateway.native()
+    for size in (8 * KIB, 100):
+        with suppress(starstore.StoreFullError):
+            for number in itertools.count():
+                native.set(f"star/{size}-{number}", bytes(size))
 
 
 def delete_everything(gateway: Gateway) -> None:
@@ -132,14 +141,26 @@ def test_deletes_work_on_a_disk_that_another_program_has_filled(
 
 @pytest.mark.parametrize(("setting", "size"), [("capacity_bytes=8MiB", 200 * KIB), ("entries_max=80", 1)])
 def test_a_full_memory_can_be_emptied(tmp_path: Path, setting: str, size: int) -> None:
-    settings = [f"--set={one}" for one in (f"store.{setting}", "journal.sync=off", "limits.value_bytes_max=1MiB")]
-    with single(tmp_path, *FAST_DAYS, *settings) as gateway:
+    with single(tmp_path, *FAST_DAYS, *SMALL_MEMORY, f"--set=store.{setting}") as gateway:
         prepare(gateway)
         fill(Bucket(gateway.client(), "versioned"), size)
-        native = gateway.native()
-        for filler in (8 * KIB, 100):
-            with suppress(starstore.StoreFullError):
-                for number in itertools.count():
-                    native.set(f"star/{filler}-{number}", bytes(filler))
+        fill_memory(gateway)
         delete_everything(gateway)
         wait_for_space(gateway)
+
+
+def test_removing_delete_markers_cannot_use_up_the_reserve(tmp_path: Path) -> None:
+    with single(tmp_path, *SMALL_MEMORY, "--set=store.capacity_bytes=4MiB") as gateway:
+        bucket = Bucket.create(gateway.client()).set_versioning()
+        for number in range(20):
+            bucket.put(str(number), data(40 * KIB))
+            bucket.delete(str(number))
+        fill_memory(gateway)
+        with refused(503, "SlowDown") as raised:
+            for marker in bucket.list_object_versions()["DeleteMarkers"]:
+                bucket.delete(marker["Key"], VersionId=marker["VersionId"])
+        assert "Delete older versions first" in str(raised.value) and bucket.keys()
+        for kind in ("Versions", "DeleteMarkers"):
+            for entry in bucket.list_object_versions()[kind]:
+                bucket.delete(entry["Key"], VersionId=entry["VersionId"])
+        bucket.delete_bucket()

@@ -286,6 +286,10 @@ impl Store for MappedStore {
         self.reserves_take(value_bytes)
     }
 
+    fn can_spare(&self, value_bytes: usize) -> bool {
+        self.reserves_can_spare(value_bytes)
+    }
+
     fn place_in_reserve(&mut self, key: &Key, encoding: StoredEncoding, value_bytes: usize) -> Result<Place, NoSpace> {
         if !self.has_entry_for(key) && !self.index.has_room_in_reserve(self.placed) {
             return Err(self.no_space(value_bytes));

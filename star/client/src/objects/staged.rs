@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use star_core::{
     ErrorCode, Key, Version,
-    message::{ChunkId, Condition, ObjectResponse, ReadPart, WriteOptions},
+    message::{ChunkId, Condition, ObjectRequest, ObjectResponse, ReadPart, WriteOptions},
     object::{Run, salted},
 };
 
@@ -16,6 +16,9 @@ use crate::{CasOutcome, ClientError, StarClient};
 
 /// From this size on, a second write costs less than the copies and the encryption on a socket.
 const IN_PLACE_BYTES_MIN: usize = 512 << 10;
+
+/// A shorter value takes no more of the reserve than a record does.
+const CHECKED_BYTES_MIN: usize = 512;
 
 /// Bytes that are ready to become an object, from [`ObjectWriter::stage`](super::ObjectWriter::stage) or [`StarClient::concatenate`].
 ///
@@ -49,6 +52,23 @@ impl Staged {
     /// Returns the number of bytes.
     pub fn size(&self) -> u64 {
         self.runs.iter().map(|run| run.bytes).sum::<u64>().max(self.value.len() as u64)
+    }
+
+    /// Checks that a commit with [`WriteOptions::uses_reserve`] is likely to find space. Call it before a step that cannot be undone.
+    ///
+    /// # Errors
+    ///
+    /// `NO_SPACE` if the servers are full, and the bytes do not fit into their reserve, or half of it is in use.
+    pub async fn check_space(&self, key: &str) -> Result<(), ClientError> {
+        if !self.runs.is_empty() || self.value.len() < CHECKED_BYTES_MIN {
+            return Ok(());
+        }
+        let request = ObjectRequest::CheckSpace { key: Key::new(key), value_bytes: self.value.len() as u32 };
+        match self.client.inner.no_space_in_reserve.run(|| self.client.call_object(request.clone().into())).await {
+            // Older servers have no reserve.
+            Err(error) if error.has_code(ErrorCode::Disabled) => Ok(()),
+            response => response.map(drop),
+        }
     }
 
     /// Makes the bytes the object of `key` if `condition` holds.

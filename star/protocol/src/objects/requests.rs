@@ -34,6 +34,7 @@ enum Step {
     /// A write, and the time that replaces the current one.
     Write(NewWrite, Option<Modified>),
     List(List),
+    Reply(ResponseBody),
     AwaitClocks {
         request: ObjectRequest,
         value: Bytes,
@@ -74,7 +75,7 @@ impl<S: Store> StarNode<S> {
             Ok(Step::AwaitClocks { request, value }) => {
                 self.await_clocks(effects, Arrived { at, token, request, value });
             }
-            Err(refusal) => effects.reply(token, &refusal, &[]),
+            Ok(Step::Reply(response)) | Err(response) => effects.reply(token, &response, &[]),
         }
     }
 
@@ -129,6 +130,10 @@ impl<S: Store> StarNode<S> {
                 request_id,
                 self.hold_value(&runs, now_ms)?,
             ),
+            ObjectRequest::CheckSpace { value_bytes, .. } => {
+                let (replica, cx) = self.parts(star.0.into(), effects);
+                Step::Reply(replica.check_space(&cx, value_bytes))
+            }
             ObjectRequest::Read { key, part, if_version } => Step::Read(key, ReadKind::Object { part, if_version }),
             ObjectRequest::ReadChunk { run, index, range, .. } => {
                 let kind = ReadKind::Object { part: ReadPart::Bytes(range), if_version: None };

@@ -65,7 +65,7 @@ pub(crate) async fn respond(worker: Rc<Worker>, request: hyper::Request<Incoming
     };
     // The query is never logged, because it may contain a signature.
     let mut response = handle.await.unwrap_or_else(|error| {
-        if [Code::InternalError, Code::SlowDown].contains(&error.code) && worker.may_warn() {
+        if [Code::InternalError, Code::SlowDown].contains(&error.code) {
             warn!(id, %method, path = uri.path(), %error, "a request failed");
         }
         code = Some(error.code);

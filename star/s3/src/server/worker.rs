@@ -1,10 +1,9 @@
 //! A thread that serves connections. It has its own client, so no request changes threads.
 
-use std::{cell::Cell, io, net::TcpStream, rc::Rc, sync::Arc, time::Duration};
+use std::{io, net::TcpStream, rc::Rc, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use star_client::{ClientError, Options, StarClient};
-use star_core::{Clock, Time};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::mpsc,
@@ -36,7 +35,6 @@ pub(crate) struct Worker {
     /// This thread's share of the pinned bytes.
     pub(crate) pins: Budget,
     metrics: Option<Arc<Mutex<ThreadMetrics>>>,
-    next_warning: Cell<Time>,
 }
 
 impl Worker {
@@ -49,7 +47,7 @@ impl Worker {
         let pinned = (client.capacity().await.unwrap_or_default().capacity_bytes / 8).min(PINNED_BYTES_MAX);
         let pins = Budget::new(pinned / shared.settings.threads as u64);
         let metrics = shared.settings.metrics.as_ref().map(|metrics| metrics.add_thread());
-        Ok(Rc::new(Self { shared, store: Store::new(client), pins, metrics, next_warning: Cell::new(Time::ZERO) }))
+        Ok(Rc::new(Self { shared, store: Store::new(client), pins, metrics }))
     }
 
     /// Updates this thread's metrics, if the gateway records any.
@@ -63,16 +61,6 @@ impl Worker {
     pub(crate) fn url(&self, request: &Request) -> String {
         let scheme = if self.shared.certificate.is_some() { "https" } else { "http" };
         format!("{scheme}://{}{}", request.header("host").unwrap_or_default(), request.uri.path())
-    }
-
-    /// Returns `true` at most once a second, so that an outage does not flood the log.
-    pub(crate) fn may_warn(&self) -> bool {
-        let now = Clock.now();
-        let is_due = now >= self.next_warning.get();
-        if is_due {
-            self.next_warning.set(now + Duration::from_secs(1));
-        }
-        is_due
     }
 
     /// Serves connections until no more can come.

@@ -71,14 +71,34 @@ impl MappedStore {
     }
 
     fn disk_reserve_takes(&self, is_record: bool) -> bool {
-        let Some(journaling) = &self.journaling else { return true };
         let (growth_max, free_min, arriving_bytes) = if is_record {
             (DISK_GROWTH_BY_RECORDS_BYTES_MAX, DISK_FREE_BESIDE_RECORDS_BYTES_MIN, 0)
         } else {
             (DISK_GROWTH_BYTES_MAX, DISK_FREE_BYTES_MIN, self.arriving_bytes())
         };
-        let growth = journaling.bytes_when_full.map_or(0, |before| self.object_bytes().saturating_sub(before));
-        growth + arriving_bytes <= growth_max && journaling.engine.usable_bytes() >= free_min + arriving_bytes
+        self.growth_while_full() + arriving_bytes <= growth_max && self.usable_disk_bytes() >= free_min + arriving_bytes
+    }
+
+    /// Implements [`Store::can_spare`]: the value fits, and at most half of each reserve is in use.
+    pub(super) fn reserves_can_spare(&self, value_bytes: usize) -> bool {
+        let bytes = value_bytes as u64;
+        let reserve = self.memory_reserve();
+        let disk_can_spare = || {
+            self.growth_while_full() <= DISK_GROWTH_BYTES_MAX / 2
+                && self.usable_disk_bytes() >= bytes + 2 * DISK_FREE_BYTES_MIN
+        };
+        self.leaves_free((reserve / 2).max(bytes + reserve / RECORDS_DIVISOR))
+            && (self.has_disk_room_for(value_bytes) || disk_can_spare())
+    }
+
+    /// Returns how far the objects have grown since the disk became nearly full.
+    fn growth_while_full(&self) -> u64 {
+        let before = self.journaling.as_ref().and_then(|journaling| journaling.bytes_when_full);
+        before.map_or(0, |before| self.object_bytes().saturating_sub(before))
+    }
+
+    fn usable_disk_bytes(&self) -> u64 {
+        self.journaling.as_ref().map_or(u64::MAX, |journaling| journaling.engine.usable_bytes())
     }
 
     /// Estimates the bytes of the objects that have no copy in the value log.

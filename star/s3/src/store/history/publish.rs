@@ -2,8 +2,8 @@
 
 use std::sync::LazyLock;
 
-use star_client::{Condition, ErrorCode, Staged, Version};
-use star_core::object::RunId;
+use star_client::{ClientError, Condition, ErrorCode, Staged, Version};
+use star_core::{Failure, object::RunId};
 
 use crate::{
     error::{Code, Result, is_replaced},
@@ -59,13 +59,21 @@ impl Store {
 
     /// Fails if a stored version cannot become the key's object.
     pub(super) async fn check_publishable(&self, name: &Name, entry: &Entry) -> Result<()> {
-        if let Source::Lost = self.stage_content(name, entry).await? {
-            let id = &entry.id;
-            return Err(Code::InternalError.because(format!(
+        let id = &entry.id;
+        match self.stage_content(name, entry).await? {
+            Source::Lost => Err(Code::InternalError.because(format!(
                 "version {id} would be current, but its content is missing or damaged. Restore it, or delete that version first"
-            )));
+            ))),
+            // Once a change is decided, the key cannot be read until its object is written.
+            Source::Staged(_, staged) => match staged.check_space(name.as_str()).await {
+                Err(error) if error.has_code(ErrorCode::NoSpace) => {
+                    let text = format!("version {id} would be current, and its copy needs space. Delete older versions first: {error}");
+                    Err(ClientError::Refused(Failure::new(ErrorCode::NoSpace, text)).into())
+                }
+                checked => Ok(checked?),
+            },
+            Source::Changed => Ok(()),
         }
-        Ok(())
     }
 
     /// Makes the key's object what `newest` says, if it still has the `expected` version. Returns `false` if that must be tried again.
