@@ -99,7 +99,7 @@ class Client(_native.Client):
             )
         raise NotInPlaceError(f"{key!r} is only available as a copy: {reason}. Use get() if a copy is acceptable")
 
-    def put(self, key: str, value: Buffer, **options: Unpack[WriteOptions]) -> int:
+    def put(self, key: str, value: Buffer | NDArray[Any], **options: Unpack[WriteOptions]) -> int:
         """Stores `value` under `key`, and returns the new version. `set` is another name for it."""
         return self.set(key, value, **options)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 import threading
 import time
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -40,7 +41,9 @@ def test_attributes_and_ranges(store: starstore.Client, size: int) -> None:
 @pytest.mark.parametrize("size", [0, 5, 9_000_000])
 def test_every_write_has_a_time(store: starstore.Client, size: int) -> None:
     earlier = datetime.now(UTC) - timedelta(minutes=10)
-    for write in (store.put, store.set, store.__setitem__, lambda key, value: store.set_many({key: value})):
+    writes: list[Callable[[str, bytes], object]] = [store.put, store.set, store.__setitem__]
+    writes.append(lambda key, value: store.set_many({key: value}))
+    for write in writes:
         write("time/k", LARGE[:size])
         info = store.stat("time/k")
         assert info is not None and info.modified is not None and earlier <= info.modified
