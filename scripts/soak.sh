@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the tests that take too long for every commit: soak.sh [PART...]
-# The parts are sim, chaos, damage, fuzz, sanitize, python and dist; all by default. `sim/kills` names some steps of one part.
+# The parts are sim, chaos, damage, fuzz, sanitize, s3, python and dist; all by default. `sim/kills` names some steps of one part.
 # A step that has passed is not repeated until the code changes, so the same command resumes an interrupted run.
 #   SCALE=10   multiplies the numbers of seeds and the durations
 #   AGAIN=1    repeats steps that have passed
@@ -43,6 +43,12 @@ chaos() {
 
 python_libraries() { "$cargo" build --quiet --workspace --tests && scripts/python.sh soak "$target/debug/star"; }
 
+# s3_tests ARGUMENT...: the arguments go to pytest. The gate's seeds are below 1,000.
+s3_tests() {
+    "$cargo" build --quiet --workspace --tests || return
+    MODEL_SEEDS="1000..$((1000 + 20 * scale))" scripts/python.sh test "$target/debug/star" "$@"
+}
+
 # One line for each step: its name, and its command.
 steps() {
     local mode servers sync when
@@ -77,6 +83,9 @@ END
     cat << END
 fuzz submake fuzz FUZZ_SECONDS=$((15 * scale))
 sanitize submake sanitize
+s3/model s3_tests -k agrees_with_the_model
+s3/planted s3_tests -k a_planted_bug_is_found
+s3/versions s3_tests -m soak -k behind_many_versions
 python python_libraries
 dist/build submake dist DIST_DIR=${DIST_DIR:-dist}
 dist/test submake test-dist DIST_DIR=${DIST_DIR:-dist}
@@ -98,7 +107,7 @@ for part in "$@"; do
         ! is_selected "${line%% *}" "$part" || continue 2
     done
     echo "error: there is no part $part" >&2
-    echo "hint: the parts are sim, chaos, damage, fuzz, sanitize, python and dist; make soak LIST=1 shows their steps" >&2
+    echo "hint: the parts are sim, chaos, damage, fuzz, sanitize, s3, python and dist; make soak LIST=1 shows their steps" >&2
     exit 2
 done
 

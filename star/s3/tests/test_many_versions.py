@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import statistics
 from pathlib import Path
 
 import pytest
@@ -35,7 +34,7 @@ def test_a_write_costs_the_same_behind_many_versions(tmp_path: Path, count: int)
         bucket = Bucket(gateway.client(), "star").set_versioning()
         for _ in range(count // 100):
             put_all(gateway, ["many"] * 100)
-        # The batches alternate, and the medians leave out those during which the server wrote a snapshot.
+        # The minimum leaves out the batches during which the server began a log file or wrote a snapshot.
         to_new, to_many = [], []
         for batch in range(5):
             to_new.append(put_all(gateway, [f"new/{batch}/{number}" for number in range(BATCH)]))
@@ -43,7 +42,7 @@ def test_a_write_costs_the_same_behind_many_versions(tmp_path: Path, count: int)
         print(f"bytes to disk for {BATCH} writes: to new keys {to_new}, behind {count} versions {to_many}")
         if not any(to_new):
             pytest.skip("needs a temporary directory on a disk")
-        assert statistics.median(to_many) <= 1.5 * statistics.median(to_new)
+        assert min(to_many) <= 1.5 * min(to_new)
 
         versions = bucket.versions(Prefix="many")
         assert len(versions) == len(set(versions)) == count + 5 * BATCH

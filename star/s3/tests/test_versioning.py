@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
 from buckets import Bucket, tag_set
 from checks import MIB, data, etag, race, refused
-from gateway import S3
+from gateway import S3, Gateway
 
 
 def test_each_version_keeps_its_bytes_and_attributes(bucket: Bucket) -> None:
@@ -73,3 +74,22 @@ def test_concurrent_puts_all_become_versions(bucket: Bucket, second_s3: S3) -> N
     puts = [partial(writer.put, "k", b"%d" % number) for number, writer in enumerate([bucket, other] * 4, 1)]
     assert race(*puts) == ["OK"] * 8
     assert sorted(int(bucket.read("k", VersionId=version)) for version in bucket.versions()) == list(range(9))
+
+
+@pytest.mark.parametrize("first_id", ["null", "new"])
+def test_restores_keep_one_version_of_a_null_version(gateway: Gateway, bucket: Bucket, first_id: str) -> None:
+    """Two backups have the same version under different ids, because a restore has had to rename it."""
+    files = {"null": f"{bucket.name}-null", "new": f"{bucket.name}-new"}
+    bucket.set_versioning("Suspended").put("k", b"first")
+    gateway.star("backup", files["null"], "--prefix", f"{bucket.name}/")
+    bucket.put("k", b"second")
+    gateway.star("restore", files["null"])
+    bucket.delete("k", VersionId="null")
+    gateway.star("backup", files["new"], "--prefix", f"{bucket.name}/")
+    (renamed,) = bucket.versions()
+    bucket.delete("k", VersionId=renamed)
+
+    for file in (files[first_id], *files.values()):
+        gateway.star("restore", file)
+    assert bucket.versions() == ["null" if first_id == "null" else renamed]
+    assert bucket.read("k") == b"first"

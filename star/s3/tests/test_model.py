@@ -1,0 +1,92 @@
+"""Runs random S3 and native operations through two gateways, and compares every answer with a reference model."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+from cluster import closed_cluster
+from gateway import OLD_FORMAT
+from model_comparison import Mismatch
+from model_operations import GATEWAY_FLAGS, WRITER, Run
+
+STEPS = 100
+#: The records of versions: those of a new cluster, those of release 0.1.2, or these until the middle of the run.
+MODES = ["new", "old", "finalized"]
+#: A planted bug must be found in so many runs. Nearly always the first finds it.
+RUNS_MAX = 20
+#: Each planted bug, and the operations that can show it. To save time, the search chooses these more often.
+PLANTED_BUGS = {
+    "restart-listing": {"list_in_pages"},
+    "delete-matches-nothing": {"delete_conditionally", "race_to_delete"},
+    "native-change-stays-young": {"apply_rule", "write_natively"},
+    "ignore-lock": {"remove", "remove_all", "list_in_pages", "apply_rule"},
+    "drop-intent": {"crash", "kill"},
+    "forge-attribute": {"forge_natively"},
+    "set-without-time": {"write_natively"},
+    "restore-replaces-history": {"restore"},
+}
+
+
+def chosen_seeds() -> range | None:
+    """Returns the seeds in `MODEL_SEEDS`: one number, or `FIRST..END` without the end."""
+    first, _, end = os.environ.get("MODEL_SEEDS", "").partition("..")
+    return range(int(first), int(end or int(first) + 1)) if first else None
+
+
+@contextmanager
+def runs(directory: Path, servers: int, variables: dict[str, str]) -> Iterator[Callable[[int, Collection[str]], Run]]:
+    """Starts a cluster with two gateways. Yields a function that begins a run, given its seed and focus."""
+    with closed_cluster(directory, servers, variables) as cluster:
+        cluster.add_key(WRITER, "--write", "")
+        with cluster.gateway(*GATEWAY_FLAGS) as first, cluster.gateway(*GATEWAY_FLAGS) as second:
+            yield partial(Run, cluster, [first, second])
+
+
+def complete(run: Run, finalizes: bool = False) -> None:
+    for step in range(STEPS):
+        if finalizes and step == STEPS // 2:
+            run.finalize()
+        run.step()
+    run.compare_everything()
+
+
+def cases() -> list[tuple[str, int]]:
+    seeds = chosen_seeds()
+    return [(mode, seed) for mode in MODES for seed in seeds] if seeds else list(zip(MODES, range(len(MODES))))
+
+
+@pytest.mark.parametrize(("mode", "seed"), cases())
+def test_star_agrees_with_the_model(tmp_path: Path, mode: str, seed: int) -> None:
+    with runs(tmp_path, 3, {} if mode == "new" else OLD_FORMAT) as begin:
+        run = begin(seed, ())
+        assert run.has_old_records == (mode != "new")
+        try:
+            complete(run, finalizes=mode == "finalized")
+        except BaseException:
+            print(*(f"{step}: {line}" for step, line in enumerate(run.log)), sep="\n")
+            print("The model then had:", *(row for row in run.model.rows()), sep="\n")
+            print(f"Seed {seed} failed. The logs are in {tmp_path}. To replay it, except for the moments of kills:")
+            print(f"MODEL_SEEDS={seed} scripts/python.sh test target/debug/star -k 'agrees_with_the_model and {mode}'")
+            raise
+        assert run.cluster.s3_format() == (1 if mode == "old" else 2)
+
+
+@pytest.mark.parametrize("bug", PLANTED_BUGS)
+def test_a_planted_bug_is_found(tmp_path: Path, bug: str) -> None:
+    first = (chosen_seeds() or range(1)).start
+    with runs(tmp_path, 1, {"STAR_PLANTED_BUG": bug}) as begin:
+        for seed in range(first, first + RUNS_MAX):
+            run = begin(seed, PLANTED_BUGS[bug])
+            try:
+                complete(run)
+            except Mismatch as mismatch:
+                print(f"found with seed {seed} after {len(run.log)} operations: {run.log[-1]}: {mismatch}")
+                # A mismatch in another operation might have another cause.
+                if PLANTED_BUGS[bug].intersection(run.latest):
+                    return
+    pytest.fail(f"{RUNS_MAX} runs did not find the bug. Only a debug build has it")
