@@ -64,6 +64,7 @@ sim/kills/soon simulate 700 --mode kills --soon --objects
 sim/churn/busy simulate 400 --mode churn --busy --objects
 sim/churn/late simulate 400 --mode churn --late --objects
 sim/churn/backups simulate 400 --mode churn --backups --no-damage
+sim/kills/holes simulate 400 --mode kills --holes
 sim/kills/disaster simulate 400 --mode kills --disaster
 chaos/embedded chaos 120
 chaos/redis chaos 60 --control redis

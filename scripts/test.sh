@@ -55,7 +55,7 @@ computing+=' or (package(star-objstore) and test(/^(tests::(schedules|crash_poin
 
 # The tests that --quick leaves out.
 slow='bad_input|bench|beyond_memory|chaos|compare|craq|damage_matrix|disks|exhaustive|faults|fill|full_stop|journal_recovery|keys'
-slow+='|last_copy|leaving|model|open_loop|pieces|planted|raft|reach|reader_histories|slow_socket|star|triton|up|write_threads'
+slow+='|last_copy|leaving|model|open_loop|pieces|planted|raft|reach|reader_histories|slow_socket|snapshot_holes|star|triton|up|write_threads'
 slow="test(/^($slow)::/) or binary(counts)"
 
 # Runs an installation that not every machine allows. Its failure ends the run only with CI=true.

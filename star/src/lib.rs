@@ -18,9 +18,12 @@
 //! ```
 
 mod cluster;
+mod damaged_snapshots;
 mod server;
 
 pub use cluster::{LocalError, StarCluster};
+#[doc(hidden)]
+pub use damaged_snapshots::add_damaged_snapshots;
 pub use server::{ServerOptions, StarServer, StartError, control_plane};
 pub use star_client as client;
 pub use star_client::{

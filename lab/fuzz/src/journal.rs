@@ -29,6 +29,7 @@ pub(crate) fn run(input: &[u8]) -> bool {
     }
     let Ok((journal, errors)) = Journal::open_to_read(directory.path()) else { return false };
     drop((journal.log().count(), journal.states().count(), journal.check_snapshots(1), journal.log_bytes()));
+    journal.damaged_snapshots().for_each(drop);
     let salvaged = journal.salvage().flat_map(|(_, _, entries)| entries);
     let entries = journal.objects().flat_map(|(_, entries)| entries.flatten()).chain(salvaged);
     let values: Vec<_> = entries.map(|entry| journal.value_of(&entry).is_ok()).collect();

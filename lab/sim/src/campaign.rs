@@ -1,7 +1,7 @@
 //! Runs of the Star protocol: what a seed stands for, and how to run it again.
 
 use star_core::store::MemoryStore;
-use star_protocol::{Bug as StarBug, JournalBug, ObjectBug, StarNode};
+use star_protocol::{Bug as StarBug, JournalBug, MergeBug, ObjectBug, StarNode};
 
 use crate::{
     random::Random,
@@ -32,6 +32,8 @@ pub struct Campaign {
     pub backups: bool,
     /// Whether disks are damaged or not mounted, in two of three worlds.
     pub damage: bool,
+    /// Whether all worlds have damage, and most of it is holes in snapshots.
+    pub holes: bool,
     /// Whether servers are short of CPU time, so that they let turns linger.
     pub busy: bool,
     /// Whether some messages arrive behind later ones, as those of a broken connection may.
@@ -89,6 +91,8 @@ pub enum Bug {
     Control(ControlBug),
     /// With the journals.
     Journal(JournalBug),
+    /// In the merge of damaged snapshots.
+    Merge(MergeBug),
     /// With the disks.
     Disk(DiskBug),
     /// In the rules of chunks and expiry.
@@ -100,6 +104,7 @@ impl Bug {
     pub fn all() -> impl Iterator<Item = Self> {
         let protocol = StarBug::ALL.into_iter().map(Self::Star).chain(JournalBug::ALL.into_iter().map(Self::Journal));
         let protocol = protocol.chain(ObjectBug::ALL.into_iter().chain(ObjectBug::OF_TIMES).map(Self::Object));
+        let protocol = protocol.chain(MergeBug::ALL.map(Self::Merge));
         protocol.chain(ControlBug::ALL.into_iter().map(Self::Control)).chain(DiskBug::ALL.into_iter().map(Self::Disk))
     }
 
@@ -120,6 +125,7 @@ impl Bug {
             Self::Star(bug) => format!("{bug:?}"),
             Self::Control(bug) => format!("{bug:?}"),
             Self::Journal(bug) => format!("{bug:?}"),
+            Self::Merge(bug) => format!("{bug:?}"),
             Self::Disk(bug) => format!("{bug:?}"),
             Self::Object(bug) => format!("{bug:?}"),
         }
@@ -148,7 +154,9 @@ impl Campaign {
             settings = settings.with_journals(&mut random);
             (settings.backups, settings.syncs_soon, subject.is_durable) = (self.backups, self.soon, true);
             subject.values_on_disk = random.chance(300_000);
-            if self.damage && !self.disaster && random.chance(666_000) {
+            if self.holes && !self.disaster {
+                settings = settings.with_holes(&mut random);
+            } else if self.damage && !self.disaster && random.chance(666_000) {
                 settings = settings.with_damage(&mut random);
                 settings.backups = false;
             }
@@ -167,6 +175,7 @@ impl Campaign {
                 subject.journal_bug = (bug == ControlBug::SameEpochAgain).then_some(JournalBug::SameEpochAgain);
             }
             Some(Bug::Journal(bug)) => subject.journal_bug = Some(bug),
+            Some(Bug::Merge(bug)) => subject.merge_bug = Some(bug),
             Some(Bug::Disk(bug)) => settings.disk_bug = Some(bug),
             Some(Bug::Object(bug)) => subject.object_bug = Some(bug),
             None => {}
@@ -204,6 +213,7 @@ impl Campaign {
         let flags = [
             (!self.journals, " --no-journals"),
             (self.journals && !self.damage, " --no-damage"),
+            (self.holes, " --holes"),
             (self.soon, " --soon"),
             (self.backups, " --backups"),
             (self.busy, " --busy"),

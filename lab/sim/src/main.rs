@@ -31,6 +31,7 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --journals      servers have journals on disk, and power fails (the default)
   --no-journals   servers keep their objects in memory only
   --no-damage     no disk is damaged or left unmounted while it may have the last copy
+  --holes         most damage is holes in the snapshots of starting servers, which they must merge
   --soon          servers acknowledge before they sync: a machine that fails loses the last writes
   --backups       a server's journal is sometimes replaced by an older backup
   --busy          servers hold back new writes for their next message, as they do when CPU time is short
@@ -137,6 +138,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--no-journals" => options.campaign.journals = false,
             "--no-damage" => options.campaign.damage = false,
             "--soon" => (options.campaign.journals, options.campaign.soon) = (true, true),
+            "--holes" => options.campaign.holes = true,
             "--busy" => options.campaign.busy = true,
             "--disaster" => options.campaign.disaster = true,
             "--objects" => options.campaign.objects = true,

@@ -7,11 +7,13 @@ use star_core::{
     ids::{Epoch, Incarnation, Seq, ServerId, StarId, Version},
     key::Key,
     message::to_postcard,
-    store::{MemoryStore, Snapshot},
+    object::Trailer,
+    store::{MemoryStore, Modified, Snapshot},
     time::Time,
 };
 use star_protocol::{
-    Body, Bug, Control, DirtyReads, JournalBug, LinkWatch, NodeConfig, ObjectBug, Recovered, Route, StarNode,
+    Body, Bug, Control, DirtyReads, JournalBug, LinkWatch, MergeBug, NodeConfig, ObjectBug, Recovered, Route,
+    SnapshotObject, SnapshotPart, StarNode,
 };
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -19,7 +21,10 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     random::Random,
     subject::{Glance, Identity, Stamped, Subject},
-    world::settings::{OBJECT_BYTES_MAX, ObjectSettings},
+    world::{
+        DamagedSnapshot,
+        settings::{OBJECT_BYTES_MAX, ObjectSettings},
+    },
 };
 
 /// So few that servers which catch up find that much is forgotten.
@@ -64,6 +69,8 @@ pub struct StarSettings {
     pub object_bug: Option<ObjectBug>,
     /// A mistake with the journal, put in on purpose.
     pub journal_bug: Option<JournalBug>,
+    /// A planted bug of the merge of snapshots.
+    pub merge_bug: Option<MergeBug>,
     /// A mistake put in on purpose.
     pub bug: Option<Bug>,
 }
@@ -88,6 +95,7 @@ impl StarSettings {
             objects: None,
             object_bug: None,
             journal_bug: None,
+            merge_bug: None,
             bug: None,
         }
     }
@@ -111,6 +119,7 @@ impl StarSettings {
             objects: None,
             object_bug: None,
             journal_bug: None,
+            merge_bug: None,
             bug: None,
         }
     }
@@ -152,6 +161,7 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         sessions_max: settings.sessions_max,
         is_durable: settings.is_durable,
         journal_bug: settings.journal_bug,
+        merge_bug: settings.merge_bug,
         object_bug: settings.object_bug,
         bug: settings.bug,
         ..NodeConfig::new(identity.id, identity.name.clone(), identity.incarnation, identity.stars)
@@ -190,6 +200,22 @@ impl Subject for StarNode<MemoryStore> {
             Self::try_recover(now, config(settings, identity), store, states, log).expect("its own records");
         let Recovered { runs, cluster, lineage, logs } = found;
         Some((node, JournalFacts { runs, cluster, lacks_end, lineage, logs }))
+    }
+
+    fn add_damaged(&mut self, DamagedSnapshot { snapshot, hole, is_in_log }: &DamagedSnapshot) {
+        let objects = snapshot.objects.iter().map(|(key, encoding, version, value)| {
+            let object = match Trailer::split_plain(value).filter(|_| encoding.plain().is_none()) {
+                Some((data, plain, time)) => SnapshotObject::inline(key.clone(), *version, plain.into(), data)
+                    .with_time(Modified::from_bytes(time)),
+                None => SnapshotObject::inline(key.clone(), *version, *encoding, value),
+            };
+            SnapshotPart::Object(if hole.has_marks { object.scanned() } else { object })
+        });
+        let mut parts: Vec<_> = objects.collect();
+        let first = if hole.covers_state { 0 } else { hole.first % parts.len().max(1) };
+        parts.splice(first..parts.len().min(first + hole.objects), [SnapshotPart::Hole]);
+        let state = (!hole.covers_state).then_some(&snapshot.state[..]);
+        self.add_damaged_snapshot(snapshot.star, state, *is_in_log, parts).expect("no value is referenced");
     }
 
     fn shown(message: &Self::Message) -> String {

@@ -11,7 +11,7 @@ use star_core::{
     time::Time,
 };
 
-use crate::campaign::Star;
+use crate::{campaign::Star, world::DamagedSnapshot};
 
 /// A protocol that the world can host.
 pub trait Subject: Protocol<Control: Clone> + Sized {
@@ -37,6 +37,9 @@ pub trait Subject: Protocol<Control: Clone> + Sized {
     ) -> Option<(Self, JournalFacts)> {
         None
     }
+
+    /// Gives a server that has just recovered the readable part of a damaged snapshot.
+    fn add_damaged(&mut self, _damaged: &DamagedSnapshot) {}
 
     /// A message as text, for traces.
     fn shown(message: &Self::Message) -> String {

@@ -1,7 +1,7 @@
 //! Every planted bug is found, by the check that is there for it, within the stated number of seeds: what the checks
 //! cannot find, they do not check. The same seed without the bug must pass, or the finding says nothing.
 
-use star_protocol::{Bug as Star, JournalBug as Journal, ObjectBug as Object};
+use star_protocol::{Bug as Star, JournalBug as Journal, MergeBug as Merge, ObjectBug as Object};
 use star_sim::{
     campaign::{Bug, Campaign, Mode},
     world::settings::{ControlBug as Control, DiskBug as Disk},
@@ -94,6 +94,9 @@ const WITH_DAMAGE: [(Bug, Mode, &str, u64); 5] = [
     (Bug::Journal(Journal::MissingFragmentSkipped), Mode::Kills, "version monotone", 100),
 ];
 
+/// The bugs that need holes in snapshots to show.
+const WITH_HOLES: [(Bug, Mode, &str, u64); 1] = [(Bug::Merge(Merge::CommonHoleIgnored), Mode::Kills, "agreement", 20)];
+
 /// The bugs that need a disaster to show.
 const WITH_DISASTERS: [(Bug, Mode, &str, u64); 5] = [
     (Bug::Control(Control::SurvivorsNotAwaited), Mode::Kills, "best surviving copy", 200),
@@ -131,7 +134,9 @@ const OBJECT_SCRIPTS: [Object; 8] = [
 ];
 
 /// Those that hardly any seed shows; `star_protocol::journal` and `star/control/tests/first_lease.rs` have their histories as tests.
-const HISTORIES: [Bug; 8] = [
+const HISTORIES: [Bug; 10] = [
+    Bug::Merge(Merge::OutdatedSnapshotMerged),
+    Bug::Merge(Merge::EarlyCopyTakenForScan),
     Bug::Control(Control::NewcomerTakenOut),
     Bug::Journal(Journal::AckBeforeAttached),
     Bug::Journal(Journal::PromotedBeforeHoldersSync),
@@ -175,6 +180,7 @@ fn each_planted_bug_of_journals_is_found_by_its_check() {
 #[test]
 fn each_planted_bug_of_recovery_is_found_by_its_check() {
     are_found(&WITH_DAMAGE, Campaign { journals: true, damage: true, ..Campaign::default() });
+    are_found(&WITH_HOLES, Campaign { journals: true, holes: true, ..Campaign::default() });
 }
 
 #[test]
@@ -194,6 +200,7 @@ fn every_bug_is_stated() {
         .chain(&WITH_JOURNALS)
         .chain(&SYNCED_SOON)
         .chain(&WITH_DAMAGE)
+        .chain(&WITH_HOLES)
         .chain(&WITH_DISASTERS)
         .chain(&WITH_OBJECTS)
         .map(|(stated, ..)| *stated)

@@ -147,6 +147,12 @@ fn damaged_journals_are_repaired_and_nothing_is_lost() {
 }
 
 #[test]
+fn snapshots_with_holes_are_merged_and_nothing_is_lost() {
+    let total = run_durable(Campaign { mode: Mode::Kills, holes: true, ..Campaign::default() }, 60);
+    assert!(total.over == 0 && total.logs_repaired > 10, "{total:?}");
+}
+
+#[test]
 fn journals_are_damaged_while_copies_are_lost_or_synced_soon() {
     run_with_damage(Mode::Loss, false, 100);
     run_with_damage(Mode::Kills, true, 100);

@@ -33,6 +33,7 @@ mod salvage;
 mod server;
 mod server_add;
 mod settings;
+mod snapshot_holes;
 mod status;
 mod stopped;
 mod store;

@@ -274,3 +274,75 @@ fn mistakes_are_explained() {
     assert_fails(&place, &["--data", "data"], &[], "needs --single");
     assert_eq!(place.left_behind(), [] as [PathBuf; 0]);
 }
+
+/// Changes one bit in the middle of `text`, or of the file if `text` is empty.
+fn flip(path: &Path, text: &str) {
+    let mut bytes = fs::read(path).unwrap();
+    let at = if text.is_empty() { bytes.len() / 2 } else { memchr::memmem::find(&bytes, text.as_bytes()).unwrap() };
+    bytes[at + text.len() / 2] ^= 1;
+    fs::write(path, bytes).unwrap();
+}
+
+#[test]
+fn a_damaged_journal_names_a_flag_that_keeps_the_readable_objects() {
+    let place = Place::new(1);
+    let mut gateway = Gateway::start(&place, DURABLE, AWS);
+    let paths = ["/star/first", "/star/damaged", "/star/last"];
+    assert_eq!(paths.map(|path| gateway.put(&key("aws"), path)), [200; 3]);
+    assert_eq!(gateway.process.stop(Signal::TERM), Some(0));
+    flip(&place.path().join("data/journal/s3/a/log-1"), "/star/damaged");
+
+    let mut blocked = Gateway::spawn(&place, DURABLE, AWS);
+    wait_until("it names the step", || blocked.log().contains("start once with --lose-objects"));
+    assert_eq!(blocked.process.stop(Signal::TERM), Some(0));
+    let gateway = Gateway::start(&place, &[DURABLE, &["--lose-objects"]].concat(), AWS);
+    assert_eq!([paths[0], paths[2]].map(|path| gateway.get(&key("aws"), path)), [paths[0], paths[2]]);
+    assert!(place.path().join("data/journal/s3/a.damaged-1/log-1").exists());
+}
+
+#[test]
+fn damaged_keys_and_control_files_are_repaired_without_losing_objects() {
+    let place = Place::new(1);
+    let data = place.path().join("data");
+    let mut gateway = Gateway::start(&place, DURABLE, AWS);
+    assert_eq!(gateway.put(&key("aws"), "/star/k"), 200);
+    place.run(&["--config", "data/config.toml", "keys", "add", "app", "--write", "star/"]).expect(0);
+    let app = key_in(&place, "app.key");
+    assert_eq!(gateway.process.stop(Signal::TERM), Some(0));
+    let control = data.join("control/s3/a/control.redb");
+    let older = fs::read(&control).unwrap();
+
+    let repair = |kept: &str, reader: &Key| {
+        let mut gateway = Gateway::start(&place, &[DURABLE, &["--repair"]].concat(), AWS);
+        assert_eq!(
+            (gateway.get(reader, "/star/k").as_str(), gateway.put(reader, "/star/other")),
+            ("/star/k", 200),
+            "{kept}"
+        );
+        assert!(data.join(kept).exists(), "{kept}");
+        assert_eq!(gateway.process.stop(Signal::TERM), Some(0));
+    };
+    fs::write(data.join("keys/ca.key"), "garbage").unwrap();
+    assert_fails(&place, DURABLE, AWS, "start once with --repair");
+    repair("keys.damaged-1/ca.key", &app);
+
+    fs::write(&control, older).unwrap();
+    let mut blocked = Gateway::spawn(&place, DURABLE, AWS);
+    wait_until("it names the step", || blocked.log().contains("start once with --repair"));
+    assert_eq!(blocked.process.stop(Signal::TERM), Some(0));
+    repair("control/s3/a", &app);
+
+    flip(&data.join("keys/cluster.secret"), "");
+    assert_fails(&place, DURABLE, AWS, "start once with --repair");
+    repair("keys.damaged-2/cluster.secret", &key("aws"));
+
+    fs::write(&control, "garbage").unwrap();
+    assert_fails(&place, DURABLE, AWS, "start once with --repair");
+    repair("control.damaged-2/control.redb", &key("aws"));
+
+    ["control", "keys"].iter().for_each(|name| fs::remove_dir_all(data.join(name)).unwrap());
+    fs::remove_file(data.join("star-s3")).unwrap();
+    assert_fails(&place, DURABLE, AWS, "start once with --repair");
+    repair("keys", &key("aws"));
+    assert_eq!(Gateway::start(&place, DURABLE, AWS).get(&key("aws"), "/star/k"), "/star/k");
+}

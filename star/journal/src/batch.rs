@@ -166,6 +166,11 @@ impl Chain {
     }
 }
 
+/// Returns the number and the length in the header of a chained batch, if `bytes` begin with a valid one.
+pub(crate) fn unsalted_head(bytes: &[u8]) -> Option<(u64, usize)> {
+    Chain::default().head(bytes).map(|head| (head.number, head.length))
+}
+
 /// Reads batches that were written in blocks of `block` bytes and continue `chain`, up to their end or a torn one.
 pub fn read(bytes: &[u8], block: usize, chain: Chain) -> Result<Batches<'_>, Damaged> {
     let Scan { batches, end, chain, .. } = prefix(bytes, block, chain);

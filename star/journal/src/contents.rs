@@ -32,6 +32,16 @@ impl Contents {
         if let Some(map) = file.map() {
             return Ok(Self { bytes: Bytes::Mapped(map), unreadable: Vec::new(), stat });
         }
+        Self::read(&*file, stat)
+    }
+
+    /// Reads a file that may change meanwhile.
+    pub(crate) fn copy(fs: &dyn FileSystem, path: &Path) -> io::Result<Self> {
+        let file = fs.open(path, Mode::Read)?;
+        Self::read(&*file, file.stat()?)
+    }
+
+    fn read(file: &dyn File, stat: Stat) -> io::Result<Self> {
         let mut bytes = vec![0; stat.bytes as usize];
         let mut unreadable = Vec::new();
         for (start, chunk) in (0..).step_by(CHUNK_BYTES).zip(bytes.chunks_mut(CHUNK_BYTES)) {

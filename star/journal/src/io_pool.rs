@@ -22,6 +22,7 @@ use crate::{
     Event,
     shared::{RETRY_PAUSE, Shared, WAITING_BYTES_MAX},
     value_log::{LentRecord, Spot, Stored, ValueLog},
+    wal,
 };
 
 /// The number of threads that read values.
@@ -179,12 +180,14 @@ impl IoPool {
         std::mem::take(&mut self.work.verified.lock())
     }
 
-    /// Searches all files for values [without a location](Stored::without_bytes). One search may be in flight at a time.
+    /// Searches the write-ahead log for values, and the value files for those [without a location](Stored::without_bytes). One search
+    /// may be in flight at a time.
     pub fn search(&self, wanted: Vec<ValueRead>) {
         let _ = self.searcher.get_or_init(|| self.spawn(1, Work::search)).send(wanted);
     }
 
-    /// Returns the result of the search once it has ended. Values that were found have their locations.
+    /// Returns the result of the search once it has ended. Values that were found in a value file have their locations, and those
+    /// that were found in the write-ahead log have their bytes.
     pub fn take_searched(&self) -> Option<Vec<ValueRead>> {
         self.work.located.lock().take()
     }
@@ -313,11 +316,11 @@ impl Work {
     /// Repeats the search until every file could be opened, because its result lets the store remove files.
     #[allow(clippy::disallowed_methods, reason = "this thread does nothing else")]
     fn search(&self, mut wanted: Vec<ValueRead>) -> bool {
-        while let Err(error) = self.journal.values.search(&mut wanted, || self.is_over()) {
+        while let Err(error) = self.search_once(&mut wanted) {
             if self.is_over() {
                 return false;
             }
-            warn!(%error, "the value files cannot be searched for lost values. Check permissions and `ulimit -n`");
+            warn!(%error, "the journal cannot be searched for lost values. Check permissions and `ulimit -n`");
             let retry_at = Clock.now() + SEARCH_RETRY;
             while Clock.now() < retry_at && !self.is_over() {
                 std::thread::sleep(RETRY_PAUSE);
@@ -325,6 +328,14 @@ impl Work {
         }
         *self.located.lock() = Some(wanted);
         true
+    }
+
+    fn search_once(&self, wanted: &mut [ValueRead]) -> std::io::Result<()> {
+        wal::search::search(&self.journal.directory, wanted, || self.is_over())?;
+        if wanted.iter().any(|read| read.stored.spot.file == 0) {
+            self.journal.values.search(wanted, || self.is_over())?;
+        }
+        Ok(())
     }
 
     fn finish(&self, results: &Mutex<Vec<ValueRead>>, read: ValueRead) {

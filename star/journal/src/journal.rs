@@ -13,7 +13,7 @@ use crate::{
     directory::{Directory, Listing, Name},
     error::{Damage, DamageKind, JournalError},
     fs::{File, FileSystem, Mode, Os},
-    snapshot::{Entry, SnapshotFile},
+    snapshot::{DamagedSnapshot, Entry, SnapshotFile},
     value_log::ValueLog,
     wal::recovery::{Evidence, Recovered},
 };
@@ -221,6 +221,14 @@ impl Journal {
     /// Returns the objects in the usable snapshots, by star.
     pub fn objects(&self) -> impl Iterator<Item = (StarId, impl Iterator<Item = Result<Entry<'_>, JournalError>>)> {
         self.usable_snapshots().map(|snapshot| (snapshot.star, snapshot.objects()))
+    }
+
+    /// Returns what is readable of each snapshot that parity cannot correct, object by object.
+    pub fn damaged_snapshots(&self) -> impl Iterator<Item = DamagedSnapshot<'_>> {
+        let is_log_intact = self.damage.iter().all(|damage| damage.kind != DamageKind::Log);
+        let log_from = self.log.segments.first().map(|first| first.number).filter(|_| is_log_intact);
+        let unusable = self.snapshots.iter().filter(|snapshot| snapshot.needed_from.is_none());
+        unusable.filter_map(move |snapshot| snapshot.readable_part(log_from))
     }
 
     /// Returns the value files.

@@ -57,7 +57,7 @@ pub use engine::{Engine, Event};
 pub use error::{Damage, DamageKind, JournalError};
 pub use io_pool::{IoPool, Job, ValueRead};
 pub use journal::Journal;
-pub use snapshot::{Body, Entry};
+pub use snapshot::{Body, DamagedSnapshot, Entry, SnapshotItem};
 pub use snapshot_writer::Piece;
 pub use value_log::{Cursor, LentRecord, Spot, Stored, VALUE_BYTES_MIN, ValueLog};
 

@@ -4,6 +4,7 @@
 //! log file to replay after it. Older files have no end mark and no parity. Older releases accept the framing of a new snapshot, and then
 //! refuse the log because of its newer format.
 
+mod damaged;
 mod entry;
 mod parity;
 
@@ -11,7 +12,10 @@ use std::{collections::BTreeMap, io, ops::Range, sync::Arc};
 
 use star_core::StarId;
 
-pub use self::entry::{Body, Entry};
+pub use self::{
+    damaged::{DamagedSnapshot, SnapshotItem},
+    entry::{Body, Entry},
+};
 use crate::{
     batch::{self, Chain, Found, HEAD_BYTES, NUMBER_MAX, word},
     contents::Contents,
@@ -23,7 +27,11 @@ use crate::{
 /// Batches begin at multiples of this.
 pub(crate) const ALIGNMENT: usize = 8;
 
-/// The prefix of the end mark, with which no encoded object starts. The first log file to replay and the star's id follow.
+/// A batch of objects ends once it has this size. If the checksums of the blocks are lost too, damage costs whole batches.
+const BATCH_BYTES: usize = 8 << 10;
+
+/// The prefix of the end mark, with which no encoded object starts. The first log file to replay and the star's id follow, and then
+/// the length and a second copy of the state. Release 0.1.2 has zeros instead of those two, and ignores them.
 const END_MARK: [u8; 16] = *b"\0\0\0\0\0\0\0\0STARSNAP";
 
 /// The latest snapshot of a star, or what is readable of it.
@@ -39,6 +47,8 @@ pub(crate) struct SnapshotFile {
     contents: Contents,
     state: Option<Range<usize>>,
     objects: Vec<Range<usize>>,
+    /// The parts of `contents` that match a checksum. Only for a file with damage.
+    intact: Vec<Range<usize>>,
 }
 
 impl SnapshotFile {
@@ -50,13 +60,18 @@ impl SnapshotFile {
         let last = batches.iter().skip(1).next_back().filter(|last| last.records.len() == 8 && end == contents.len());
         let mut needed_from = last.map(|last| word(&contents[last.records.clone()], 0));
         let is_intact = needed_from.is_some() && contents.unreadable.is_empty();
+        let mut intact = Vec::new();
         if needed_from.is_some() {
             batches.pop();
         } else {
             if let Some(corrected) = parity::correct(&contents) {
-                contents.replace(corrected);
+                contents.replace(corrected.data);
+                intact = corrected.intact;
             }
             batches = batch::scan(&contents, ALIGNMENT, Chain::default()).batches;
+            let padded = |records: &Range<usize>| records.end.next_multiple_of(ALIGNMENT).min(contents.len());
+            intact.extend(batches.iter().map(|batch| batch.records.start - HEAD_BYTES..padded(&batch.records)));
+            intact = damaged::join(intact);
         }
         let is_mark = |batch: &Found| {
             batch.number > 1 && batch.records.len() >= 32 && contents[batch.records.clone()].starts_with(&END_MARK)
@@ -94,7 +109,17 @@ impl SnapshotFile {
                 "the snapshot has more damage than its parity can correct",
             )),
         };
-        Ok(Self { star, needed_from, count, value_ends, damage, contents, state, objects })
+        Ok(Self { star, needed_from, count, value_ends, damage, contents, state, objects, intact })
+    }
+
+    /// Returns what is readable of an unusable snapshot, unless it belongs to another star. `log_from` is the log file from which on
+    /// the log is complete.
+    pub(crate) fn readable_part(&self, log_from: Option<u64>) -> Option<DamagedSnapshot<'_>> {
+        let (items, mark) = damaged::read(&self.contents, &self.intact);
+        let is_in_log = mark.zip(log_from).is_some_and(|(mark, first)| first <= mark.needed_from);
+        let state = self.state().or_else(|| mark?.state);
+        let snapshot = DamagedSnapshot { star: self.star, state, is_in_log, items };
+        mark.is_none_or(|mark| mark.star == u64::from(self.star.0)).then_some(snapshot)
     }
 
     pub(crate) fn state(&self) -> Option<&[u8]> {
@@ -126,6 +151,7 @@ impl SnapshotFile {
 #[derive(Debug)]
 pub(crate) struct NewSnapshot {
     star: StarId,
+    state: Vec<u8>,
     file: Arc<dyn File>,
     chain: Chain,
     bytes: usize,
@@ -136,24 +162,49 @@ pub(crate) struct NewSnapshot {
 impl NewSnapshot {
     pub(crate) fn begin(directory: &Directory, star: StarId, state: &[u8]) -> io::Result<Self> {
         let file = directory.create_new(Name::Snapshot(star))?;
-        let mut snapshot =
-            Self { star, file, chain: Chain::default(), bytes: 0, parity: Some(parity::Encoder::default()) };
+        let mut snapshot = Self {
+            star,
+            state: state.to_vec(),
+            file,
+            chain: Chain::default(),
+            bytes: 0,
+            parity: Some(parity::Encoder::default()),
+        };
         snapshot.add(state)?;
         Ok(snapshot)
     }
 
+    /// Appends encoded objects, in small batches.
+    pub(crate) fn add_objects(&mut self, mut objects: &[u8]) -> io::Result<()> {
+        let heads = objects.len() / BATCH_BYTES + 1;
+        let mut batches = Vec::with_capacity(objects.len() + heads * (HEAD_BYTES + ALIGNMENT));
+        while !objects.is_empty() {
+            let (batch, rest) = objects.split_at(entry::boundary_after(objects, BATCH_BYTES));
+            self.chain.append(batch, ALIGNMENT, &mut batches);
+            objects = rest;
+        }
+        self.write(&batches)
+    }
+
+    /// Appends one batch.
     pub(crate) fn add(&mut self, records: &[u8]) -> io::Result<()> {
         let mut batch = Vec::with_capacity(HEAD_BYTES + records.len() + ALIGNMENT);
         self.chain.append(records, ALIGNMENT, &mut batch);
-        self.parity.iter_mut().for_each(|parity| parity.add(&batch));
-        self.file.write_all_at(&batch, self.bytes as u64)?;
-        self.bytes += batch.len();
+        self.write(&batch)
+    }
+
+    fn write(&mut self, batches: &[u8]) -> io::Result<()> {
+        self.parity.iter_mut().for_each(|parity| parity.add(batches));
+        self.file.write_all_at(batches, self.bytes as u64)?;
+        self.bytes += batches.len();
         Ok(())
     }
 
     /// Completes the file and syncs it. It still has its temporary name.
     pub(crate) fn finish(mut self, needed_from: u64) -> io::Result<Stat> {
         let mut mark = [&END_MARK[..], &needed_from.to_le_bytes(), &u64::from(self.star.0).to_le_bytes()].concat();
+        mark.extend((self.state.len() as u64).to_le_bytes());
+        mark.append(&mut self.state);
         let start = self.bytes + HEAD_BYTES;
         mark.resize((start + mark.len()).next_multiple_of(BLOCK) - start, 0);
         self.add(&mark)?;

@@ -74,7 +74,7 @@ impl SnapshotWriter {
                 Command::Piece(Piece::Objects(objects)) => {
                     self.shared.gauges.snapshot_waits.fetch_sub(objects.len() as u64, Ordering::Relaxed);
                     if let Some(InFlight { file, .. }) = &mut self.in_flight
-                        && let Some(error) = file.as_mut().ok().and_then(|file| file.add(&objects).err())
+                        && let Some(error) = file.as_mut().ok().and_then(|file| file.add_objects(&objects).err())
                     {
                         *file = Err(error);
                     }

@@ -3,6 +3,7 @@
 mod crashes;
 mod damage;
 mod formats;
+mod holes;
 mod running;
 mod server;
 mod sim_fs;

@@ -4,6 +4,7 @@
 
 pub(crate) mod header;
 pub(crate) mod recovery;
+pub(crate) mod search;
 
 use std::{
     collections::VecDeque,

@@ -5,7 +5,10 @@ use std::{net::SocketAddr, time::Duration};
 pub use star_core::config::{DirtyReads, Route};
 use star_core::ids::{Incarnation, ServerId};
 
-use super::{journal::JournalBug, objects::ObjectBug};
+use super::{
+    journal::{JournalBug, MergeBug},
+    objects::ObjectBug,
+};
 
 /// The settings of a [`super::StarNode`].
 #[derive(Clone, Debug)]
@@ -59,6 +62,8 @@ pub struct NodeConfig {
     pub is_durable: bool,
     /// A journal bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
     pub journal_bug: Option<JournalBug>,
+    /// A bug of the merge of snapshots to plant. It has an effect only with the cargo feature `planted-bugs`.
+    pub merge_bug: Option<MergeBug>,
     /// A bug of chunks or expiry to plant. It has an effect only with the cargo feature `planted-bugs`.
     pub object_bug: Option<ObjectBug>,
     /// A protocol bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
@@ -94,6 +99,7 @@ impl NodeConfig {
             is_durable: false,
             object_bug: None,
             journal_bug: None,
+            merge_bug: None,
             bug: None,
         }
     }
@@ -129,6 +135,12 @@ impl PlantedBug for Bug {
     #[inline]
     fn is_planted(self, config: &NodeConfig) -> bool {
         config.planted_bug() == Some(self)
+    }
+}
+
+impl PlantedBug for MergeBug {
+    fn is_planted(self, config: &NodeConfig) -> bool {
+        BUGS_ENABLED && config.merge_bug == Some(self)
     }
 }
 

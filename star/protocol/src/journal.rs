@@ -26,8 +26,15 @@ pub(crate) use self::{
     position::Tally,
     references::{CopiedValues, publish_reference},
     salvaged_entries::{SalvagedEntries, SalvagedEntry},
+    snapshot_exchange::DamagedSnapshots,
+    snapshot_merge::{Correction, Known, MergedSnapshots},
 };
-pub use self::{bug::JournalBug, error::RecoverError, recover::Recovered};
+pub use self::{
+    bug::{JournalBug, MergeBug},
+    damaged_snapshot::{SnapshotObject, SnapshotPart},
+    error::RecoverError,
+    recover::Recovered,
+};
 use self::{
     position::Positions,
     record::{Change, Record, put_ready},
@@ -442,6 +449,7 @@ impl Effects<Message> for NoEffects {
 
 mod attachment;
 mod bug;
+mod damaged_snapshot;
 mod error;
 mod inspect;
 mod position;
@@ -452,5 +460,8 @@ mod references;
 mod replay;
 mod salvaged_entries;
 mod snapshot;
+mod snapshot_exchange;
+mod snapshot_merge;
+mod snapshot_repair;
 #[cfg(test)]
 mod tests;

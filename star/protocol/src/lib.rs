@@ -44,7 +44,7 @@ mod value_repair;
 mod write_batch;
 
 pub use config::{Bug, DirtyReads, LinkWatch, NodeConfig, Route};
-pub use journal::{JournalBug, RecoverError, Recovered};
+pub use journal::{JournalBug, MergeBug, RecoverError, Recovered, SnapshotObject, SnapshotPart};
 pub use message::{Body, Message, Operation, Outcome, PassOn, Stamp, WriteHead, WriteId};
 pub use node::{Control, StarNode, claims};
 pub use objects::ObjectBug;

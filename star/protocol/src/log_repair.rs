@@ -9,7 +9,7 @@ use bytes::Bytes;
 use star_core::{
     ids::{Epoch, Incarnation, Seq, ServerId},
     protocol::Effects,
-    replication::{catch_up::store_object_with_time, retransmit::retransmit_timeout},
+    replication::retransmit::retransmit_timeout,
     store::{Store, ValueFault},
     time::Time,
     view::{Claim, LogEnd, RecoveryGoal},
@@ -17,8 +17,8 @@ use star_core::{
 
 use super::{
     context::Context,
-    journal::{JournalBug, SalvagedEntries, SalvagedEntry, publish_reference},
-    message::{Body, Message, Operation, SalvagedBatch, SalvagedHead},
+    journal::{DamagedSnapshots, JournalBug, Known, SalvagedEntries, SalvagedEntry},
+    message::{Body, Message, SalvagedBatch, SalvagedHead},
     replica::Replica,
 };
 
@@ -29,6 +29,7 @@ const COMMITS_MAX: usize = 4096;
 #[derive(Debug, Default)]
 pub(crate) struct LogRepair {
     pub(crate) salvaged: SalvagedEntries,
+    pub(crate) snapshots: DamagedSnapshots,
     sources: BTreeMap<ServerId, Source>,
     /// The goal that the salvaged entries were last found not to reach.
     unreached: Option<LogEnd>,
@@ -101,8 +102,10 @@ impl Replica {
             }
             self.ask_for_salvaged(cx, peer.id);
         }
+        self.send_damaged_snapshot(cx, &cluster);
         if let Some(goal) = goal {
             self.apply_salvaged(cx, goal);
+            self.merge_snapshots(cx, goal);
         }
     }
 
@@ -181,6 +184,7 @@ impl Replica {
         batch.commits.into_iter().for_each(|(epoch, seq)| repair.salvaged.commit(epoch, seq));
         if batch.is_last {
             repair.unreached = None;
+            repair.snapshots.unreached = None;
         }
         self.ask_for_salvaged(cx, from);
     }
@@ -226,6 +230,16 @@ impl Replica {
         if self.committed == Seq(0) {
             self.forget_objects(cx);
         }
+        self.redo_salvaged(cx, path, goal);
+    }
+
+    /// Appends the writes that lead to `goal` to the log of a detached star, and asks for its snapshot.
+    pub(crate) fn redo_salvaged<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        path: Vec<(SalvagedEntry, bool)>,
+        goal: LogEnd,
+    ) {
         let taken_over = self.journaled.taken_over;
         let no_space = cx.shared.counters.no_space;
         for (SalvagedEntry { stamp, head, value, reference }, is_committed) in path {
@@ -250,7 +264,8 @@ impl Replica {
         }
     }
 
-    /// Applies the salvaged entries of the epochs from `history` on, although some are missing. Only where the loss of those is accepted.
+    /// Applies the salvaged entries of the epochs from `history` on and the damaged snapshots, although writes are missing. Only where
+    /// their loss is accepted.
     pub(crate) fn apply_readable_salvaged<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
@@ -264,30 +279,17 @@ impl Replica {
         let counts = |(seq, epoch, _): &(Seq, Epoch, &SalvagedEntry)| {
             salvaged.is_committed(*seq, *epoch) || Some(*epoch) == latest
         };
-        let writes: Vec<&SalvagedEntry> = later().filter(counts).map(|(.., entry)| entry).collect();
+        let writes: Vec<(Seq, Epoch, &SalvagedEntry)> = later().filter(counts).collect();
         if !writes.is_empty() {
             self.detach(cx);
         }
-        for SalvagedEntry { stamp, head, value, reference } in writes {
-            let (Some(version), Some(head)) = (stamp.effect(), head) else { continue };
+        let mut written = BTreeMap::new();
+        for (seq, _, entry) in writes {
+            let Some((key, version)) = entry.change() else { continue };
             self.version_floor = self.version_floor.max(version);
-            if let Operation::Set(encoding) = head.operation {
-                let written = (version, head.modified());
-                let is_stored = match reference {
-                    Some(reference) => publish_reference(cx.store, &head.key, written, encoding, reference),
-                    None => store_object_with_time(
-                        cx.store,
-                        &head.key,
-                        written,
-                        encoding,
-                        head.value_bytes,
-                        &mut value.clone(),
-                    ),
-                };
-                cx.shared.counters.no_space += u64::from(!is_stored);
-            } else {
-                cx.store.remove(&head.key, false);
-            }
+            cx.shared.counters.no_space += u64::from(!entry.apply(cx.store));
+            written.insert(key, Known { version: Some(version), seq });
         }
+        self.apply_readable_snapshots(cx, &repair, &written);
     }
 }

@@ -325,6 +325,7 @@ impl Replica {
             Body::Hello { installed, ready } => self.on_hello(cx, from, installed, ready),
             Body::Sounding { origin, number } => self.on_sounding(cx, from, origin, number),
             Body::SlowLinks { from: senders } => cx.shared.slow.on_told(cx.now, from, &senders),
+            Body::AskFragments { .. } if !message.tail.is_empty() => self.on_snapshot_message(cx, from, &message.tail),
             Body::AskFragments { after } => self.on_ask_salvaged(cx, from, after),
             Body::Fragments(batch) => self.on_salvaged(cx, from, batch, &message.tail),
             Body::AskValue { key, version } => self.on_ask_value(cx, from, key, version),

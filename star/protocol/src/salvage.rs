@@ -2,7 +2,8 @@
 //! snapshots) of stopped servers still have, and reports what is missing from all of them.
 //!
 //! Each star (shard) starts from the best intact prefix in any journal. The salvaged entries of all journals follow in order, and missing
-//! ones are skipped. Chunks never change, so they are taken from any journal, and their deletes are ignored.
+//! ones are skipped. Damaged snapshots supply what those lack. Chunks never change, so they are taken from any journal, and their deletes
+//! are ignored.
 
 use std::{
     borrow::Cow,
@@ -14,13 +15,14 @@ use star_core::{
     ClusterState, ServerRecord, View,
     ids::{Epoch, Seq, ServerId, StarId, Version},
     key::Key,
+    note::cluster_mark,
     object::RunId,
     store::{MemoryStore, Modified, Object, Store, StoredEncoding},
     view::{LogEnd, RecoveryGoal},
 };
 
 use crate::{
-    journal::{Recovered, SalvagedEntries, SalvagedEntry},
+    journal::{Correction, Known, MergedSnapshots, Recovered, SalvagedEntries, SalvagedEntry, SnapshotObject},
     message::Operation,
     node::StarNode,
     replica::Replica,
@@ -94,6 +96,13 @@ pub struct Merged<'a> {
     sources: &'a [Source],
     /// All salvaged entries with their journals' stores, including those that were not applied.
     logged: BTreeMap<(Key, Version), Vec<(&'a MemoryStore, &'a SalvagedEntry)>>,
+}
+
+impl<'a> Found<'a> {
+    fn in_snapshot(object: &SnapshotObject<'a>) -> Self {
+        let value = object.reference.as_ref().map_or(Ok(object.value), |reference| Err(reference.digest));
+        Self { version: object.version, encoding: object.encoding, modified: object.modified(), value }
+    }
 }
 
 impl std::fmt::Debug for Source {
@@ -281,7 +290,9 @@ impl<'a> Merged<'a> {
             last = last.max(seq.min(last_valid(history, epoch)));
         }
 
-        let mut done = base.map_or(Seq(0), |base| base.committed);
+        let prefix = base.map_or(Seq(0), |base| base.committed);
+        let mut done = prefix;
+        let mut written = BTreeMap::new();
         let mut is_base_uncertain =
             base.is_some_and(|base| !is_complete(base) || base.journaled.taken_over < history.history());
         let mut missing = Vec::new();
@@ -290,10 +301,19 @@ impl<'a> Merged<'a> {
                 missing.extend((seq > done.next()).then(|| done.0 + 1..=seq.0 - 1));
                 is_base_uncertain |= epoch < history.history();
                 self.apply(entry);
+                written.extend(entry.change().map(|(key, version)| (key, Known { version: Some(version), seq })));
                 done = seq;
             }
         }
         missing.extend((last > done).then(|| done.0 + 1..=last.0));
+        if !missing.is_empty() || !is_end_known {
+            let cluster = newest.map(|(cluster, _)| cluster_mark(&cluster.cluster));
+            let complete = self.apply_damaged_snapshots(cluster, history, prefix, &written);
+            missing.retain(|range| *range.end() > complete.0);
+            if let Some(first) = missing.first_mut() {
+                *first = (complete.0 + 1).max(*first.start())..=*first.end();
+            }
+        }
         if !missing.is_empty() || !is_end_known || is_base_uncertain {
             let has_holder =
                 newest.is_some_and(|(cluster, view)| sources.iter().any(|source| source.is_holder(cluster, view)));
@@ -305,6 +325,46 @@ impl<'a> Merged<'a> {
             };
             self.losses.push(Loss { star, missing, is_end_unknown: !is_end_known, is_base_uncertain, replica });
         }
+    }
+
+    /// Corrects a star's objects with its damaged snapshots. `written` has the last write of each key after the `prefix`.
+    ///
+    /// Returns the highest seq up to which the snapshots together replace all writes.
+    fn apply_damaged_snapshots(
+        &mut self,
+        cluster: Option<u64>,
+        history: &View,
+        prefix: Seq,
+        written: &BTreeMap<&Key, Known>,
+    ) -> Seq {
+        let stars = self.stars;
+        let repairs = self.sources.iter().filter_map(|source| source.replica(history.star).log_repair.as_deref());
+        let snapshots = repairs.flat_map(|repair| repair.snapshots.decode(cluster, history, stars));
+        let snapshots: Vec<_> = snapshots.filter(|snapshot| snapshot.may_be_after(prefix, history)).collect();
+        if snapshots.is_empty() {
+            return Seq(0);
+        }
+        let merged =
+            MergedSnapshots::new(&snapshots.iter().collect::<Vec<_>>(), history, |key| written.contains_key(key));
+        let stored = self.objects.keys().filter(|key| key.star(stars) == history.star);
+        for key in stored.chain(merged.objects.keys().copied()).cloned().collect::<BTreeSet<_>>() {
+            let version = self.objects.get(&key).map(|found| found.version);
+            let known = written.get(&key).copied().unwrap_or(Known { version, seq: prefix });
+            let object = match merged.correction(&key, known) {
+                _ if is_chunk(&key) => {
+                    merged.objects.get(&key).filter(|_| version.is_none()).map(|latest| latest.object)
+                }
+                Some(Correction::Set(latest)) => Some(latest.object),
+                Some(Correction::Remove) => {
+                    self.objects.remove(&key);
+                    None
+                }
+                None => None,
+            };
+            self.objects.extend(object.map(|object| (key, Found::in_snapshot(object))));
+        }
+        let seqs = snapshots.iter().filter_map(|snapshot| snapshot.seq_in(history));
+        seqs.filter(|seq| merged.is_complete_from(*seq)).max().unwrap_or_default()
     }
 
     fn apply(&mut self, entry: &'a SalvagedEntry) {
@@ -320,23 +380,12 @@ impl<'a> Merged<'a> {
 
     /// Adds an object from the readable part of a damaged snapshot, if its star has no prefix and its key has no later write.
     pub fn add_remnant(&mut self, key: &Key, version: Version, encoding: StoredEncoding, digest: u64) {
-        self.add_remnant_with_time(key, (version, Modified::NONE), encoding, digest);
-    }
-
-    /// Like [`Self::add_remnant`], with the object's version and time.
-    pub fn add_remnant_with_time(
-        &mut self,
-        key: &Key,
-        (version, modified): (Version, Modified),
-        encoding: StoredEncoding,
-        digest: u64,
-    ) {
         let star = key.star(self.stars);
         let loss = self.losses.iter().find(|loss| loss.star == star);
         let has_no_prefix = loss.and_then(|loss| loss.missing.first()).is_some_and(|first| *first.start() == 1);
         let known = self.objects.get(key).map(|found| found.version).max(self.deleted.get(key).copied());
         if has_no_prefix && known < Some(version) {
-            self.objects.insert(key.clone(), Found { version, encoding, modified, value: Err(digest) });
+            self.objects.insert(key.clone(), Found { version, encoding, modified: Modified::NONE, value: Err(digest) });
         }
     }
 

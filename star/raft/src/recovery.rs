@@ -7,7 +7,7 @@ use std::{
 };
 
 use star_control::{Versioned, document::CLUSTER_KEY};
-use star_core::Time;
+use star_core::{Time, security::KEYS_DOCUMENT};
 
 use crate::{
     Member, RaftOptions, StartError,
@@ -22,8 +22,15 @@ use crate::{
 pub struct StoredPlane {
     /// The cluster document.
     pub document: Option<Versioned>,
+    /// The client keys' document, which is encrypted.
+    pub client_keys: Option<Versioned>,
     /// The voters.
     pub voters: Vec<Member>,
+}
+
+/// Returns whether a server has a store, or may have one that cannot be examined.
+pub fn exists(options: &RaftOptions) -> bool {
+    options.directory.join(Types::FILE).try_exists().unwrap_or(true)
 }
 
 /// Reads the store of a stopped server.
@@ -33,7 +40,8 @@ pub fn read(options: &RaftOptions) -> Result<StoredPlane, StartError> {
     let sites = membership.voter_ids().filter_map(|voter| membership.get_node(&voter));
     let mut voters: Vec<_> = sites.map(|site| Member::new(&site.name, &site.addr)).collect();
     voters.sort();
-    Ok(StoredPlane { document: replica.document(CLUSTER_KEY).cloned(), voters })
+    let client_keys = replica.document(KEYS_DOCUMENT).cloned();
+    Ok(StoredPlane { document: replica.document(CLUSTER_KEY).cloned(), client_keys, voters })
 }
 
 /// Makes the stopped server the only voter of a plane with a new id, and with this cluster document. Returns the path of a copy of the
@@ -44,9 +52,34 @@ pub fn read(options: &RaftOptions) -> Result<StoredPlane, StartError> {
 pub fn rewrite(options: &RaftOptions, document: Versioned, survivors: &[String]) -> Result<PathBuf, StartError> {
     let (old, replica) = replay(options)?;
     let path = options.directory.join(Types::FILE);
-    let unusable = |why: String| StartError::Store { path: path.clone(), why };
-    let plane_id = replica.plane_id().ok_or_else(|| unusable("it has no Raft log".into()))?;
-    let random = || store::random().map_err(|error| unusable(error.to_string()));
+    let plane_id = replica.plane_id().ok_or_else(|| StartError::Store { path, why: "it has no Raft log".into() })?;
+    let earlier =
+        replica.predecessor().iter().flat_map(|one| one.earlier.iter().chain([&one.plane_id])).copied().collect();
+    let predecessor = Predecessor { plane_id, survivors: survivors.to_vec(), earlier };
+    let copy = store::keep_copy(options, old)?;
+    write_successor(options, &replica, Some(predecessor), document)?;
+    Ok(copy)
+}
+
+/// Creates the store of a server that has none, as the only voter of a new plane with this cluster document.
+///
+/// The caller must ensure that no other server has a store of the old plane.
+pub fn create(options: &RaftOptions, document: Versioned) -> Result<(), StartError> {
+    if exists(options) {
+        return Err(StartError::Store { path: options.directory.join(Types::FILE), why: "it exists already".into() });
+    }
+    write_successor(options, &Replica::new(StoreId::default(), options.ttl_max, Time::ZERO), None, document)
+}
+
+/// Writes the store of a new plane, which has the documents of `replica` with this cluster document.
+fn write_successor(
+    options: &RaftOptions,
+    replica: &Replica,
+    predecessor: Option<Predecessor>,
+    document: Versioned,
+) -> Result<(), StartError> {
+    let path = options.directory.join(Types::FILE);
+    let random = || store::random().map_err(|error| StartError::Store { path: path.clone(), why: error.to_string() });
     let new = store_id(options.place(), random()?);
     let ttl_max = replica.ttl_max().max(options.ttl_max);
     let identity = Identity { cluster: options.cluster.clone(), group: random()?, ttl_max };
@@ -55,12 +88,9 @@ pub fn rewrite(options: &RaftOptions, document: Versioned, survivors: &[String])
     let site = Site { name: options.me.clone(), addr: options.own_addr().to_owned() };
     let voters = openraft::Membership::new(vec![BTreeSet::from([new])], BTreeMap::from([(new, site)]));
     let membership = Membership::new(last, voters);
-    let earlier =
-        replica.predecessor().iter().flat_map(|one| one.earlier.iter().chain([&one.plane_id])).copied().collect();
-    let predecessor = Predecessor { plane_id, survivors: survivors.to_vec(), earlier };
     let content = replica.successor(membership.clone(), predecessor, ttl_max, document);
     let meta = SnapshotMeta { last_log_id: last, last_membership: membership, snapshot_id: format!("recovery-{new}") };
-    store::replace_by_snapshot(options, (old, new), &identity, &(meta, content.encode().into()))
+    store::replace_by_snapshot(options, new, &identity, &(meta, content.encode().into()))
 }
 
 /// Applies the whole log. Its end may be uncommitted, but is a history that the plane could have had.

@@ -264,12 +264,12 @@ impl Replica {
     pub(crate) fn successor(
         &self,
         membership: Membership,
-        predecessor: Predecessor,
+        predecessor: Option<Predecessor>,
         ttl_max: Duration,
         document: Versioned,
     ) -> Content {
         let plane_id = membership.voter_ids().min().unwrap_or_default();
-        let extension = Some(Extension { plane_id, predecessor: Some(predecessor), durations: Durations::default() });
+        let extension = Some(Extension { plane_id, predecessor, durations: Durations::default() });
         let machine = self.machine.successor(ttl_max, CLUSTER_KEY, document);
         Content { machine, time: Time::ZERO, applied: *membership.log_id(), membership, extension }
     }

@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use super::{Node, open_store};
 use crate::{
-    StartError,
+    StartError, add_damaged_snapshots,
     protocol::{NodeConfig, RecoverError, Recovered, StarNode},
 };
 
@@ -110,6 +110,7 @@ pub(super) fn open_with_journal(
     let (mut node, recovered) = MappedStore::rebuild(store, &journal, |mapped| {
         let capacity_bytes = mapped.usage().capacity_bytes;
         StarNode::try_recover(Clock.now(), config.clone(), mapped, journal.states(), journal.log())
+            .and_then(|(mut node, recovered)| add_damaged_snapshots(&mut node, &journal).map(|()| (node, recovered)))
             .map_err(|error| StartError::from(journal_error(error, &options.directory, capacity_bytes)))
     })?;
     if let Some(violation) = node.violation() {

@@ -7,7 +7,11 @@
 use star_control::{ClusterState, View};
 use star_core::ids::{Incarnation, Seq, ServerId, StarId};
 
-use super::{World, disk::Disk, settings::ControlBug};
+use super::{
+    World,
+    disk::{Disk, Hole},
+    settings::ControlBug,
+};
 use crate::subject::Subject;
 
 /// The faults of one server's disk that [`Disk`] does not track.
@@ -43,6 +47,15 @@ impl<S: Subject> World<S> {
         let server = &mut servers[usize::from(id.0)];
         let what = match choice {
             _ if self.healing || is_fragile || server.disk.is_empty() => None,
+            _ if settings.holes && random.chance(850_000) => {
+                let hole = Hole {
+                    first: random.below(1 << 16) as usize,
+                    objects: random.between(1, 3) as usize,
+                    covers_state: random.chance(200_000),
+                    has_marks: random.chance(800_000),
+                };
+                server.disk.punch_snapshots(settings.stars, hole).then_some("its snapshots have holes")
+            }
             0..35 => server.disk.hide_batches(random).then_some("batches are unreadable"),
             35..43 => {
                 let star = StarId(random.below(settings.stars.into()) as u16);

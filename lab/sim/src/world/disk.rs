@@ -54,6 +54,30 @@ pub(crate) struct Disk {
     checkpoint: Option<(u64, Vec<u8>)>,
 }
 
+/// A part of each snapshot on a disk that is unreadable.
+#[derive(Clone, Copy, Debug)]
+pub struct Hole {
+    /// The index of the first lost object, modulo the number of objects.
+    pub first: usize,
+    /// The number of lost objects.
+    pub objects: usize,
+    /// Whether the state is lost too.
+    pub covers_state: bool,
+    /// Whether the snapshot marks the objects that its scan has copied.
+    pub has_marks: bool,
+}
+
+/// A snapshot with a hole.
+#[derive(Clone, Debug)]
+pub struct DamagedSnapshot {
+    /// The snapshot as it was written.
+    pub snapshot: Snapshot,
+    /// What is unreadable.
+    pub hole: Hole,
+    /// Whether the log has no gaps.
+    pub is_in_log: bool,
+}
+
 /// A disk's state apart from the bytes of its log. Batches are numbered from 0.
 #[derive(Clone, Debug, Default)]
 struct Files {
@@ -70,6 +94,8 @@ struct Files {
     /// Batches and snapshots that are unreadable until the operator puts them back.
     hidden: BTreeSet<usize>,
     hidden_snapshots: BTreeSet<StarId>,
+    /// If this is set, the rest of each hidden snapshot is readable.
+    hole: Option<Hole>,
 }
 
 impl Disk {
@@ -295,6 +321,28 @@ impl Disk {
         self.files.snapshots.contains_key(&star) && self.files.hidden_snapshots.insert(star)
     }
 
+    /// Frees the log that the snapshots have replaced, and makes a part of each unreadable until [`Self::reveal`]. Returns false if some
+    /// star has no snapshot.
+    pub(crate) fn punch_snapshots(&mut self, stars: u16, hole: Hole) -> bool {
+        let files = &mut self.files;
+        let has_all = files.snapshots.len() == usize::from(stars);
+        if has_all {
+            files.freed = files.snapshots.values().map(|(_, batch)| *batch).min().unwrap_or_default();
+            files.hidden_snapshots.extend(files.snapshots.keys());
+            files.hole = Some(hole);
+        }
+        has_all
+    }
+
+    /// Returns the snapshots that have a hole.
+    pub(crate) fn damaged_snapshots(&self) -> Vec<DamagedSnapshot> {
+        let Files { snapshots, hidden_snapshots, hole, lost, hidden, .. } = &self.files;
+        let is_in_log = lost.is_empty() && hidden.is_empty();
+        let damaged =
+            |star| Some(DamagedSnapshot { snapshot: snapshots.get(star)?.0.clone(), hole: (*hole)?, is_in_log });
+        hidden_snapshots.iter().filter_map(damaged).collect()
+    }
+
     pub(crate) fn hides_any(&self) -> bool {
         !self.files.hidden.is_empty() || !self.files.hidden_snapshots.is_empty()
     }
@@ -303,6 +351,7 @@ impl Disk {
     pub(crate) fn reveal(&mut self) {
         self.files.hidden.clear();
         self.files.hidden_snapshots.clear();
+        self.files.hole = None;
     }
 
     /// Removes the last batches of the latest incarnation without a trace, as if the directory was replaced by an older copy. Returns

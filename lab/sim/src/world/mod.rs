@@ -36,6 +36,7 @@ use star_core::{
     protocol::Token,
 };
 
+pub use self::disk::{DamagedSnapshot, Hole};
 use self::{
     agent::Occasion,
     client::Client,

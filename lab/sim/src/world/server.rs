@@ -190,7 +190,10 @@ impl<S: Subject> World<S> {
         let (snapshots, batches) = server.disk.open(self.settings.disk_bug, stars);
         let lacks_end = server.disk.lacks_end();
         let recover = || S::recover(now, &self.subject, &identity, &snapshots, &batches, lacks_end);
-        let (recovered, journal) = has_journal.then(recover).flatten().unzip();
+        let (mut recovered, journal) = has_journal.then(recover).flatten().unzip();
+        if let Some(node) = &mut recovered {
+            server.disk.damaged_snapshots().iter().for_each(|damaged| node.add_damaged(damaged));
+        }
         server.begins = journal.is_some();
         server.node = recovered.or_else(|| {
             Some(match server.left.take() {

@@ -66,6 +66,8 @@ pub struct Settings {
     pub damage: bool,
     /// Whether that damage is only logs that are cut short. Other damage would mostly rule those out.
     pub only_cuts: bool,
+    /// Whether that damage is mostly holes in snapshots.
+    pub holes: bool,
     /// Whether servers are short of CPU time, so that they let turns linger.
     pub busy: bool,
     /// Whether some messages between servers arrive behind later ones.
@@ -220,6 +222,7 @@ impl Settings {
             backups: false,
             damage: false,
             only_cuts: false,
+            holes: false,
             busy: false,
             late: false,
             hides_log_ends: false,
@@ -326,6 +329,14 @@ impl Settings {
             (self.loses_copies, self.keeps_stores) = (true, true);
         }
         self
+    }
+
+    /// Adds damage that is mostly holes in snapshots, and enough keys that the holes of different servers seldom overlap.
+    #[must_use]
+    pub fn with_holes(self, random: &mut Random) -> Self {
+        let mut settings = Self { only_cuts: false, holes: true, backups: false, ..self.with_damage(random) };
+        settings.workload.keys = 12 * u32::from(settings.stars);
+        settings
     }
 
     /// Adds one or two disasters. Any server may crash in between, but nothing else loses data.

@@ -44,6 +44,8 @@ dimension! {
         Unreadable = "unreadable",
         OlderCopy = "older-copy",
         NotMounted = "not-mounted",
+        SmallHole = "hole-8k",
+        LargeHole = "hole-1m",
     }
 }
 
@@ -87,6 +89,15 @@ pub(crate) struct Cell {
 }
 
 impl Fault {
+    /// Returns how many bytes it overwrites with zeros, if it is a hole.
+    pub(crate) fn hole_bytes(self) -> Option<usize> {
+        match self {
+            Self::SmallHole => Some(8 << 10),
+            Self::LargeHole => Some(1 << 20),
+            _ => None,
+        }
+    }
+
     /// Returns whether the original files become available again.
     pub(crate) fn is_temporary(self) -> bool {
         matches!(self, Self::Unreadable | Self::NotMounted)
@@ -97,6 +108,11 @@ impl Cell {
     /// Returns whether a server's entire journal is replaced by an older copy.
     pub(crate) fn rolls_back_journal(self) -> bool {
         (self.file, self.fault) == (File::Directory, Fault::OlderCopy)
+    }
+
+    /// Returns whether its cluster has files of several megabytes, in which holes fit side by side.
+    pub(crate) fn has_large_files(self) -> bool {
+        self.fault.hole_bytes().is_some()
     }
 
     pub(crate) fn all() -> Vec<Self> {
@@ -114,6 +130,15 @@ impl Cell {
 
     /// Returns false for a combination that is meaningless or duplicates another.
     fn exists(self) -> bool {
+        if self.has_large_files() {
+            let extents = [Extent::AllDifferent, Extent::AllSame];
+            return self.servers == 3
+                && match self.file {
+                    File::Snapshot => extents.contains(&self.extent),
+                    File::OlderLog | File::Values => self.extent == Extent::AllDifferent,
+                    _ => false,
+                };
+        }
         let has_fault = match self.file {
             File::Directory => matches!(self.fault, Fault::Unreadable | Fault::OlderCopy | Fault::NotMounted),
             File::ControlPlane => true,
@@ -130,8 +155,8 @@ impl Cell {
     }
 
     /// Identifies the stopped cluster that this cell begins with.
-    pub(crate) fn template(self) -> (u16, SyncMode, bool) {
-        (self.servers, self.sync, self.when == When::Stopped)
+    pub(crate) fn template(self) -> (u16, SyncMode, bool, bool) {
+        (self.servers, self.sync, self.when == When::Stopped, self.has_large_files())
     }
 
     pub(crate) fn random(self, seed: u64) -> u64 {

@@ -14,11 +14,14 @@ pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 /// The size of log files and value files. Snapshots begin when the log is three times as long.
 const SEGMENT_BYTES: usize = 256 << 10;
 
+/// The same for cells with holes.
+pub(crate) const LARGE_SEGMENT_BYTES: usize = 3_600 << 10;
+
 /// Creates a directory with the configuration of a cell's cluster.
 pub(crate) fn place_for(cell: Cell) -> Place {
     let replicas = if cell.servers == 5 { 2 } else { 0 };
     let place = Place::new(cell.servers).with_cluster(&format!("stars = {STARS}\nreplicas = {replicas}"));
-    place.with_capacity("1 MiB").with(&format!(
+    place.with_capacity(if cell.has_large_files() { "32 MiB" } else { "1 MiB" }).with(&format!(
         "[journal]\nsync = \"{}\"\n[limits]\nvalue_bytes_max = \"64 KiB\"\n[server]\nreaders = 1\n\
          [control]\nlease_ttl_ms = {}\nlease_drift_margin_ms = 120",
         cell.sync.label(),
@@ -31,12 +34,12 @@ pub(crate) fn directory(root: &std::path::Path, kind: &str, server: usize) -> Pa
     root.join(kind).join("test").join(char::from(b'a' + server as u8).to_string())
 }
 
-/// The servers of a cell, by number. Dropping this kills them, and removes their mapped stores.
-pub(crate) struct CellCluster(pub(crate) Cluster);
+/// The servers of a cell, by number, and the size of their log files. Dropping this kills them, and removes their mapped stores.
+pub(crate) struct CellCluster(pub(crate) Cluster, usize);
 
 impl CellCluster {
-    pub(crate) fn new(place: &Place) -> Self {
-        Self(Cluster::new(place))
+    pub(crate) fn new(place: &Place, cell: Cell) -> Self {
+        Self(Cluster::new(place), if cell.has_large_files() { LARGE_SEGMENT_BYTES } else { SEGMENT_BYTES })
     }
 
     pub(crate) fn servers(&self) -> std::ops::Range<usize> {
@@ -49,8 +52,9 @@ impl CellCluster {
 
     fn start_with(&mut self, server: usize, flags: &[&str]) {
         let name = self.0.names[server].clone();
+        let segment_bytes = self.1.to_string();
         self.0.start_with(&name, |command| {
-            command.args(flags).env("TEST_STAR_SEGMENT_BYTES", SEGMENT_BYTES.to_string());
+            command.args(flags).env("TEST_STAR_SEGMENT_BYTES", segment_bytes);
         });
     }
 

@@ -40,18 +40,18 @@ pub(crate) fn numbered_files(directory: &Path, prefix: &str) -> Vec<PathBuf> {
     numbered.into_values().collect()
 }
 
-fn number_of(path: &Path, prefix: &str) -> Option<usize> {
+pub(crate) fn number_of(path: &Path, prefix: &str) -> Option<usize> {
     path.file_name()?.to_str()?.strip_prefix(prefix)?.parse().ok()
 }
 
 /// A file, and the writes in it with their offsets.
-struct Target {
-    path: PathBuf,
-    writes: Vec<(usize, u32)>,
+pub(crate) struct Target {
+    pub(crate) path: PathBuf,
+    pub(crate) writes: Vec<(usize, u32)>,
 }
 
 /// Lists the files of a server that a cell may damage.
-fn targets(template: &Template, file: File, server: usize) -> Vec<Target> {
+pub(crate) fn targets(template: &Template, file: File, server: usize) -> Vec<Target> {
     let journal = directory(&template.live(), "journal", server);
     let mut paths = match file {
         File::NewestLog | File::OlderLog => numbered_files(&journal, "log-"),
@@ -185,6 +185,7 @@ impl Damage {
                 write_at(&vec![0; bytes.len().saturating_sub(block)], block);
                 block..usize::MAX
             }
+            Fault::SmallHole | Fault::LargeHole => unreachable!("`holes` inflicts these"),
             Fault::Unreadable => {
                 // Permissions would not stop root, but a symbolic link to itself cannot be opened.
                 if self.move_away(path) {

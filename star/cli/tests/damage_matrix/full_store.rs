@@ -38,8 +38,9 @@ fn fill(cluster: &CellCluster, keys: &mut BTreeSet<String>, prefix: &str, bytes:
 
 #[test]
 fn a_full_store_restarts_after_churn() {
-    let place = place_for(Cell::all()[0]);
-    let mut cluster = CellCluster::new(&place);
+    let cell = Cell::all()[0];
+    let place = place_for(cell);
+    let mut cluster = CellCluster::new(&place, cell);
     let mut keys = BTreeSet::new();
     cluster.start_all();
     for round in 0..3 {

@@ -6,6 +6,7 @@ mod cell;
 mod cluster;
 mod damage;
 mod full_store;
+mod holes;
 mod template;
 mod verdict;
 
@@ -60,6 +61,7 @@ fn run(cells: &[Cell], seed: u64) {
 fn a_seeded_sample_of_the_matrix() {
     let seed = number_from("DAMAGE_SEED", 1);
     let mut cells = Cell::all();
+    cells.retain(|cell| !cell.has_large_files());
     cells.sort_by_key(|cell| cell.random(seed));
     let templates = [1, 3, 5].map(|servers| cells.iter().find(|cell| cell.servers == servers).unwrap().template());
     let pick = |(index, file): (usize, &File)| {
@@ -67,6 +69,15 @@ fn a_seeded_sample_of_the_matrix() {
         *cells.iter().find(|cell| cell.file == *file && cell.template() == template).unwrap()
     };
     run(&File::ALL.iter().chain(&File::ALL).enumerate().map(pick).collect::<Vec<_>>(), seed);
+}
+
+/// Runs a small and a large hole in every server's snapshot.
+#[test]
+fn holes_at_different_places_on_all_servers() {
+    let names = ["hole-8k", "hole-1m"].map(|hole| format!("3/always/killed/snapshot/{hole}/all-different"));
+    let cells: Vec<Cell> = Cell::all().into_iter().filter(|cell| names.contains(&cell.to_string())).collect();
+    assert_eq!(cells.len(), names.len());
+    run(&cells, number_from("DAMAGE_SEED", 1));
 }
 
 /// Runs the cells whose names have all the parts in `DAMAGE_CELLS`, and of these one in `DAMAGE_ONE_IN`.

@@ -9,7 +9,7 @@ use star_test_support::{Place, Signal, pause, wait_until};
 
 use crate::damage_matrix::{
     cell::{Cell, When},
-    cluster::{CellCluster, STARS, TIMEOUT, directory, place_for},
+    cluster::{CellCluster, LARGE_SEGMENT_BYTES, STARS, TIMEOUT, directory, place_for},
     damage::numbered_files,
 };
 
@@ -64,42 +64,15 @@ impl Template {
 
     fn build(cell: Cell) -> Self {
         let place = place_for(cell);
-        let mut cluster = CellCluster::new(&place);
+        let mut cluster = CellCluster::new(&place, cell);
         cluster.start_all();
         let replicas = cluster.await_replicas();
         let mut load = Load { cluster: &cluster, replicas, objects: BTreeMap::new(), writes: Vec::new() };
-        // Each server gets about twice as much as its store holds.
-        let large = if cell.servers == 5 { 640 } else { 280 };
-        load.set((0..200).map(|number| format!("small-{number}")), 200);
-        load.set((0..large).map(|number| format!("large-{number}")), 8_000);
-
-        cluster.0.signal_all(Signal::STOP);
-        copy_tree(&place.path().join(".star"), &place.path().join("older"));
-        cluster.0.signal_all(Signal::CONT);
-
-        load.set((0..200).step_by(2).map(|number| format!("small-{number}")), 200);
-        (0..large).step_by(29).for_each(|number| load.delete(&format!("large-{number}")));
-        load.set((1..large).step_by(2).map(|number| format!("large-{number}")), 8_000);
-        // The log only references these values. Other writes in between put them on both sides of any damage to it.
-        for number in 0..12 {
-            load.set([format!("referenced-{}", number % 9)].into_iter(), REFERENCED_BYTES_MIN - value(0, 0).len());
-            load.set((0..3).map(|index| format!("large-{}", 6 * number + 2 * index)), 8_000);
+        if cell.has_large_files() {
+            load.fill_large_files(&place);
+        } else {
+            load.fill_small_files(&place, cell);
         }
-        // Single writes, until each newest log has several batches with values.
-        wait_until("every server has files of all kinds", || {
-            let number = load.writes.len();
-            load.set([format!("small-{}", number % 200)].into_iter(), 200);
-            let has_all_kinds = |server| {
-                let journal = directory(&place.path().join(".star"), "journal", server);
-                let logs = numbered_files(&journal, "log-");
-                let newest = writes_in(&logs.last().and_then(|path| fs::read(path).ok()).unwrap_or_default());
-                let is_single = |write: &&(usize, u32)| {
-                    write.1 as usize + 60 > number && load.writes[write.1 as usize].starts_with("small")
-                };
-                logs.len() > 1 && newest.iter().filter(is_single).count() >= 6
-            };
-            cluster.servers().all(has_all_kinds)
-        });
         let Load { objects, writes, .. } = load;
         let replicas = cluster.await_replicas();
         cluster.stop_all(if cell.when == When::Stopped { Signal::TERM } else { Signal::KILL });
@@ -133,6 +106,70 @@ struct Load<'c> {
 }
 
 impl Load<'_> {
+    /// Makes files of all kinds, and a copy of them in the middle of the load.
+    fn fill_small_files(&mut self, place: &Place, cell: Cell) {
+        let cluster = self.cluster;
+        // Each server gets about twice as much as its store holds.
+        let large = if cell.servers == 5 { 640 } else { 280 };
+        self.set((0..200).map(|number| format!("small-{number}")), 200);
+        self.set((0..large).map(|number| format!("large-{number}")), 8_000);
+
+        cluster.0.signal_all(Signal::STOP);
+        copy_tree(&place.path().join(".star"), &place.path().join("older"));
+        cluster.0.signal_all(Signal::CONT);
+
+        self.set((0..200).step_by(2).map(|number| format!("small-{number}")), 200);
+        (0..large).step_by(29).for_each(|number| self.delete(&format!("large-{number}")));
+        self.set((1..large).step_by(2).map(|number| format!("large-{number}")), 8_000);
+        // The log only references these values. Other writes in between put them on both sides of any damage to it.
+        for number in 0..12 {
+            self.set([format!("referenced-{}", number % 9)].into_iter(), REFERENCED_BYTES_MIN - value(0, 0).len());
+            self.set((0..3).map(|index| format!("large-{}", 6 * number + 2 * index)), 8_000);
+        }
+        // Single writes, until each newest log has several batches with values.
+        wait_until("every server has files of all kinds", || {
+            let number = self.writes.len();
+            self.set([format!("small-{}", number % 200)].into_iter(), 200);
+            let has_all_kinds = |server| {
+                let journal = directory(&place.path().join(".star"), "journal", server);
+                let logs = numbered_files(&journal, "log-");
+                let newest = writes_in(&logs.last().and_then(|path| fs::read(path).ok()).unwrap_or_default());
+                let is_single = |write: &&(usize, u32)| {
+                    write.1 as usize + 60 > number && self.writes[write.1 as usize].starts_with("small")
+                };
+                logs.len() > 1 && newest.iter().filter(is_single).count() >= 6
+            };
+            cluster.servers().all(has_all_kinds)
+        });
+    }
+
+    /// Makes one star's snapshot, a value file and an older log large enough for three holes of 1 MiB.
+    fn fill_large_files(&mut self, place: &Place) {
+        let keys = |prefix: &'static str, count| {
+            (0..).map(move |number| format!("{prefix}-{number}")).filter(|key| star_of(key) == 0).take(count)
+        };
+        let servers = self.cluster.servers();
+        let logs = |server| numbered_files(&directory(&place.path().join(".star"), "journal", server), "log-");
+        self.set(keys("small", LARGE_SEGMENT_BYTES / 1_000), 1_000);
+        self.set(keys("large", LARGE_SEGMENT_BYTES / 16_000), 16_000);
+        wait_until("snapshots have replaced the first log file", || {
+            self.set(keys("filler", 4), 60_000);
+            servers.clone().all(|server| !logs(server)[0].ends_with("log-1"))
+        });
+        // These writes are only in the log. Small requests keep its batches small.
+        keys("small", 3_000).step_by(100).for_each(|key| self.delete(&key));
+        self.set(keys("small", 3_000).skip(1).step_by(10), 200);
+        let newest: Vec<PathBuf> = servers.clone().filter_map(|server| logs(server).pop()).collect();
+        let mut later = keys("later", usize::MAX);
+        let is_sealed = |server: usize| logs(server).last() != Some(&newest[server]);
+        for count in 0.. {
+            if count * 32_000 > LARGE_SEGMENT_BYTES && servers.clone().all(is_sealed) {
+                break;
+            }
+            self.set(later.by_ref().take(2), 16_000);
+        }
+    }
+
     /// Writes the keys in small requests, each for one star.
     fn set(&mut self, keys: impl Iterator<Item = String>, bytes: usize) {
         let keys: Vec<String> = keys.collect();

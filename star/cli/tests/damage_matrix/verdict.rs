@@ -11,9 +11,10 @@ use serde_json::json;
 use star_test_support::{Signal, wait_until};
 
 use crate::damage_matrix::{
-    cell::{Cell, Fault, File, When},
+    cell::{Cell, Extent, Fault, File, When},
     cluster::{CellCluster, LEASE, TIMEOUT, directory},
     damage::{Damage, Loss, numbered_files},
+    holes,
     template::{Template, star_of},
 };
 
@@ -37,6 +38,9 @@ struct AllowedFailures<'t> {
 impl<'t> AllowedFailures<'t> {
     fn of(template: &'t Template, cell: Cell, damage: &Damage) -> Self {
         let mut allowed = Self::default();
+        if cell.has_large_files() && cell.extent == Extent::AllDifferent {
+            return allowed;
+        }
         let has_plane = |server: &usize| directory(&template.older(), "control", *server).exists();
         let voters = (0..usize::from(cell.servers)).filter(has_plane).count();
         let stops_servers = cell.fault.is_temporary() || cell.file == File::ControlPlane;
@@ -94,7 +98,7 @@ impl<'t> AllowedFailures<'t> {
 /// Runs a cell. Returns how it ended, or why it failed.
 pub(crate) fn run(template: &Template, cell: Cell, seed: u64) -> Result<String, String> {
     template.reset();
-    let mut cluster = CellCluster::new(&template.place);
+    let mut cluster = CellCluster::new(&template.place, cell);
     if cell.when == When::Running {
         cluster.start_all();
         cluster.await_replicas();
@@ -102,7 +106,10 @@ pub(crate) fn run(template: &Template, cell: Cell, seed: u64) -> Result<String, 
             write_until_logs_rotate(template, &cluster);
         }
     }
-    let mut damage = Damage::inflict(template, cell, seed);
+    let mut damage = match cell.fault.hole_bytes() {
+        Some(bytes) => holes::inflict(template, cell, seed, bytes),
+        None => Damage::inflict(template, cell, seed),
+    };
     let allowed = AllowedFailures::of(template, cell, &damage);
     let damaged: Vec<usize> = damage.losses.keys().copied().collect();
     let failed = |phase: &str, why: String| format!("{phase}, with damage at servers {damaged:?}: {why}");

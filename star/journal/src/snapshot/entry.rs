@@ -15,6 +15,9 @@ const HEAD_BYTES: usize = 17;
 /// A flag in the encoding byte: the entry holds the value's location instead of the value.
 const STORED: u8 = 2;
 
+/// A flag in the encoding byte: the snapshot's scan has copied the object, so all lower keys come before it. Older releases ignore it.
+const SCANNED: u8 = 0x80;
+
 /// An object in a snapshot.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
@@ -73,6 +76,17 @@ impl<'a> Entry<'a> {
         out.extend_from_slice(trailer);
     }
 
+    /// Marks the encoded object at the start of `bytes`, if there is one: no object with a lower key follows it.
+    pub fn mark_scanned(bytes: &mut [u8]) {
+        if let Some(flags) = bytes.get_mut(8) {
+            *flags |= SCANNED;
+        }
+    }
+
+    pub(super) fn is_scanned(bytes: &[u8]) -> bool {
+        bytes.get(8).is_some_and(|flags| flags & SCANNED != 0)
+    }
+
     pub(crate) fn read(bytes: &mut &'a [u8]) -> Option<Self> {
         let (head, rest) = bytes.split_at_checked(HEAD_BYTES)?;
         let length = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| head[at + byte])) as usize;
@@ -82,7 +96,8 @@ impl<'a> Entry<'a> {
         let (value, trailer) =
             value.split_at_checked(if head[8] & STORED == 0 { value.len() } else { Stored::BYTES })?;
         let encoding = StoredEncoding::of_byte(head[8]);
-        let plain = (head[8] == StoredEncoding::Extended as u8).then(|| Trailer::split_plain(value)).flatten();
+        let plain =
+            (head[8] & !SCANNED == StoredEncoding::Extended as u8).then(|| Trailer::split_plain(value)).flatten();
         let (value, encoding, trailer) =
             plain.map_or((value, encoding, trailer), |(data, plain, time)| (data, plain.into(), time));
         Some(Self {
@@ -114,4 +129,15 @@ pub(super) fn count(mut rest: &[u8], ends: &mut BTreeMap<u32, u64>) -> Option<u6
         rest = &behind[key_bytes + value_bytes..];
     }
     Some(count)
+}
+
+/// Returns the end of the first object that ends at `least` or later; the length of `objects` if there is none.
+pub(super) fn boundary_after(objects: &[u8], least: usize) -> usize {
+    let mut end = 0;
+    while end < least {
+        let Some(head) = objects.get(end..end + HEAD_BYTES) else { return objects.len() };
+        let length = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| head[at + byte])) as usize;
+        end += HEAD_BYTES + length(9) + length(13);
+    }
+    end.min(objects.len())
 }

@@ -6,6 +6,8 @@
 //! data blocks | batch header, checksums, zeros to the end of a block | parity blocks | checksums | last batch
 //! ```
 
+use std::ops::Range;
+
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
@@ -70,23 +72,37 @@ fn layout(blocks: usize) -> (usize, usize, usize) {
     (parity, sums, sums + 8 * blocks + LAST_BATCH_BYTES)
 }
 
-/// Returns the data blocks of a file, corrected in each group that has one bad block. `None` if no parity fits its length.
-pub(super) fn correct(file: &[u8]) -> Option<Vec<u8>> {
+/// The data blocks of a file.
+pub(super) struct Corrected {
+    pub(super) data: Vec<u8>,
+    /// The blocks that match their checksums.
+    pub(super) intact: Vec<Range<usize>>,
+}
+
+/// Corrects each group that has one bad block. `None` if no parity fits the file's length.
+pub(super) fn correct(file: &[u8]) -> Option<Corrected> {
     let blocks = (1..=file.len() / BLOCK).rev().find(|blocks| layout(*blocks).2 == file.len())?;
     let (parity, second_sums, _) = layout(blocks);
     let sums = [&file[blocks * BLOCK + HEAD_BYTES..], &file[second_sums..]];
     let mut data = file[..blocks * BLOCK].to_vec();
+    let mut intact = Vec::new();
     for (group, bytes) in data.chunks_mut(GROUP_BLOCKS * BLOCK).enumerate() {
         let is_bad = |(index, block): &(usize, &[u8])| {
             let sum = xxh3_64(block);
             sums.iter().all(|sums| word(sums, group * GROUP_BLOCKS + index) != sum)
         };
-        let bad: Vec<usize> = bytes.chunks(BLOCK).enumerate().filter(is_bad).map(|(index, _)| index).collect();
-        if let [bad] = bad[..] {
+        let mut bad: Vec<usize> = bytes.chunks(BLOCK).enumerate().filter(is_bad).map(|(index, _)| index).collect();
+        if let [index] = bad[..] {
             let mut difference = file[parity + group * BLOCK..][..BLOCK].to_vec();
             bytes.chunks(BLOCK).for_each(|block| xor(&mut difference, block));
-            xor(&mut bytes[bad * BLOCK..], &difference);
+            xor(&mut difference, &bytes[index * BLOCK..]);
+            if !is_bad(&(index, &difference)) {
+                bytes[index * BLOCK..][..BLOCK].copy_from_slice(&difference);
+                bad.clear();
+            }
         }
+        let good = (0..bytes.len() / BLOCK).filter(|index| !bad.contains(index));
+        intact.extend(good.map(|index| (group * GROUP_BLOCKS + index) * BLOCK).map(|start| start..start + BLOCK));
     }
-    Some(data)
+    Some(Corrected { data, intact })
 }

@@ -216,7 +216,7 @@ fn an_imported_log_begins_with_a_gap_that_is_no_damage() {
     assert_eq!((journal.log().next(), journal.damage(), journal.is_incomplete()), (Some(None), &[][..], false));
 }
 
-/// A journal with a snapshot of 600 objects in 12 batches, which fill two parity groups.
+/// A journal with a snapshot of 600 objects in 12 pieces, which fill two parity groups.
 fn with_snapshot() -> SimFs {
     let fs = SimFs::new();
     let engine = start(&fs);
@@ -285,7 +285,7 @@ fn a_snapshot_beyond_correction_is_left_out_and_can_be_salvaged() {
     assert_eq!((journal.states().count(), journal.objects().count()), (0, 0));
     assert_eq!(journal.damage()[0].kind, DamageKind::Snapshot(StarId(0)));
     let salvaged: Vec<_> = journal.salvage().map(|(star, state, objects)| (star, state, objects.count())).collect();
-    assert_eq!(salvaged, [(StarId(0), Some(&b"state"[..]), 500)]);
+    assert_eq!(salvaged, [(StarId(0), Some(&b"state"[..]), 536)]);
     drop(journal);
     write(&start(&fs), "b");
     assert_eq!(fs.read(&file), bytes);

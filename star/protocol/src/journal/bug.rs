@@ -80,3 +80,22 @@ impl JournalBug {
         Self::SettledBeforeJoined,
     ];
 }
+
+/// A bug in the merge of damaged snapshots that can be planted, to prove that the checks find it.
+///
+/// It has an effect only with the cargo feature `planted-bugs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MergeBug {
+    /// A star resumes although no snapshot covers some keys.
+    CommonHoleIgnored,
+    /// A snapshot is merged although some writes after it are in no log.
+    OutdatedSnapshotMerged,
+    /// An object that was copied early counts as the position of the snapshot's scan.
+    EarlyCopyTakenForScan,
+}
+
+impl MergeBug {
+    /// All of them.
+    pub const ALL: [Self; 3] = [Self::CommonHoleIgnored, Self::OutdatedSnapshotMerged, Self::EarlyCopyTakenForScan];
+}

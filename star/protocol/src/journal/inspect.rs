@@ -1,8 +1,8 @@
-//! Reads the cluster's metadata and the list of server starts (incarnations) from a write-ahead log, without replaying its writes.
+//! Reads the cluster's metadata, the list of server starts (incarnations) and the values from a write-ahead log, without a replay.
 
-use star_core::ClusterState;
+use star_core::{ClusterState, ids::Version, key::Key};
 
-use super::{Record, RecoverError, Recovered, recover::next_record};
+use super::{Change, Record, RecoverError, Recovered, recover::next_record};
 
 impl Recovered {
     /// Returns the first cluster state in these batches or snapshot states.
@@ -10,6 +10,17 @@ impl Recovered {
         let mut records = batches.flat_map(|mut batch| std::iter::from_fn(move || next_record(&mut batch).ok()));
         records.find_map(|(record, _)| match record {
             Record::Cluster(state) => ClusterState::decode(&state).ok(),
+            _ => None,
+        })
+    }
+
+    /// Iterates over the values that these batches contain, each with the key and version of its write.
+    pub fn logged_values<'b>(
+        batches: impl Iterator<Item = &'b [u8]>,
+    ) -> impl Iterator<Item = (Key, Version, &'b [u8])> {
+        let records = batches.flat_map(|mut batch| std::iter::from_fn(move || next_record(&mut batch).ok()));
+        records.filter_map(|(record, value)| match record {
+            Record::Star(_, Change::Ready(stamp, Some(head))) => Some((head.key.clone(), stamp.effect()?, value)),
             _ => None,
         })
     }

@@ -8,12 +8,14 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
 use star_core::{
-    ids::{Epoch, Seq},
+    ids::{Epoch, Seq, Version},
+    key::Key,
+    replication::catch_up::store_object_with_time,
     store::{Store, ValueFault, ValueRef},
     view::LogEnd,
 };
 
-use super::{Change, RecoverError};
+use super::{Change, RecoverError, publish_reference};
 use crate::message::{Operation, Stamp, WriteHead};
 
 /// One intact log entry: a write with its value.
@@ -27,6 +29,27 @@ pub(crate) struct SalvagedEntry {
 }
 
 impl SalvagedEntry {
+    /// Returns the key that the write changes and its new version, if it changes anything.
+    pub(crate) fn change(&self) -> Option<(&Key, Version)> {
+        Some((&self.head.as_ref()?.key, self.stamp.effect()?))
+    }
+
+    /// Applies the write to the store alone. Returns false if its value does not fit.
+    pub(crate) fn apply(&self, store: &mut impl Store) -> bool {
+        let (Some(version), Some(head)) = (self.stamp.effect(), &self.head) else { return true };
+        let Operation::Set(encoding) = head.operation else {
+            store.remove(&head.key, false);
+            return true;
+        };
+        let written = (version, head.modified());
+        match &self.reference {
+            Some(reference) => publish_reference(store, &head.key, written, encoding, reference),
+            None => {
+                store_object_with_time(store, &head.key, written, encoding, head.value_bytes, &mut self.value.clone())
+            }
+        }
+    }
+
     /// Returns the value. A referenced one is read from the disk.
     pub(crate) fn read(&self, store: &impl Store) -> Result<Bytes, ValueFault> {
         match (&self.reference, &self.head) {
@@ -44,11 +67,18 @@ pub(crate) struct SalvagedEntries {
     writes: BTreeMap<(Seq, Epoch), SalvagedEntry>,
     /// Up to which seq the order of each epoch is known to be committed.
     committed: BTreeMap<Epoch, Seq>,
+    /// Where this server's log was at the first snapshot that it records.
+    pub(super) first_snapshot: Option<LogEnd>,
 }
 
 impl SalvagedEntries {
     pub(crate) fn insert(&mut self, seq: Seq, epoch: Epoch, entry: SalvagedEntry) {
         self.writes.entry((seq, epoch)).or_insert(entry);
+    }
+
+    pub(super) fn append(&mut self, other: Self) {
+        other.writes.into_iter().for_each(|((seq, epoch), entry)| self.insert(seq, epoch, entry));
+        other.committed.into_iter().for_each(|(epoch, seq)| self.commit(epoch, seq));
     }
 
     /// Records that the order of an epoch is committed up to `seq`.
@@ -110,6 +140,8 @@ pub(super) struct Collector {
     pub(super) salvaged: SalvagedEntries,
     /// The latest writes, one after another. The next position gives them their seqs.
     unplaced: Vec<SalvagedEntry>,
+    /// Whether a snapshot was taken since the last position.
+    has_snapshot: bool,
 }
 
 impl Collector {
@@ -126,7 +158,8 @@ impl Collector {
                 self.unplaced.push(SalvagedEntry { stamp, head, value: Bytes::new(), reference });
             }
             Change::Superseded { epoch, committed: seq } => self.salvaged.commit(epoch, seq),
-            Change::Epoch { .. } | Change::Committed(_) | Change::Snapshot(_) => {}
+            Change::Snapshot(_) => self.has_snapshot = true,
+            Change::Epoch { .. } | Change::Committed(_) => {}
             Change::Anew
             | Change::CutAfter(_)
             | Change::FellBehind(_)
@@ -144,6 +177,9 @@ impl Collector {
             self.salvaged.insert(Seq(seq), end.epoch, entry);
         }
         self.salvaged.commit(end.epoch, end.committed);
+        if std::mem::take(&mut self.has_snapshot) {
+            self.salvaged.first_snapshot.get_or_insert(end);
+        }
     }
 
     pub(super) fn take_gap(&mut self) {

@@ -31,16 +31,28 @@ pub(super) struct SnapshotId {
 }
 
 /// A replica's state, without its objects and uncommitted writes.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct State {
     epoch: Epoch,
     founded: Epoch,
     resumed: Option<Resumed>,
     pub(super) committed: Seq,
-    version_floor: Version,
+    pub(super) version_floor: Version,
     goal: Seq,
     remembered: Vec<Remembered>,
     evicted: Evicted,
+}
+
+impl State {
+    /// Returns false if the replica was in the middle of a copy.
+    pub(super) fn is_complete(&self) -> bool {
+        self.goal <= self.committed
+    }
+
+    /// See [`View::history`].
+    pub(super) fn history(&self) -> Epoch {
+        self.resumed.map_or(self.founded, |resumed| resumed.epoch)
+    }
 }
 
 impl Replica {
@@ -66,10 +78,15 @@ impl Replica {
 
     /// Restores the state of a snapshot whose objects are already in the store.
     pub(super) fn redo_state<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, state: State) {
-        let State { epoch, founded, resumed, committed, version_floor, goal, remembered, evicted } = state;
-        self.view.epoch = epoch;
-        self.view.founded = founded;
-        self.view.resumed = resumed;
+        self.view.epoch = state.epoch;
+        self.view.founded = state.founded;
+        self.view.resumed = state.resumed;
+        self.restore_state(cx, state);
+    }
+
+    /// Restores such a state, but keeps the view.
+    pub(super) fn restore_state<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, state: State) {
+        let State { committed, version_floor, goal, remembered, evicted, .. } = state;
         self.reset_log(committed);
         self.version_floor = version_floor;
         self.catch_up.goal = goal;

@@ -104,7 +104,8 @@ fn write_facts(database: &Database, facts: &[(&str, Vec<u8>)]) -> Result<(), red
 }
 
 /// Copies a closed store to a name that nothing reads, and returns that name.
-fn keep_copy(files: &Place, store: StoreId) -> Result<PathBuf, StartError> {
+pub(crate) fn keep_copy(options: &RaftOptions, store: StoreId) -> Result<PathBuf, StartError> {
+    let files = place(options);
     let copy = files.path.with_added_extension(format!("before-recovery-{store:016x}"));
     let copied = fs::copy(&files.path, &copy).and_then(|_| fs::File::open(&copy)?.sync_all());
     copied.map_err(|error| files.unusable(error))?;
@@ -114,20 +115,19 @@ fn keep_copy(files: &Place, store: StoreId) -> Result<PathBuf, StartError> {
 /// Replaces a closed store by an empty one, and returns the path of the old one.
 pub(crate) fn replace_by_empty(options: &RaftOptions, old: StoreId) -> Result<PathBuf, StartError> {
     let files = place(options);
-    let copy = keep_copy(&files, old)?;
+    let copy = keep_copy(options, old)?;
     files.found(options.plane(), options.place())?;
     Ok(copy)
 }
 
-/// Replaces a closed store by one that has only this snapshot, and returns the path of the old one.
+/// Replaces a closed store by one that has only this snapshot, or creates that.
 pub(crate) fn replace_by_snapshot(
     options: &RaftOptions,
-    (old, new): (StoreId, StoreId),
+    new: StoreId,
     identity: &Identity,
     snapshot: &Kept,
-) -> Result<PathBuf, StartError> {
+) -> Result<(), StartError> {
     let files = place(options);
-    let copy = keep_copy(&files, old)?;
     let last = snapshot.0.last_log_id.unwrap_or_default();
     let mut facts = identity_facts(identity);
     facts.extend([
@@ -137,5 +137,5 @@ pub(crate) fn replace_by_snapshot(
         ("snapshot", encoded(snapshot)),
     ]);
     files.make(|database| write_facts(database, &facts).map_err(text)).map_err(|why| files.unusable(why))?;
-    Ok(copy)
+    Ok(())
 }

@@ -39,7 +39,7 @@ pub use self::{
 use self::{file::Place, journal::Journal};
 pub(crate) use self::{
     file::random,
-    identity::{Identity, open_member, replace_by_empty, replace_by_snapshot},
+    identity::{Identity, keep_copy, open_member, replace_by_empty, replace_by_snapshot},
 };
 use crate::{
     options::StartError,

@@ -194,7 +194,9 @@ impl MappedStore {
                 is_last = chunk.len() < KEYS_PER_SCAN;
                 for key in chunk {
                     if !snapshot.done.remove(&key) {
+                        let start = snapshot.objects.len();
                         copied += self.copy_object(&Key::new(key.as_str()), &mut snapshot) as u64;
+                        Entry::mark_scanned(&mut snapshot.objects[start..]);
                     }
                     snapshot.after = Some(key);
                     if copied >= budget {

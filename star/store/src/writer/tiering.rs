@@ -302,7 +302,7 @@ impl MappedStore {
         self.count_evicted(key, stored);
         self.insert(key, Slot::new(key.hash(), block.at, false, true));
         if is_missing {
-            self.tiering.faults.mark_damaged(key);
+            self.mark_damaged(key, stored);
         }
         Ok(())
     }
@@ -318,7 +318,6 @@ impl MappedStore {
     fn count_evicted(&mut self, key: &Key, stored: Stored) {
         self.count_hidden();
         self.tiering.add_live(stored, key.len());
-        self.tiering.search.add(key, stored);
         self.tiering.evicted += 1;
     }
 

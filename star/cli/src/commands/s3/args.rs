@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Args, ValueEnum, builder::BoolishValueParser};
 use star_s3::Settings;
 
-use super::listen;
+use super::{listen, single::Consent};
 use crate::{args::GlobalArgs, error::CliError};
 
 const EXAMPLES: &str = "\
@@ -25,6 +25,7 @@ const DURATION_MAX: Duration = Duration::from_hours(365 * 24);
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct S3Args {
     /// Run a server in this process, without a cluster or a configuration file
     #[arg(long, env = "STAR_S3_SINGLE", value_parser = BoolishValueParser::new())]
@@ -32,6 +33,12 @@ pub(crate) struct S3Args {
     /// With --single: keep the objects and keys in this directory [default: delete them at exit]
     #[arg(long, env = "STAR_S3_DATA", value_name = "DIR")]
     pub(super) data: Option<PathBuf>,
+    /// With --data: replace damaged keys and control files. All objects and the damaged files are kept
+    #[arg(long)]
+    repair: bool,
+    /// With --data: accept data loss, and continue with the readable objects of a damaged journal. Includes --repair
+    #[arg(long)]
+    lose_objects: bool,
     /// Address to bind: HOST:PORT, HOST, PORT (loopback) or :PORT (all interfaces). Port 0 picks a free port
     #[arg(long, env = "STAR_S3_LISTEN", value_name = "ADDRESS", default_value = "127.0.0.1:9000", value_parser = listen::parse)]
     pub(super) listen: String,
@@ -88,7 +95,21 @@ impl S3Args {
             return Err(CliError::usage("--data needs --single, because a gateway to a cluster stores nothing")
                 .hint("add --single, or omit --data"));
         }
+        if self.data.is_none() && self.consent() > Consent::None {
+            return Err(CliError::usage("--repair and --lose-objects need --single and --data")
+                .hint("name the damaged directory with --data; for a cluster, see `star serve --help`"));
+        }
         Ok(())
+    }
+
+    pub(super) fn consent(&self) -> Consent {
+        if self.lose_objects {
+            Consent::LoseObjects
+        } else if self.repair {
+            Consent::Repair
+        } else {
+            Consent::None
+        }
     }
 
     pub(super) fn settings(&self) -> Settings {

@@ -3,21 +3,23 @@
 mod client_key;
 mod config;
 mod directory;
+mod key_folder;
+mod readiness;
+mod repair;
 mod temporary;
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use star::{Options, ServerOptions, StarServer};
-use star_core::{
-    Clock,
-    network::TcpClient,
-    status::{Readiness, ServerStatus},
-};
+use star_core::status::Readiness;
 use star_s3::Keys;
 use tracing::warn;
 
-pub(super) use self::directory::{CONFIG_FILE, KEY_FILE};
-use self::{directory::DataDirectory, temporary::TemporaryDirectory};
+use self::{directory::DataDirectory, readiness::wait_for, repair::LOSE_OBJECTS_HINT, temporary::TemporaryDirectory};
+pub(super) use self::{
+    directory::{CONFIG_FILE, KEY_FILE},
+    repair::Consent,
+};
 use super::{AdminKey, AdminPort, Backend, Process, Report, S3Args, admin_options, cluster_keys, listen};
 use crate::{
     args::GlobalArgs,
@@ -29,8 +31,7 @@ use crate::{
 const DEFAULT_BUCKET: &str = "star";
 /// There is no other server to try, so a request waits this long for a stalled one.
 const GIVE_UP_AFTER: Duration = Duration::from_mins(2);
-const POLL_EVERY: Duration = Duration::from_millis(5);
-const LOG_EVERY: Duration = Duration::from_secs(10);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     let is_temporary = args.data.is_none();
@@ -43,29 +44,33 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
 
     // The directories are declared before the server, so that they are dropped after it has stopped.
     let mut config = located.config;
-    let data = args.data.as_deref().map_or_else(DataDirectory::temporary, DataDirectory::open)?;
+    let consent = args.consent();
+    let data = args.data.as_deref().map_or_else(DataDirectory::temporary, |path| DataDirectory::open(path, consent))?;
     let store = TemporaryDirectory::create(&place_for_stores(&config))?;
     data.path().clone_into(&mut config.service.directory);
     store.path().clone_into(&mut config.store.directory);
+    repair::check(&config, &data, consent)?;
     config.cluster.keys_directory = data.key_folder()?;
     if is_temporary {
         // In memory, the lease does not depend on the speed of a disk.
         config.control.directory = store.path().join("control");
     }
-    let key = given_key.map_or_else(|| data.generated_key(), Ok)?;
+    let key = given_key.map_or_else(|| data.generated_key(consent), Ok)?;
     let mut admin = admin_options(global, args, &config, Some(&key));
     admin.own_servers.push((config::SERVER_NAME.to_owned(), addr.clone()));
     let metrics = admin.s3_metrics.clone();
     let admin = AdminPort::start(admin)?;
-    let server = StarServer::start_on(server_listener, ServerOptions::from_config(&config, config::SERVER_NAME)?)?;
+    let lose_objects = consent == Consent::LoseObjects;
+    let options = ServerOptions { lose_objects, ..ServerOptions::from_config(&config, config::SERVER_NAME)? };
+    let server = StarServer::start_on(server_listener, options).map_err(|error| with_settings_hint(error.into()))?;
 
     let start = async {
         let revision = client_key::write(&config, &data).await?;
         data.write(CONFIG_FILE, config::for_commands(&config).as_bytes())?;
         let keys = Keys::fixed(vec![key.access_key()]);
         cluster_keys::follow(config.clone(), keys.clone()).await?;
-        let client = status::single_client(&addr, LOG_EVERY, &config.admin_credentials());
-        wait_for(&client, |status| matches!(status.readiness(), Readiness::Ready { .. })).await;
+        let client = status::single_client(&addr, STATUS_TIMEOUT, &config.admin_credentials());
+        wait_for(&client, data.path(), consent, |status| matches!(status.readiness(), Readiness::Ready { .. })).await;
 
         let mut buckets = args.buckets.clone();
         if buckets.is_empty() && !data.is_initialized() {
@@ -76,27 +81,37 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
             Backend { addrs: vec![addr], options, keys, metrics }.start_gateway(listener, args, &buckets).await?;
         data.set_initialized()?;
         // The report names the key file, so the server must accept that by then.
-        wait_for(&client, |status| status.security.as_ref().is_some_and(|it| it.keys_revision >= revision.0)).await;
+        wait_for(&client, data.path(), consent, |status| {
+            status.security.as_ref().is_some_and(|it| it.keys_revision >= revision.0)
+        })
+        .await;
+        if lose_objects {
+            warn!(
+                "omit --lose-objects at the next start. If a bucket's record was lost, `--bucket NAME` shows its objects again"
+            );
+        }
         let region = args.region.clone();
         let directory = Some(data.path().to_owned());
         Ok((gateway, Report { endpoint, region, key: Some(key), buckets, directory, is_temporary }))
     };
-    process.serve(global.json, admin, start, failure(&server))
+    process.serve(global.json, admin, start, failure(&server, data.path()))
 }
 
-/// Polls the server's status until it meets a condition.
-async fn wait_for(client: &TcpClient, condition: impl Fn(&ServerStatus) -> bool) {
-    let mut log_at = Clock.now() + LOG_EVERY;
-    while !status::ask_through(client).await.is_ok_and(|status| condition(&status)) {
-        if Clock.now() >= log_at {
-            log_at = Clock.now() + LOG_EVERY;
-            warn!("the server is not ready yet; `star --config DIR/{CONFIG_FILE} status` shows why");
-        }
-        tokio::time::sleep(POLL_EVERY).await;
+/// Explains how to change a setting that an error names as `[section] key`.
+fn with_settings_hint(error: CliError) -> CliError {
+    if !error.message().contains("] ") {
+        return error;
     }
+    error.hint("`star s3 --single` reads no configuration file: change a setting with `--set SECTION.KEY=VALUE`")
 }
 
-async fn failure(server: &StarServer) -> CliError {
+async fn failure(server: &StarServer, data: &Path) -> CliError {
     let why = server.failure().wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
-    CliError::new(format!("the server failed: {}", why.as_deref().unwrap_or("its thread exited unexpectedly")))
+    // The mapped store of each start has a new path, so the server takes an outdated journal for another machine's.
+    if why.as_ref().is_some_and(|why| why.contains("Move that store here")) {
+        let why = format!("{}/journal is an older copy, or has lost its end", data.display());
+        return CliError::new(why).hint(LOSE_OBJECTS_HINT);
+    }
+    let why = why.as_deref().unwrap_or("its thread exited unexpectedly");
+    with_settings_hint(CliError::new(format!("the server failed: {why}")))
 }

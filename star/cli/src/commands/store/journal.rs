@@ -9,7 +9,10 @@ use std::{
 };
 
 use serde_json::json;
-use star::protocol::{NodeConfig, Recovered, StarNode, salvage::with_logged_writes};
+use star::{
+    add_damaged_snapshots,
+    protocol::{NodeConfig, RecoverError, Recovered, StarNode, salvage::with_logged_writes},
+};
 use star_core::{
     Clock, Incarnation, ServerId,
     key::Key,
@@ -68,8 +71,14 @@ impl OfflineJournal {
     }
 
     /// Reads the cluster state and the incarnations from the intact records, without a replay.
-    pub(super) fn metadata(&self) -> Result<Recovered, JournalError> {
-        Recovered::inspect(self.journal.states().chain(self.journal.batches())).map_err(|what| self.damaged(what))
+    pub(crate) fn metadata(&self) -> Result<Recovered, JournalError> {
+        let records = self.damaged_states().chain(self.journal.states()).chain(self.journal.batches());
+        Recovered::inspect(records).map_err(|what| self.damaged(what))
+    }
+
+    /// Iterates over the intact states of the damaged snapshots.
+    fn damaged_states(&self) -> impl Iterator<Item = &[u8]> {
+        self.journal.damaged_snapshots().filter_map(|snapshot| snapshot.state)
     }
 
     /// Replays the journal as a server does. Values in value files stay there: the store has only their digests, as for damaged values.
@@ -98,8 +107,13 @@ impl OfflineJournal {
             stored.map_err(|_| self.journal.no_room(u64::MAX))?;
         }
         let config = NodeConfig { is_durable: true, ..NodeConfig::new(ServerId::default(), "", Incarnation(1), stars) };
-        StarNode::try_recover(Clock.now(), config, store, self.journal.states(), self.journal.log())
-            .map_err(|error| self.damaged(error.to_string()))
+        let damaged = |error: RecoverError| self.damaged(error.to_string());
+        let (mut node, mut recovered) =
+            StarNode::try_recover(Clock.now(), config, store, self.journal.states(), self.journal.log())
+                .map_err(damaged)?;
+        add_damaged_snapshots(&mut node, &self.journal).map_err(damaged)?;
+        recovered.cluster = recovered.cluster.or_else(|| Recovered::first_cluster(self.damaged_states()));
+        Ok((node, recovered))
     }
 
     fn contents(&self) -> Result<Contents<'_>, JournalError> {
@@ -185,7 +199,7 @@ impl Chunks for Contents<'_> {
 }
 
 /// Returns the digest of a snapshot's object without reading a value file.
-pub(super) fn digest_of(entry: &Entry<'_>) -> u64 {
+fn digest_of(entry: &Entry<'_>) -> u64 {
     match entry.body {
         Body::Here(value) => Object { value, encoding: entry.encoding, version: entry.version }.digest(),
         Body::Stored(stored) => stored.digest,

@@ -1,15 +1,18 @@
 //! Merges the journals (write-ahead logs and snapshots) of stopped servers into one set of objects, for `star store salvage` and
 //! `star restore`. Values in value files are read one at a time.
 
-use std::{borrow::Cow, collections::BTreeMap, path::PathBuf};
+use std::{borrow::Cow, cell::OnceCell, collections::BTreeMap, path::PathBuf};
 
 use serde_json::json;
-use star::protocol::salvage::{Found, Loss, Merged, Source};
-use star_core::{key::Key, object::is_internal, store::Object};
-use star_objstore::journal::{Entry, Journal};
+use star::protocol::{
+    Recovered,
+    salvage::{Found, Loss, Merged, Source},
+};
+use star_core::{Version, key::Key, object::is_internal, store::Object};
+use star_objstore::journal::{Entry, Journal, SnapshotItem};
 
 use super::{
-    journal::{OfflineJournal, digest_of, open_error},
+    journal::{OfflineJournal, open_error},
     stored_object::{Chunks, StoredObject},
 };
 use crate::error::CliError;
@@ -50,24 +53,24 @@ impl Journals {
 
     /// Chooses the latest object of each key.
     pub(crate) fn merge(&self) -> Objects<'_> {
-        let mut merged = Merged::of(&self.sources);
+        let merged = Merged::of(&self.sources);
         let mut entries = Entries::new();
         for journal in self.opened.iter().map(OfflineJournal::journal) {
-            for entry in journal.salvage().flat_map(|(_, _, entries)| entries) {
-                let written = (entry.version, entry.modified());
-                merged.add_remnant_with_time(&entry.key, written, entry.encoding, digest_of(&entry));
-                entries.entry(entry.key.clone()).or_default().push((journal, entry));
-            }
-        }
-        for journal in self.opened.iter().map(OfflineJournal::journal) {
-            for entry in journal.objects().flat_map(|(_, entries)| entries).flatten() {
+            let damaged =
+                journal.damaged_snapshots().flat_map(|snapshot| snapshot.items).filter_map(|item| match item {
+                    SnapshotItem::Object(entry) | SnapshotItem::Scanned(entry) | SnapshotItem::Unconfirmed(entry) => {
+                        Some(entry)
+                    }
+                    _ => None,
+                });
+            for entry in journal.objects().flat_map(|(_, entries)| entries).flatten().chain(damaged) {
                 if merged.objects.get(&entry.key).is_some_and(|found| found.value.is_err()) {
                     let copies = entries.entry(entry.key.clone()).or_insert_with(|| Vec::with_capacity(1));
                     copies.push((journal, entry));
                 }
             }
         }
-        Objects { merged, entries }
+        Objects { merged, entries, journals: &self.opened, logged: OnceCell::new() }
     }
 }
 
@@ -78,8 +81,14 @@ fn stars_of(journals: &[OfflineJournal]) -> Result<u16, CliError> {
     clusters.dedup();
     match &clusters[..] {
         [(_, stars)] => Ok(*stars),
-        [] => Err(CliError::new("no journal has a readable record of its cluster")
-            .hint("add the journals of the cluster's other servers")),
+        [] => {
+            // The log loses its beginning only once every star has a snapshot.
+            let damaged = journals.iter().flat_map(|opened| opened.journal().salvage().map(|(star, ..)| star.0));
+            damaged.max().and_then(|last| last.checked_add(1)).ok_or_else(|| {
+                CliError::new("no journal has a readable record of its cluster")
+                    .hint("add the journals of the cluster's other servers")
+            })
+        }
         [(first, _), (second, _), ..] => {
             Err(CliError::new(format!("the journals belong to different clusters: {first} and {second}"))
                 .hint("name only those of one cluster; `star store stat DIR` shows the cluster"))
@@ -90,10 +99,16 @@ fn stars_of(journals: &[OfflineJournal]) -> Result<u16, CliError> {
 /// The snapshot entries that may hold each key's value.
 type Entries<'j> = BTreeMap<Key, Vec<(&'j Journal, Entry<'j>)>>;
 
+/// The values in the logs, by the key and version of their writes.
+type LoggedValues<'j> = BTreeMap<(Key, Version), Vec<&'j [u8]>>;
+
 /// The merged objects of some journals.
 pub(crate) struct Objects<'j> {
     pub(crate) merged: Merged<'j>,
     entries: Entries<'j>,
+    journals: &'j [OfflineJournal],
+    /// Collected when the first value is unreadable elsewhere.
+    logged: OnceCell<LoggedValues<'j>>,
 }
 
 impl<'j> Objects<'j> {
@@ -113,14 +128,30 @@ impl<'j> Objects<'j> {
     /// Reads a stored value from any journal that has an intact copy.
     fn value(&self, key: &Key, found: Found<'j>) -> Option<Cow<'j, [u8]>> {
         let Found { version, encoding, .. } = found;
-        match found.value {
-            Ok(value) => Some(Cow::Borrowed(value)),
-            Err(digest) => self.merged.copy_of(key, found, digest).or_else(|| {
-                let same = self.entries.get(key)?.iter().filter(|(_, entry)| entry.version == version);
-                let mut values = same.filter_map(|(journal, entry)| journal.value_of(entry).ok());
-                values.find(|value| Object { value, encoding, version }.digest() == digest)
-            }),
+        let digest = match found.value {
+            Ok(value) => return Some(Cow::Borrowed(value)),
+            Err(digest) => digest,
+        };
+        let is_intact = |value: &Cow<'j, [u8]>| Object { value, encoding, version }.digest() == digest;
+        let in_snapshots = || {
+            let same = self.entries.get(key)?.iter().filter(|(_, entry)| entry.version == version);
+            same.filter_map(|(journal, entry)| journal.value_of(entry).ok()).find(is_intact)
+        };
+        let in_logs = || {
+            let values = self.logged.get_or_init(|| self.logged_values()).get(&(key.clone(), version))?;
+            values.iter().map(|value| Cow::Borrowed(*value)).find(is_intact)
+        };
+        self.merged.copy_of(key, found, digest).or_else(in_snapshots).or_else(in_logs)
+    }
+
+    fn logged_values(&self) -> LoggedValues<'j> {
+        let mut logged = LoggedValues::new();
+        for (key, version, value) in
+            Recovered::logged_values(self.journals.iter().flat_map(|one| one.journal().batches()))
+        {
+            logged.entry((key, version)).or_default().push(value);
         }
+        logged
     }
 }
 

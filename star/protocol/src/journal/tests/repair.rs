@@ -2,6 +2,7 @@
 //! resuming and rejoining. Also tests rejoining with a full disk, or beside a slow one.
 
 mod references;
+mod snapshots;
 mod values;
 
 use star_core::{

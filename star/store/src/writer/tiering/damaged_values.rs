@@ -59,10 +59,6 @@ impl Faults {
         self.damaged.range::<str, _>((begin, Bound::Unbounded)).take(count).map(|key| Key::new(key.as_str())).collect()
     }
 
-    pub(super) fn mark_damaged(&mut self, key: &Key) {
-        self.damaged.insert(key.as_str().into());
-    }
-
     pub(super) fn mark_inaccessible(&mut self, key: &Key, cause: &str) {
         self.inaccessible.insert(key.as_str().into(), (cause.to_owned(), Clock.now() + INACCESSIBLE_FOR));
     }
@@ -88,6 +84,12 @@ impl Faults {
 }
 
 impl MappedStore {
+    /// Marks an evicted value as damaged, and searches this server's files for another copy.
+    pub(super) fn mark_damaged(&mut self, key: &Key, stored: Stored) {
+        self.tiering.faults.damaged.insert(key.as_str().into());
+        self.tiering.search.add(key, stored);
+    }
+
     /// Handles a damaged disk copy: it is rewritten if the value is in memory, and marked otherwise.
     pub(super) fn found_damaged(&mut self, key: &Key, block: Block) {
         if self.tiering.faults.is_damaged(key) {
@@ -99,7 +101,7 @@ impl MappedStore {
             self.store_value(block);
             return self.count_repair(key);
         }
-        self.tiering.faults.mark_damaged(key);
+        self.mark_damaged(key, self.location_of(block));
         let version = block.version(&self.memory);
         if let Some(value) = self.tiering.fetch_cache.get(key, version).map(<[u8]>::to_vec) {
             self.repair(key, version, &value);
@@ -177,7 +179,7 @@ impl MappedStore {
         self.copy_before_change(key);
         let is_changing = self.find(key).is_some_and(|(_, slot, block)| is_dirty(slot, block));
         self.publish_stub(key, block, (summary.version, modified), (stored, trailer), is_changing);
-        self.tiering.faults.mark_damaged(key);
+        self.mark_damaged(key, stored);
         Ok(())
     }
 }

@@ -89,7 +89,7 @@ impl MappedStore {
         self.publish_stub(key, stub, written, (stored, &trailer), dirty);
         self.set_placed(self.placed - 1);
         if !self.has_record(key, stored) {
-            self.tiering.faults.mark_damaged(key);
+            self.mark_damaged(key, stored);
         }
     }
 

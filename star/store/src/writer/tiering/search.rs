@@ -1,9 +1,11 @@
-//! Recovers a value of which no intact copy is known, by searching this server's value log files for its key and checksum.
+//! Recovers a damaged value from this server's own files, by searching them for its checksum.
 //!
-//! This applies to objects that another server could only send as damaged. This server may still have their bytes, if it has lost the
-//! snapshot that referenced them. No value file is removed until the search has ended.
+//! The write-ahead log may still have the value. An object without a location may also be in a value file, if this server has lost the
+//! snapshot that referenced it. No value file is removed until the search has ended.
 
-use star_core::Key;
+use std::collections::BTreeSet;
+
+use star_core::{Key, store::REFERENCED_BYTES_MIN};
 
 use super::Disk;
 use crate::{
@@ -13,42 +15,50 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(super) struct Search {
-    queued: Vec<Key>,
-    is_in_flight: bool,
+    queued: BTreeSet<Key>,
+    in_flight: BTreeSet<Key>,
 }
 
 impl Search {
-    /// Queues a key if its value has no location.
+    /// Queues a key whose value is damaged, unless only another server can have a copy.
     pub(super) fn add(&mut self, key: &Key, stored: Stored) {
-        self.queued.extend((stored.spot.file == 0).then(|| key.clone()));
+        let may_be_logged = (stored.value_bytes as usize) < REFERENCED_BYTES_MIN;
+        self.queued.extend((may_be_logged || stored.spot.file == 0).then(|| key.clone()));
     }
 
     pub(super) fn is_pending(&self) -> bool {
-        self.is_in_flight || !self.queued.is_empty()
+        !self.in_flight.is_empty() || !self.queued.is_empty()
     }
 }
 
 impl MappedStore {
     /// Returns whether a pending search may still find a key's value. This implements [`star_core::store::Store::is_searching_for`].
     pub(in crate::writer) fn awaits_search(&self, key: &Key) -> bool {
-        self.tiering.search.is_pending() && self.disk_copy(key).is_some_and(|(_, stored)| stored.spot.file == 0)
+        let Search { queued, in_flight } = &self.tiering.search;
+        (queued.contains(key) || in_flight.contains(key)) && self.tiering.faults.is_damaged(key)
     }
 
     /// Handles the result of a search, or starts the next one.
     pub(super) fn search_values(&mut self) {
         let Disk::IoPool(io_pool) = &self.tiering.disk else { return };
-        if self.tiering.search.is_in_flight {
+        if !self.tiering.search.in_flight.is_empty() {
             let Some(results) = io_pool.take_searched() else { return };
-            self.tiering.search.is_in_flight = false;
-            results.iter().filter(|read| read.stored.spot.file > 0).for_each(|read| self.set_found_location(read));
+            self.tiering.search.in_flight.clear();
+            for read in &results {
+                let value = read.value.as_deref().unwrap_or_default();
+                if !self.repair(&read.key, read.version, value) && read.stored.spot.file > 0 {
+                    self.set_found_location(read);
+                }
+            }
             return;
         }
         let request = |key: &Key| {
-            let (block, stored) = self.disk_copy(key).filter(|(_, stored)| stored.spot.file == 0)?;
+            let (block, stored) = self.disk_copy(key).filter(|_| self.tiering.faults.is_damaged(key))?;
             Some(ValueRead::new(key.clone(), block.version(&self.memory), block.told_encoding(), stored))
         };
         let wanted: Vec<ValueRead> = self.tiering.search.queued.iter().filter_map(request).collect();
-        self.tiering.search = Search { queued: Vec::new(), is_in_flight: !wanted.is_empty() };
+        let in_flight = wanted.iter().map(|read| read.key.clone()).collect();
+        self.tiering.search = Search { queued: BTreeSet::new(), in_flight };
         if !wanted.is_empty() {
             io_pool.search(wanted);
         }

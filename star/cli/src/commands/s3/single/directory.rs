@@ -9,8 +9,9 @@ use std::{
 };
 
 use star_core::{Clock, security::KeyFolder};
+use tracing::warn;
 
-use super::{AdminKey, TemporaryDirectory};
+use super::{AdminKey, Consent, TemporaryDirectory};
 use crate::{atomic_file::AtomicFile, error::CliError};
 
 pub(in crate::commands::s3) const KEY_FILE: &str = "client.key";
@@ -36,12 +37,12 @@ impl DataDirectory {
     pub(super) fn temporary() -> Result<Self, CliError> {
         let temporary = TemporaryDirectory::create(&std::env::temp_dir())?;
         fs::set_permissions(temporary.path(), Permissions::from_mode(0o700))?;
-        let opened = Self::open(temporary.path())?;
+        let opened = Self::open(temporary.path(), Consent::None)?;
         Ok(Self { _temporary: Some(temporary), ..opened })
     }
 
     /// Creates the directory if necessary, and locks it.
-    pub(super) fn open(path: &Path) -> Result<Self, CliError> {
+    pub(super) fn open(path: &Path, consent: Consent) -> Result<Self, CliError> {
         let failed = |error| {
             CliError::new(format!("cannot use the data directory {}: {error}", path.display()))
                 .hint("give --data a directory that this user can write")
@@ -50,7 +51,13 @@ impl DataDirectory {
         create_private(&path).map_err(failed)?;
         let has = |name: &&str| path.join(name).symlink_metadata().is_ok();
         let names = [CONFIG_FILE, KEY_FILE, KEY_FOLDER, NEW_KEY_FOLDER, GENERATED_KEY, JOURNAL, CONTROL, ".minio.sys"];
-        if let Some(name) = names.into_iter().find(has).filter(|_| !has(&MARKER)) {
+        // Another program's directory has no journal at this place.
+        let has_lost_marker = !has(&MARKER) && has(&"journal/s3/a") && has(&KEY_FILE);
+        if has_lost_marker && consent == Consent::None {
+            return Err(CliError::new(format!("{} is missing", path.join(MARKER).display()))
+                .hint("if `star s3 --single` created this directory, start once with --repair"));
+        }
+        if let Some(name) = names.into_iter().find(has).filter(|_| !has(&MARKER) && !has_lost_marker) {
             let why = format!("{} exists, and `star s3 --single` did not create it", path.join(name).display());
             return Err(CliError::usage(why).hint("give --data a new or empty directory"));
         }
@@ -83,41 +90,65 @@ impl DataDirectory {
     /// Returns the path of the key folder. The first start creates it atomically.
     pub(super) fn key_folder(&self) -> Result<PathBuf, CliError> {
         let path = self.path.join(KEY_FOLDER);
+        if !KeyFolder::new(&path).exists() {
+            self.prepare_key_folder()?;
+            self.install_key_folder()?;
+        }
+        Ok(path)
+    }
+
+    /// Creates a key folder under a temporary name, and returns its path.
+    pub(super) fn prepare_key_folder(&self) -> Result<PathBuf, CliError> {
         let new = self.path.join(NEW_KEY_FOLDER);
-        if KeyFolder::new(&path).exists() {
-            return Ok(path);
-        }
-        if self.is_initialized() {
-            return Err(CliError::new(format!("the key folder {} is missing", path.display()))
-                .hint("restore it from a copy of the data directory"));
-        }
         if new.exists() {
             fs::remove_dir_all(&new)?;
         }
         KeyFolder::new(&new).create("s3.star.internal", None)?;
-        fs::rename(new, &path)?;
-        File::open(&self.path)?.sync_all()?;
-        Ok(path)
+        Ok(new)
+    }
+
+    /// Gives the prepared key folder its name.
+    pub(super) fn install_key_folder(&self) -> io::Result<()> {
+        fs::rename(self.path.join(NEW_KEY_FOLDER), self.path.join(KEY_FOLDER))?;
+        File::open(&self.path)?.sync_all()
+    }
+
+    /// Moves a file or folder to `<name>.damaged-N` in this directory, and returns that path. `None` if it does not exist.
+    pub(super) fn set_aside(&self, path: &Path, name: &str) -> Result<Option<PathBuf>, CliError> {
+        let mut names = (1..u32::MAX).map(|number| self.path.join(format!("{name}.damaged-{number}")));
+        let kept = names.find(|kept| kept.symlink_metadata().is_err()).filter(|_| path.symlink_metadata().is_ok());
+        let Some(kept) = kept else { return Ok(None) };
+        fs::rename(path, &kept).and_then(|()| File::open(&self.path)?.sync_all()).map_err(|error| {
+            CliError::new(format!("cannot move {} to {}: {error}", path.display(), kept.display()))
+                .hint("move it away yourself, and start again")
+        })?;
+        Ok(Some(kept))
     }
 
     /// Returns the S3 key that an earlier start has generated, or generates and saves one.
-    pub(super) fn generated_key(&self) -> Result<AdminKey, CliError> {
+    pub(super) fn generated_key(&self, consent: Consent) -> Result<AdminKey, CliError> {
         let path = self.path.join(GENERATED_KEY);
         match fs::read(&path) {
-            // The parser's error is dropped, because it may quote the secret.
-            Ok(bytes) => serde_json::from_slice(&bytes)
-                .ok()
-                .filter(|key: &AdminKey| !key.id.is_empty() && !key.secret.expose().is_empty())
-                .ok_or_else(|| {
-                    CliError::new(format!("{} is damaged", path.display())).hint("remove it to get a new key")
-                }),
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                let key = AdminKey::generate()?;
-                self.write(GENERATED_KEY, &serde_json::to_vec_pretty(&key)?)?;
-                Ok(key)
+            Ok(bytes) => {
+                // The parser's error is dropped, because it may quote the secret.
+                let key = serde_json::from_slice::<AdminKey>(&bytes).ok();
+                if let Some(key) = key.filter(|key| !key.id.is_empty() && !key.secret.expose().is_empty()) {
+                    return Ok(key);
+                }
+                if consent == Consent::None {
+                    return Err(CliError::new(format!("{} is damaged", path.display())).hint(
+                        "restore it from a copy of the data directory, or start once with --repair to get a new key",
+                    ));
+                }
+                self.set_aside(&path, GENERATED_KEY)?;
+                warn!("{} was damaged: S3 clients need the new key", path.display());
             }
-            Err(error) => Err(CliError::new(format!("cannot read {}: {error}", path.display()))),
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(CliError::new(format!("cannot read {}: {error}", path.display()))),
         }
+        let key = AdminKey::generate()?;
+        self.write(GENERATED_KEY, &serde_json::to_vec_pretty(&key)?)?;
+        Ok(key)
     }
 
     /// Replaces a file atomically. Only its owner can read it.

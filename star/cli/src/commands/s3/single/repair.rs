@@ -1,0 +1,170 @@
+//! Checks the data directory of `--single` before its server starts, and repairs it if the operator asks for that.
+//!
+//! A repair never changes the journal, and deletes nothing: what it replaces stays in the directory as `NAME.damaged-N`.
+
+use std::{path::Path, time::Duration};
+
+use star_control::{
+    ClusterState, Versioned,
+    agent::check_rollback,
+    plan::{RecoveryRequest, plan_recovery},
+    plane::Revision,
+};
+use star_core::{Clock, cluster::ServerInfo, config::Config, security::ServerMode};
+use star_objstore::journal::has_recoverable_data;
+use star_raft::{Member, RaftOptions, StartError, recovery};
+use tracing::warn;
+
+use super::{DataDirectory, config::SERVER_NAME, key_folder::KeyDamage};
+use crate::{commands::store::journal::OfflineJournal, error::CliError};
+
+/// What the operator allows a start to do. Each level includes the one before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::commands::s3) enum Consent {
+    /// Damage stops the start.
+    None,
+    /// Damaged keys and control files are replaced. No object is lost.
+    Repair,
+    /// The server continues with the readable objects of a damaged journal.
+    LoseObjects,
+}
+
+/// The next step after damage outside the journal.
+pub(super) const REPAIR_HINT: &str = "restore it from a copy of the data directory, or start once with --repair. That keeps all objects and the \
+     damaged files, but keys from `star keys add` may have to be added again";
+
+/// The next step after damage to the journal.
+pub(super) const LOSE_OBJECTS_HINT: &str = "put the journal's files back, or restore the data directory from a copy. If they are gone, start once with \
+     --lose-objects: that serves the readable objects, and keeps the damaged files";
+
+/// What the control plane's file has.
+#[derive(Default)]
+struct Stored {
+    cluster: Option<(Revision, ClusterState)>,
+    client_keys: Option<Versioned>,
+}
+
+/// Fails if the directory is damaged, unless `consent` allows the repair.
+pub(super) fn check(config: &Config, data: &DataDirectory, consent: Consent) -> Result<(), CliError> {
+    let journal = config.journal_directory().join(&config.cluster.name).join(SERVER_NAME);
+    let has_journal = has_recoverable_data(&journal);
+    if !has_journal && !data.is_initialized() {
+        return Ok(());
+    }
+    if !has_journal && consent < Consent::LoseObjects {
+        return Err(CliError::new(format!("the journal {} is missing", journal.display())).hint(LOSE_OBJECTS_HINT));
+    }
+    let options = raft_options(config);
+    let control = options.directory.display();
+    let stored = read_control(&options)?;
+    let client_keys = stored.as_ref().ok().and_then(|stored| stored.client_keys.as_ref());
+    let key_damage = KeyDamage::find(data, client_keys.map(|found| &found.value[..]))?;
+    if let Some(damage) = key_damage.as_ref().filter(|_| consent == Consent::None) {
+        return Err(CliError::new(damage.to_string()).hint(REPAIR_HINT));
+    }
+    let has_cluster = stored.as_ref().is_ok_and(|stored| stored.cluster.is_some());
+    if has_cluster && consent == Consent::None {
+        return Ok(()); // The server finds out whether the file is an older copy. That saves a second read of the journal.
+    }
+    let recorded = if has_journal { recorded_cluster(&journal, config)? } else { None };
+    let problem = match (&stored, &recorded) {
+        (Err(why), _) => Some(why.clone()),
+        (Ok(Stored { cluster: Some((_, state)), .. }), Some(recorded)) => {
+            check_rollback(Some(state), recorded).err().map(|_| "it is older than the journal".to_owned())
+        }
+        (Ok(Stored { cluster: None, .. }), Some(_)) => Some("it is missing, or has no record of the server".to_owned()),
+        (Ok(Stored { cluster: None, .. }), None) if data.is_initialized() => Some("it is missing".to_owned()),
+        (Ok(_), None) => None,
+    };
+    if let Some(why) = &problem {
+        let error = CliError::new(format!("the control directory {control} is damaged: {why}"));
+        if recorded.is_none() && consent < Consent::LoseObjects {
+            return Err(error
+                .context("the journal has no readable record of the server either")
+                .hint(LOSE_OBJECTS_HINT));
+        }
+        if consent == Consent::None {
+            return Err(error.hint(REPAIR_HINT));
+        }
+    }
+
+    let Stored { cluster, client_keys } = stored.unwrap_or_default();
+    let loses_client_keys = client_keys.is_some() && key_damage.as_ref().is_some_and(|damage| !damage.is_secret_intact);
+    if problem.is_some() || loses_client_keys {
+        let document = match problem {
+            Some(_) => recorded.map(|recorded| recovered_document(config, recorded)),
+            None => cluster.map(|(revision, state)| Versioned { revision, value: state.encode() }),
+        };
+        rebuild_control(&options, data, document, client_keys.is_some() && !loses_client_keys)?;
+    }
+    key_damage.map_or(Ok(()), |damage| damage.repair(data))
+}
+
+fn raft_options(config: &Config) -> RaftOptions {
+    let directory = config.control_directory().join(&config.cluster.name).join(SERVER_NAME);
+    let members = vec![Member::new(SERVER_NAME, &config.cluster.servers[0].addr)];
+    let ttl = Duration::from_millis(config.control.lease_ttl_ms);
+    RaftOptions::new(&config.cluster.name, SERVER_NAME, members, directory, ttl)
+}
+
+/// Reads the control plane's file. The inner error says why it is damaged.
+fn read_control(options: &RaftOptions) -> Result<Result<Stored, String>, CliError> {
+    if !recovery::exists(options) {
+        return Ok(Ok(Stored::default()));
+    }
+    let stored = match recovery::read(options) {
+        Ok(stored) => stored,
+        Err(StartError::Damaged { why, .. }) => return Ok(Err(why)),
+        Err(StartError::OtherPlane { .. }) => return Ok(Err("it belongs to another server".to_owned())),
+        Err(StartError::Store { path, why }) => {
+            return Err(CliError::new(format!("cannot use {}: {why}", path.display()))
+                .hint("check that its disk has free space, and that this user can write it"));
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let cluster = stored.document.map(|found| Ok((found.revision, ClusterState::decode(&found.value)?)));
+    Ok(cluster.transpose().map(|cluster| Stored { cluster, client_keys: stored.client_keys }))
+}
+
+/// Returns the latest state of the cluster that the journal has.
+fn recorded_cluster(journal: &Path, config: &Config) -> Result<Option<ClusterState>, CliError> {
+    let recorded = OfflineJournal::new(journal)?.metadata()?.cluster;
+    match recorded.as_ref().map(|state| state.stars.len()).filter(|stars| *stars != usize::from(config.cluster.stars)) {
+        Some(stars) => Err(CliError::usage(format!("the data directory was created with {stars} stars"))
+            .hint(format!("add `--set cluster.stars={stars}`"))),
+        None => Ok(recorded),
+    }
+}
+
+/// Returns the cluster document with which the server continues from its journal, as after `star server recover`.
+fn recovered_document(config: &Config, recorded: ClusterState) -> Versioned {
+    let mut request = RecoveryRequest::default();
+    request.survivors = vec![ServerInfo::new(SERVER_NAME, &config.cluster.servers[0].addr)];
+    request.writers = config.server.writers;
+    request.now_ms = Clock.unix_ms();
+    request.recorded = vec![recorded];
+    let plan = plan_recovery(&request.recorded[0], Revision::ABSENT, &request);
+    Versioned { revision: plan.revision, value: plan.state.encode() }
+}
+
+/// Replaces the control plane's file by one with this cluster document. Without a document, the server creates a new cluster.
+fn rebuild_control(
+    options: &RaftOptions,
+    data: &DataDirectory,
+    document: Option<Versioned>,
+    keeps_client_keys: bool,
+) -> Result<(), CliError> {
+    let parent = options.directory.parent().unwrap_or(data.path());
+    // Without this file, the server would accept connections without a key until it has read the new control plane.
+    ServerMode::Required.save(&ServerMode::path(parent, SERVER_NAME))?;
+    if let Some(document) = document.clone().filter(|_| keeps_client_keys) {
+        let kept = recovery::rewrite(options, document, &[SERVER_NAME.to_owned()])?;
+        warn!(kept = %kept.display(), "the control directory was rebuilt. Its client keys are older too: check them with `star keys list`");
+        return Ok(());
+    }
+    let kept = data.set_aside(&options.directory, "control")?;
+    document.map_or(Ok(()), |document| recovery::create(options, document))?;
+    let kept = kept.as_deref().unwrap_or(Path::new("nothing")).display();
+    warn!(%kept, "the control directory was rebuilt. Add the keys from `star keys add` again, or import them with `star keys import`");
+    Ok(())
+}

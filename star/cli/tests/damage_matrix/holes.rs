@@ -1,0 +1,58 @@
+//! Test helper of the damage matrix: writes zeros over a part of a file at every server, at different objects or at the same ones.
+
+use std::{collections::BTreeSet, fs, os::unix::fs::FileExt};
+
+use crate::damage_matrix::{
+    cell::{Cell, Extent, File, When},
+    damage::{Damage, Loss, Target, number_of, targets},
+    template::Template,
+};
+
+const BLOCK: usize = 4096;
+
+/// Holes at different objects stay this far apart: a hole in a log costs the whole batches that it touches.
+const DISTANCE: usize = 32 << 10;
+
+/// Returns the writes whose values begin within these bytes.
+fn writes_between(target: &Target, start: usize, end: usize) -> impl Iterator<Item = u32> {
+    let first = target.writes.partition_point(|(at, _)| *at < start);
+    target.writes[first..].iter().take_while(move |(at, _)| *at < end).map(|(_, write)| *write)
+}
+
+pub(crate) fn inflict(template: &Template, cell: Cell, seed: u64, hole_bytes: usize) -> Damage {
+    let is_current = |write: &u32| template.objects[&template.writes[*write as usize]].write == *write;
+    let mut damage = Damage::default();
+    let mut lost = BTreeSet::new();
+    for server in 0..usize::from(cell.servers) {
+        let targets = targets(template, cell.file, server);
+        let mut places: Vec<(&Target, usize)> = Vec::new();
+        for target in &targets {
+            let last = target.writes.last().map_or(0, |(at, _)| at.saturating_sub(hole_bytes));
+            places.extend((2 * BLOCK..last).step_by(BLOCK.max(hole_bytes / 16)).map(|start| (target, start)));
+        }
+        // A running server may just have freed its older logs.
+        assert!(
+            !places.is_empty() || (cell.file, cell.when) == (File::OlderLog, When::Running),
+            "server {server} has no such file"
+        );
+        let first = (cell.random(seed) as usize >> 8) % places.len().max(1);
+        places.rotate_left(first);
+        let best = places.iter().min_by_key(|(target, start)| {
+            let inside = || writes_between(target, *start, start + hole_bytes);
+            let near = writes_between(target, start.saturating_sub(DISTANCE), start + hole_bytes + DISTANCE);
+            let misfits = match cell.extent {
+                Extent::AllSame if server > 0 => inside().filter(|write| !lost.contains(write)).count(),
+                _ => near.filter(|write| lost.contains(write)).count(),
+            };
+            (!inside().any(|write| is_current(&write)), misfits)
+        });
+        let Some((target, start)) = best else { continue };
+        if let Ok(file) = fs::File::options().write(true).open(&target.path) {
+            file.write_all_at(&vec![0; hole_bytes], *start as u64).expect("a hole");
+        }
+        let writes: BTreeSet<u32> = writes_between(target, *start, start + hole_bytes).collect();
+        lost.extend(writes.iter().copied());
+        damage.losses.insert(server, Loss { writes, star: number_of(&target.path, "star-"), end_from: None });
+    }
+    damage
+}
