@@ -9,7 +9,7 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     replication::requests::{Asker, NewWrite, Operation, charged_bytes},
-    store::{Hint, Modified, Place, Store, StoredEncoding},
+    store::{Hint, Modified, NoSpace, Place, Store, StoredEncoding},
 };
 
 use super::{
@@ -417,7 +417,12 @@ fn place<S: Store, E: Effects<Message>>(
     value: &Bytes,
     allowance: Allowance,
 ) -> Result<Place, ResponseBody> {
-    let placed = cx.store.place_value(key, encoding, value);
+    // A burst of writes that the leader would refuse must not occupy the reserve meanwhile.
+    let placed = if cx.store.keeps_reserve() {
+        cx.store.place_value(key, encoding, value)
+    } else {
+        Err(NoSpace { wanted_bytes: value.len() as u64, free_bytes: 0 })
+    };
     match placed.or_else(|refusal| allowance.place_after(refusal, cx.store, (key, encoding, value.len()), value)) {
         Ok(place) => Ok(place),
         Err(full) => {

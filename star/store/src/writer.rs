@@ -279,7 +279,7 @@ impl Store for MappedStore {
     }
 
     fn keeps_reserve(&self) -> bool {
-        self.leaves_free(self.memory_reserve())
+        self.leaves_free(self.memory_reserve()) || self.leaves_enough_for_few_objects()
     }
 
     fn has_reserve_for(&self, value_bytes: usize) -> bool {

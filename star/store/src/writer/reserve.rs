@@ -58,6 +58,13 @@ impl MappedStore {
         self.free_bytes() + in_flight >= bytes + self.allocator.stranded_bytes()
     }
 
+    /// Returns whether a store with few objects has a sufficient reserve: no copy of an old version is larger than all of them.
+    #[cold]
+    pub(super) fn leaves_enough_for_few_objects(&self) -> bool {
+        let object_bytes = self.allocator.used_bytes().saturating_sub(self.arriving_bytes() + self.rooms.bytes().0);
+        !self.tiering.has_evicted() && self.leaves_free(object_bytes + self.memory_reserve() / RECORDS_DIVISOR)
+    }
+
     /// Returns the bytes of the large values that are placed.
     fn arriving_bytes(&self) -> u64 {
         self.arriving.places().map(|place| self.block_of(Place(place)).shape.value_bytes() as u64).sum()
