@@ -49,6 +49,17 @@ async fn fill(client: &StarClient, sizes: &[usize]) {
     }
 }
 
+/// Like [`fill`], and also uses the space that writes in flight have held. Unlike `set`, `put` waits for that.
+async fn fill_memory(client: &StarClient, sizes: &[usize]) {
+    fill(client, sizes).await;
+    let mut number = 0;
+    while is_accepted(
+        client.put(&format!("fill/last/{number}"), vec![1; 900], WriteOptions::default(), Condition::Always).await,
+    ) {
+        number += 1;
+    }
+}
+
 async fn wait_until_writes_are_accepted(client: &StarClient) {
     let deadline = Clock.now() + TIMEOUT;
     while !is_accepted(client.set("new", vec![2; 10_000]).await) {
@@ -86,7 +97,7 @@ fn every_member_keeps_a_memory_reserve_also_after_a_restart() {
     block_on(async {
         let client = connect(&place.addrs).await;
         client.set("old", old.clone()).await.expect("a write");
-        fill(&client, &[MIB, 30_000, 500]).await;
+        fill_memory(&client, &[MIB, 30_000, 900]).await;
         for addr in &place.addrs {
             delete_a_version(&connect(std::slice::from_ref(addr)).await, "current", &old).await;
         }
@@ -118,7 +129,7 @@ fn a_full_index_has_a_bounded_reserve_that_a_new_member_can_copy() {
     block_on(async {
         let client = connect(&place.addrs).await;
         client.set("old", old.clone()).await.expect("a write");
-        fill(&client, &[10]).await;
+        fill_memory(&client, &[10]).await;
         delete_a_version(&client, "current", &old).await;
         let mut records = 0;
         while is_accepted(client.put(&format!("fill/{records}"), "", from_reserve(), Condition::Always).await) {
