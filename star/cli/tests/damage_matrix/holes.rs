@@ -20,7 +20,9 @@ fn writes_between(target: &Target, start: usize, end: usize) -> impl Iterator<It
 }
 
 pub(crate) fn inflict(template: &Template, cell: Cell, seed: u64, hole_bytes: usize) -> Damage {
-    let is_current = |write: &u32| template.objects[&template.writes[*write as usize]].write == *write;
+    // A snapshot's parity can look like a value with any number.
+    let is_current =
+        |write: &u32| template.writes.get(*write as usize).is_some_and(|key| template.objects[key].write == *write);
     let mut damage = Damage::default();
     let mut lost = BTreeSet::new();
     for server in 0..usize::from(cell.servers) {
