@@ -232,7 +232,7 @@ fn journals_give_whole_objects_and_name_one_with_a_damaged_chunk() {
     assert_eq!(objects(&new), rest);
     let salvaged = place.run(&["store", "salvage", JOURNAL, "saved.bak", "--json"]).expect(1).json();
     assert_eq!((&salvaged["objects"], &salvaged["unreadable_keys"]), (&json!(3), &json!(["large"])));
-    restore("saved.bak", 0);
+    assert!(restore("saved.bak.incomplete-1", 1).contains("not in the backup: \"large\""));
     assert_eq!(objects(&new), rest);
 
     let _server = Cluster::serve_with(&place, small_files);

@@ -66,11 +66,15 @@ fn damage(place: &Place, journal: &str, prefix: &str, key: &str) {
 #[track_caller]
 fn salvage(place: &Place, code: i32, objects: &Objects) -> Value {
     let args = [&["store", "salvage", "--json"][..], &JOURNALS, &["saved.bak"]].concat();
+    let path = place.path().join("saved.bak");
+    let earlier = fs::read(&path).ok().filter(|_| code != 0);
     let report = place.run(&args).expect(code).json();
+    assert!(earlier.is_none_or(|bytes| fs::read(&path).ok() == Some(bytes)), "an incomplete backup replaces no file");
     assert_eq!(report["objects"], objects.len(), "{report}");
     let new = Place::new(1);
     let _server = Cluster::serve(&new);
-    new.run(&["restore", place.path().join("saved.bak").to_str().expect("UTF-8")]).expect(0);
+    let file = place.path().join(report["file"].as_str().expect("a name"));
+    new.run(&["restore", file.to_str().expect("UTF-8")]).expect(code);
     let client = connect(&new);
     let keys = new.run(&["ls"]).expect(0).stdout;
     let read = |key: &str| client.get(key).expect("an answer").expect("an object").value.to_vec();

@@ -28,7 +28,7 @@ Example:
 Name the journals of all servers: each fills gaps in the others, and a single one may lack later writes.
 The servers must be stopped. The journals are not changed. The backup can include writes that were still in flight.
 Where a write is missing, the backup may lack its key, have an older value, or have a deleted object.
-Exit code 1: something is or may be missing. The backup is still written.";
+Exit code 1: something is or may be missing. The backup is still written, but it replaces no file.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -56,12 +56,15 @@ pub(super) fn run(global: &GlobalArgs, args: &SalvageArgs) -> CliResult {
     check_target(args)?;
     let journals = Journals::open(&args.directories)?;
     let objects = journals.merge();
-    let mut report = Report { skipped: journals.skipped.clone(), ..Report::default() };
-    write(&args.file, &objects, &mut report).map_err(|error| {
+    let losses = objects.merged.losses.clone();
+    let mut report = Report { losses, skipped: journals.skipped.clone(), ..Report::default() };
+    let other_file = write(&args.file, &objects, &mut report).map_err(|error| {
         CliError::new(format!("cannot write {}: {error}", args.file.display())).hint("name a file on a healthy disk")
     })?;
-    report.losses = objects.merged.losses;
-    report.print(global, &args.file)?;
+    if other_file.is_some() {
+        output::note(format!("{} is unchanged, because an incomplete backup replaces no file", args.file.display()));
+    }
+    report.print(global, other_file.as_ref().unwrap_or(&args.file))?;
     Ok(if report.is_complete() { Exit::Done } else { Exit::Error })
 }
 
@@ -78,7 +81,9 @@ fn check_target(SalvageArgs { directories, file }: &SalvageArgs) -> Result<(), C
 }
 
 /// Writes the backup. It holds one value from the value files in memory at a time.
-fn write(path: &Path, objects: &Objects<'_>, report: &mut Report) -> io::Result<()> {
+///
+/// Returns the backup's name if that is not `path`.
+fn write(path: &Path, objects: &Objects<'_>, report: &mut Report) -> io::Result<Option<PathBuf>> {
     let mut writer = Writer::new(BufWriter::new(AtomicFile::create(path)?))?;
     for (key, object) in objects.iter() {
         match object {
@@ -86,10 +91,20 @@ fn write(path: &Path, objects: &Objects<'_>, report: &mut Report) -> io::Result<
                 report.objects += 1;
                 report.value_bytes += object.info.size;
             }
-            _ => report.unreadable.push(key.as_str().to_owned()),
+            _ => {
+                writer.omit(key.as_str(), "no journal had a readable value")?;
+                report.unreadable.push(key.as_str().to_owned());
+            }
         }
     }
-    writer.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?.finish()
+    for line in report.losses.iter().flat_map(loss_lines) {
+        writer.gap(&format!("the salvaged journals were incomplete ({line})"))?;
+    }
+    for why in &report.skipped {
+        writer.gap(&format!("a journal was skipped ({why})"))?;
+    }
+    let file = writer.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?;
+    if report.is_complete() { file.finish().map(|()| None) } else { file.finish_without_replacing("incomplete") }
 }
 
 /// Writes an object. Returns false if one of its chunks is unreadable.
