@@ -41,7 +41,7 @@ impl Attributes {
     /// The limit of [`Self::bytes`]. Attributes always stay in the servers' memory.
     pub const BYTES_MAX: usize = 8 << 10;
 
-    /// The name of the metadata entry in which the S3 gateway keeps an object's ETag, version id and lock.
+    /// The name of the metadata entry in which the S3 gateway keeps an object's entity tag, version id and lock.
     ///
     /// Servers drop it from the writes of keys without admin rights. Leave it out when you copy attributes to another object.
     pub const S3_ENTRY: &str = "s3:";

@@ -29,8 +29,8 @@ pub(crate) fn inflict(template: &Template, cell: Cell, seed: u64, hole_bytes: us
         let targets = targets(template, cell.file, server);
         let mut places: Vec<(&Target, usize)> = Vec::new();
         for target in &targets {
-            let last = target.writes.last().map_or(0, |(at, _)| at.saturating_sub(hole_bytes));
-            places.extend((2 * BLOCK..last).step_by(BLOCK.max(hole_bytes / 16)).map(|start| (target, start)));
+            let final_start = target.writes.last().map_or(0, |(at, _)| at.saturating_sub(hole_bytes));
+            places.extend((2 * BLOCK..final_start).step_by(BLOCK.max(hole_bytes / 16)).map(|start| (target, start)));
         }
         // A running server may just have freed its older logs.
         assert!(

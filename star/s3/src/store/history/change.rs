@@ -157,7 +157,7 @@ impl History<'_> {
             _ => {
                 let head = Head::after(self, plan).await?;
                 let written = store.write_record(&name.history(), &head, revision, space).await?;
-                Ok(written.map(|revision| (revision, Record::Head(head))))
+                Ok(written.map(|revision| (revision, Record::Head(Box::new(head)))))
             }
         }
     }

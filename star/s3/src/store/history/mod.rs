@@ -26,7 +26,7 @@ pub(super) enum Record {
     /// Format 1. A missing record counts as an empty list.
     List(List),
     /// Format 2.
-    Head(Head),
+    Head(Box<Head>),
 }
 
 impl Record {
