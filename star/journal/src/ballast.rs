@@ -17,7 +17,8 @@ const BYTES_FILE: Name = Name::Spare(0);
 /// The ballast grows and shrinks in steps of this fraction of a log file.
 const STEP_DIVISOR: u64 = 32;
 
-/// In steps: the least ballast, the most for log records, and the most for snapshots.
+/// In steps: what is taken back on a full disk, the ballast for log records, and the most for snapshots. Each start on a full disk
+/// costs a step, and the log must still take a chunk afterwards.
 const STEPS_MIN: u64 = 4;
 const STEPS_FOR_LOG: u64 = 8;
 const STEPS_MAX: u64 = 64;
@@ -83,10 +84,9 @@ impl Shared {
 
     fn keep_bytes(&self, volume: Volume) {
         let step = self.ballast_step();
-        let for_log = (STEPS_MIN + (self.backlog() + self.values.bytes()) / step).min(STEPS_FOR_LOG);
         let for_snapshots = (STEPS_MIN / 2 + self.gauges.expected_snapshot_bytes.load(Relaxed) / step).min(STEPS_MAX);
-        let wanted = for_log.max(for_snapshots) * step;
-        let excess = self.ballast.lock().bytes.saturating_sub(wanted.max(STEPS_FOR_LOG * step));
+        let wanted = STEPS_FOR_LOG.max(for_snapshots) * step;
+        let excess = self.ballast.lock().bytes.saturating_sub(wanted);
         if excess > 0 {
             self.shrink_ballast(excess);
         }

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use compact_str::CompactString;
 use star_control::ClusterState;
 use star_core::{
-    Clock, Epoch, ErrorCode, StarId, Time, Version,
+    Clock, Epoch, ErrorCode, Key, StarId, Time, Version,
     admission::{refuse_key, refuse_request_id, refuse_value},
     message::{Local, Notice, Position, Request, RequestBody, ResponseBody, SERVICE_LIST, TELL_SERVICE},
     protocol::Token,
@@ -106,6 +106,12 @@ struct Watcher {
     is_new: bool,
 }
 
+fn create_room(store: &mut MappedStore, key: &Key, encoding: Encoding, value_bytes: u64, lock: u16) -> ResponseBody {
+    let checked = store.check_space_for_room(value_bytes).map_err(RoomError::from);
+    let room = checked.and_then(|()| store.create_room(key, encoding, value_bytes, lock));
+    room.map_or_else(|error| refuse(&error), ResponseBody::Room)
+}
+
 impl LocalService<Node> for StoreService {
     fn ask(&mut self, now: Time, node: &mut Node, token: Token, question: Local) -> LocalOutcome {
         let (key_bytes_max, value_bytes_max) = (node.config().key_bytes_max, node.config().value_bytes_max);
@@ -116,10 +122,7 @@ impl LocalService<Node> for StoreService {
             Local::Create { key, encoding, value_bytes, lock } => {
                 let bytes = usize::try_from(value_bytes).unwrap_or(usize::MAX);
                 let refusal = refuse_key(&key, key_bytes_max).or_else(|| refuse_value(bytes, value_bytes_max));
-                refusal.unwrap_or_else(|| {
-                    let room = store.create_room(&key, encoding, value_bytes, lock);
-                    room.map_or_else(|error| refuse(&error), ResponseBody::Room)
-                })
+                refusal.unwrap_or_else(|| create_room(store, &key, encoding, value_bytes, lock))
             }
             Local::Seal { room, condition, request_id } => {
                 match refuse_request_id(&request_id)
@@ -137,8 +140,7 @@ impl LocalService<Node> for StoreService {
                 let refusal = refuse_key(&chunk.key, key_bytes_max).or_else(|| refuse_value(bytes, value_bytes_max));
                 refusal.unwrap_or_else(|| {
                     let key = chunk.run.chunk_key(chunk.index, chunk.key.star(stars), stars);
-                    let room = store.create_room(&key, Encoding::Raw, value_bytes, lock);
-                    room.map_or_else(|error| refuse(&error), ResponseBody::Room)
+                    create_room(store, &key, Encoding::Raw, value_bytes, lock)
                 })
             }
             Local::SealChunk { room, chunk } => match store.seal_room(room) {

@@ -2,7 +2,7 @@
 //!
 //! Placing a value ignores the reserve. The protocol asks afterwards whether the write may be accepted.
 
-use star_core::store::{Place, Store};
+use star_core::store::{NoSpace, Place, Store};
 
 use super::MappedStore;
 use crate::alloc::Allocator;
@@ -63,6 +63,16 @@ impl MappedStore {
     pub(super) fn leaves_enough_for_few_objects(&self) -> bool {
         let object_bytes = self.allocator.used_bytes().saturating_sub(self.arriving_bytes() + self.rooms.bytes().0);
         !self.tiering.has_evicted() && self.leaves_free(object_bytes + self.memory_reserve() / RECORDS_DIVISOR)
+    }
+
+    /// Fails if a room of this size would take some of the memory reserve. Its memory returns only some time after a refused write.
+    pub fn check_space_for_room(&mut self, value_bytes: u64) -> Result<(), NoSpace> {
+        let needed = value_bytes.saturating_add(self.memory_reserve());
+        if !self.leaves_free(needed) {
+            self.release_pinned();
+        }
+        let full = NoSpace { wanted_bytes: value_bytes, free_bytes: self.bytes_beside_reserve() };
+        if self.leaves_free(needed) { Ok(()) } else { Err(full) }
     }
 
     /// Returns the bytes of the large values that are placed.
