@@ -41,6 +41,8 @@ pub struct Summary {
     pub omitted: u64,
     /// The number of events because of which unknown objects may be missing.
     pub gaps: u64,
+    /// Whether the client's key may not read S3 records, so that the backup has no buckets and no versions.
+    pub lacks_records: bool,
 }
 
 impl Summary {
@@ -118,7 +120,11 @@ async fn copy_all<W: Write + Send + 'static>(
                 Ok(Some(page)) => page,
                 // A backup has what its key may read.
                 Err(error) if !error.has_code(ErrorCode::Forbidden) => return Err(error.into()),
-                Ok(None) | Err(_) => break,
+                Err(_) => {
+                    copier.summary.lacks_records = true;
+                    break;
+                }
+                Ok(None) => break,
             };
             page.retain(|entry| is_selected(&entry.key, &options.prefix));
             copier.copy_page(&page).await?;

@@ -78,7 +78,7 @@ fn restored(place: &Place, code: i32) -> Objects {
     place.run(&[&["store", "salvage"][..], &JOURNALS, &["saved.bak"]].concat()).expect(code);
     let new = Place::new(1);
     let _server = Cluster::serve(&new);
-    new.run(&["restore", place.path().join("saved.bak").to_str().expect("UTF-8")]).expect(0);
+    new.run(&["restore", place.path().join("saved.bak").to_str().expect("UTF-8")]).expect(code);
     read_all(&new)
 }
 

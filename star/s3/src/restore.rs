@@ -3,7 +3,11 @@
 //! A restore merges the versions of a backup with those of the cluster, and removes none. It needs three passes, each finished before the
 //! next: the roles [`Role::Bucket`], [`Role::Data`] and [`Role::Content`], then [`Role::Object`], and then [`Role::Versions`].
 
-use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -160,12 +164,42 @@ pub struct Merger {
     options: MergeOptions,
     /// `None` for a name without a versioned bucket.
     versioned: RefCell<BTreeMap<String, Option<Rc<Bucket>>>>,
+    missing: RefCell<MissingObjects>,
+}
+
+/// The keys whose objects a backup has lost.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct MissingObjects {
+    keys: BTreeSet<String>,
+    has_unknown_keys: bool,
+}
+
+impl MissingObjects {
+    const KEYS_MAX: usize = 100_000;
+
+    /// Adds a key, or with `None` any number of unknown keys.
+    pub fn add(&mut self, key: Option<&str>) {
+        match key.filter(|_| self.keys.len() < Self::KEYS_MAX) {
+            Some(key) => self.keys.extend([key.to_owned()]),
+            None => self.has_unknown_keys = true,
+        }
+    }
+
+    fn may_contain(&self, key: &str) -> bool {
+        self.has_unknown_keys || self.keys.contains(key)
+    }
 }
 
 impl Merger {
     /// Creates a merger for one restore.
     pub fn new(client: &StarClient, options: MergeOptions) -> Self {
-        Self { store: Store::new(client.clone()), options, versioned: RefCell::default() }
+        Self { store: Store::new(client.clone()), options, versioned: RefCell::default(), missing: RefCell::default() }
+    }
+
+    /// Says which objects the backup has lost. Any other key that has versions and no object was deleted by a native client.
+    pub fn set_missing(&self, missing: MissingObjects) {
+        self.missing.replace(missing);
     }
 
     /// Restores a record with the role [`Role::Bucket`].
@@ -201,10 +235,11 @@ impl Merger {
         }
         let merge = async |(name, mut entries): (Name, Vec<Entry>)| {
             entries.sort_by_key(|entry| std::cmp::Reverse(entry.position));
-            let mut ids = std::collections::BTreeSet::new();
+            let mut ids = BTreeSet::new();
             entries.retain(|entry| ids.insert(entry.id.clone()));
             let bucket = self.store.versioned_bucket(name.bucket(), self.options).await?;
-            let merged = self.store.merge_versions(&bucket, &name, &entries, self.options).await;
+            let may_be_lost = self.missing.borrow().may_contain(name.as_str());
+            let merged = self.store.merge_versions(&bucket, &name, &entries, may_be_lost, self.options).await;
             merged.map_err(|error| error.about(name.as_str()))
         };
         let keys = by_key.into_iter().filter(|(_, entries)| !entries.is_empty());

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from buckets import Bucket
-from checks import MIB, data, etag, refused
+from checks import MIB, data, etag, refused, wait_until
 from gateway import S3, TIMEOUT, Gateway, single
 
 
@@ -179,3 +179,34 @@ def test_a_damaged_version_costs_only_itself(tmp_path: Path) -> None:
             assert done.returncode == 1 and "is incomplete" in done.stderr, done.stderr
             assert f'version {version} of "vault/ledger" has no content' in done.stderr
             assert bodies(Bucket(gateway.client(), "vault"), "ledger") == [b"new"]
+
+
+def test_a_lost_current_object_is_no_delete(tmp_path: Path) -> None:
+    with single(tmp_path) as gateway:
+        bucket = Bucket.create(gateway.client(), "docs").set_versioning()
+        bucket.put("k", b"old")
+        bucket.put("k", b"<current>")
+        bucket.put("deleted")
+        gateway.star("del", "docs/deleted")
+        gateway.star("backup", "file")
+    # The key's own object comes before the version's content.
+    assert flip(tmp_path / "file", b"<current>")
+    with single(tmp_path) as gateway:
+        assert attempt(gateway, "restore", "file").returncode == 1
+        bucket = Bucket(gateway.client(), "docs")
+        assert bucket.keys() == ["k"] and bucket.read("k") == b"<current>"
+        assert bodies(bucket, "k") == [b"<current>", b"old"]
+
+
+def test_a_key_that_cannot_read_versions_replaces_no_backup_of_a_bucket(tmp_path: Path) -> None:
+    with single(tmp_path, "--data", "data") as gateway:
+        Bucket.create(gateway.client(), "docs").set_versioning().put("k")
+        gateway.star("backup", "file", "--bucket", "docs")
+        saved = (tmp_path / "file").read_bytes()
+        gateway.star("keys", "add", "reader", "--read", "docs/")
+        reader = ["--key-file", "reader.key", "backup"]
+        wait_until(lambda: attempt(gateway, *reader, "objects").returncode == 0)
+        assert "no S3 buckets or versions" in attempt(gateway, *reader, "objects", "--prefix", "docs/").stderr
+        failed = attempt(gateway, *reader, "file", "--bucket", "docs")
+        assert failed.returncode == 1 and "settings and versions" in failed.stderr
+        assert (tmp_path / "file").read_bytes() == saved

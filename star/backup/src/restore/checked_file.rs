@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use star_core::Version;
+use star_s3::restore::MissingObjects;
 
 use super::{Options, Pass, Restorer, Source, Value};
 use crate::{
@@ -20,6 +21,7 @@ pub struct CheckedFile<'a> {
     name: &'a str,
     on_progress: &'a dyn Fn(u64),
     highest_version: Version,
+    missing: MissingObjects,
     /// The objects of each pass.
     parts: [Part; Pass::ALL.len()],
 }
@@ -42,11 +44,24 @@ impl<'a> CheckedFile<'a> {
         on_progress: &'a dyn Fn(u64),
         on_flaw: &mut dyn FnMut(Flaw),
     ) -> Result<Self, Error> {
-        let mut file = Self { input, name, on_progress, highest_version: Version(0), parts: Default::default() };
+        let mut file = Self {
+            input,
+            name,
+            on_progress,
+            highest_version: Version(0),
+            missing: MissingObjects::default(),
+            parts: Default::default(),
+        };
         let mut reader = Reader::new(input, name)?;
         while let Some(item) = reader.next_item()? {
             match item {
-                Item::Flaw(flaw) => on_flaw(flaw),
+                Item::Flaw(flaw) => {
+                    // A missing end has no objects whose versions are in the file.
+                    if flaw.key().is_some() || matches!(flaw, Flaw::Gap(_) | Flaw::UnnamedRecords(_)) {
+                        file.missing.add(flaw.key());
+                    }
+                    on_flaw(flaw);
+                }
                 Item::Object(record) => {
                     on_progress(record.range.end);
                     file.highest_version = file.highest_version.max(record.header.info.version);
@@ -77,6 +92,7 @@ impl Part {
 
 impl Source for CheckedFile<'_> {
     async fn supply(&mut self, restorer: &mut Restorer<'_>) -> Result<(), Error> {
+        restorer.set_missing(&self.missing);
         let part = &self.parts[restorer.pass() as usize];
         let mut reader = Reader::new(self.input, self.name)?;
         let mut objects = 0;

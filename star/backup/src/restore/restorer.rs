@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use star_client::{ObjectInfo, StarClient};
 use star_core::{Clock, Version, object::OBJECTS_LEVEL};
-use star_s3::restore::{MergeOptions, Merger, Role, classify};
+use star_s3::restore::{MergeOptions, Merger, MissingObjects, Role, classify};
 use tokio::task::LocalSet;
 
 use super::{
@@ -101,6 +101,11 @@ impl<'a> Restorer<'a> {
     /// Returns whether the current call of [`Source::supply`] should add this key's object.
     pub fn wants(&self, key: &str) -> bool {
         self.options.pass_of(key) == Some(self.pass)
+    }
+
+    /// Says which objects the source has lost, so that their keys get their newest versions instead of delete markers.
+    pub fn set_missing(&self, missing: &MissingObjects) {
+        self.target.merger.iter().for_each(|merger| merger.set_missing(missing.clone()));
     }
 
     pub(super) fn pass(&self) -> Pass {

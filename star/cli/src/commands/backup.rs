@@ -135,6 +135,15 @@ where
     let written = backup::write(&client, &options, out, name, &mut on_event).await;
     progress.finish_and_clear();
     let (summary, out) = written.map_err(explain)?;
+    if summary.lacks_records {
+        let hint = "use an admin key, or one that may read everything";
+        if args.selection.bucket.is_some() {
+            return Err(CliError::new("the client key may not read the bucket's settings and versions").hint(hint));
+        }
+        output::note(format!(
+            "warning: the backup has no S3 buckets or versions, because the client key may not read them: {hint}"
+        ));
+    }
     if let Some(bucket) = args.selection.bucket.as_ref().filter(|_| summary.objects == 0 && summary.is_complete()) {
         let error = CliError::new(format!("there is no bucket {bucket:?}"));
         return Err(error.hint("check the name, and that the client key may read the bucket"));

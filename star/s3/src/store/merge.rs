@@ -133,11 +133,14 @@ impl Store {
     }
 
     /// Adds those of a key's `saved` entries that it lacks. They are in descending order.
+    ///
+    /// `may_be_lost` says that the backup may have lost the key's object.
     pub(crate) async fn merge_versions(
         &self,
         bucket: &Bucket,
         name: &Name,
         saved: &[Entry],
+        may_be_lost: bool,
         options: MergeOptions,
     ) -> Result<Vec<VersionOutcome>> {
         let mut outcomes = Vec::new();
@@ -146,6 +149,7 @@ impl Store {
             let add = async |history: &History<'_>| {
                 let mut merge = Merge::new(self, name, history, ceiling, options);
                 merge.add_all(batch).await?;
+                merge.change.keeps_object &= history.object.is_some() || !may_be_lost;
                 let change = if options.dry_run { Change::default() } else { merge.change };
                 Ok((change, (merge.outcomes, merge.ceiling)))
             };

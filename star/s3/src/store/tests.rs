@@ -188,7 +188,8 @@ async fn a_delayed_delete_spares_a_version_that_a_restore_has_brought_back() {
 
         fixture.store.client.put(&key, "two", content.options(), Condition::Always).await.unwrap();
         let bucket = fixture.bucket().await;
-        let outcomes = fixture.store.merge_versions(&bucket, &fixture.name, &saved, MergeOptions::default()).await;
+        let outcomes =
+            fixture.store.merge_versions(&bucket, &fixture.name, &saved, false, MergeOptions::default()).await;
         let statuses: Vec<_> = outcomes.unwrap().iter().map(|outcome| outcome.status).collect();
         assert_eq!(statuses, [VersionStatus::Restored, VersionStatus::Unchanged]);
         fixture.complete(revision, record).await;

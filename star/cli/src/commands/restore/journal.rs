@@ -16,6 +16,7 @@ use star_backup::{
 };
 use star_core::{Key, cluster::write_thread_paths};
 use star_objstore::journal::has_files;
+use star_s3::restore::MissingObjects;
 
 use super::unreadable;
 use crate::{
@@ -64,6 +65,7 @@ pub(super) struct JournalSource<'a> {
 
 impl Source for JournalSource<'_> {
     async fn supply(&mut self, restorer: &mut Restorer<'_>) -> Result<(), Error> {
+        restorer.set_missing(&self.report.missing_objects());
         // The iterator reads every value that it passes.
         let Some(last) = self.objects.merged.objects.keys().rfind(|key| restorer.wants(key.as_str())) else {
             return Ok(());
@@ -106,6 +108,15 @@ impl<'a> Report<'a> {
 
     pub(super) fn is_complete(&self) -> bool {
         self.merged.losses.is_empty() && self.unreadable.is_empty() && self.journals.skipped.is_empty()
+    }
+
+    fn missing_objects(&self) -> MissingObjects {
+        let mut missing = MissingObjects::default();
+        self.unreadable.iter().for_each(|key| missing.add(Some(key)));
+        if !self.merged.losses.is_empty() {
+            missing.add(None);
+        }
+        missing
     }
 
     /// Prints what is known before any value is read.
