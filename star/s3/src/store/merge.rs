@@ -209,7 +209,7 @@ impl<'a> Merge<'a> {
             let (version_id, status) = self.add(saved.clone(), is_copied).await?;
             self.outcomes.push(VersionOutcome { object: self.name.as_str().to_owned(), version_id, status });
         }
-        let Some((object, unrecorded)) = copy else { return Ok(()) };
+        let Some((object, unrecorded)) = copy else { return self.replace_outdated_copy().await };
         let is_same =
             |added: &Entry| added.id == unrecorded.id || added.content_id() == object.meta.content_id.as_deref();
         if !self.change.added.iter().any(is_same) {
@@ -222,6 +222,26 @@ impl<'a> Merge<'a> {
             self.ceiling = ceiling;
         }
         self.change.removed.push(unrecorded.clone());
+        Ok(())
+    }
+
+    /// Publishes the newest version if the key's object is a copy of an older one. A repair that has lost a write leaves that.
+    async fn replace_outdated_copy(&mut self) -> Result<()> {
+        let Some((object, unrecorded)) = self.history.object.as_ref().zip(self.history.unrecorded.as_ref()) else {
+            return Ok(());
+        };
+        let Some((id, content_id)) = object.meta.version_id.as_ref().zip(object.meta.content_id.as_deref()) else {
+            return Ok(());
+        };
+        let has_content = self.store.client.stat(&self.name.content(content_id)).await?.is_some();
+        if has_content
+            && self.history.find_recorded(id).await?.is_some_and(|entry| entry.content_id() == Some(content_id))
+        {
+            self.change.removed.push(unrecorded.clone());
+            if let Some(newest) = self.outcomes.first_mut().filter(|newest| newest.status == VersionStatus::Unchanged) {
+                newest.status = VersionStatus::Restored;
+            }
+        }
         Ok(())
     }
 

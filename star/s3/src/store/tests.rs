@@ -200,6 +200,26 @@ async fn a_delayed_delete_spares_a_version_that_a_restore_has_brought_back() {
 }
 
 #[tokio::test]
+async fn a_restore_publishes_the_newest_version_after_a_lost_write() {
+    for format in FORMATS {
+        let fixture = Fixture::new(format).await;
+        fixture.put("one").await;
+        let outdated = fixture.store.stat(fixture.name.as_str()).await.unwrap().unwrap();
+        fixture.put("two").await;
+        let saved = fixture.entries(None).await;
+        fixture.store.client.put(fixture.name.as_str(), "one", outdated.options(), Condition::Always).await.unwrap();
+
+        let bucket = fixture.bucket().await;
+        for status in [VersionStatus::Restored, VersionStatus::Unchanged] {
+            let merged = fixture.store.merge_versions(&bucket, &fixture.name, &saved, false, MergeOptions::default());
+            assert_eq!(merged.await.unwrap()[0].status, status);
+            assert_eq!(fixture.entries(None).await, saved);
+            assert_eq!(fixture.native().await.as_deref(), Some("two"));
+        }
+    }
+}
+
+#[tokio::test]
 async fn foreign_ids_keep_their_order_through_deletes_and_an_interrupted_migration() {
     let fixture = Fixture::new(Format::List).await;
     let long = "x".repeat(1024);
