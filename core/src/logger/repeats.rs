@@ -107,6 +107,10 @@ impl Description {
 }
 
 impl Visit for Description {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.add(field.name(), &value.escape_debug().to_string());
+    }
+
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         self.add(field.name(), &format!("{value:?}"));
     }
