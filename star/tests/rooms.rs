@@ -49,7 +49,9 @@ async fn settles(client: &StarClient, wanted: Capacity) {
     let end = Clock.now() + LATE;
     loop {
         let found = client.capacity().await.expect("an answer");
-        let found = Capacity { largest_free_bytes: wanted.largest_free_bytes, ..found };
+        // The automatic capacity follows the machine's free memory.
+        let found =
+            Capacity { capacity_bytes: wanted.capacity_bytes, largest_free_bytes: wanted.largest_free_bytes, ..found };
         if found == wanted {
             return;
         }
