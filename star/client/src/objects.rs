@@ -327,20 +327,15 @@ pub(crate) fn explain_old_server(error: ClientError) -> ClientError {
     }
 }
 
-/// Keeps `DISABLED` and `NO_SPACE` from being reported for a PUT of which an earlier attempt may have been applied. Its caller would write
-/// the object a second time, or delete what it references.
+/// Keeps `DISABLED` from being reported for a PUT of which an earlier attempt may have been applied, at the end of an upgrade. Its caller
+/// would write the object a second time, as a plain value.
 pub(crate) fn keep_doubt(request: &Request, error: ClientError) -> ClientError {
-    let RequestBody::Object(object) = &request.body else { return error };
-    let reason = match **object {
-        ObjectRequest::Put { .. } | ObjectRequest::PutFromReserve { .. } => match explain_old_server(error.clone()) {
-            refusal if refusal.has_code(ErrorCode::Disabled) => "does not accept it yet",
-            refusal if refusal.has_code(ErrorCode::NoSpace) => "has no space for it",
-            _ => return error,
-        },
-        _ => return error,
-    };
-    let text = format!("the write may or may not have been applied: one server did not respond, and another {reason}");
-    ClientError::refused(ErrorCode::Unfinished, text)
+    let is_put = matches!(&request.body, RequestBody::Object(object) if matches!(**object, ObjectRequest::Put { .. } | ObjectRequest::PutFromReserve { .. }));
+    if is_put && explain_old_server(error.clone()).has_code(ErrorCode::Disabled) {
+        let text = "the write may or may not have been applied: one server did not respond, and another does not accept it yet";
+        return ClientError::refused(ErrorCode::Unfinished, text);
+    }
+    error
 }
 
 /// Released servers have no error code for this. Their messages name the decoder's error, which mentions serde.

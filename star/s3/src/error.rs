@@ -119,8 +119,8 @@ pub struct S3Error {
     pub(crate) message: String,
     /// Further headers of the response.
     pub(crate) headers: Vec<(&'static str, String)>,
-    /// Whether the servers have refused a write for lack of space.
-    is_no_space: bool,
+    /// Whether the servers have refused a write for lack of space. An earlier attempt without a response may still take effect.
+    pub(crate) is_no_space: bool,
 }
 
 impl S3Error {
@@ -135,7 +135,7 @@ impl S3Error {
 
     /// Returns whether the operation is known to have had no effect.
     pub(crate) fn is_refusal(&self) -> bool {
-        self.code.status().is_client_error() || self.is_no_space
+        self.code.status().is_client_error()
     }
 
     /// Returns an error that is no [refusal](Self::is_refusal).

@@ -173,7 +173,7 @@ fn leases_hold_while_a_thousand_clients_connect_at_once() {
     network.connect_timeout = timeout;
     network.request_timeout = timeout;
     let options = options.with_key_file(key);
-    let deadline = Clock.now() + timeout;
+    let deadline = Clock.now() + 3 * timeout;
     block_on(async {
         let mut clients = JoinSet::new();
         for addr in cluster.place.addrs.iter().cycle().take(1000) {

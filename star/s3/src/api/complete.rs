@@ -89,7 +89,7 @@ async fn complete(call: &Call, name: &Name, mut upload: Upload, named: &Named) -
         store.set_upload_state(name, &mut upload, UploadState::Completing { since_ms: Clock.unix_ms() }).await?;
     ensure!(is_marked, SlowDown, "another request completes or aborts the upload");
     if let Err(error) = store.put(name, &staged, &mut object, Preconditions::of(&call.request)).await {
-        if error.is_refusal() {
+        if error.is_refusal() || error.is_no_space {
             store.set_upload_state(name, &mut upload, UploadState::Open).await?;
         }
         return Err(error);

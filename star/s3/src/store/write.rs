@@ -62,10 +62,16 @@ impl Store {
     ) -> Result<String> {
         let content_id = self.store_content(name, staged, object.clone(), Space::Ordinary).await?;
         let add = async |history: &History<'_>| {
+            // An attempt that seemed refused has taken effect. Two versions must not share a content.
+            if let Some(own) = history.newest().filter(|newest| newest.content_id() == Some(&content_id)) {
+                return Ok((Change::default(), own.id.clone()));
+            }
             conditions.check(history.newest().and_then(Entry::etag))?;
             let entry = history.next_entry(id).with_content(Some(content_id.clone()), object);
             let id = entry.id.clone();
-            Ok((history.push(entry).await?, id))
+            // A refusal now would leave the content behind. A list may need much space, to be rewritten or migrated.
+            let space = if history.is_list() { Space::Ordinary } else { Space::Reserve };
+            Ok((Change { space, ..history.push(entry).await? }, id))
         };
         let added = self.change_versions(bucket, name, add).await;
         // After any other error, the history may name the content.
