@@ -54,7 +54,7 @@ pub(crate) struct Parts {
     pub(crate) torn: Vec<Torn>,
 }
 
-/// Mends the index and rebuilds the rest from it. A block is valid before and after its one change, so being killed in here loses nothing.
+/// Repairs the index and rebuilds the rest from it. A block is valid before and after its one change, so a crash in here loses nothing.
 ///
 /// Buckets beyond `written` are zero, and may have no memory.
 pub(crate) fn recover(memory: &Memory, geometry: &Geometry, written: Buckets) -> Parts {
