@@ -8,7 +8,7 @@ use std::{io::Write, time::Duration};
 
 use star_client::{ErrorCode, StarClient};
 use star_core::{ClusterState, StarId, object::OBJECTS_LEVEL, planted::is_planted};
-use star_s3::restore::{is_selected, record_prefixes};
+use star_s3::restore::{is_match, is_selected, record_prefixes};
 
 use self::{copier::Copier, listing::Listing, sink::Sink};
 use crate::{Error, Flaw, cluster_state};
@@ -43,6 +43,8 @@ pub struct Summary {
     pub gaps: u64,
     /// Whether the client's key may not read S3 records, so that the backup has no buckets and no versions.
     pub lacks_records: bool,
+    /// Whether the prefix matches a key or a whole bucket. The backup may have a bucket's settings without that.
+    pub has_matches: bool,
 }
 
 impl Summary {
@@ -110,6 +112,7 @@ async fn copy_all<W: Write + Send + 'static>(
 ) -> Result<(), Error> {
     let mut listing = Listing::new(client, &options.prefix, stars.clone());
     while let Some(page) = listing.next().await? {
+        copier.summary.has_matches |= !page.is_empty();
         copier.copy_page(&page).await?;
     }
     let prefixes = if listing.lacks_descriptions() { Vec::new() } else { record_prefixes(&options.prefix) };
@@ -127,6 +130,7 @@ async fn copy_all<W: Write + Send + 'static>(
                 Ok(None) => break,
             };
             page.retain(|entry| is_selected(&entry.key, &options.prefix));
+            copier.summary.has_matches |= page.iter().any(|entry| is_match(&entry.key, &options.prefix));
             copier.copy_page(&page).await?;
         }
     }

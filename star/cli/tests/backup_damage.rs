@@ -3,17 +3,15 @@
 use std::{collections::BTreeMap, fs, io::Read, path::Path};
 
 use serde_json::{Value, json};
-use star::{BlockingClient, Options};
+use star::BlockingClient;
 use star_core::Key;
 use star_test_support::{Cluster, Place, Process, Run, Signal, run_with_input, star, wait_until};
+
+use crate::client::connect;
 
 type Objects = BTreeMap<String, String>;
 
 const JOURNAL: &str = ".star/journal/test/a";
-
-fn connect(place: &Place) -> BlockingClient {
-    BlockingClient::connect(&place.addrs, Options::default()).expect("a server answers")
-}
 
 /// Writes keys one by one, with values that can be found in any file without knowing its format.
 fn write(place: &Place, prefix: &str, count: usize, bytes: usize) -> Objects {

@@ -3,15 +3,13 @@
 use std::{collections::BTreeMap, fs, io::Read, path::Path, process::Command, time::Duration};
 
 use serde_json::{Value, json};
-use star::{BlockingClient, Condition, Encoding, Expiry, ObjectInfo, Options, Version, WriteOptions};
+use star::{BlockingClient, Condition, Encoding, Expiry, ObjectInfo, Version, WriteOptions};
 use star_core::Clock;
 use star_test_support::{Cluster, Place, Process, Signal, run_with_input, star, wait_until};
 
-const JOURNAL: &str = ".star/journal/test/a";
+use crate::client::connect;
 
-fn connect(place: &Place) -> BlockingClient {
-    BlockingClient::connect(&place.addrs, Options::default()).expect("a server answers")
-}
+const JOURNAL: &str = ".star/journal/test/a";
 
 fn with_limit(limit: &str) -> Place {
     Place::new(1).with(&format!("[limits]\nvalue_bytes_max = \"{limit}\""))

@@ -4,6 +4,7 @@ mod backup;
 mod backup_damage;
 mod backup_objects;
 mod catch_up;
+mod client;
 mod commands;
 mod connect;
 mod copy;

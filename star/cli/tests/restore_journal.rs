@@ -3,15 +3,12 @@
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use serde_json::{Value, json};
-use star::{BlockingClient, Options};
 use star_core::Key;
 use star_test_support::{Cluster, Place, Run, Signal, free_addr, wait_until};
 
-type Objects = BTreeMap<String, String>;
+use crate::client::connect;
 
-fn connect(place: &Place) -> BlockingClient {
-    BlockingClient::connect(&place.addrs, Options::default()).expect("a server answers")
-}
+type Objects = BTreeMap<String, String>;
 
 /// Writes keys one by one, with values that can be found in any file without knowing its format.
 fn write(place: &Place, prefix: &str, count: usize, bytes: usize) -> Objects {

@@ -6,8 +6,10 @@ use std::{collections::BTreeMap, fs, path::PathBuf, process::Command};
 
 use bytes::Bytes;
 use serde_json::{Value, json};
-use star::{BlockingClient, Options};
+use star::BlockingClient;
 use star_test_support::{Cluster, Place, Signal, wait_until};
+
+use crate::client::connect;
 
 type Objects = BTreeMap<String, String>;
 
@@ -16,10 +18,6 @@ const JOURNALS: [&str; 3] = [".star/journal/test/a", ".star/journal/test/b", ".s
 /// Builds a value that can be found in any file without knowing the format.
 fn value(key: &str, bytes: usize) -> String {
     format!("<#{key}#>{}", ".".repeat(bytes))
-}
-
-fn connect(place: &Place) -> BlockingClient {
-    BlockingClient::connect(&place.addrs, Options::default()).expect("a server answers")
 }
 
 /// Writes the keys one by one, so that each has its own batch.

@@ -4,8 +4,10 @@ use std::{collections::BTreeMap, fs, ops::Range, os::unix::fs::FileExt, path::Pa
 
 use bytes::Bytes;
 use serde_json::json;
-use star::{BlockingClient, Condition, Options};
+use star::{BlockingClient, Condition};
 use star_test_support::{Cluster, Place, Signal, wait_until};
+
+use crate::client::connect;
 
 type Objects = BTreeMap<String, String>;
 
@@ -18,10 +20,6 @@ fn use_small_files(command: &mut Command) {
 
 fn serve(place: &Place, flags: &[&str]) -> Cluster {
     Cluster::serve_with(place, |_, command| use_small_files(command.args(flags)))
-}
-
-fn connect(place: &Place) -> BlockingClient {
-    BlockingClient::connect(&place.addrs, Options::default()).expect("a server answers")
 }
 
 /// Writes values that can be found in any file without knowing the format.

@@ -5,6 +5,8 @@ use star_client::{ClientError, ErrorCode};
 
 pub(crate) type Result<T, E = S3Error> = std::result::Result<T, E>;
 
+const REPAIR: &str = "Run `star restore BACKUP --damaged`";
+
 /// S3's error codes. A variant's name is the code's text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
@@ -95,7 +97,7 @@ impl Code {
     }
 
     pub(crate) fn because(self, message: impl Into<String>) -> S3Error {
-        S3Error { code: self, message: message.into(), headers: Vec::new(), is_no_space: false }
+        S3Error { code: self, message: message.into(), headers: Vec::new(), is_no_space: false, is_damaged: false }
     }
 }
 
@@ -121,6 +123,8 @@ pub struct S3Error {
     pub(crate) headers: Vec<(&'static str, String)>,
     /// Whether the servers have refused a write for lack of space. An earlier attempt without a response may still take effect.
     pub(crate) is_no_space: bool,
+    /// Whether a value is damaged at every server.
+    pub(crate) is_damaged: bool,
 }
 
 impl S3Error {
@@ -149,6 +153,21 @@ impl S3Error {
         Self { message: format!("{key:?}: {}", self.message), ..self }
     }
 
+    /// If a value is damaged, names it as the object `bucket/key`, or as a version of it.
+    pub(crate) fn while_reading(self, object: &str, version_id: Option<&str>) -> Self {
+        if !self.is_damaged {
+            return self;
+        }
+        let (what, alternative) = match version_id {
+            Some(id) => (format!("version {id} of {object:?}"), "delete that version"),
+            None => (format!("the object {object:?}"), "write it again or delete it"),
+        };
+        Self {
+            message: format!("{what} is damaged at every server. {REPAIR}. Without a backup, {alternative}"),
+            ..self
+        }
+    }
+
     pub(crate) fn with_header(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.headers.push((name, value.into()));
         self
@@ -157,6 +176,12 @@ impl S3Error {
 
 impl From<ClientError> for S3Error {
     fn from(error: ClientError) -> Self {
+        if error.has_code(ErrorCode::Damaged) {
+            // The server's message may name the key of a record.
+            let message =
+                format!("a value that the request needs is damaged at every server; `star backup` names it. {REPAIR}");
+            return Self { is_damaged: true, ..Code::InternalError.because(message) };
+        }
         let is_transient = error.retry() || error.has_code(ErrorCode::NoSpace) || is_replaced(&error);
         let code = match error {
             _ if is_transient => Code::SlowDown,

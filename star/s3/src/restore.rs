@@ -4,7 +4,7 @@
 //! next: the roles [`Role::Bucket`], [`Role::Data`] and [`Role::Content`], then [`Role::Object`], and then [`Role::Versions`].
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
 };
@@ -85,6 +85,22 @@ pub fn is_selected(key: &str, prefix: &str) -> bool {
     }
 }
 
+/// Like [`is_selected`], but `false` for the settings of a bucket that `prefix` selects only a part of.
+pub fn is_match(key: &str, prefix: &str) -> bool {
+    let KeyInfo { role, bucket, .. } = classify(key);
+    match bucket.filter(|_| role == Role::Bucket) {
+        Some(bucket) => (bucket + "/").starts_with(prefix) || key.starts_with(prefix),
+        None => is_selected(key, prefix),
+    }
+}
+
+/// Returns the id of the version whose bytes are under `key`, if that has the role [`Role::Content`]. It writes nothing.
+pub async fn version_of_content(client: &StarClient, key: &str) -> Result<Option<String>, S3Error> {
+    let record = Records::parse(key).filter(|record| record.kind == Records::Versions);
+    let Some(name) = record.and_then(|record| record.name) else { return Ok(None) };
+    Store::new(client.clone()).version_of_content(&name, key).await
+}
+
 /// Returns the prefixes of system keys that cover the records of the objects under `prefix`, in ascending order.
 ///
 /// They may cover more, so filter the keys with [`is_selected`].
@@ -130,6 +146,30 @@ pub enum Plan {
     Covered,
     /// Under this key, unless that exists: it is the only copy of a version's bytes.
     Content(String),
+    /// As a noncurrent version, because the key has a newer one. Write its content, and then call [`Merger::add_noncurrent`].
+    Noncurrent(Box<NoncurrentVersion>),
+}
+
+/// A backup's object that was no recorded version, and that a newer write or delete has replaced.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NoncurrentVersion {
+    /// The key of its content.
+    pub content_key: String,
+    /// The description of its content.
+    pub info: ObjectInfo,
+    pub(crate) name: Name,
+    pub(crate) entry: Entry,
+}
+
+/// Settings that a bucket has got because its restored versions need them. Versioning is always among them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AssumedSettings {
+    /// The key of the bucket's record.
+    pub key: String,
+    /// Whether the bucket has object lock.
+    pub has_object_lock: bool,
 }
 
 /// What has become of a version or delete marker.
@@ -165,6 +205,8 @@ pub struct Merger {
     /// `None` for a name without a versioned bucket.
     versioned: RefCell<BTreeMap<String, Option<Rc<Bucket>>>>,
     missing: RefCell<MissingObjects>,
+    last_record_ms: Cell<Option<u64>>,
+    assumed: RefCell<Vec<AssumedSettings>>,
 }
 
 /// The keys whose objects a backup has lost.
@@ -194,12 +236,40 @@ impl MissingObjects {
 impl Merger {
     /// Creates a merger for one restore.
     pub fn new(client: &StarClient, options: MergeOptions) -> Self {
-        Self { store: Store::new(client.clone()), options, versioned: RefCell::default(), missing: RefCell::default() }
+        Self {
+            store: Store::new(client.clone()),
+            options,
+            versioned: RefCell::default(),
+            missing: RefCell::default(),
+            last_record_ms: Cell::default(),
+            assumed: RefCell::default(),
+        }
     }
 
     /// Says which objects the backup has lost. Any other key that has versions and no object was deleted by a native client.
     pub fn set_missing(&self, missing: MissingObjects) {
         self.missing.replace(missing);
+    }
+
+    /// Says when the last of the backup's records with the role [`Role::Versions`] was written; 0 if it has none.
+    ///
+    /// None of its versions is newer. Without this time, no object gets [`Plan::Noncurrent`].
+    pub fn set_last_record_ms(&self, time_ms: u64) {
+        self.last_record_ms.set(Some(time_ms));
+    }
+
+    /// Returns the settings that [`Self::versions`] has assumed since the last call.
+    pub fn take_assumed_settings(&self) -> Vec<AssumedSettings> {
+        self.assumed.take()
+    }
+
+    /// Adds a version whose content has been written.
+    pub async fn add_noncurrent(&self, version: &NoncurrentVersion) -> Result<(), S3Error> {
+        if self.options.dry_run {
+            return Ok(());
+        }
+        let bucket = self.bucket_for(version.name.bucket(), std::slice::from_ref(&version.entry)).await?;
+        Box::pin(self.store.add_noncurrent(&bucket, version)).await
     }
 
     /// Restores a record with the role [`Role::Bucket`].
@@ -213,7 +283,8 @@ impl Merger {
     /// Decides how to restore a key with the role [`Role::Object`].
     pub async fn plan_object(&self, key: &str, info: &ObjectInfo) -> Result<Plan, S3Error> {
         let Some((_, name)) = self.in_versioned_bucket(key).await? else { return Ok(Plan::Ordinary) };
-        Box::pin(self.store.plan_object(&name, &Object::new(key, info.clone()), self.options)).await
+        let saved = Object::new(key, info.clone());
+        Box::pin(self.store.plan_object(&name, &saved, self.last_record_ms.get(), self.options)).await
     }
 
     /// Keeps the object of a key in a versioned bucket as a version. Call it before replacing that object.
@@ -237,13 +308,29 @@ impl Merger {
             entries.sort_by_key(|entry| std::cmp::Reverse(entry.position));
             let mut ids = BTreeSet::new();
             entries.retain(|entry| ids.insert(entry.id.clone()));
-            let bucket = self.store.versioned_bucket(name.bucket(), self.options).await?;
+            let bucket = self.bucket_for(name.bucket(), &entries).await?;
             let may_be_lost = self.missing.borrow().may_contain(name.as_str());
             let merged = self.store.merge_versions(&bucket, &name, &entries, may_be_lost, self.options).await;
             merged.map_err(|error| error.about(name.as_str()))
         };
         let keys = by_key.into_iter().filter(|(_, entries)| !entries.is_empty());
         Box::pin(stream::iter(keys).map(merge).buffered(KEYS_IN_FLIGHT).try_concat()).await
+    }
+
+    /// Returns a bucket with the settings that `entries` need, also if the backup has lost its record.
+    async fn bucket_for(&self, name: &str, entries: &[Entry]) -> Result<Rc<Bucket>, S3Error> {
+        let needs_lock =
+            entries.iter().any(|entry| entry.labels.retention.is_some() || entry.labels.legal_hold.is_some());
+        let (outcome, bucket) = self.store.versioned_bucket(name, needs_lock, self.options).await?;
+        // After a dry run's change, only the cache has the settings.
+        let cached = self.versioned.borrow().get(name).cloned().flatten();
+        let is_known = self.options.dry_run && cached.is_some_and(|cached| cached.has_object_lock || !needs_lock);
+        if outcome != Merged::Unchanged && !is_known {
+            let key = Records::Bucket.key(name, "");
+            self.assumed.borrow_mut().push(AssumedSettings { key, has_object_lock: bucket.has_object_lock });
+            self.remember(name, Some(Rc::clone(&bucket)));
+        }
+        Ok(bucket)
     }
 
     async fn in_versioned_bucket(&self, key: &str) -> Result<Option<(Rc<Bucket>, Name)>, S3Error> {

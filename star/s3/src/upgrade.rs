@@ -13,8 +13,10 @@ use crate::{
 pub struct Status {
     /// The lowest format of version records that gateways write.
     pub format: u32,
-    /// Whether that is the newest.
+    /// Whether that is the newest, and all records are converted.
     pub is_finalized: bool,
+    /// Whether [`finalize`] has begun and not ended. Unless it still runs, it must be repeated.
+    pub is_unfinished: bool,
     /// Whether all servers run 0.2.0 or later.
     pub has_only_new_servers: bool,
 }
@@ -32,10 +34,16 @@ pub struct Progress {
 /// Reads the status of the upgrade. The client needs admin rights.
 pub async fn status(client: &StarClient) -> Result<Status, S3Error> {
     let store = Store::new(client.clone());
-    let is_finalized = store.cluster_format().await? == Format::Index
-        && store.buckets().await?.iter().all(|bucket| bucket.format == Format::Index);
-    let format = if is_finalized { Format::Index } else { Format::List };
-    Ok(Status { format: format.into(), is_finalized, has_only_new_servers: store.has_only_new_servers().await? })
+    let has_begun = store.cluster_format().await? == Format::Index;
+    let is_switched = has_begun && store.buckets().await?.iter().all(|bucket| bucket.format == Format::Index);
+    let is_finalized = is_switched && !store.is_converting().await?;
+    let format = if is_switched { Format::Index } else { Format::List };
+    Ok(Status {
+        format: format.into(),
+        is_finalized,
+        is_unfinished: has_begun && !is_finalized,
+        has_only_new_servers: store.has_only_new_servers().await?,
+    })
 }
 
 /// Makes gateways write the newest format, and converts the existing records. Gateways of 0.1.2 refuse all buckets afterwards.
@@ -54,5 +62,6 @@ pub async fn finalize(client: &StarClient, mut report: impl FnMut(Progress)) -> 
         };
         Box::pin(store.migrate_bucket(&bucket.name, visited)).await?;
     }
+    store.set_converting(false).await?;
     Ok(progress)
 }

@@ -316,13 +316,16 @@ class Run:
     def change_natively(self, body: bytes | None) -> None:
         """Tells the model of a native change that has happened."""
         new = Version(body, is_native=True)
-        for newest in self.model.keys[self.key][-1:]:
-            if newest.recorded is Recorded.MAYBE:
-                newest.recorded = Recorded.YES
-                if_recorded = deepcopy(self.model)
-                if_recorded.write_natively(self.key, new)
-                newest.recorded = Recorded.YES if self.matches(if_recorded) else Recorded.NO
+        doubtful = [newest for newest in self.model.keys[self.key][-1:] if newest.recorded is Recorded.MAYBE]
+        for newest in doubtful:
+            newest.recorded = Recorded.YES
+            if_recorded = deepcopy(self.model)
+            if_recorded.write_natively(self.key, new)
+            newest.recorded = Recorded.YES if self.matches(if_recorded) else Recorded.NO
         self.model.write_natively(self.key, new)
+        if doubtful:
+            # The listing above has recorded a delete, which the model must learn.
+            compare_listings(self.model, self.bucket)
 
     def write_natively(self) -> None:
         body, earliest = self.body() + self.random.randbytes(8), from_now(seconds=-1)
@@ -402,7 +405,7 @@ class Run:
         file = f"{self.model.name}-{len(self.log)}.bak"
         self.note(file)
         self.cluster.star("backup", file, "--prefix", f"{self.model.name}/")
-        self.backups[self.model.name].append((file, deepcopy(self.model)))
+        self.backups[self.model.name].append((file, self.model.backup()))
 
     def restore(self) -> None:
         require(self.backups[self.model.name])

@@ -47,6 +47,10 @@ class Version:
     recorded: Recorded = Recorded.NO
     #: Its place in time. It also identifies the version in backups.
     order: int = field(default_factory=lambda: next(ORDERS))
+    #: When it was first written. A restore as the current object changes only `order`.
+    written: int = field(default_factory=lambda: next(ORDERS))
+    #: Whether a restore has made this noncurrent version of a backup's current object.
+    was_demoted: bool = False
 
     def is_locked(self, bypass: bool = False) -> bool:
         return self.has_hold or self.retention is not None and not (bypass and self.retention.mode == "GOVERNANCE")
@@ -81,6 +85,8 @@ class Model:
     versioning: str
     #: The versions of each key, oldest first.
     keys: dict[str, list[Version]] = field(default_factory=lambda: {key: [] for key in KEYS})
+    #: When this copy of the model was backed up.
+    saved_at: int = 0
 
     def current(self, key: str) -> Version | None:
         return next((version for version in self.keys[key][-1:] if version.body is not None), None)
@@ -193,29 +199,34 @@ class Model:
 
     # Restores
 
+    def backup(self) -> Model:
+        return replace(deepcopy(self), saved_at=next(ORDERS))
+
     def restore(self, saved: Model, overwrites: bool) -> bool:
         """Returns whether a key keeps an object that differs from the backup's."""
         has_conflict = False
         for key, versions in saved.keys.items():
             was_empty, current = not self.keys[key], saved.current(key)
             if current and current.recorded is Recorded.NO:
-                has_conflict |= not self.restore_object(key, current, overwrites)
+                has_conflict |= not self.restore_object(key, current, saved.saved_at, overwrites)
             self.merge(key, [version for version in deepcopy(versions) if version.recorded is Recorded.YES])
             if was_empty and not current and self.current(key):
                 # The backup has a native delete: versions, but no object.
                 self.write_natively(key, Version(is_native=True))
         return has_conflict
 
-    def restore_object(self, key: str, saved: Version, overwrites: bool) -> bool:
+    def restore_object(self, key: str, saved: Version, saved_at: int, overwrites: bool) -> bool:
         """Restores an object that was no recorded version, like a native write. Returns `False` after a conflict."""
         for version in self.keys[key]:
             if version.recorded is Recorded.YES:
-                if version.id in ("null", saved.id) and (version.etag, version.modified) == (
-                    saved.etag,
-                    saved.modified,
-                ):
+                has_its_id = version.id in ("null", saved.id) or version.was_demoted
+                if has_its_id and (version.etag, version.modified) == (saved.etag, saved.modified):
                     return True
             elif (version.body, version.tags, version.modified) == (saved.body, saved.tags, saved.modified):
+                return True
+        for newest in self.keys[key][-1:] if self.versioning else []:
+            if newest.written > saved_at and (newest.body is not None or newest.recorded is Recorded.YES):
+                self.merge(key, [replace(saved, id=None, order=saved_at, recorded=Recorded.YES, was_demoted=True)])
                 return True
         if self.current(key):
             if not overwrites:

@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from botocore.exceptions import ClientError
 from buckets import Bucket
 from checks import MIB, data, etag, refused, wait_until
 from gateway import S3, TIMEOUT, Gateway, single
@@ -124,7 +125,7 @@ def test_a_restore_keeps_the_versions_of_a_bucket_that_had_none(tmp_path: Path) 
         gateway.star("set", f"{bucket.name}/k", "native")
         gateway.star("restore", "file", "--overwrite")
         assert bucket.get_bucket_versioning()["Status"] == "Enabled"
-        assert bodies(bucket, "k") == [b"saved", b"native", b"newer"]
+        assert bodies(bucket, "k") == [b"native", b"newer", b"saved"]
 
 
 def test_a_prefix_selects_the_versions_of_its_keys_and_their_bucket(tmp_path: Path) -> None:
@@ -169,6 +170,10 @@ def test_a_damaged_version_costs_only_itself(tmp_path: Path) -> None:
     with single(tmp_path, "--data", "data") as gateway:
         failed = attempt(gateway, "backup", "file")
         assert failed.returncode == 1 and 'damaged: the content of a version of "vault/ledger"' in failed.stderr
+        assert f"Its version id is {version}" in failed.stderr
+        message = f'version {version} of "vault/ledger" is damaged.*restore BACKUP --damaged'
+        with pytest.raises(ClientError, match=message):
+            Bucket(gateway.client(), "vault").read("ledger", VersionId=version)
         gateway.star("restore", "file", "--damaged")
         assert bodies(Bucket(gateway.client(), "vault"), "ledger") == [b"new", old]
 
@@ -210,3 +215,66 @@ def test_a_key_that_cannot_read_versions_replaces_no_backup_of_a_bucket(tmp_path
         failed = attempt(gateway, *reader, "file", "--bucket", "docs")
         assert failed.returncode == 1 and "settings and versions" in failed.stderr
         assert (tmp_path / "file").read_bytes() == saved
+
+
+@pytest.mark.parametrize("flags", [[], ["--overwrite"]], ids=["add", "overwrite"])
+def test_a_native_write_is_restored_below_newer_changes(tmp_path: Path, flags: list[str]) -> None:
+    with single(tmp_path) as gateway:
+        bucket, native = Bucket.create(gateway.client(), "docs").set_versioning(), gateway.native()
+        large = data(5 * MIB)
+        for key in ["deleted", "large", "native"]:
+            bucket.put(key, b"first")
+        for key in ["deleted", "native", "only"]:
+            native.set(f"docs/{key}", b"saved")
+        native.set("docs/large", large)
+        gateway.star("backup", "file")
+        gateway.star("del", "docs/deleted")
+        for key in ["large", "native", "only"]:
+            native.set(f"docs/{key}", b"newer")
+        # A listing records the delete.
+        assert len(bucket.markers()) == 1
+
+        assert gateway.star("restore", "file", *flags).startswith("4 objects restored")
+        assert bucket.keys() == ["large", "native", "only"]
+        assert bodies(bucket, "deleted") == [b"saved", b"first"]
+        assert bodies(bucket, "large") == [b"newer", large, b"first"]
+        assert bodies(bucket, "native") == [b"newer", b"saved", b"first"]
+        assert bodies(bucket, "only") == [b"newer", b"saved"]
+        assert gateway.star("restore", "file", *flags).startswith("0 objects restored")
+
+
+def test_locked_versions_get_object_lock_without_the_settings_of_their_bucket(tmp_path: Path) -> None:
+    with single(tmp_path) as gateway:
+        bucket = Bucket.create(gateway.client(), "vault", ObjectLockEnabledForBucket=True)
+        bucket.put("free")
+        bucket.put("held", ObjectLockLegalHoldStatus="ON")
+        gateway.star("backup", "file")
+        assert "assumed" not in attempt(gateway, "restore", "file").stderr
+    assert flip(tmp_path / "file", b'has_object_lock":true')
+    with single(tmp_path) as gateway:
+        for flags in [["--dry-run"], []]:
+            done = attempt(gateway, "restore", "file", *flags)
+            assert done.returncode == 1 and '"vault": versioning and object lock enabled' in done.stderr, done.stderr
+            assert "default retention, lifecycle rules" in done.stderr
+        bucket = Bucket(gateway.client(), "vault")
+        assert bucket.get_object_lock_configuration()["ObjectLockConfiguration"]["ObjectLockEnabled"] == "Enabled"
+        with refused(403, "AccessDenied"):
+            bucket.delete("held", VersionId=bucket.versions(Prefix="held")[0])
+
+
+def test_a_selection_that_matches_nothing_replaces_no_backup_and_restores_nothing(tmp_path: Path) -> None:
+    with single(tmp_path, "--bucket", "empty") as gateway:
+        Bucket.create(gateway.client(), "docs").put("k")
+        gateway.star("backup", "file")
+        saved = (tmp_path / "file").read_bytes()
+        for number, prefix in enumerate(["typo/", "docs/typo/"]):
+            failed = attempt(gateway, "backup", "file", "--prefix", prefix)
+            assert failed.returncode == 1 and "file is unchanged" in failed.stderr
+            assert (tmp_path / "file").read_bytes() == saved
+            for _ in range(2):
+                done = attempt(gateway, "backup", f"new{number}", "--prefix", prefix)
+                assert done.returncode == 0 and "warning: no key starts with" in done.stderr
+        for selection in ["--bucket=typo", "--prefix=typo", "--prefix=docs/typo"]:
+            failed = attempt(gateway, "restore", "file", selection)
+            assert failed.returncode == 1 and "nothing was restored" in failed.stderr
+        gateway.star("restore", "file", "--bucket", "empty")

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
 from pathlib import Path
 
 import pytest
 from buckets import Bucket
 from checks import refused
-from gateway import Gateway, single
+from gateway import TIMEOUT, Gateway, single
 from released_data import describe, unpack
 
 
@@ -32,6 +34,19 @@ def test_clients_see_no_change(tmp_path: Path) -> None:
             assert describe(s3) == expected
     with single(tmp_path, "--data", "data") as gateway:
         assert s3_format(gateway) == 2
+        assert describe(gateway.client()) == expected
+
+
+def test_an_interrupted_finalize_must_be_repeated(tmp_path: Path) -> None:
+    expected = unpack(tmp_path)
+    (tmp_path / "crash").write_text("applied")
+    with single(tmp_path, "--data", "data") as gateway:
+        command, variables = gateway.star_command("upgrade", "finalize"), {**os.environ, "STAR_S3_CRASH_FILE": "crash"}
+        assert subprocess.run(command, cwd=tmp_path, env=variables, timeout=TIMEOUT).returncode < 0
+        status = gateway.star("upgrade", "status")
+        assert status.startswith("not finalized") and "run it again" in status
+        gateway.star("upgrade", "finalize")
+        assert gateway.star("upgrade", "status").startswith("finalized")
         assert describe(gateway.client()) == expected
 
 

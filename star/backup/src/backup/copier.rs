@@ -4,6 +4,7 @@ use std::io::Write;
 
 use star_client::{ClientError, ErrorCode, ListEntry, Object, ObjectInfo, ObjectReader, StarClient};
 use star_core::{object::CHUNK_BYTES, planted::is_planted};
+use star_s3::restore::version_of_content;
 
 use super::{Event, Summary, sink::Sink};
 use crate::{
@@ -152,7 +153,12 @@ impl<'a, W: Write + Send + 'static> Copier<'a, W> {
         if !fetch::is_damaged(&error) || is_planted("backup-stops-at-damage") {
             return Err(Error::ReadObject { key: key.to_owned(), error });
         }
-        self.omit(key, Flaw::DAMAGED).await
+        // The records of the version may be damaged too.
+        let reason = match Box::pin(version_of_content(&self.client, key)).await {
+            Ok(Some(id)) => format!("{}. Its version id is {id}", Flaw::DAMAGED),
+            _ => Flaw::DAMAGED.to_owned(),
+        };
+        self.omit(key, &reason).await
     }
 
     async fn omit(&mut self, key: &str, reason: &str) -> Result<(), Error> {

@@ -4,12 +4,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use star_core::Version;
-use star_s3::restore::MissingObjects;
+use star_s3::restore::{MissingObjects, Role, classify, is_match};
 
 use super::{Options, Pass, Restorer, Source, Value};
 use crate::{
     Error, Flaw,
-    file::{FileValue, Input, Item, Reader},
+    file::{FileValue, Input, Item, ObjectHeader, Reader},
 };
 
 /// Ranges of the file that are closer than this are read as one, which bounds their number.
@@ -22,6 +22,9 @@ pub struct CheckedFile<'a> {
     on_progress: &'a dyn Fn(u64),
     highest_version: Version,
     missing: MissingObjects,
+    /// When the last of its version records was written.
+    last_record_ms: u64,
+    has_matches: bool,
     /// The objects of each pass.
     parts: [Part; Pass::ALL.len()],
 }
@@ -50,6 +53,8 @@ impl<'a> CheckedFile<'a> {
             on_progress,
             highest_version: Version(0),
             missing: MissingObjects::default(),
+            last_record_ms: 0,
+            has_matches: false,
             parts: Default::default(),
         };
         let mut reader = Reader::new(input, name)?;
@@ -65,13 +70,23 @@ impl<'a> CheckedFile<'a> {
                 Item::Object(record) => {
                     on_progress(record.range.end);
                     file.highest_version = file.highest_version.max(record.header.info.version);
-                    if let Some(pass) = options.pass_of(&record.header.key) {
+                    let ObjectHeader { key, info } = &record.header;
+                    file.has_matches = file.has_matches || is_match(key, &options.prefix);
+                    if classify(key).role == Role::Versions {
+                        file.last_record_ms = file.last_record_ms.max(info.modified_ms.unwrap_or(0));
+                    }
+                    if let Some(pass) = options.pass_of(key) {
                         file.parts[pass as usize].add(record.range);
                     }
                 }
             }
         }
         Ok(file)
+    }
+
+    /// Returns whether the prefix matches one of its intact objects, or a whole bucket.
+    pub fn has_matches(&self) -> bool {
+        self.has_matches
     }
 
     /// Returns the highest version of its intact objects.
@@ -93,6 +108,7 @@ impl Part {
 impl Source for CheckedFile<'_> {
     async fn supply(&mut self, restorer: &mut Restorer<'_>) -> Result<(), Error> {
         restorer.set_missing(&self.missing);
+        restorer.set_last_record_ms(self.last_record_ms);
         let part = &self.parts[restorer.pass() as usize];
         let mut reader = Reader::new(self.input, self.name)?;
         let mut objects = 0;

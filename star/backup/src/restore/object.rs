@@ -7,7 +7,7 @@ use star_client::{
 use star_core::object::{CHUNK_BYTES, is_system};
 use star_s3::{
     S3Error,
-    restore::{Merger, Plan},
+    restore::{Merger, NoncurrentVersion, Plan},
 };
 
 use super::{Status, Value};
@@ -50,6 +50,8 @@ pub(super) struct Wanted {
     pub(super) key: String,
     pub(super) info: ObjectInfo,
     pub(super) rule: Rule,
+    /// The version to add once this object, its content, is written.
+    pub(super) noncurrent: Option<Box<NoncurrentVersion>>,
 }
 
 impl Wanted {
@@ -125,6 +127,12 @@ impl Target {
                 wanted.info.expires_ms = None;
                 wanted.rule = Rule::FillContent;
             }
+            Ok(Plan::Noncurrent(version)) => {
+                wanted.key.clone_from(&version.content_key);
+                wanted.info.clone_from(&version.info);
+                wanted.rule = Rule::FillContent;
+                wanted.noncurrent = Some(version);
+            }
             Ok(_) => wanted.rule = Rule::Covered,
             Err(error) => return self.not_merged(&wanted.key, error).await.map(Some),
         }
@@ -176,13 +184,18 @@ impl Target {
         }
     }
 
-    /// Writes an object by compare-and-set, as far as its rule allows. Returns `None` if the rule does not concern the key.
-    pub(super) async fn put(
-        &self,
-        wanted: &Wanted,
-        value: &impl Value,
-        mut found: Found,
-    ) -> Result<Option<Status>, Error> {
+    /// Restores an object as far as its rule allows. Returns `None` if the rule does not concern the key.
+    pub(super) async fn put(&self, wanted: &Wanted, value: &impl Value, found: Found) -> Result<Option<Status>, Error> {
+        let status = self.put_object(wanted, value, found).await?;
+        let Some((version, merger)) = wanted.noncurrent.as_ref().zip(self.merger.as_ref()) else { return Ok(status) };
+        match Box::pin(merger.add_noncurrent(version)).await {
+            Ok(()) => Ok(Some(Status::Restored)),
+            Err(error) => Box::pin(self.not_merged(&wanted.key, error)).await.map(Some),
+        }
+    }
+
+    /// Writes an object by compare-and-set.
+    async fn put_object(&self, wanted: &Wanted, value: &impl Value, mut found: Found) -> Result<Option<Status>, Error> {
         // The futures of the rare steps are boxed, so that they do not enlarge the task of every small object.
         loop {
             let (expected, status) = match self.next_step(wanted, found) {

@@ -50,6 +50,11 @@ pub enum Status {
     ContentMissing,
     /// It could not be merged with the cluster's S3 records.
     NotMerged(S3Error),
+    /// The source lacks a bucket's settings. Its versions need versioning, so that was enabled. The totals do not count this.
+    SettingsAssumed {
+        /// Whether the bucket has object lock too. Versions with a retention or a legal hold need that.
+        has_object_lock: bool,
+    },
 }
 
 /// The number of outcomes of each kind.
@@ -91,6 +96,7 @@ impl Totals {
             }
             Status::UnsupportedAttributes | Status::UnsupportedSize => self.unsupported += 1,
             Status::ContentMissing | Status::NotMerged(_) => self.failed += 1,
+            Status::SettingsAssumed { .. } => {}
         }
     }
 }

@@ -50,7 +50,7 @@ pub(super) async fn merge_versions(target: &Target, merger: &Merger, batch: &[Re
 
 /// Replaces the cluster's record if it is damaged and has the same version. Returns `None` if it is not damaged.
 async fn repair(target: &Target, (key, info, value): &Record) -> Result<Option<Status>, Error> {
-    let wanted = Wanted { key: key.clone(), info: info.clone(), rule: Rule::RepairRecord };
+    let wanted = Wanted { key: key.clone(), info: info.clone(), rule: Rule::RepairRecord, noncurrent: None };
     let repaired = async { target.put(&wanted, value, target.compare(&wanted, value).await?).await };
     repaired.await.map_err(|error| wanted.failed(error))
 }

@@ -108,6 +108,11 @@ impl<'a> Restorer<'a> {
         self.target.merger.iter().for_each(|merger| merger.set_missing(missing.clone()));
     }
 
+    /// Says when the last of the source's version records was written. Only then do newer versions stay above its native writes.
+    pub(super) fn set_last_record_ms(&self, time_ms: u64) {
+        self.target.merger.iter().for_each(|merger| merger.set_last_record_ms(time_ms));
+    }
+
     pub(super) fn pass(&self) -> Pass {
         self.pass
     }
@@ -134,7 +139,7 @@ impl<'a> Restorer<'a> {
                 }
             }
             (role, _) => {
-                self.scheduler.add(Wanted { key, info, rule: self.rule(role) }, value).await?;
+                self.scheduler.add(Wanted { key, info, rule: self.rule(role), noncurrent: None }, value).await?;
                 self.report_finished_writes();
             }
         }
@@ -173,7 +178,11 @@ impl<'a> Restorer<'a> {
         let batch = std::mem::take(&mut self.versions);
         self.versions_bytes = 0;
         let Some(merger) = self.target.merger.as_ref().filter(|_| !batch.is_empty()) else { return Ok(()) };
-        let outcomes = merge_versions(&self.target, merger, &batch).await?;
+        let mut outcomes = merge_versions(&self.target, merger, &batch).await?;
+        for assumed in merger.take_assumed_settings() {
+            outcomes
+                .push(Outcome::new(assumed.key, Status::SettingsAssumed { has_object_lock: assumed.has_object_lock }));
+        }
         outcomes.iter().for_each(|outcome| self.report(outcome));
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! `star backup`: copies the objects of a running cluster to one file.
 
 use std::{
+    fs::File,
     io::{self, Write},
     path::{Path, PathBuf},
 };
@@ -10,7 +11,9 @@ use serde_json::json;
 use star_backup::{
     Flaw,
     backup::{self, Event, Options, Summary},
+    file::{Item, Reader},
 };
+use star_s3::restore::{is_match, is_selected};
 
 use crate::{
     args::{ConnectArgs, GlobalArgs},
@@ -34,7 +37,8 @@ The cluster keeps serving, so a backup is not a point-in-time snapshot: each obj
 Objects keep their content type, metadata, modification time and expiry time. Only you can read the file.
 A complete backup has every key that existed throughout the run. It replaces the file once it is synced to disk.
 Exit code 1: the backup failed, or is incomplete. An incomplete one has all intact objects, and lists the others.
-It replaces no file: if the name is taken, it is saved as FILE.incomplete-1, or with the next free number.";
+It replaces no file: if the name is taken, it is saved as FILE.incomplete-1, or with the next free number.
+If --prefix matches nothing, the command fails rather than replace a backup that has objects.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -99,6 +103,11 @@ pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
 async fn to_file(global: &GlobalArgs, args: &BackupArgs, name: &str) -> CliResult {
     let failed = |error| unwritable(name, &error);
     let (report, file) = copy(global, args, AtomicFile::create(&args.file).map_err(failed)?, name).await?;
+    let prefix = args.selection.prefix();
+    if matches_nothing(&prefix, report.summary) && file.is_regular() && may_have_objects(&args.file, name, &prefix) {
+        let error = CliError::new(format!("{name} is unchanged, because the new backup would have no objects"));
+        return Err(error.hint("check the prefix. To save an empty backup, remove the file or choose another name"));
+    }
     let mut saved = name.to_owned();
     if report.summary.is_complete() {
         file.finish().map_err(failed)?;
@@ -148,12 +157,37 @@ where
         let error = CliError::new(format!("there is no bucket {bucket:?}"));
         return Err(error.hint("check the name, and that the client key may read the bucket"));
     }
+    if matches_nothing(&options.prefix, summary) {
+        output::note(format!("warning: no key starts with {:?}", options.prefix));
+    }
     Ok((Report { summary, flaws }, out))
+}
+
+fn matches_nothing(prefix: &str, summary: Summary) -> bool {
+    !prefix.is_empty() && !summary.has_matches && summary.is_complete()
+}
+
+/// Returns `false` if a file is missing or empty, or is an intact backup of nothing but the settings of the bucket of `prefix`.
+fn may_have_objects(path: &Path, name: &str, prefix: &str) -> bool {
+    let file = match File::open(path) {
+        Ok(file) if file.metadata().is_ok_and(|found| found.len() == 0) => return false,
+        Ok(file) => file,
+        Err(error) => return error.kind() != io::ErrorKind::NotFound,
+    };
+    let Ok(mut reader) = Reader::new(&file, name) else { return true };
+    let is_only_settings = |key: &str| is_selected(key, prefix) && !is_match(key, prefix);
+    let mut item = reader.next_item();
+    if matches!(&item, Ok(Some(Item::Object(record))) if is_only_settings(&record.header.key)) {
+        item = reader.next_item();
+    }
+    !matches!(item, Ok(None))
 }
 
 fn print_flaw(flaw: &Flaw) {
     output::note(match flaw {
-        Flaw::Omitted { key, reason } if reason == Flaw::DAMAGED => format!("damaged: {}", key_or_record(key)),
+        Flaw::Omitted { key, reason } if reason.starts_with(Flaw::DAMAGED) => {
+            format!("damaged: {}{}", key_or_record(key), output::printable(&reason[Flaw::DAMAGED.len()..]))
+        }
         _ => output::printable(&flaw.to_string()),
     });
 }

@@ -18,6 +18,7 @@ use star_backup::{
     restore::{CheckedFile, Options, Outcome, Restorer, Source, Totals},
 };
 use star_core::Version;
+use star_s3::restore::{Role, classify, is_match, is_selected};
 
 use self::journal::JournalSource;
 use super::{backup::SelectionArgs, store::merge::Journals};
@@ -49,7 +50,11 @@ Attributes, modification times and expiry times are restored. Objects that have 
 A damaged object is replaced if the backup has the same version of it.
 After an interruption, run the command again to restore the rest.
 Journals are not changed. All their readable objects are restored, and what is missing or may be stale is listed.
-Exit code 1: some keys were skipped, the backup is damaged or incomplete, or the journals show that writes may be missing.";
+Exit code 1: no key is selected, some keys were skipped, the backup is damaged or incomplete,
+or the journals show that writes may be missing.";
+
+const LOST_SETTINGS: &str = "restore those settings from another backup with --bucket. Otherwise create the bucket if it is missing, \
+    and set its versioning, object lock, default retention, lifecycle rules, CORS rules and tags again";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -96,10 +101,14 @@ fn from_file(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> CliR
     let mut flaws = FlawList::default();
     let mut on_flaw = |flaw: Flaw| {
         progress.suspend(|| output::note(output::printable(&flaw.to_string())));
+        if flaw.key().is_some_and(|key| classify(key).role == Role::Bucket && is_selected(key, &options.prefix)) {
+            progress.suspend(|| output::note(LOST_SETTINGS));
+        }
         flaws.add(&flaw);
     };
     let mut source = CheckedFile::check(&file, &name, options, &on_progress, &mut on_flaw).map_err(explain)?;
     progress.reset();
+    require_match(options, source.has_matches(), &name).inspect_err(|_| progress.finish_and_clear())?;
     progress.set_message("restoring");
     let Some(totals) = restore(global, args, options, source.highest_version(), &mut source, &progress)? else {
         return Ok(Exit::Interrupted);
@@ -127,6 +136,8 @@ fn from_journals(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> 
     let report = journal::Report::new(&directories, &journals, &objects.merged);
     // The operator can still interrupt a restore of stale objects.
     report.print_findings();
+    let has_matches = objects.merged.objects.keys().any(|key| is_match(key.as_str(), &options.prefix));
+    require_match(options, has_matches, "the journals")?;
     let highest = objects.merged.objects.values().map(|found| found.version).max().unwrap_or_default();
     let progress = value::waiting("restoring", None);
     let mut source = JournalSource { objects: &objects, report, progress: progress.clone() };
@@ -136,6 +147,16 @@ fn from_journals(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> 
     let exit = report::print_totals(global, options, totals, source.report.json());
     source.report.print_advice();
     if source.report.is_complete() { exit } else { Ok(Exit::Error) }
+}
+
+/// Fails if the selection matches nothing in the source `name`.
+fn require_match(options: &Options, has_matches: bool, name: &str) -> Result<(), CliError> {
+    if has_matches || options.prefix.is_empty() {
+        return Ok(());
+    }
+    let error =
+        CliError::new(format!("no intact key in {name} starts with {:?}, so nothing was restored", options.prefix));
+    Err(error.hint("check --bucket or --prefix. Without them, --dry-run lists all that would be restored"))
 }
 
 /// Writes the objects of `source`, whose versions are at most `highest`. Returns `None` after an interruption.

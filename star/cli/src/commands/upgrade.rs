@@ -48,13 +48,18 @@ pub(crate) fn run(global: &GlobalArgs, args: &UpgradeArgs) -> CliResult {
 }
 
 fn print_status(global: &GlobalArgs, status: &upgrade::Status) -> CliResult {
-    let upgrade::Status { format, is_finalized, has_only_new_servers, .. } = *status;
+    let upgrade::Status { format, is_finalized, is_unfinished, has_only_new_servers, .. } = *status;
     if global.json {
         output::json_line(
-            &json!({"s3_format": format, "finalized": is_finalized, "servers_upgraded": has_only_new_servers}),
+            &json!({"s3_format": format, "finalized": is_finalized, "unfinished": is_unfinished, "servers_upgraded": has_only_new_servers}),
         )?;
     } else if is_finalized {
         output::line(format!("finalized: S3 versions are written in format {format}"))?;
+    } else if is_unfinished {
+        output::line(
+            "not finalized: the switch has begun, but some buckets or keys may still have the records of 0.1.2",
+        )?;
+        output::line("Unless `star upgrade finalize` is still running, run it again.")?;
     } else {
         let remaining = if has_only_new_servers { "S3 gateways" } else { "servers and S3 gateways" };
         output::line(format!("not finalized: S3 versions are written in format {format}, which 0.1.2 reads"))?;

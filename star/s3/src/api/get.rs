@@ -59,7 +59,9 @@ pub(super) async fn object(call: &Call, target: &Target) -> Result<Response> {
         }
     }
     if let Some(reader) = reader {
-        response.body = body(call, reader).await?;
+        response.body = body(call, reader)
+            .await
+            .map_err(|error| error.while_reading(name.as_str(), object.meta.version_id.as_deref()))?;
     }
     Ok(lifecycle::add_header(response, call, target, &object)
         .with_optional("x-amz-mp-parts-count", part.map(|_| object.parts().len().to_string()))

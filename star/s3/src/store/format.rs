@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use star_client::Version;
 use star_core::{object::SYSTEM_PREFIX, status::ServerStatus};
 
-use super::{Backoff, Bucket, Name, Records, Space, Store, listing::PAGE_ENTRIES};
+use super::{Backoff, Bucket, Name, Records, Space, Store, listing::PAGE_ENTRIES, object::is_default};
 use crate::error::{Code, Result};
 
 /// The feature level of release 0.2.0.
@@ -65,6 +65,9 @@ impl From<FormatTwo> for u32 {
 #[serde(deny_unknown_fields)]
 struct ClusterRecord {
     format: Format,
+    /// Whether the switch to `format` has begun, and some records may not be converted yet.
+    #[serde(default, skip_serializing_if = "is_default")]
+    is_converting: bool,
 }
 
 pub(crate) fn cluster_record_key() -> String {
@@ -87,7 +90,7 @@ impl Store {
             if let Some((_, record)) = self.read_record::<ClusterRecord>(&key).await? {
                 return Ok(record.format);
             }
-            let record = ClusterRecord { format: self.first_format().await? };
+            let record = ClusterRecord { format: self.first_format().await?, is_converting: false };
             self.write_record(&key, &record, Version(0), Space::Ordinary).await?;
         }
     }
@@ -107,18 +110,31 @@ impl Store {
         Ok(level.ok_or_else(unknown)? >= INDEX_LEVEL)
     }
 
-    /// Makes all buckets, also future ones, use [`Format::Index`]. From then on, gateways of 0.1.2 refuse them.
-    pub(crate) async fn finalize(&self) -> Result<()> {
+    /// Returns whether [`Self::finalize`] has begun, and the conversion has not ended.
+    pub(crate) async fn is_converting(&self) -> Result<bool> {
+        Ok(self
+            .read_record::<ClusterRecord>(&cluster_record_key())
+            .await?
+            .is_some_and(|(_, record)| record.is_converting))
+    }
+
+    /// Makes future buckets use [`Format::Index`], and records whether lists may remain.
+    pub(crate) async fn set_converting(&self, is_converting: bool) -> Result<()> {
         let key = cluster_record_key();
         let mut backoff = Backoff::default();
         loop {
             backoff.wait().await?;
             let version = self.read_record::<ClusterRecord>(&key).await?.map_or(Version(0), |(version, _)| version);
-            let record = ClusterRecord { format: Format::Index };
+            let record = ClusterRecord { format: Format::Index, is_converting };
             if self.write_record(&key, &record, version, Space::Reserve).await?.is_some() {
-                break;
+                return Ok(());
             }
         }
+    }
+
+    /// Makes all buckets, also future ones, use [`Format::Index`]. From then on, gateways of 0.1.2 refuse them.
+    pub(crate) async fn finalize(&self) -> Result<()> {
+        self.set_converting(true).await?;
         for bucket in self.buckets().await?.iter().filter(|bucket| bucket.format == Format::List) {
             let switch = |bucket: &mut Bucket| {
                 bucket.format = Format::Index;

@@ -11,8 +11,8 @@ use super::{
     position::hash,
 };
 use crate::{
-    error::Result,
-    restore::{MergeOptions, Merged, Plan, VersionOutcome, VersionStatus},
+    error::{Result, ensure},
+    restore::{MergeOptions, Merged, NoncurrentVersion, Plan, VersionOutcome, VersionStatus},
 };
 
 /// The most versions that one change adds.
@@ -91,19 +91,34 @@ impl Store {
         }
     }
 
-    /// Returns a versioned bucket for restored versions, also if the backup has lost its record.
-    pub(crate) async fn versioned_bucket(&self, name: &str, options: MergeOptions) -> Result<Rc<Bucket>> {
-        if let Some(bucket) = self.find_bucket(name).await?.filter(|bucket| bucket.is_versioned()) {
-            return Ok(bucket);
-        }
-        let mut needed = Bucket::default().created_at(star_core::Clock.unix_ms());
+    /// Turns on a bucket's versioning, and object lock if it `needs_lock`. Creates the bucket if it is missing.
+    pub(crate) async fn versioned_bucket(
+        &self,
+        name: &str,
+        needs_lock: bool,
+        options: MergeOptions,
+    ) -> Result<(Merged, Rc<Bucket>)> {
+        let suffices = |bucket: &Bucket| bucket.is_versioned() && (bucket.has_object_lock || !needs_lock);
+        let mut needed = match self.find_bucket(name).await? {
+            Some(bucket) if suffices(&bucket) => return Ok((Merged::Unchanged, bucket)),
+            Some(bucket) => Rc::unwrap_or_clone(bucket),
+            None => Bucket::default().created_at(star_core::Clock.unix_ms()),
+        };
         needed.versioning = Versioning::Enabled;
+        needed.has_object_lock |= needs_lock;
         let options = MergeOptions { overwrite: false, ..options };
-        Ok(Rc::new(self.merge_bucket(name, encode(&needed).as_bytes(), options).await?.1))
+        let (outcome, bucket) = self.merge_bucket(name, encode(&needed).as_bytes(), options).await?;
+        Ok((outcome, Rc::new(bucket)))
     }
 
     /// Decides how to restore the object of a key in a versioned bucket.
-    pub(crate) async fn plan_object(&self, name: &Name, saved: &Object, options: MergeOptions) -> Result<Plan> {
+    pub(crate) async fn plan_object(
+        &self,
+        name: &Name,
+        saved: &Object,
+        last_record_ms: Option<u64>,
+        options: MergeOptions,
+    ) -> Result<Plan> {
         let history = self.history(name).await?;
         if history.count() == 0 && history.is_new() {
             return Ok(Plan::Ordinary);
@@ -115,13 +130,44 @@ impl Store {
             return Ok(if is_missing { Plan::Content(key) } else { Plan::Covered });
         }
         // It was unrecorded, and may have been recorded since.
-        for id in [NULL_VERSION.to_owned(), saved.unrecorded_id()] {
+        for id in [NULL_VERSION.to_owned(), saved.unrecorded_id(), noncurrent_id(saved)] {
             let recorded = history.find(&id).await?.filter(|entry| entry.content_id().is_some());
             if recorded.is_some_and(|entry| is_same_write(&entry, &Entry::null(saved))) {
                 return Ok(Plan::Covered);
             }
         }
-        Ok(Plan::Ordinary)
+        // The object's own time may be that of a file, but it is newer than all versions in its backup.
+        let saved_ms = last_record_ms.zip(saved.info.modified_ms).map(|(record_ms, own_ms)| record_ms.max(own_ms));
+        match saved_ms.filter(|saved_ms| last_change_ms(&history).is_some_and(|live_ms| live_ms > *saved_ms)) {
+            Some(saved_ms) => Ok(Plan::Noncurrent(Box::new(noncurrent_version(name, saved, saved_ms)?))),
+            None => Ok(Plan::Ordinary),
+        }
+    }
+
+    /// Adds a version below the key's newest entry.
+    pub(crate) async fn add_noncurrent(&self, bucket: &Bucket, version: &NoncurrentVersion) -> Result<()> {
+        let NoncurrentVersion { name, entry, .. } = version;
+        let add = async |history: &History<'_>| {
+            let ceiling = history.newest().map_or(Position::MAX, |newest| newest.position);
+            let mut merge = Merge::new(self, name, history, ceiling, MergeOptions::default());
+            let (id, status) = merge.add(entry.clone(), false).await?;
+            ensure!(status != VersionStatus::ContentMissing, SlowDown, "version {id} was deleted during its restore");
+            Ok((merge.change, ()))
+        };
+        self.change_versions(bucket, name, add).await
+    }
+
+    /// Finds the version that has a content. Unlike [`Self::history`], it neither writes nor reads the key's object, which may be damaged.
+    pub(crate) async fn version_of_content(&self, name: &Name, content_key: &str) -> Result<Option<String>> {
+        let index = self.scan_all(&name.index(""), "").await?.into_iter().map(|found| (Records::Index, found.key));
+        for (kind, key) in std::iter::once((Records::Histories, name.history())).chain(index) {
+            let Some(record) = self.client.get(&key).await? else { continue };
+            let has_content = |entry: &Entry| entry.content_id().is_some_and(|id| name.content(id) == content_key);
+            if let Some(entry) = entries_of(kind, &key, &record.value)?.into_iter().find(has_content) {
+                return Ok(Some(entry.id));
+            }
+        }
+        Ok(None)
     }
 
     /// Records the key's object, so that a native write does not destroy it.
@@ -159,6 +205,43 @@ impl Store {
         }
         Ok(outcomes)
     }
+}
+
+/// Returns when a key was last written or deleted, if that is known.
+fn last_change_ms(history: &History<'_>) -> Option<u64> {
+    let newest = history.newest()?;
+    match (&newest.content, &history.unrecorded) {
+        (Some(content), None) => content.modified_ms.map(|modified_ms| modified_ms.min(newest.added_ms)),
+        // A copy of a version is left by an interrupted restore, or by a lost write.
+        (Some(content), Some(_)) => content
+            .modified_ms
+            .filter(|_| history.object.as_ref().is_some_and(|object| object.meta.content_id.is_none())),
+        (None, None) => Some(newest.added_ms),
+        // A native delete cannot be told from a lost object.
+        (None, Some(_)) => None,
+    }
+}
+
+/// Returns the id of an unrecorded object as a noncurrent version. Its own may be in use in another cluster.
+fn noncurrent_id(saved: &Object) -> String {
+    format!("{:032x}", hash(&format!("{} {}", saved.meta.etag, saved.info.modified_ms.unwrap_or(0))))
+}
+
+/// Describes an unrecorded object as a version that follows all entries up to `saved_ms`.
+fn noncurrent_version(name: &Name, saved: &Object, saved_ms: u64) -> Result<NoncurrentVersion> {
+    saved.check_size()?;
+    let id = noncurrent_id(saved);
+    let added_ms = saved_ms + 1;
+    let marker = Entry { added_ms, ..Entry::marker(id.clone(), Position::MIN.next_for(&id, added_ms)) };
+    let mut info = saved.info.clone();
+    info.attributes = saved.options().attributes;
+    info.expires_ms = None;
+    Ok(NoncurrentVersion {
+        content_key: name.content(&id),
+        info,
+        name: name.clone(),
+        entry: marker.with_content(Some(id), saved),
+    })
 }
 
 /// Returns whether two entries with the id `null` describe the same write or delete.

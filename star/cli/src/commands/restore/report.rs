@@ -38,6 +38,19 @@ pub(super) fn print_outcome(global: &GlobalArgs, options: &Options, outcome: &Ou
         Status::UnsupportedSize => ("UNSUPPORTED", format!("skipped: {} exceeds [limits] value_bytes_max", name())),
         Status::ContentMissing => ("CONTENT_MISSING", format!("skipped: {} has no content in the backup", name())),
         Status::NotMerged(error) => ("NOT_MERGED", format!("skipped: {}: {error}", name())),
+        Status::SettingsAssumed { has_object_lock } => {
+            let (assumed, unknown) = if *has_object_lock {
+                ("versioning and object lock", "default retention")
+            } else {
+                ("versioning", "object lock")
+            };
+            let text = format!(
+                "assumed for {}: {assumed} enabled, as its versions need. Set its {unknown}, lifecycle rules, CORS rules and tags \
+                 again, if it had any",
+                name()
+            );
+            ("SETTINGS_ASSUMED", text)
+        }
         _ => return,
     };
     // The restore continues if its output is closed.
@@ -141,7 +154,5 @@ fn print_advice(global: &GlobalArgs, options: &Options, totals: Totals) {
     }
     if options.only_damaged && !global.json {
         output::note("damaged objects that are not in the backup stay damaged: `star backup` lists them");
-    } else if !options.only_damaged && !options.prefix.is_empty() && totals.all() == 0 {
-        output::note(format!("warning: the backup has no key that starts with {:?}", options.prefix));
     }
 }
