@@ -1,0 +1,363 @@
+//! [`MappedStore`] as the [`Store`] that the protocols drive.
+
+use std::ops::Bound;
+
+use star_core::{
+    Key, StarId, Time, Version,
+    ids::Seq,
+    note::Note,
+    object::Catalog,
+    store::{
+        self, Entry, Hint, JournalUsage, Modified, NoSpace, Place, ReadersUsage, Store, StoredEncoding, Summary, Usage,
+        ValueFault, ValueRef,
+    },
+};
+
+use super::{Journaling, MappedStore, is_dirty};
+use crate::{
+    block::{LARGE_BYTES, SHORT_BLOCK_BYTES},
+    checksum,
+    layout::WORD,
+    notes::{Applying, Notes},
+};
+
+/// How much of an expected object is asked for: its head, its key and a short value.
+const EXPECTED_BYTES: usize = 128;
+
+impl Store for MappedStore {
+    fn place(&mut self, key: &Key, encoding: impl Into<StoredEncoding>, value_bytes: usize) -> Result<Place, NoSpace> {
+        self.place_block(key, encoding.into(), value_bytes).map(|block| Place(block.at as u64))
+    }
+
+    fn fill(&mut self, place: Place, offset: usize, bytes: &[u8]) {
+        let block = self.block_of(place);
+        let value_bytes = block.shape.value_bytes();
+        assert!(
+            offset.checked_add(bytes.len()).is_some_and(|end| end <= value_bytes),
+            "{} bytes at {offset} do not fit a value of {value_bytes} bytes",
+            bytes.len()
+        );
+        self.memory.write(block.value_at() + offset, bytes);
+        if value_bytes >= LARGE_BYTES {
+            self.arriving.fill(place.0, offset, bytes);
+        }
+    }
+
+    fn place_value(&mut self, key: &Key, encoding: impl Into<StoredEncoding>, value: &[u8]) -> Result<Place, NoSpace> {
+        let encoding = encoding.into();
+        if let Some(place) = self.take_room(key, encoding, value) {
+            return Ok(place);
+        }
+        let block = self.place_block(key, encoding, value.len())?;
+        let place = Place(block.at as u64);
+        if value.len() < LARGE_BYTES {
+            self.memory.write(block.value_at(), value);
+            block.note_hash(&self.memory, checksum::of_value(value));
+        } else {
+            self.fill(place, 0, value);
+        }
+        Ok(place)
+    }
+
+    fn placed(&self, place: Place) -> &[u8] {
+        self.value_of(self.block_of(place))
+    }
+
+    fn discard(&mut self, place: Place) {
+        let block = self.block_of(place);
+        if block.shape.value_bytes() >= LARGE_BYTES {
+            self.arriving.finish(place.0, 0);
+            self.forget_copy(block);
+        }
+        self.free_block(block);
+        self.set_placed(self.placed - 1);
+    }
+
+    fn mark_dirty(&mut self, key: &Key) -> Result<(), NoSpace> {
+        self.mark_dirty_at(key, Hint::default()).map(drop)
+    }
+
+    fn mark_dirty_at(&mut self, key: &Key, hint: Hint) -> Result<Hint, NoSpace> {
+        self.mark(key, hint)
+    }
+
+    fn mark_clean(&mut self, key: &Key) {
+        self.unmark(key);
+    }
+
+    fn publish(&mut self, key: &Key, place: Place, version: Version, dirty: bool) {
+        self.publish_at(key, Hint::default(), place, version, dirty);
+    }
+
+    fn publish_at(&mut self, key: &Key, hint: Hint, place: Place, version: Version, dirty: bool) {
+        self.replace_object(key, hint, place, (version, Modified::NONE), dirty);
+    }
+
+    fn publish_with_time(&mut self, key: &Key, hint: Hint, place: Place, written: (Version, Modified), dirty: bool) {
+        self.replace_object(key, hint, place, written, dirty);
+    }
+
+    fn remove(&mut self, key: &Key, dirty: bool) {
+        self.remove_object(key, dirty);
+    }
+
+    fn get(&self, key: &Key) -> Entry<'_> {
+        // The value's cache lines then arrive together with the head's.
+        if let Some(slot) = self.index.table.guess(&self.memory, key.hash()) {
+            self.memory.prefetch(slot.block_at(), SHORT_BLOCK_BYTES);
+        }
+        let Some((_, slot, block)) = self.find(key) else { return Entry { object: None, dirty: false } };
+        Entry { object: self.object_at(key, slot, block), dirty: is_dirty(slot, block) }
+    }
+
+    fn missing_bytes(&self, key: &Key, by_client: bool) -> usize {
+        self.fetch_if_evicted(key, by_client)
+    }
+
+    fn take_fetched(&mut self) -> Vec<Key> {
+        self.finish_reads()
+    }
+
+    fn look_up(&self, key: &Key) -> (Option<Version>, bool) {
+        let Some((_, slot, block)) = self.find(key) else { return (None, false) };
+        (self.version_at(slot, block), is_dirty(slot, block))
+    }
+
+    fn look_for(&self, key: &Key) -> (Option<Version>, Hint) {
+        let Some((position, slot, block)) = self.find(key) else { return (None, Hint::default()) };
+        (self.version_at(slot, block), self.index.hint(position))
+    }
+
+    fn summary(&self, key: &Key) -> Option<Summary> {
+        let (_, slot, block) = self.find(key)?;
+        self.summary_of(key, slot, block)
+    }
+
+    fn free_bytes(&self) -> u64 {
+        self.allocator.free_bytes() + self.evictable_bytes()
+    }
+
+    fn assured_bytes(&self) -> u64 {
+        self.bytes_that_replicas_have().min(self.bytes_beside_reserve())
+    }
+
+    fn reserve_ahead(&mut self, now: Time) -> bool {
+        (self.growth.is_none() || self.grow_ahead(now)) && !self.is_close_to_reserve()
+    }
+
+    fn keeps_reserve(&self) -> bool {
+        self.leaves_free(self.memory_reserve()) || self.leaves_enough_for_few_objects()
+    }
+
+    fn has_reserve_for(&self, value_bytes: usize) -> bool {
+        self.reserves_take(value_bytes)
+    }
+
+    fn can_spare(&self, value_bytes: usize) -> bool {
+        self.reserves_can_spare(value_bytes)
+    }
+
+    fn place_in_reserve(&mut self, key: &Key, encoding: StoredEncoding, value_bytes: usize) -> Result<Place, NoSpace> {
+        if !self.has_entry_for(key) && !self.index.has_room_in_reserve(self.placed) {
+            return Err(self.no_space(value_bytes));
+        }
+        self.place_with_entry(key, encoding, value_bytes).map(|block| Place(block.at as u64))
+    }
+
+    /// With many keys each bucket and each block lies in a page of its own, and to come to them takes longer than all else
+    /// that is done for a small object. So all buckets are asked for first, and then the blocks that they name.
+    fn expect_soon(&self, key: &Key) {
+        self.index.table.prefetch(&self.memory, key.hash());
+    }
+
+    fn expect<'k>(&self, keys: impl Iterator<Item = &'k Key> + Clone) {
+        keys.clone().for_each(|key| self.index.table.prefetch(&self.memory, key.hash()));
+        for slot in keys.filter_map(|key| self.index.table.guess(&self.memory, key.hash())) {
+            self.memory.prefetch(slot.block_at(), EXPECTED_BYTES);
+        }
+    }
+
+    fn expect_placed(&self, place: Place) {
+        self.memory.prefetch(place.0 as usize, SHORT_BLOCK_BYTES);
+    }
+
+    fn expect_changes(&self, changes: impl Iterator<Item = (Hint, Option<Place>)> + Clone) {
+        for (hint, place) in changes.clone() {
+            self.memory.prefetch(hint.at as usize * WORD, 1);
+            self.memory.prefetch(place.map_or(0, |place| place.0 as usize), 1);
+        }
+        for slot in changes.filter_map(|(hint, _)| self.index.seen(&*self.memory, hint)) {
+            self.memory.prefetch(slot.block_at(), 1);
+        }
+    }
+
+    fn list(&self, star: StarId, prefix: &str, after: Option<&str>, visit: &mut dyn FnMut(&str) -> bool) {
+        let Some(keys) = self.keys.get(usize::from(star.0)) else { return };
+        let start = match after {
+            Some(after) if after >= prefix => Bound::Excluded(after),
+            _ => Bound::Included(prefix),
+        };
+        for key in keys.range::<str, _>((start, Bound::Unbounded)) {
+            if !key.starts_with(prefix) || !visit(key) {
+                break;
+            }
+        }
+    }
+
+    fn set_lease(&mut self, until: Time) {
+        self.header().set_lease(until);
+    }
+
+    fn set_serving(&mut self, star: StarId, serving: bool) {
+        assert!(star.0 < self.geometry.stars, "star {star} of a cluster of {} stars", self.geometry.stars);
+        self.header().set_serving(star, serving);
+    }
+
+    fn usage(&self) -> Usage {
+        Usage {
+            objects: self.objects - self.catalogs.iter().map(Catalog::internal_keys).sum::<u64>(),
+            used_bytes: self.allocator.used_bytes(),
+            capacity_bytes: self.allocator.limit_bytes(),
+        }
+    }
+
+    fn note(&mut self, star: StarId, note: &Note) {
+        self.write_progress_record(star, note);
+    }
+
+    fn note_progress(&mut self, star: StarId, ready: Seq, committed: Seq) {
+        Notes::new(&self.memory, &self.geometry).set_progress(star, ready, committed);
+    }
+
+    fn note_applying(&mut self, star: StarId, seq: Seq, key: &Key, version: Option<Version>) {
+        Notes::new(&self.memory, &self.geometry).set_applying(star, Applying { seq, key_hash: key.hash(), version });
+    }
+
+    fn note_bounds(&mut self, star: StarId, version_floor: Version, youngest: u64) {
+        Notes::new(&self.memory, &self.geometry).set_bounds(star, version_floor, youngest);
+    }
+
+    fn noted(&self, star: StarId) -> Option<Note> {
+        self.read_progress_record(star)
+    }
+
+    fn write_journal(&mut self, number: u64, records: &mut Vec<u8>, count: usize) {
+        self.append_records(number, records, count);
+    }
+
+    fn log_placed(&mut self, place: Place) -> Option<ValueRef> {
+        self.log_value(self.block_of(place))
+    }
+
+    fn log_object(&mut self, key: &Key) -> Option<ValueRef> {
+        self.log_value(self.find(key)?.2)
+    }
+
+    fn place_reference(&mut self, key: &Key, encoding: StoredEncoding, value: &ValueRef) -> Result<Place, NoSpace> {
+        self.place_stub(key, encoding, value)
+    }
+
+    fn placed_reference(&self, place: Place) -> Option<ValueRef> {
+        self.reference_in(self.block_of(place))
+    }
+
+    fn read_reference(&self, key: &Key, encoding: StoredEncoding, value: &ValueRef) -> Result<Vec<u8>, ValueFault> {
+        self.read_now(key, encoding, value)
+    }
+
+    fn synced_journal(&self) -> u64 {
+        self.ackable_turn()
+    }
+
+    fn settle_journal(&mut self) {
+        self.settle();
+    }
+
+    fn journal_usage(&self) -> Option<JournalUsage> {
+        self.usage_of_journal()
+    }
+
+    fn readers_usage(&self) -> Option<ReadersUsage> {
+        self.reads.usage()
+    }
+
+    fn has_disk_room(&self) -> bool {
+        self.journaling.as_ref().is_none_or(Journaling::has_space)
+    }
+
+    fn has_disk_room_for(&self, value_bytes: usize) -> bool {
+        self.measure_disk_for(value_bytes);
+        self.has_disk_room()
+    }
+
+    fn journal_blocked_since(&self) -> Option<Time> {
+        self.journaling.as_ref().filter(|journaling| !journaling.is_idle)?.engine.blocked_since()
+    }
+
+    fn disk_trouble(&self) -> Option<Time> {
+        self.journaling.as_ref().and_then(Journaling::degraded_since)
+    }
+
+    fn rely_on_journal(&mut self, relies: bool) {
+        self.set_relies_on_journal(relies);
+    }
+
+    fn wants_snapshot(&mut self) -> Option<StarId> {
+        self.maintain_snapshots()
+    }
+
+    fn begin_snapshot(&mut self, star: StarId, state: &[u8]) {
+        self.start_snapshot(star, state);
+    }
+
+    fn checkpoint_journal(&mut self, number: u64, records: &[u8]) {
+        self.write_checkpoint(number, records);
+    }
+
+    fn suspend_snapshots(&mut self, star: StarId) {
+        self.suspend(star);
+    }
+
+    fn request_snapshot(&mut self, star: StarId) {
+        self.request(star);
+    }
+
+    fn has_requested_snapshot(&self, star: StarId) -> bool {
+        self.has_requested(star)
+    }
+
+    fn value_fault(&self, key: &Key) -> Option<ValueFault> {
+        self.tiering.faults.of(key)
+    }
+
+    fn is_searching_for(&self, key: &Key) -> bool {
+        self.awaits_search(key)
+    }
+
+    fn damaged_keys(&self, after: Option<&Key>, count: usize) -> Vec<Key> {
+        self.tiering.faults.damaged_keys(after, count)
+    }
+
+    fn repair_value(&mut self, key: &Key, version: Version, value: &[u8]) -> bool {
+        self.repair(key, version, value)
+    }
+
+    fn publish_damaged(
+        &mut self,
+        key: &Key,
+        encoding: StoredEncoding,
+        summary: Summary,
+        trailer: &[u8],
+    ) -> Result<(), NoSpace> {
+        self.insert_damaged(key, encoding, summary, trailer)
+    }
+
+    fn header_of(&self, key: &Key) -> Option<store::Header<'_>> {
+        let (_, slot, block) = self.find(key)?;
+        self.version_at(slot, block).map(|_| self.header_at(block))
+    }
+
+    fn catalog(&self, star: StarId) -> &Catalog {
+        &self.catalogs[usize::from(star.0)]
+    }
+}
