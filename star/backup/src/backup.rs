@@ -92,6 +92,7 @@ pub async fn write<W: Write + Send + 'static>(
             copier.add_gap(format!("star {star} was not served")).await?;
         }
         stars = Some(served);
+        copier.star_count = Some(before.stars.len() as u16);
     }
     match copy_all(client, options, stars, &before, &mut copier).await {
         Ok(()) => {}

@@ -188,6 +188,23 @@ fn a_backup_has_the_served_stars_if_one_is_lost() {
         restored == objects && run.stderr.contains(&format!("star {} was not served", star_of("key-025"))),
         "{run:#?}"
     );
+
+    // A key is deleted between the listing and its read: the backup cannot get that far until the pipe is read.
+    let client = connect(&place);
+    let large = (0..).map(|number| format!("large-{number:03}")).filter(|key| star_of(key) != star_of("key-025"));
+    let large: Vec<String> = large.take(60).collect();
+    for key in &large {
+        client.set(key, vec![b'.'; 200_000]).expect("it is written");
+    }
+    let mut backup = Process::spawn(star(place.path(), &["backup", "-", "--transport=tcp", "--timeout=1s"]));
+    let mut pipe = backup.stdout.take().expect("a pipe");
+    let mut bytes = vec![0; 100_000];
+    pipe.read_exact(&mut bytes).expect("the start of the backup");
+    client.delete(&large[58], star::Condition::Always).expect("it is deleted");
+    pipe.read_to_end(&mut bytes).expect("the rest");
+    backup.wait().expect("it ends");
+    let (run, restored) = restore_flawed(&new, &bytes);
+    assert!(restored.contains_key(&large[59]) && !run.stderr.contains("the run ended early"), "{run:#?}");
 }
 
 #[test]

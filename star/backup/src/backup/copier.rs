@@ -6,7 +6,7 @@ use star_client::{ClientError, ErrorCode, ListEntry, Object, ObjectInfo, ObjectR
 use star_core::{object::CHUNK_BYTES, planted::is_planted};
 use star_s3::restore::version_of_content;
 
-use super::{Event, Summary, sink::Sink};
+use super::{Event, Summary, listing::is_listed, sink::Sink};
 use crate::{
     Error, Flaw,
     fetch::{self, Fetcher},
@@ -20,6 +20,8 @@ pub(super) struct Copier<'a, W> {
     fetcher: Fetcher,
     sink: Sink<W>,
     pub(super) summary: Summary,
+    /// The number of stars, if some are not served.
+    pub(super) star_count: Option<u16>,
     on_event: &'a mut dyn FnMut(Event<'_>),
 }
 
@@ -30,7 +32,14 @@ fn is_streamed(entry: &ListEntry) -> bool {
 
 impl<'a, W: Write + Send + 'static> Copier<'a, W> {
     pub(super) fn new(client: &StarClient, sink: Sink<W>, on_event: &'a mut dyn FnMut(Event<'_>)) -> Self {
-        Self { client: client.clone(), fetcher: Fetcher::new(client), sink, summary: Summary::default(), on_event }
+        Self {
+            client: client.clone(),
+            fetcher: Fetcher::new(client),
+            sink,
+            summary: Summary::default(),
+            star_count: None,
+            on_event,
+        }
     }
 
     pub(super) async fn copy_page(&mut self, page: &[ListEntry]) -> Result<(), Error> {
@@ -97,7 +106,7 @@ impl<'a, W: Write + Send + 'static> Copier<'a, W> {
         for _ in 0..READ_ATTEMPTS {
             let read = match self.client.reader(key, ..).await {
                 Ok(Some(reader)) => self.stream(key, reader, was_replaced).await?,
-                Ok(None) if self.is_listed(key).await? => continue,
+                Ok(None) if is_listed(&self.client, key, self.star_count).await? => continue,
                 Ok(None) => Ok(()),
                 Err(error) => Err(error),
             };
@@ -113,10 +122,6 @@ impl<'a, W: Write + Send + 'static> Copier<'a, W> {
             "the key was listed, but reads did not find it. Write or delete that key"
         };
         self.omit(key, reason).await
-    }
-
-    async fn is_listed(&self, key: &str) -> Result<bool, ClientError> {
-        Ok(self.client.list(key, None, 1).await?.keys.first().is_some_and(|first| first == key))
     }
 
     /// Writes one version of an object. If its read fails, abandons the record, and returns that error as the inner result.

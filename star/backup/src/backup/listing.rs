@@ -3,7 +3,7 @@
 use futures_util::future::{join_all, try_join_all};
 use star_client::{ClientError, ErrorCode, ListEntry, StarClient};
 use star_core::{
-    StarId,
+    Key, StarId,
     message::{ObjectRequest, ObjectResponse, ResponseBody},
 };
 use tokio::task::JoinHandle;
@@ -80,6 +80,15 @@ pub(super) async fn probe_stars(client: &StarClient, prefix: &str, count: usize)
     let stars = (0..count).map(|star| StarId(star as u16));
     let pages = join_all(stars.clone().map(|star| scan_star(client, prefix, None, star, 1))).await;
     stars.partition(|star| pages[usize::from(star.0)].is_ok())
+}
+
+/// Returns whether a listing has this key. With `star_count`, only the key's own star must be served.
+pub(super) async fn is_listed(client: &StarClient, key: &str, star_count: Option<u16>) -> Result<bool, ClientError> {
+    let Some(count) = star_count else {
+        return Ok(client.list(key, None, 1).await?.keys.first().is_some_and(|first| first == key));
+    };
+    let page = scan_star(client, key, None, Key::new(key).star(count), 1).await?;
+    Ok(page.entries.first().is_some_and(|first| first.key == key))
 }
 
 /// Lists each star by itself, and merges the pages up to the first key after which one of them continues.
