@@ -10,7 +10,11 @@ use std::{
 
 use bytes::Bytes;
 use star::{CasOutcome, ClientError, Condition, ErrorCode, Options, StarClient, Version, WriteOptions};
-use star_core::Clock;
+use star_core::{
+    Clock, Key, RequestId,
+    message::{Request, RequestBody, ResponseBody},
+    network::TcpClient,
+};
 use star_test_support::{Cluster, Place, Signal, block_on, run_on_tmpfs};
 
 const MIB: usize = 1 << 20;
@@ -22,6 +26,12 @@ fn place(servers: u16) -> Place {
 
 async fn connect(addrs: &[String]) -> StarClient {
     let options = Options { give_up_after: TIMEOUT, only_given: true, ..Options::default() };
+    StarClient::connect(addrs, options).await.expect("a client")
+}
+
+/// A client repeats a blocked write until its timeout.
+async fn connect_impatiently(addrs: &[String]) -> StarClient {
+    let options = Options { give_up_after: Duration::from_secs(20), only_given: true, ..Options::default() };
     StarClient::connect(addrs, options).await.expect("a client")
 }
 
@@ -230,14 +240,23 @@ fn without_ballast() {
         fs::remove_file(ballast).expect("the ballast");
         take_all_bytes(&foreign);
         let mut deleted = 0;
+        let delete = |number: usize| {
+            let key = Key::new(&keys[number]);
+            let request_id = RequestId::Text(number.to_string().into());
+            Request::from(RequestBody::Delete { key, condition: Condition::Always, request_id })
+        };
+        let impatient = connect_impatiently(&cluster.addrs).await;
         let error = loop {
-            match client.delete(&keys[deleted], Condition::Always).await {
+            match impatient.call(delete(deleted)).await {
                 Ok(_) => deleted += 1,
                 Err(error) => break error,
             }
             take_all_bytes(&foreign);
         };
         assert!(error.has_code(ErrorCode::Unfinished) && error.to_string().contains("Remove other files"), "{error}");
+        let connection = TcpClient::new(cluster.addrs[0].clone(), Options::default().network);
+        let retried = connection.call(&delete(deleted)).await.expect("a response").body;
+        assert!(matches!(&retried, ResponseBody::Error(it) if it.code == ErrorCode::Unfinished), "{retried:?}");
         let error = client.delete(&keys[deleted + 1], Condition::Always).await.expect_err("a refusal");
         assert!(
             error.has_code(ErrorCode::NoSpace) && error.to_string().contains("cannot write its journal"),
@@ -276,13 +295,14 @@ fn beside_blocked_members() {
         fill(&client, &[10]).await;
         delete_a_version(&client, "current", &Bytes::from("old")).await;
 
+        let impatient = connect_impatiently(&place.addrs[..1]).await;
         let mut number = 0;
         let error = loop {
             for name in ["b", "c"] {
                 let _ = fs::remove_file(disk.join("test").join(name).join("spare-0"));
             }
             take_all_bytes(&disk);
-            if let Err(error) = client.delete(&long_key(number), Condition::Always).await {
+            if let Err(error) = impatient.delete(&long_key(number), Condition::Always).await {
                 break error;
             }
             number += 1;

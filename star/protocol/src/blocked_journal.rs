@@ -5,7 +5,14 @@
 
 use std::time::Duration;
 
-use star_core::{error::ErrorCode, ids::ServerId, message::ResponseBody, protocol::Effects, store::Store, time::Time};
+use star_core::{
+    error::ErrorCode,
+    ids::{RequestId, ServerId},
+    message::ResponseBody,
+    protocol::Effects,
+    store::Store,
+    time::Time,
+};
 
 use crate::{
     context::Context,
@@ -19,6 +26,8 @@ pub(crate) const BLOCKED_NUMBER: u64 = 0;
 
 /// The timeout of a star's only member. Removing unused files may free space meanwhile.
 const ALONE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const UNFINISHED: &str = "the write is not finished, and may be applied later";
 
 /// What a replica knows of blocked journals in its star.
 #[derive(Debug, Default)]
@@ -47,11 +56,25 @@ fn error<S, E>(cx: &Context<'_, S, E>, member: ServerId, code: ErrorCode, outcom
     ResponseBody::error(code, text)
 }
 
+fn is_same_request(one: &RequestId, other: &RequestId) -> bool {
+    match (one, other) {
+        (
+            RequestId::Counted { client, number, .. },
+            RequestId::Counted { client: its_client, number: its_number, .. },
+        ) => (client, number) == (its_client, its_number),
+        (RequestId::Text(text), RequestId::Text(its_text)) => text == its_text,
+        _ => false,
+    }
+}
+
 impl Replica {
-    /// Returns the response to a new write while the star is blocked.
+    /// Returns the response to a write while the star is blocked. `NO_SPACE` promises that no attempt of it is applied later.
     #[inline]
-    pub(crate) fn refuse_while_blocked<S, E>(&self, cx: &Context<'_, S, E>) -> Option<ResponseBody> {
+    pub(crate) fn refuse_while_blocked<S, E>(&self, cx: &Context<'_, S, E>, id: &RequestId) -> Option<ResponseBody> {
         let member = self.space.blockage.member?;
+        if self.buffer.values().any(|write| is_same_request(&write.head.request_id, id)) {
+            return Some(error(cx, member, ErrorCode::Unfinished, UNFINISHED));
+        }
         Some(error(cx, member, ErrorCode::NoSpace, "this attempt of the write was not applied"))
     }
 
@@ -62,8 +85,7 @@ impl Replica {
         if member == cx.me() {
             self.notify_peers(cx);
         }
-        let unfinished =
-            error(cx, member, ErrorCode::Unfinished, "the write is not finished, and may be applied later");
+        let unfinished = error(cx, member, ErrorCode::Unfinished, UNFINISHED);
         // A delete without a stamp keeps its client, because `expire_before` would take it for an internal one.
         let waiting = self.buffer.values_mut().filter(|write| write.seq.is_some() || write.place.is_some());
         for asker in waiting.filter_map(|write| write.asker.take()) {

@@ -33,9 +33,10 @@ impl Replica {
         allowance: Allowance,
         modified: Option<Modified>,
     ) {
-        let refusal = self.refuse_service(cx).or_else(|| self.refuse_while_blocked(cx)).or_else(|| {
-            if write.is_admitted { None } else { cx.refuse_overload(charged_bytes(write.value.len() as u32)) }
-        });
+        let refusal =
+            self.refuse_service(cx).or_else(|| self.refuse_while_blocked(cx, &write.request_id)).or_else(|| {
+                if write.is_admitted { None } else { cx.refuse_overload(charged_bytes(write.value.len() as u32)) }
+            });
         if let Some(refusal) = refusal {
             cx.answer(asker, &refusal, &[]);
             return;
