@@ -4,7 +4,10 @@
 use std::{
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{Acquire, Relaxed, Release},
+        },
         mpsc::{self, Receiver, RecvTimeoutError, Sender},
     },
     thread::JoinHandle,
@@ -131,6 +134,13 @@ impl IoPool {
 
     /// Queues a job. Jobs run in order, except that a completely written file is removed at once: a write may be waiting for its space.
     pub fn submit(&self, job: Job) {
+        if let Job::WriteLent(record) = &job
+            && self.work.waiting_bytes.load(Acquire) == 0
+            && !self.work.is_over()
+            && self.files().write_at_once(record)
+        {
+            return;
+        }
         self.work.waiting_bytes.fetch_add(job.bytes(), Relaxed);
         self.work.background_bytes.fetch_add(job.background_bytes(), Relaxed);
         let is_independent = matches!(job, Job::Remove(file) if self.files().is_written(Spot { file, at: u32::MAX }));
@@ -279,7 +289,7 @@ impl Work {
         if let (Err(error), false) = (&done, self.is_over()) {
             self.journal.fail("cannot store a value", error);
         }
-        self.waiting_bytes.fetch_sub(group.iter().map(Job::bytes).sum(), Relaxed);
+        self.waiting_bytes.fetch_sub(group.iter().map(Job::bytes).sum(), Release);
         self.background_bytes.fetch_sub(group.iter().map(Job::background_bytes).sum(), Relaxed);
         done.is_ok()
     }

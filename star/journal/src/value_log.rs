@@ -61,6 +61,8 @@ pub struct ValueLog {
 struct State {
     /// Every record that begins before this is written.
     written: Spot,
+    /// The last record that the server's thread has written itself.
+    written_at_once: Option<Spot>,
     /// The highest number that a file has had, or that a snapshot or the log references.
     last: u32,
     /// The existing files. `bytes` is the length that each must have.

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Cursor, Spot, ValueLog};
+use super::{Cursor, Spot, ValueLog, spare::FREE_BYTES_MIN};
 use crate::{
     directory::Name,
     fs::{BLOCK, Mode},
@@ -19,6 +19,9 @@ use crate::{
 
 /// Records that begin in the same span of this size may share a write. A longer write would delay the ack of its first record.
 const GROUP_BYTES: u32 = 2 << 20;
+
+/// In memory, a file's first record and one in each span of this size go to the I/O thread, so that the log's thread checks the free space.
+const HANDOFF_BYTES: u64 = 16 << 20;
 
 /// Compaction pads only values of this size. Padding counts as garbage, and much of it would cause the next compaction.
 const REWRITE_PADDED_BYTES_MIN: usize = 256 << 10;
@@ -98,6 +101,29 @@ impl ValueLog {
         LentRecord { spot, key: key.to_vec(), value, is_padded, is_logged }
     }
 
+    /// Writes a record on the calling thread if the files are in memory, where its bytes are still in the cache and a handoff costs more.
+    /// All earlier records must be written. Returns false if the I/O thread must write it.
+    pub(crate) fn write_at_once(&self, record: &LentRecord) -> bool {
+        let Range { start, end } = record.extent();
+        let is_written = self.is_in_memory
+            && record.is_logged
+            && start > 0
+            && start / HANDOFF_BYTES == end / HANDOFF_BYTES
+            && !self.writing.is_locked()
+            && self.free_bytes() >= FREE_BYTES_MIN
+            && self.write_lent(&[record]).is_ok();
+        if is_written {
+            self.state.lock().written_at_once = Some(record.spot);
+        }
+        is_written
+    }
+
+    /// Makes the records up to this one durable if it was the last to be [written at once](Self::write_at_once), and returns whether they are.
+    pub(crate) fn sync_at_once(&self, spot: Spot) -> bool {
+        let is_last = self.state.lock().written_at_once == Some(spot);
+        is_last && self.sync().is_ok()
+    }
+
     /// Writes one [group](LentRecord::is_grouped_with) of records. After a full disk the call can be repeated.
     pub(crate) fn write_lent(&self, records: &[&LentRecord]) -> io::Result<()> {
         let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
@@ -142,6 +168,32 @@ mod tests {
 
     use super::*;
     use crate::{Stored, directory::Directory, fs::Os};
+
+    #[test]
+    fn only_logged_records_in_memory_are_written_at_once() {
+        for (directory, is_in_memory) in
+            [(tempfile::tempdir_in("/dev/shm"), true), (tempfile::tempdir_in("/var/tmp"), false)]
+        {
+            let directory = directory.unwrap();
+            let files = ValueLog::open(Directory::open(Arc::new(Os), directory.path()).unwrap(), &[], 0).unwrap();
+            let is_expected = (is_in_memory || files.is_in_memory) && files.free_bytes() >= FREE_BYTES_MIN;
+            let mut cursor = Cursor::default();
+            let value = Bytes::from(vec![7; 70_000]);
+            // The first record creates the file.
+            for (is_logged, is_at_once) in [(true, false), (true, is_expected), (false, false)] {
+                let record = files.lend(&mut cursor, b"k", value.clone(), is_logged);
+                assert_eq!(files.write_at_once(&record), is_at_once);
+                assert_eq!((files.is_written(record.spot), files.sync_at_once(record.spot)), (is_at_once, is_at_once));
+                if !is_at_once {
+                    files.write_lent(&[&record]).unwrap();
+                }
+                let encoding = StoredEncoding::Raw;
+                let digest = Object { value: &value, encoding, version: Version(1) }.digest();
+                let stored = Stored { spot: record.spot, value_bytes: value.len() as u32, digest };
+                assert!(files.read(&Key::new("k"), Version(1), encoding, stored).is_ok_and(|read| read == value));
+            }
+        }
+    }
 
     #[test]
     fn values_at_any_address_are_read_back_between_unpadded_records() {

@@ -10,8 +10,8 @@ use crate::{directory::Name, fs::File};
 /// The most spare files. One round of compaction frees about this many.
 const SPARES_MAX: usize = 8;
 
-/// Files are kept only while the file system has this much free space.
-const FREE_BYTES_MIN: u64 = 1 << 30;
+/// Files are kept, and records written at once, only while the file system has this much free space.
+pub(super) const FREE_BYTES_MIN: u64 = 1 << 30;
 
 #[derive(Debug, Default)]
 pub(super) struct Spares {
