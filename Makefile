@@ -14,7 +14,7 @@ DIST_TESTS ?=
 # Where `make python` puts the wheel.
 PYTHON_DIR ?= dist
 # How long each measurement of `make bench` takes, in seconds.
-SECONDS ?= 1
+SECONDS ?= 0.5
 
 # What goes wrong in `make sim`: links, turnover (leaders change too), churn (servers crash and return too), loss (all copies go too) or
 # kills (all servers are killed at once, and their stores stay).

@@ -17,6 +17,8 @@ package_of() {
         redis-server) echo redis-tools ;;
         npx) echo npm ;;
         ip) echo iproute2 ;;
+        dpipe) echo vdeplug ;;
+        wirefilter) echo vde-wirefilter ;;
         mkfs.ext4) echo e2fsprogs ;;
         systemd-analyze) echo systemd ;;
         c++) echo g++ ;;

@@ -8,6 +8,7 @@ mod daemon;
 mod keys;
 mod network;
 mod peers;
+mod quota;
 
 use std::process::ExitCode;
 

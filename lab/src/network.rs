@@ -1,6 +1,8 @@
-//! The test network of the benchmark `star compare --apart`: a network namespace for each server, with optional bandwidth limits.
+//! The test network of the benchmark `star compare --apart`: a network namespace for each server, with optional bandwidth limits or delays.
 //!
 //! A bridge joins the namespaces and the load generator.
+
+mod delay;
 
 use std::{
     fmt,
@@ -10,6 +12,8 @@ use std::{
 };
 
 use star_cli::{error::CliError, output, processes::Host};
+
+use self::delay::DelayedLink;
 
 /// The address range that RFC 2544 reserves for benchmarks.
 const NETWORK: &str = "198.18";
@@ -44,34 +48,60 @@ impl fmt::Display for Rate {
     }
 }
 
-/// Where the network limits the rate. Each direction has the full rate.
+/// A one-way delay, written like `1ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RateLimit {
+pub(crate) struct Delay {
+    milliseconds: u16,
+}
+
+impl FromStr for Delay {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let number = text.to_ascii_lowercase().strip_suffix("ms").and_then(|number| number.trim().parse().ok());
+        let milliseconds = number.filter(|number| (1..=50).contains(number));
+        milliseconds.map(|milliseconds| Self { milliseconds }).ok_or("expected whole milliseconds from 1ms to 50ms")
+    }
+}
+
+impl fmt::Display for Delay {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}ms", self.milliseconds)
+    }
+}
+
+/// How the network limits traffic. Each direction has the full rate, or the full delay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Shaping {
     /// Each pair of servers has a link of its own with this rate. The load generator's traffic is not limited.
-    Link(Rate),
+    LinkRate(Rate),
     /// Each server has one interface with this rate, for the other servers and the load generator together.
-    Interface(Rate),
+    InterfaceRate(Rate),
+    /// Packets between servers are delayed. The load generator's are not.
+    Delay(Delay),
 }
 
 /// The namespaces and the bridge of one run. Dropping it removes them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Network {
-    bridge: String,
+    bridges: Vec<String>,
     namespaces: Vec<String>,
     /// The bridge's port for each namespace.
     ports: Vec<String>,
     hosts: Vec<Host>,
+    delayed: Vec<DelayedLink>,
 }
 
 impl Network {
     /// Creates a namespace for each of `servers` servers.
-    pub(crate) fn create(servers: usize, limit: Option<RateLimit>) -> Result<Self, CliError> {
+    pub(crate) fn create(servers: usize, shaping: Option<Shaping>) -> Result<Self, CliError> {
         let pid = std::process::id();
         // Concurrent runs usually get different subnets.
         let subnet = format!("{NETWORK}.{}", pid % 256);
         let bridge = format!("star{pid}");
         ip(None, &format!("link add {bridge} type bridge"))?;
-        let mut network = Self { bridge: bridge.clone(), namespaces: Vec::new(), ports: Vec::new(), hosts: Vec::new() };
+        let mut network = Self::default();
+        network.bridges.push(bridge.clone());
         ip(None, &format!("addr add {subnet}.1/24 dev {bridge}\nlink set {bridge} up"))?;
         for number in 0..servers {
             let namespace = format!("star{pid}-{number}");
@@ -86,9 +116,10 @@ impl Network {
             let launcher = ["ip", "netns", "exec", &namespace].map(str::to_owned).to_vec();
             network.hosts.push(Host { ip: address, launcher });
         }
-        match limit {
-            Some(RateLimit::Link(rate)) => network.limit_links(rate)?,
-            Some(RateLimit::Interface(rate)) => network.limit_interfaces(rate)?,
+        match shaping {
+            Some(Shaping::LinkRate(rate)) => network.limit_links(rate)?,
+            Some(Shaping::InterfaceRate(rate)) => network.limit_interfaces(rate)?,
+            Some(Shaping::Delay(delay)) => network.delay_links(delay)?,
             None => {}
         }
         Ok(network)
@@ -104,6 +135,27 @@ impl Network {
         for (namespace, port) in self.namespaces.iter().zip(&self.ports) {
             limit_egress(Some(namespace), "eth0", rate)?;
             limit_egress(None, port, rate)?;
+        }
+        Ok(())
+    }
+
+    /// Routes the traffic between servers over a second bridge, and delays what each server sends to it.
+    fn delay_links(&mut self, delay: Delay) -> Result<(), CliError> {
+        let pid = std::process::id();
+        let bridge = format!("delay{pid}");
+        ip(None, &format!("link add {bridge} up type bridge"))?;
+        self.bridges.push(bridge.clone());
+        // The devices of the last network may still exist.
+        let prefix = format!("{pid}-{}", self.hosts.len());
+        for (number, (namespace, host)) in self.namespaces.iter().zip(&self.hosts).enumerate() {
+            let device = format!("d{prefix}-{number}");
+            let port = format!("p{prefix}-{number}");
+            self.delayed.push(DelayedLink::start(&device, &port, delay.milliseconds)?);
+            ip(None, &format!("link set {port} master {bridge} up\nlink set {device} netns {namespace}"))?;
+            ip(Some(namespace), &format!("link set {device} up"))?;
+            for other in self.hosts.iter().filter(|other| other.ip != host.ip) {
+                ip(Some(namespace), &format!("route add {}/32 dev {device} src {}", other.ip, host.ip))?;
+            }
         }
         Ok(())
     }
@@ -129,7 +181,7 @@ impl Network {
 impl Drop for Network {
     fn drop(&mut self) {
         // The kernel removes a deleted namespace's links only later, and the next round needs their names.
-        let links = self.ports.iter().chain([&self.bridge]).map(|link| format!("link del {link}\n"));
+        let links = self.ports.iter().chain(&self.bridges).map(|link| format!("link del {link}\n"));
         let namespaces = self.namespaces.iter().map(|namespace| format!("netns del {namespace}\n"));
         if let Err(error) = ip(None, &links.chain(namespaces).collect::<String>()) {
             output::note(error.message());
@@ -172,6 +224,14 @@ fn run_batch(program: &str, namespace: Option<&str>, commands: &str) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn delays_are_whole_milliseconds() {
+        assert_eq!("2 MS".parse::<Delay>().map(|delay| delay.to_string()).as_deref(), Ok("2ms"));
+        for text in ["1", "0ms", "0.5ms", "1s", "51ms"] {
+            assert!(text.parse::<Delay>().is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn rates_need_a_unit_and_a_plausible_size() {

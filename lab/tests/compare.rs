@@ -1,6 +1,6 @@
 //! `star compare`: the same loads on several systems.
 
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use star_test_support::{Place, Run, Signal, signal, star, wait_until};
 
@@ -24,14 +24,14 @@ fn star_stands_beside_others_on_redis_too_and_nothing_is_left() {
     for cell in cells {
         let report = &cell["reports"][0];
         assert_eq!((&report["errors"], &cell["servers"]), (&0.into(), &3.into()), "{cell}");
-        for counted in ["cpu_us_per_op", "messages_per_op", "bytes_per_op"] {
+        for counted in ["cpu_us_per_op", "busiest_cpu_us_per_op", "messages_per_op", "bytes_per_op"] {
             assert!(report[counted].as_f64() > Some(0.0), "{counted}: {cell}");
         }
         // At the least the value goes to two other servers, and comes from the client.
         assert!(report["bytes_per_op"].as_f64() > Some(300.0), "{cell}");
     }
     let table = report(&place, "table.md");
-    assert_eq!(table.matches("| SET, 16 clients |").count(), 4, "throughput, cost, and the ratio of each: {table}");
+    assert_eq!(table.matches("| SET, 16 clients |").count(), 5, "throughput, cost, and three ratios: {table}");
     assert!(table.contains(&format!("Versions: star {}, redis ", star_core::VERSION)), "{table}");
     assert!(table.lines().next().is_some_and(|command| command.contains(" --rows 'SET, 1'")), "{table}");
     let plot = report(&place, "throughput.svg");
@@ -135,14 +135,52 @@ fn interface_rates_bound_the_throughput_in_network_namespaces() {
 }
 
 #[test]
-fn each_round_removes_its_network_in_network_namespaces() {
+fn each_cluster_size_removes_its_network_in_network_namespaces() {
     let place = Place::new(1);
-    let run = place
-        .run(&["compare", "--seconds", "0.3", "--rows", "SET, 64", "--systems", "star", "--apart", "--json"])
-        .expect(0);
-    let reports = run.json()[0]["reports"].take();
+    let load = ["compare", "--seconds", "0.1", "--rows", "SET, 64", "--systems", "star", "--servers", "2,3"];
+    let reports = place.run(&[&load[..], &["--apart", "--json"]].concat()).expect(0).json()[1]["reports"].take();
+    assert_eq!(reports.as_array().map(Vec::len), Some(5), "a system alone has the least number of rounds");
     assert!(reports[2]["errors"] == 0 && reports[2]["cpu_us_per_op"].as_f64() > Some(0.0), "{reports}");
     assert_eq!(place.left_behind(), Vec::<std::path::PathBuf>::new());
+}
+
+// A slow machine only adds to a latency.
+#[test]
+fn a_lone_write_takes_the_delays_of_its_protocol_in_network_namespaces() {
+    let place = Place::new(1);
+    let has_taps = "command -v dpipe wirefilter && unshare --net ip tuntap add dev tap0 mode tap";
+    if !Command::new("bash").args(["-c", has_taps]).output().expect("bash runs").status.success() {
+        let run = place.run(&["compare", "--apart", "--link-delay", "2ms"]).expect(1);
+        return assert!(run.stderr.contains("--link-delay needs"), "{run:#?}");
+    }
+    let load = ["--rows", "SET, 1 client", "--servers", "3", "--systems", "star,craq", "--craq-layouts", "single"];
+    let cells = compare(&place, &[&load[..], &["--apart", "--link-delay", "2ms"]].concat()).json();
+    for (system, delays) in [(0, 2.0), (1, 4.0)] {
+        let write = &cells[system]["reports"][0]["write"];
+        assert!(write["p50_us"].as_f64() > Some(delays * 2000.0), "{write}");
+    }
+}
+
+#[test]
+fn quotas_bound_the_cpu_time_of_each_server_or_say_what_they_need() {
+    let place = Place::new(1);
+    let load = ["--rows", "SET, 256", "--systems", "star,craq", "--cpu-quota", "5%", "--seconds", "1"];
+    let mut run = star(place.path(), &[&["compare", "--rounds", "1", "--json"], &load[..]].concat());
+    let run = Run::of(&run.output().expect("the program runs"));
+    if run.stderr.contains("--cpu-quota needs root") {
+        // Not every machine lets a test create cgroups.
+        assert!(run.stderr.contains("/sys/fs/cgroup") || run.stderr.contains("in no cgroup"), "{run:#?}");
+        run.expect(1);
+        return;
+    }
+    let run = run.expect(0);
+    for cell in run.json().as_array().expect("cells") {
+        let report = &cell["reports"][0];
+        let figure = |figure: &serde_json::Value| figure.as_f64().expect("a number");
+        let share = figure(&report["busiest_cpu_us_per_op"]) * figure(&report["write"]["ops_per_s"]) / 1e6;
+        assert!(share > 0.0 && share < 0.08, "{share}: {cell}");
+    }
+    assert!(!run.stderr.contains("cannot remove"), "{run:#?}");
 }
 
 #[test]

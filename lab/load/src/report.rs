@@ -30,6 +30,8 @@ pub struct Report {
     /// Processor time of all servers together for each operation, in microseconds; `None` if their processes are not
     /// known.
     pub cpu_us_per_op: Option<f64>,
+    /// The same of the busiest server alone. With a machine for each server, this limits the throughput.
+    pub busiest_cpu_us_per_op: Option<f64>,
     /// Messages for each operation: segments of TCP with data in them that anybody on the machine sent, those of the load
     /// as well; `None` if the servers' processes are not known, or nobody counts.
     pub messages_per_op: Option<f64>,

@@ -143,7 +143,7 @@ impl Shared {
         let seconds = self.options.seconds;
         let (read, write) = (tally.read.part(seconds), tally.write.part(seconds));
         let ops = if self.options.rate.is_some() { tally.ops } else { read.ops + write.ops };
-        let usage = match *tally.usage.as_slice() {
+        let usage = match tally.usage.as_slice() {
             [before, after] if !self.options.pids.is_empty() => after.per_operation(before, ops),
             _ => PerOperation::default(),
         };
@@ -159,6 +159,7 @@ impl Shared {
             mapped_reads: tally.mapped_reads,
             load_by_io_uring: tally.by_io_uring,
             cpu_us_per_op: usage.cpu_us,
+            busiest_cpu_us_per_op: usage.busiest_cpu_us,
             messages_per_op: usage.messages,
             bytes_per_op: usage.bytes,
             error_codes: std::mem::take(&mut tally.error_codes),

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use star_bench::{Part, Report};
 
-use super::Row;
+use super::{Row, statistics::Ratio};
 use crate::{bench::SystemArg, peers::CraqLayout};
 
 /// All figures of one row on one system, a report a round.
@@ -16,6 +16,37 @@ pub(super) struct Cell {
     pub(super) layout: Option<&'static str>,
     pub(super) servers: u16,
     pub(super) reports: Vec<Report>,
+    /// Whether its rounds ended early, because other layouts were better in every figure.
+    #[serde(skip)]
+    is_beaten: bool,
+}
+
+/// A figure by which systems are compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Metric {
+    /// Only in a closed loop.
+    Throughput,
+    /// Only at a fixed rate that the system has kept up with.
+    P99,
+    Cpu,
+    BusiestCpu,
+}
+
+impl Metric {
+    /// Those whose ratios decide when a row ends. A percentile would rarely become precise.
+    const DECISIVE: [Self; 3] = [Self::Throughput, Self::Cpu, Self::BusiestCpu];
+
+    fn of(self, report: &Report) -> Option<f64> {
+        match self {
+            Self::Throughput => report.open_loop.is_none().then_some(report.read.ops_per_s + report.write.ops_per_s),
+            Self::P99 => {
+                let kept_up = report.open_loop?.kept_up(report.read.ops + report.write.ops);
+                kept_up.then(|| more_frequent(report).p99_us)
+            }
+            Self::Cpu => report.cpu_us_per_op,
+            Self::BusiestCpu => report.busiest_cpu_us_per_op,
+        }
+    }
 }
 
 /// The figures of all rows, systems and numbers of servers.
@@ -42,6 +73,7 @@ impl Cells {
                 layout,
                 servers,
                 reports: vec![report],
+                is_beaten: false,
             }),
         }
     }
@@ -57,8 +89,42 @@ impl Cells {
 
     /// Returns the cell of a row and a system. Of several layouts, it returns the one with the best result in that row.
     pub(super) fn find(&self, servers: u16, row: &Row, system: SystemArg) -> Option<&Cell> {
-        let cells = self.0.iter().filter(|cell| cell.is_of(servers, row, system));
-        cells.max_by(|one, other| one.score().total_cmp(&other.score()))
+        self.best(servers, row, system, if row.rate.is_some() { Metric::P99 } else { Metric::Throughput })
+    }
+
+    /// Returns the cell of a row and a system. Of several layouts, it returns the one that is best by this metric.
+    pub(super) fn best(&self, servers: u16, row: &Row, system: SystemArg, metric: Metric) -> Option<&Cell> {
+        self.layouts(servers, row, system).max_by(|one, other| one.score(metric).total_cmp(&other.score(metric)))
+    }
+
+    fn layouts(&self, servers: u16, row: &Row, system: SystemArg) -> impl Iterator<Item = &Cell> {
+        self.0.iter().filter(move |cell| !cell.is_beaten && cell.is_of(servers, row, system))
+    }
+
+    /// Returns whether all ratios between two systems are precise.
+    pub(super) fn is_precise(&self, servers: u16, row: &Row, first: SystemArg, other: SystemArg) -> bool {
+        let ratio =
+            |metric| self.best(servers, row, first, metric)?.ratio(self.best(servers, row, other, metric)?, metric);
+        Metric::DECISIVE.into_iter().filter_map(ratio).all(Ratio::is_precise)
+    }
+
+    /// Excludes a layout from a closed-loop row if, by each metric, some other layout is significantly better. Returns whether it has.
+    pub(super) fn exclude_if_beaten(
+        &mut self,
+        servers: u16,
+        row: &Row,
+        system: SystemArg,
+        layout: Option<CraqLayout>,
+    ) -> bool {
+        let layout = layout.map(CraqLayout::name);
+        let Some(index) = self.0.iter().position(|cell| cell.is_of(servers, row, system) && cell.layout == layout)
+        else {
+            return false;
+        };
+        let own = &self.0[index];
+        let is_beaten = |metric| self.layouts(servers, row, system).any(|other| other.beats(own, metric));
+        self.0[index].is_beaten = Metric::DECISIVE.into_iter().all(is_beaten);
+        self.0[index].is_beaten
     }
 }
 
@@ -67,27 +133,33 @@ impl Cell {
         (self.servers, self.system) == (servers, system.name()) && self.row == row.json_name()
     }
 
-    /// Ranks the layouts of one row: by throughput, or at a fixed rate by the 99th percentile. Higher is better.
-    fn score(&self) -> f64 {
-        match self.kept_up() {
-            None => self.per_second(),
-            Some(true) => -self.latency_us(|part| part.p99_us),
-            Some(false) => f64::NEG_INFINITY,
-        }
+    /// Ranks the layouts of one row. Higher is better.
+    fn score(&self, metric: Metric) -> f64 {
+        let mean = Ratio::of(self.reports.iter().filter_map(|report| metric.of(report))).map(|figures| figures.mean);
+        mean.map_or(f64::NEG_INFINITY, |mean| if metric == Metric::Throughput { mean } else { -mean })
+    }
+
+    fn beats(&self, other: &Self, metric: Metric) -> bool {
+        let advantage =
+            if metric == Metric::Throughput { self.ratio(other, metric) } else { other.ratio(self, metric) };
+        advantage.is_some_and(Ratio::exceeds_one)
     }
 
     /// The median over the rounds.
     pub(super) fn median(&self, figure: impl Fn(&Report) -> f64) -> f64 {
-        quartiles(self.reports.iter().map(figure).collect()).map_or(0.0, |[_, median, _]| median)
+        let mut figures: Vec<f64> = self.reports.iter().map(figure).collect();
+        figures.sort_by(f64::total_cmp);
+        let Some(last) = figures.len().checked_sub(1) else { return 0.0 };
+        f64::midpoint(figures[last / 2], figures[last.div_ceil(2)])
     }
 
-    /// Quartiles of this system's figure divided by another's, round by round: a machine's speed changes between rounds.
-    pub(super) fn ratios(&self, other: &Self, figure: impl Fn(&Report) -> Option<f64>) -> Option<[f64; 3]> {
-        let ratios = self.reports.iter().zip(&other.reports).filter_map(|(own, its)| Some(figure(own)? / figure(its)?));
-        quartiles(ratios.filter(|ratio| ratio.is_finite()).collect())
+    /// Divides this system's figure by another's, round by round: a machine's speed changes between rounds.
+    pub(super) fn ratio(&self, other: &Self, metric: Metric) -> Option<Ratio> {
+        let rounds = self.reports.iter().zip(&other.reports);
+        Ratio::of(rounds.filter_map(|(own, its)| Some(metric.of(own)? / metric.of(its)?)))
     }
 
-    /// The same of something that is not always counted.
+    /// The median of something that is not always counted.
     pub(super) fn median_of_counted(&self, figure: impl Fn(&Report) -> Option<f64>) -> Option<f64> {
         let counted = self.reports.iter().all(|report| figure(report).is_some());
         (counted && !self.reports.is_empty()).then(|| self.median(|report| figure(report).unwrap_or_default()))
@@ -127,13 +199,6 @@ impl Cell {
 }
 
 /// Reads or writes, whichever there were more of.
-pub(super) fn more_frequent(report: &Report) -> &Part {
+fn more_frequent(report: &Report) -> &Part {
     if report.read.ops > report.write.ops { &report.read } else { &report.write }
-}
-
-/// The lower quartile, the median and the upper quartile; `None` without figures.
-fn quartiles(mut figures: Vec<f64>) -> Option<[f64; 3]> {
-    figures.sort_by(f64::total_cmp);
-    let last = figures.len().checked_sub(1)?;
-    Some([1, 2, 3].map(|quarter| f64::midpoint(figures[last * quarter / 4], figures[(last * quarter).div_ceil(4)])))
 }

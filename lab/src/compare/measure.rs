@@ -1,8 +1,7 @@
-//! Runs the loads of a round on one system.
+//! Starts one system of a comparison, and runs slices of load on it.
 
 use std::{ops::RangeInclusive, time::Duration};
 
-use indicatif::ProgressBar;
 use star_bench::{Options, Report, Security, System, Target};
 use star_cli::{
     args::{GlobalArgs, TransportArg},
@@ -16,11 +15,11 @@ use crate::{
     bench::{self, SystemArg, targets},
     cores::Cores,
     keys,
-    peers::{CraqLayout, Group, Wanted},
+    peers::{CraqLayout, Group, Peer, Wanted},
 };
 
 /// Room for the largest load of all rows, with the versions before.
-const CAPACITY_BYTES: u64 = 512 << 20;
+const CAPACITY_BYTES: u64 = 256 << 20;
 
 /// What servers get first, and nobody counts. New memory takes the system long, and servers that have run for a while use theirs again:
 /// Star's journal too, once it has been written from end to end.
@@ -33,104 +32,160 @@ const WARM_UP_RUNS: RangeInclusive<u64> = 3..=30;
 /// Servers take so long to adapt to another load: Star judges its own in periods of 100 ms, needs up to three, and then moves connections.
 const ADAPTS_SECONDS: f64 = 0.5;
 
-/// All rows on one system; `measured` takes each report as soon as it is there. Rows with writes on disk have servers of their own.
-pub(super) async fn one_round(
-    global: &GlobalArgs,
-    load: &Load<'_>,
-    system: SystemArg,
-    (bar, mut measured): (&ProgressBar, impl FnMut(&Row, Report)),
-) -> Result<(), CliError> {
-    for is_synced in [false, true] {
-        let rows = load.rows.iter().filter(|row| (row.synced || load.is_synced) == is_synced);
-        let (rows, without): (Vec<Row>, Vec<Row>) = rows.partition(|row| !row.synced || has_synced_row(system));
-        bar.inc(without.len() as u64);
-        if !rows.is_empty() {
-            let load = Load { rows: &rows, is_synced, ..*load };
-            with_servers(global, &load, system, (bar, &mut measured)).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Whether a system can have writes on disk before it answers them.
-fn has_synced_row(system: SystemArg) -> bool {
-    matches!(system.without_tls(), SystemArg::Star | SystemArg::Raft | SystemArg::Redis | SystemArg::Etcd)
-}
-
-/// All rows of a load, on servers that are started for them.
-async fn with_servers(
-    global: &GlobalArgs,
-    load: &Load<'_>,
-    system: SystemArg,
-    (bar, mut measured): (&ProgressBar, impl FnMut(&Row, Report)),
-) -> Result<(), CliError> {
-    load.cores.iter().for_each(|cores| cores.pin_to_server_cores());
-    if let Some(peer) = system.peer() {
-        let store_directory = settings::load(global)?.store.directory;
-        let (hosts, is_synced) = (load.hosts.to_vec(), load.is_synced);
-        let craq_layout = load.craq_layout.unwrap_or_default();
-        let wanted = Wanted { hosts, capacity_bytes: CAPACITY_BYTES, store_directory, is_synced, craq_layout };
-        let group = Group::start(peer, &wanted).await?;
-        let (tcp, mapped) = (group.tcp_targets(), group.mapped_targets());
-        let leaders = leaders(&group.system, &tcp).await;
-        let (system, security) = (group.system.clone(), group.security.clone());
-        let place = Place { system, security, pids: group.pids(), tcp: &tcp, mapped: &mapped, leaders };
-        return all_rows(load, &place, bar, measured).await;
-    }
-    let mut own = vec![("store.capacity_bytes".to_owned(), CAPACITY_BYTES.to_string())];
-    if load.is_synced || !global.overrides.iter().any(|(key, _)| key == "journal.sync") {
-        own.push(("journal.sync".to_owned(), "always".to_owned()));
-    }
-    let plan = Plan::own_cluster_on(global, "compare", load.hosts, &own)?;
-    let has_tls = system == SystemArg::StarTls;
-    if has_tls {
-        keys::create_folder(&plan, global)?;
-    }
-    let mut own = Processes::start(if load.is_synced { plan } else { plan.with_journals_beside_stores() })?;
-    let outcome = async {
-        let cluster = own.ready(|_| {}).await?;
-        let (tcp, mapped) = (targets(TransportArg::Tcp, &cluster)?, targets(TransportArg::Auto, &cluster)?);
-        let leaders = bench::leaders(&cluster, &tcp);
-        let pids = own.states().iter().map(|server| server.pid).collect();
-        let security = bench::own_security(&own, has_tls).await?;
-        let place = Place { system: System::Star, security, pids, tcp: &tcp, mapped: &mapped, leaders };
-        all_rows(load, &place, bar, &mut measured).await
-    };
-    let outcome = outcome.await;
-    own.stop_after(outcome).await
-}
-
-/// What is measured, whatever the system.
+/// What is the same for all systems.
 #[derive(Debug)]
 pub(super) struct Load<'a> {
     /// Where the servers run: one on each.
     pub(super) hosts: &'a [Host],
     /// The processors of servers and load.
     pub(super) cores: Option<&'a Cores>,
-    /// How long each row is measured.
+    /// The length of a slice.
     pub(super) seconds: f64,
-    pub(super) rows: &'a [Row],
     /// Whether all writes are on disk before they are answered, in each row.
     pub(super) is_synced: bool,
-    /// The layout of the chains, if the system is CRAQ.
-    pub(super) craq_layout: Option<CraqLayout>,
-    /// Whether the network has a rate limit. Servers then get only the shortest warm-up.
-    pub(super) is_rate_limited: bool,
+    /// Whether the network has a rate limit or a delay. Servers then get only the shortest warm-up.
+    pub(super) is_shaped: bool,
+}
+
+/// A system whose servers run. They stay up, idle, during the other systems' slices.
+pub(super) struct Running {
+    pub(super) system: SystemArg,
+    pub(super) layout: Option<CraqLayout>,
+    servers: Servers,
+    place: Place,
+    /// The row for which the keys were last written.
+    filled: Option<Row>,
+}
+
+enum Servers {
+    Star(Box<Processes>),
+    Peer(Group),
+}
+
+impl Running {
+    /// Starts the servers, and warms them up.
+    pub(super) async fn start(
+        global: &GlobalArgs,
+        load: &Load<'_>,
+        system: SystemArg,
+        layout: Option<CraqLayout>,
+    ) -> Result<Self, CliError> {
+        load.cores.iter().for_each(|cores| cores.pin_to_server_cores());
+        let (servers, place) = match system.peer() {
+            Some(peer) => start_peer(global, load, peer, layout).await?,
+            None => start_star(global, load, system == SystemArg::StarTls).await?,
+        };
+        load.cores.iter().for_each(|cores| cores.pin_to_load_core());
+        let running = Self { system, layout, servers, place, filled: None };
+        match warm_up(load, &running.place).await {
+            Ok(()) => Ok(running),
+            Err(error) => {
+                running.stop().await.ok();
+                Err(error)
+            }
+        }
+    }
+
+    pub(super) async fn stop(self) -> Result<(), CliError> {
+        match self.servers {
+            Servers::Star(processes) => processes.stop_after(Ok(())).await,
+            Servers::Peer(group) => {
+                drop(group);
+                Ok(())
+            }
+        }
+    }
+
+    pub(super) fn server_pids(&self) -> &[u32] {
+        &self.place.pids
+    }
+
+    pub(super) fn has_row(&self, row: &Row) -> bool {
+        row.applies_to(self.system) && !self.place.targets(row).is_empty()
+    }
+
+    /// Runs one slice of a row.
+    pub(super) async fn measure(&mut self, load: &Load<'_>, row: &Row) -> Result<Report, CliError> {
+        let fill = !row.is_filled(self.filled);
+        if fill {
+            self.filled = Some(*row);
+        }
+        let options = options(load, row, &self.place, self.place.targets(row));
+        Ok(star_bench::run(Options { fill, ..options }, |_| {}).await?)
+    }
+}
+
+async fn start_peer(
+    global: &GlobalArgs,
+    load: &Load<'_>,
+    peer: Peer,
+    craq_layout: Option<CraqLayout>,
+) -> Result<(Servers, Place), CliError> {
+    let wanted = Wanted {
+        hosts: load.hosts.to_vec(),
+        capacity_bytes: CAPACITY_BYTES,
+        store_directory: settings::load(global)?.store.directory,
+        is_synced: load.is_synced,
+        craq_layout: craq_layout.unwrap_or_default(),
+    };
+    let group = Group::start(peer, &wanted).await?;
+    let tcp = group.tcp_targets();
+    let place = Place {
+        system: group.system.clone(),
+        security: group.security.clone(),
+        pids: group.pids(),
+        mapped: group.mapped_targets(),
+        leaders: leaders(&group.system, &tcp).await,
+        writes_to_head: craq_layout.is_some_and(CraqLayout::writes_to_head),
+        tcp,
+    };
+    Ok((Servers::Peer(group), place))
+}
+
+async fn start_star(global: &GlobalArgs, load: &Load<'_>, has_tls: bool) -> Result<(Servers, Place), CliError> {
+    let mut own = vec![("store.capacity_bytes".to_owned(), CAPACITY_BYTES.to_string())];
+    if load.is_synced || !global.overrides.iter().any(|(key, _)| key == "journal.sync") {
+        own.push(("journal.sync".to_owned(), "always".to_owned()));
+    }
+    let plan = Plan::own_cluster_on(global, "compare", load.hosts, &own)?;
+    if has_tls {
+        keys::create_folder(&plan, global)?;
+    }
+    let mut processes = Processes::start(if load.is_synced { plan } else { plan.with_journals_beside_stores() })?;
+    let place = async {
+        let cluster = processes.ready(|_| {}).await?;
+        let tcp = targets(TransportArg::Tcp, &cluster)?;
+        Ok(Place {
+            system: System::Star,
+            security: bench::own_security(&processes, has_tls).await?,
+            pids: processes.states().iter().map(|server| server.pid).collect(),
+            mapped: targets(TransportArg::Auto, &cluster)?,
+            leaders: bench::leaders(&cluster, &tcp),
+            writes_to_head: false,
+            tcp,
+        })
+    };
+    match place.await {
+        Ok(place) => Ok((Servers::Star(Box::new(processes)), place)),
+        Err(error) => processes.stop_after(Err(error)).await,
+    }
 }
 
 /// Where the loads go.
-struct Place<'a> {
+struct Place {
     system: System,
     security: Security,
     pids: Vec<u32>,
-    tcp: &'a [Target],
+    tcp: Vec<Target>,
     /// With mapped stores; empty if the system has none.
-    mapped: &'a [Target],
+    mapped: Vec<Target>,
     /// For each star which of the targets without a mapped store leads it; empty where that is no question.
     leaders: Vec<usize>,
+    /// Whether clients send every write to the head of its chain.
+    writes_to_head: bool,
 }
 
-impl Place<'_> {
+impl Place {
     /// The servers that a row's clients are connected to; empty if the system has no such row.
     fn targets(&self, row: &Row) -> &[Target] {
         // Writes that nobody else has would stand beside those that others wait for.
@@ -141,7 +196,7 @@ impl Place<'_> {
         if self.system == System::Etcd && row.pipeline > 1 {
             return &[];
         }
-        let all = if row.mapped { self.mapped } else { self.tcp };
+        let all = if row.mapped { &self.mapped } else { &self.tcp };
         if row.at_one_server { &all[..all.len().min(1)] } else { all }
     }
 }
@@ -155,50 +210,23 @@ async fn leaders(system: &System, targets: &[Target]) -> Vec<usize> {
     bench::leaders(&status::gather(&known, Duration::from_secs(1)).await, targets)
 }
 
-async fn all_rows(
-    load: &Load<'_>,
-    place: &Place<'_>,
-    bar: &ProgressBar,
-    mut measured: impl FnMut(&Row, Report),
-) -> Result<(), CliError> {
-    load.cores.iter().for_each(|cores| cores.pin_to_load_core());
-    bar.set_message(format!("{}: warming up", place.system.name()));
-    warm_up(load, place).await?;
-    let mut filled = None;
-    for row in load.rows {
-        let targets = place.targets(row);
-        bar.set_message(format!("{}: {}", place.system.name(), row.name));
-        if !targets.is_empty() {
-            let mut options = options(load, row, place, targets);
-            options.fill = !row.is_filled(filled);
-            if options.fill {
-                filled = Some(*row);
-            }
-            measured(row, star_bench::run(options, |_| {}).await?);
-        }
-        bar.inc(1);
-    }
-    Ok(())
-}
-
 /// Also before reads: a virtual machine may stall in the seconds after the last system's servers have ended.
-async fn warm_up(load: &Load<'_>, place: &Place<'_>) -> Result<(), CliError> {
+async fn warm_up(load: &Load<'_>, place: &Place) -> Result<(), CliError> {
     let mut writes = 0;
     for runs in 1..=*WARM_UP_RUNS.end() {
-        let options = options(load, &WARM_UP, place, place.tcp);
+        let options = options(load, &WARM_UP, place, &place.tcp);
         let options = Options { seconds: load.seconds.min(1.0), warm_up_seconds: 0.0, fill: runs == 1, ..options };
         writes += star_bench::run(options, |_| {}).await?.write.ops;
         let is_too_slow = writes / runs * WARM_UP_RUNS.end() < WARM_UP_WRITES;
-        if runs >= *WARM_UP_RUNS.start() && (writes >= WARM_UP_WRITES || is_too_slow || load.is_rate_limited) {
+        if runs >= *WARM_UP_RUNS.start() && (writes >= WARM_UP_WRITES || is_too_slow || load.is_shaped) {
             break;
         }
     }
     Ok(())
 }
 
-fn options(load: &Load<'_>, row: &Row, place: &Place<'_>, targets: &[Target]) -> Options {
-    let to_head =
-        row.read_share < 1.0 && !row.at_one_server && load.craq_layout.is_some_and(CraqLayout::writes_to_head);
+fn options(load: &Load<'_>, row: &Row, place: &Place, targets: &[Target]) -> Options {
+    let to_head = row.read_share < 1.0 && !row.at_one_server && place.writes_to_head;
     Options {
         system: place.system.clone(),
         security: place.security.clone(),
@@ -233,9 +261,10 @@ mod tests {
             system: System::Etcd,
             security: Security::None,
             pids: Vec::new(),
-            tcp: &tcp,
-            mapped: &[],
+            tcp: tcp.to_vec(),
+            mapped: Vec::new(),
             leaders: Vec::new(),
+            writes_to_head: false,
         };
         assert!(place.targets(&SET_256).is_empty());
         assert_eq!(place.targets(&ROWS[0]), tcp);
@@ -248,19 +277,13 @@ mod tests {
             system: System::Star,
             security: Security::None,
             pids: Vec::new(),
-            tcp: &tcp,
-            mapped: &[],
+            tcp: tcp.to_vec(),
+            mapped: Vec::new(),
             leaders: vec![2, 1, 0],
+            writes_to_head: false,
         };
-        let load = Load {
-            hosts: &vec![Host::default(); 3],
-            cores: None,
-            seconds: 1.0,
-            rows: &ROWS,
-            is_synced: false,
-            craq_layout: None,
-            is_rate_limited: false,
-        };
+        let load =
+            Load { hosts: &vec![Host::default(); 3], cores: None, seconds: 1.0, is_synced: false, is_shaped: false };
         for row in ROWS {
             let options = options(&load, &row, &place, place.targets(&row));
             let wanted: &[Target] = match (row.mapped, row.at_one_server) {

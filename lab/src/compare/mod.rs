@@ -4,46 +4,48 @@ mod cells;
 mod measure;
 mod plot;
 mod report;
+mod rounds;
 mod rows;
+mod statistics;
 mod table;
 mod versions;
 
 use std::path::PathBuf;
 
 use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
 use star_cli::{
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult, Exit},
     output,
-    processes::Host,
     signals::Signals,
 };
 
 use self::{
     cells::Cells,
-    measure::Load,
     report::Comparison,
     rows::{ROWS, Row},
 };
 use crate::{
     bench::SystemArg,
-    cores::Cores,
-    network::{Network, Rate, RateLimit},
+    network::{Delay, Rate, Shaping},
     peers::CraqLayout,
+    quota::Quota,
 };
 
 const EXAMPLES: &str = "\
 Examples:
-  star compare                                     all installed systems, 3 servers; takes about 15 minutes
+  star compare                                     all installed systems, 3 servers; takes about 30 minutes
   star compare --systems star,redis --rows SET     the rows that begin with SET
   star compare --systems star,redis,etcd --synced  sync writes to disk before they are acknowledged
   star compare --systems star-tls,star,redis-tls   the cost of TLS and keys
   star compare --servers 3,5 --out report          write tables, JSON results and plots to a directory
   star compare --systems star,craq --set journal.sync=off --craq-layouts single,ring,mesh --apart --link-rate 200mbit
                                                    Star and CRAQ with equal durability, on rate-limited links
-Each round runs the systems one at a time, on temporary servers. The tables show the medians of all rounds.
+  star compare --systems star,craq --set journal.sync=off --craq-layouts single,mesh --cpu-quota 10%
+                                                   the same with equal CPU quotas, so that the busiest server is the limit
+All systems run on temporary servers, and each gets one slice of load in each round. A row is repeated until the 95 % interval
+of each ratio is within 10 %. The tables say where it is not.
 With several cores, the load generator gets a dedicated one. Systems that are not installed are skipped with a warning.
 Message and byte counts cover the whole machine, so avoid other network traffic; with --apart they cover only the load
 generator. Ctrl-C stops the run and prints the results so far.";
@@ -60,12 +62,21 @@ pub(crate) struct CompareArgs {
         value_parser = clap::value_parser!(u16).range(1..=9)
     )]
     servers: Vec<u16>,
-    /// How long to measure each workload in each round
-    #[arg(long, default_value_t = 2.0, value_parser = star_core::config::units::seconds_in(0.1..=3600.0))]
+    /// The length of a slice: how long to measure one system in one round
+    #[arg(long, default_value_t = 0.5, value_parser = star_core::config::units::seconds_in(0.1..=3600.0))]
     seconds: f64,
-    /// How many times to repeat all measurements
-    #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=99))]
-    rounds: u16,
+    /// Run exactly this many rounds of each row, however precise its ratios are
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=99))]
+    rounds: Option<u16>,
+    /// End a row after this many rounds, even if its ratios are not precise
+    #[arg(
+        long, value_name = "COUNT", default_value_t = 30, conflicts_with = "rounds",
+        value_parser = clap::value_parser!(u16).range(1..=999)
+    )]
+    rounds_max: u16,
+    /// Give each server this share of one core, such as 10%. All quotas together should fit the servers' cores. Needs root
+    #[arg(long, value_name = "PERCENT")]
+    cpu_quota: Option<Quota>,
     /// Sync writes to disk before they are acknowledged, in every row. Star and Redis then wait for the disks of all servers. etcd
     /// and the Raft store always wait for a majority's disks
     #[arg(long)]
@@ -80,6 +91,10 @@ pub(crate) struct CompareArgs {
     /// With --apart: limit each server's interface to this rate in each direction, for servers and clients together
     #[arg(long, value_name = "RATE", requires = "apart")]
     interface_rate: Option<Rate>,
+    /// With --apart: delay each packet between two servers by this time, such as 1ms. Clients are not delayed. Needs the packages
+    /// vdeplug and vde-wirefilter
+    #[arg(long, value_name = "TIME", requires = "apart", conflicts_with_all = ["link_rate", "interface_rate"])]
+    link_delay: Option<Delay>,
     /// The chain layouts in which CRAQ is measured. Each row shows the best of them
     #[arg(long, value_name = "LAYOUT,…", value_delimiter = ',', default_value = "ring")]
     craq_layouts: Vec<CraqLayout>,
@@ -92,8 +107,9 @@ pub(crate) struct CompareArgs {
 }
 
 impl CompareArgs {
-    fn rate_limit(&self) -> Option<RateLimit> {
-        self.link_rate.map(RateLimit::Link).or(self.interface_rate.map(RateLimit::Interface))
+    fn shaping(&self) -> Option<Shaping> {
+        let rate = self.link_rate.map(Shaping::LinkRate).or(self.interface_rate.map(Shaping::InterfaceRate));
+        rate.or(self.link_delay.map(Shaping::Delay))
     }
 
     /// Returns the runs that a system has in each round: one per layout for CRAQ, one for any other.
@@ -120,7 +136,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &CompareArgs) -> CliResult {
         let mut signals = Signals::new()?;
         tokio::select! {
             () = signals.next() => Ok(Exit::Interrupted),
-            outcome = measure(global, args, &mut comparison) => outcome.map(|()| Exit::Done),
+            outcome = rounds::run(global, args, &mut comparison) => outcome.map(|()| Exit::Done),
         }
     });
     comparison.is_finished = matches!(outcome, Ok(Exit::Done));
@@ -150,12 +166,17 @@ fn planned(global: &GlobalArgs, args: &CompareArgs, rows: Vec<Row>) -> Compariso
     systems.dedup();
     servers.sort_unstable();
     servers.dedup();
-    let (rounds, seconds) = (args.rounds, args.seconds);
+    let rounds =
+        args.rounds.map_or_else(|| format!(" --rounds-max {}", args.rounds_max), |all| format!(" --rounds {all}"));
     let flags = [(args.synced, " --synced"), (args.apart, " --apart")];
     let flags = flags.into_iter().filter(|(is_given, _)| *is_given).map(|(_, flag)| flag.to_owned());
     let quoted = |flag: &str, value: &str| format!(" {flag} '{}'", value.replace('\'', r"'\''"));
     let layouts: Vec<&str> = args.craq_layouts.iter().map(|layout| layout.name()).collect();
-    let flags = flags
+    let flags = [rounds, format!(" --seconds {}", args.seconds)]
+        .into_iter()
+        .chain(flags)
+        .chain(args.cpu_quota.map(|quota| format!(" --cpu-quota {quota}")))
+        .chain(args.link_delay.map(|delay| format!(" --link-delay {delay}")))
         .chain(args.link_rate.map(|rate| format!(" --link-rate {rate}")))
         .chain(args.interface_rate.map(|rate| format!(" --interface-rate {rate}")))
         .chain(systems.contains(&SystemArg::Craq).then(|| format!(" --craq-layouts {}", layouts.join(","))))
@@ -170,63 +191,5 @@ fn planned(global: &GlobalArgs, args: &CompareArgs, rows: Vec<Row>) -> Compariso
         )
         .collect();
     let versions = versions::describe(&systems);
-    Comparison { rows, systems, servers, rounds, seconds, flags, versions, cells: Cells::default(), is_finished: false }
-}
-
-/// All rounds. A system that is another's, and cannot be started or measured, is left out from then on. What is there is
-/// written to `out` after each system.
-async fn measure(global: &GlobalArgs, args: &CompareArgs, comparison: &mut Comparison) -> Result<(), CliError> {
-    let out = args.out.as_deref();
-    let (rounds, servers, mut systems) = (comparison.rounds, comparison.servers.clone(), comparison.systems.clone());
-    let cores = Cores::partition();
-    let runs: Vec<_> =
-        systems.iter().flat_map(|system| args.layouts(*system).into_iter().map(|layout| (*system, layout))).collect();
-    let bar = progress((runs.len() * servers.len() * comparison.rows.len() * usize::from(rounds)) as u64);
-    for _ in 0..rounds {
-        for count in &servers {
-            let network = args.apart.then(|| Network::create(usize::from(*count), args.rate_limit())).transpose()?;
-            let here = vec![Host::default(); usize::from(*count)];
-            let hosts = network.as_ref().map_or(&here[..], Network::hosts);
-            for &(system, craq_layout) in &runs {
-                if !systems.contains(&system) {
-                    continue;
-                }
-                let Comparison { rows, seconds, cells, .. } = comparison;
-                let load = Load {
-                    hosts,
-                    cores: cores.as_ref(),
-                    seconds: *seconds,
-                    rows,
-                    is_synced: args.synced,
-                    craq_layout,
-                    is_rate_limited: args.rate_limit().is_some(),
-                };
-                let measured = |row: &Row, report| cells.add(*count, row, system, craq_layout, report);
-                match measure::one_round(global, &load, system, (&bar, measured)).await {
-                    Ok(()) => {}
-                    Err(error) if system.peer().is_some() => {
-                        bar.suspend(|| output::note(format!("skipping {}: {}", system.name(), error.message())));
-                        systems.retain(|other| *other != system);
-                        if !comparison.cells.has(system) {
-                            comparison.systems.retain(|other| *other != system);
-                        }
-                    }
-                    Err(error) => return Err(error),
-                }
-                if let Some(out) = out {
-                    comparison.write(out)?;
-                }
-            }
-        }
-    }
-    bar.finish_and_clear();
-    Ok(())
-}
-
-fn progress(steps: u64) -> ProgressBar {
-    if !output::stderr_is_terminal() {
-        return ProgressBar::hidden();
-    }
-    let style = ProgressStyle::with_template("{bar:30} {pos}/{len} {msg}").expect("a template that indicatif knows");
-    ProgressBar::new(steps).with_style(style)
+    Comparison { rows, systems, servers, flags, versions, cells: Cells::default(), is_finished: false }
 }

@@ -19,10 +19,7 @@ pub(super) struct Comparison {
     pub(super) systems: Vec<SystemArg>,
     /// Numbers of servers, in order.
     pub(super) servers: Vec<u16>,
-    pub(super) rounds: u16,
-    /// How long each row was measured in each round.
-    pub(super) seconds: f64,
-    /// The flags that choose rows or change how servers run, each behind a space.
+    /// The flags that choose rounds and rows or change how servers run, each behind a space.
     pub(super) flags: String,
     /// The versions of the programs.
     pub(super) versions: String,
@@ -31,21 +28,22 @@ pub(super) struct Comparison {
     pub(super) is_finished: bool,
 }
 
+const INTERVAL: &str = "with its 95 % interval";
+
 /// What it says above a table.
 fn title(figure: Figure) -> String {
     match figure {
         Figure::Speed => "operations per second and median latency; at a fixed rate p50, p99, p99.9".to_owned(),
-        Figure::Cost => "cost per operation: server CPU time, messages, bytes sent".to_owned(),
-        Figure::Speedup(first) => {
-            format!(
-                "throughput of {} divided by the other's; median and interquartile range of the rounds",
-                first.name()
-            )
+        Figure::Cost => {
+            "cost per operation: CPU time of all servers and of the busiest, messages, bytes sent".to_owned()
         }
-        Figure::Beside(first) => format!(
-            "CPU time of {} divided by the other's; at a fixed rate p99. Median and interquartile range of the rounds",
-            first.name()
-        ),
+        Figure::Speedup(first) => format!("throughput of {} divided by the other's, {INTERVAL}", first.name()),
+        Figure::Beside(first) => {
+            format!("CPU time of {} divided by the other's, at a fixed rate p99, {INTERVAL}", first.name())
+        }
+        Figure::Busiest(first) => {
+            format!("CPU time of the busiest server of {} divided by the other's, {INTERVAL}", first.name())
+        }
     }
 }
 
@@ -62,6 +60,7 @@ impl Comparison {
         if let [first, _, ..] = self.systems[..] {
             tables.push((Figure::Speedup(first), &self.systems[1..]));
             tables.push((Figure::Beside(first), &self.systems[1..]));
+            tables.push((Figure::Busiest(first), &self.systems[1..]));
         }
         let mut shown = Vec::new();
         for &servers in &self.servers {
@@ -92,11 +91,9 @@ impl Comparison {
         let systems: Vec<&str> = self.systems.iter().map(|system| system.name()).collect();
         let servers: Vec<String> = self.servers.iter().map(u16::to_string).collect();
         let mut text = format!(
-            "`star compare --systems {} --servers {} --rounds {} --seconds {}{}` on {}; medians{}.\n\nVersions: {}.\n\n",
+            "`star compare --systems {} --servers {}{}` on {}; medians{}.\n\nVersions: {}.\n\n",
             systems.join(","),
             servers.join(","),
-            self.rounds,
-            self.seconds,
             self.flags,
             machine(),
             if self.is_finished { "" } else { " of an incomplete run" },

@@ -3,6 +3,8 @@
 use star::StarClient;
 use star_bench::Distribution;
 
+use crate::bench::SystemArg;
+
 /// One load.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Row {
@@ -84,6 +86,12 @@ impl Row {
     /// Returns whether `--rows PREFIX` selects the row, under either name.
     pub(super) fn matches(&self, prefix: &str) -> bool {
         self.name.starts_with(prefix) || self.json_name().starts_with(prefix)
+    }
+
+    /// Returns false for a row of synced writes and a system that has no disk.
+    pub(super) fn applies_to(&self, system: SystemArg) -> bool {
+        let has_disk = [SystemArg::Star, SystemArg::Raft, SystemArg::Redis, SystemArg::Etcd];
+        !self.synced || has_disk.contains(&system.without_tls())
     }
 
     /// Whether writes go to who leads their key, as those of Star's clients do while they have few under way.

@@ -3,12 +3,11 @@
 use std::fmt::Write as _;
 
 use comfy_table::Table;
-use star_bench::Report;
 use star_cli::output;
 
 use super::{
     Row,
-    cells::{Cell, Cells, more_frequent},
+    cells::{Cell, Cells, Metric},
 };
 use crate::bench::SystemArg;
 
@@ -21,6 +20,8 @@ pub(super) enum Figure {
     Beside(SystemArg),
     /// This system's throughput divided by the cell's.
     Speedup(SystemArg),
+    /// The CPU time of this system's busiest server divided by the cell's.
+    Busiest(SystemArg),
 }
 
 /// What was not measured.
@@ -50,12 +51,17 @@ pub(super) fn markdown(servers: u16, rows: &[Row], systems: &[SystemArg], cells:
 
 fn line(servers: u16, row: &Row, systems: &[SystemArg], cells: &Cells, figure: Figure) -> Vec<String> {
     let cell = |system: &SystemArg| {
-        let cell = cells.find(servers, row, *system)?;
+        let ratio = |first, metric| {
+            let other = cells.best(servers, row, *system, metric)?;
+            let ratio = cells.best(servers, row, first, metric)?.ratio(other, metric)?;
+            Some(format!("{ratio}{}", notes(other)))
+        };
         match figure {
-            Figure::Speed => Some(speed(cell)),
-            Figure::Cost => Some(cost(cell)),
-            Figure::Beside(first) => ratio(cells.find(servers, row, first)?, cell),
-            Figure::Speedup(first) => speedup(cells.find(servers, row, first)?, cell),
+            Figure::Speed => cells.find(servers, row, *system).map(speed),
+            Figure::Cost => cells.find(servers, row, *system).map(cost),
+            Figure::Beside(first) => ratio(first, if row.rate.is_some() { Metric::P99 } else { Metric::Cpu }),
+            Figure::Speedup(first) => ratio(first, Metric::Throughput),
+            Figure::Busiest(first) => ratio(first, Metric::BusiestCpu),
         }
     };
     let figures = systems.iter().map(|system| cell(system).unwrap_or_else(|| NONE.to_owned()));
@@ -76,9 +82,7 @@ fn speed(cell: &Cell) -> String {
         Some(true) => format!("{p50}, {p99}, {p999}"),
         Some(false) => format!("only {rate}/s"),
     };
-    if let Some(layout) = cell.layout {
-        let _ = write!(text, ", {layout}");
-    }
+    text.push_str(&notes(cell));
     if cell.errors() > 0 {
         let _ = write!(text, ", {} ({})", output::errors(cell.errors()), cell.error_codes().join(", "));
     }
@@ -88,36 +92,23 @@ fn speed(cell: &Cell) -> String {
 /// What an operation takes other than time: processor time of the servers, messages, bytes.
 fn cost(cell: &Cell) -> String {
     let cpu = cell.median_of_counted(|report| report.cpu_us_per_op).map(output::micros);
+    let busiest = cell.median_of_counted(|report| report.busiest_cpu_us_per_op).map(output::micros);
     let messages = cell.median_of_counted(|report| report.messages_per_op).map(|count| format!("{count:.2} messages"));
     let bytes = cell.median_of_counted(|report| report.bytes_per_op).map(|count| format!("{count:.0} B"));
-    let all: Vec<String> = [cpu, messages, bytes].into_iter().flatten().collect();
+    let all: Vec<String> = [cpu, busiest, messages, bytes].into_iter().flatten().collect();
     if all.is_empty() { NONE.to_owned() } else { all.join(", ") }
 }
 
-/// The ratio of CPU times, or at a fixed rate that of the 99th percentiles. What did not keep up has none.
-fn ratio(first: &Cell, other: &Cell) -> Option<String> {
-    let quartiles = match first.kept_up().zip(other.kept_up()) {
-        None => first.ratios(other, |report| report.cpu_us_per_op)?,
-        Some((true, true)) => first.ratios(other, |report| Some(more_frequent(report).p99_us))?,
-        Some(_) => return None,
-    };
-    Some(with_range(quartiles))
-}
-
-/// Formats the ratio of throughputs. Rows at a fixed rate have none.
-fn speedup(first: &Cell, other: &Cell) -> Option<String> {
-    let throughput =
-        |report: &Report| report.open_loop.is_none().then_some(report.read.ops_per_s + report.write.ops_per_s);
-    first.ratios(other, throughput).map(with_range)
-}
-
-fn with_range([low, median, high]: [f64; 3]) -> String {
-    format!("{median:.2} ({low:.2} to {high:.2})")
+/// Names CRAQ's layout, and in a row of reads over TCP what it lacks.
+fn notes(cell: &Cell) -> String {
+    let Some(layout) = cell.layout else { return String::new() };
+    let reads_over_tcp = cell.reports.iter().any(|report| report.read.ops > 0 && report.mapped_reads == 0);
+    format!(", {layout}{}", if reads_over_tcp { ", no reader threads" } else { "" })
 }
 
 #[cfg(test)]
 mod tests {
-    use star_bench::Part;
+    use star_bench::{Part, Report};
 
     use super::*;
     use crate::{compare::rows::ROWS, peers::CraqLayout};
@@ -140,7 +131,7 @@ mod tests {
             }
         }
         let line = line(3, &ROWS[0], &[SystemArg::Redis, SystemArg::Etcd], &cells, Figure::Beside(SystemArg::Star));
-        assert_eq!(line[1..], ["0.60 (0.50 to 0.80)", "-"]);
+        assert_eq!(line[1..], ["0.68 (0.20 to 2.29; wider than 10 %)", "-"]);
     }
 
     #[test]
@@ -152,7 +143,28 @@ mod tests {
         }
         let shown = |figure| line(3, &ROWS[0], &[SystemArg::Craq], &cells, figure).remove(1);
         assert_eq!(shown(Figure::Speed), "400/s, 12 µs, mesh");
-        assert_eq!(shown(Figure::Speedup(SystemArg::Star)), "1.50 (1.50 to 1.50)");
+        assert_eq!(shown(Figure::Speedup(SystemArg::Star)), "1.50 (one round), mesh");
+    }
+
+    #[test]
+    fn each_ratio_takes_the_layout_that_is_best_in_its_own_figure() {
+        let mut cells = Cells::default();
+        let costs =
+            |all, busiest| Report { cpu_us_per_op: Some(all), busiest_cpu_us_per_op: Some(busiest), ..report(1.0) };
+        let layouts = [(CraqLayout::Single, 10.0, 8.0), (CraqLayout::Mesh, 20.0, 4.0), (CraqLayout::Ring, 15.0, 6.0)];
+        for _ in 0..2 {
+            cells.add(3, &ROWS[0], SystemArg::Star, None, costs(9.0, 2.0));
+            for (layout, all, busiest) in layouts {
+                let write = Part { ops_per_s: 1e6 / all, ..Part::default() };
+                cells.add(3, &ROWS[0], SystemArg::Craq, Some(layout), Report { write, ..costs(all, busiest) });
+            }
+        }
+        let excluded = layouts.map(|(layout, ..)| cells.exclude_if_beaten(3, &ROWS[0], SystemArg::Craq, Some(layout)));
+        assert_eq!(excluded, [false, false, true]);
+        let shown = |figure| line(3, &ROWS[0], &[SystemArg::Craq], &cells, figure).remove(1);
+        assert_eq!(shown(Figure::Beside(SystemArg::Star)), "0.90 (0.90 to 0.90), single");
+        assert_eq!(shown(Figure::Busiest(SystemArg::Star)), "0.50 (0.50 to 0.50), mesh");
+        assert!(cells.is_precise(3, &ROWS[0], SystemArg::Star, SystemArg::Craq));
     }
 
     #[test]

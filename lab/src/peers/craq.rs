@@ -7,7 +7,7 @@ use star_cli::{error::CliError, names::free_ports};
 use star_control::ClusterState;
 use star_core::security::Credentials;
 
-use super::{Group, Wanted};
+use super::{Group, Wanted, unique_name};
 use crate::daemon::Daemon;
 
 /// How CRAQ's chains are laid over its nodes, and where clients send writes. The best layout depends on what limits the load.
@@ -50,7 +50,7 @@ impl CraqLayout {
 /// mapped store.
 pub(super) async fn group(wanted: &Wanted) -> Result<Group, CliError> {
     let mut group = Group::new(System::Craq)?;
-    let stores = wanted.store_directory.join(format!("craq-{}", std::process::id()));
+    let stores = wanted.store_directory.join(unique_name("craq"));
     group.directories.push(stores.clone());
     group.new_directory = (!wanted.store_directory.exists()).then(|| wanted.store_directory.clone());
     let (first, chains) = (&wanted.hosts[0], wanted.craq_layout.chains(wanted.hosts.len()));

@@ -8,7 +8,10 @@ mod raft;
 pub(crate) mod redis;
 mod redis_tls;
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicU32, Ordering},
+};
 
 use star_bench::{Security, System, Target};
 use star_cli::{error::CliError, names::free_ports, processes::Host};
@@ -102,7 +105,7 @@ impl Group {
     }
 
     fn new(system: System) -> Result<Self, CliError> {
-        let directory = std::env::temp_dir().join(format!("star-bench-{}-{}", system.name(), std::process::id()));
+        let directory = std::env::temp_dir().join(format!("star-bench-{}", unique_name(system.name())));
         std::fs::create_dir_all(&directory)?;
         Ok(Self {
             system,
@@ -151,6 +154,12 @@ impl Drop for Group {
             let _ = std::fs::remove_dir(directory);
         }
     }
+}
+
+/// Returns a name for a directory. Several groups of one system may run at once.
+fn unique_name(system: &str) -> String {
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    format!("{system}-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed))
 }
 
 /// A free address on each host.

@@ -1,6 +1,9 @@
 //! Names and ports for servers that the program starts by itself.
 
-use std::net::TcpListener;
+use std::{
+    net::TcpListener,
+    sync::atomic::{AtomicU32, Ordering},
+};
 
 use star_core::cluster::ServerInfo;
 
@@ -29,16 +32,17 @@ pub fn from_base_port(count: usize, base_port: u16) -> Result<Vec<ServerInfo>, C
     Ok((0..count).map(|number| info(number, base_port + number as u16)).collect())
 }
 
-/// Ports of this machine that are free now.
+/// Ports of this machine that are free now. Each call continues behind the last, whose ports may be in use in other network namespaces.
 pub fn free_ports(count: usize) -> Result<Vec<u16>, CliError> {
+    static TRIED: AtomicU32 = AtomicU32::new(0);
     // Two programs that start at the same time begin to look at different places.
-    let start = (std::process::id().wrapping_mul(0x9E37_79B9) >> 16) as u16 % PORTS;
+    let start = std::process::id().wrapping_mul(0x9E37_79B9) >> 16;
     let mut ports = Vec::new();
-    for offset in 0..PORTS {
+    for _ in 0..PORTS {
         if ports.len() == count {
             return Ok(ports);
         }
-        let port = FIRST_PORT + (start + offset) % PORTS;
+        let port = FIRST_PORT + (start.wrapping_add(TRIED.fetch_add(1, Ordering::Relaxed)) % u32::from(PORTS)) as u16;
         if TcpListener::bind(("127.0.0.1", port)).is_ok() {
             ports.push(port);
         }
