@@ -55,6 +55,7 @@ steps() {
     for mode in links turnover churn loss kills slow; do
         echo "sim/$mode/objects simulate 1000 --mode $mode --objects"
         echo "sim/$mode/plain simulate 600 --mode $mode"
+        echo "sim/$mode/ring simulate 400 --mode $mode --ring --busy --late --objects"
         echo "sim/$mode/no-journals simulate 1000 --mode $mode --no-journals"
     done
     cat << 'END'

@@ -3,7 +3,7 @@
 //! A protocol has no clock, socket, task, thread or random source. The [`crate::server::Server`] drives it with real
 //! connections, the simulator with made-up ones; both see the same code.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
@@ -53,6 +53,23 @@ pub enum Input<M, C> {
 /// How often a protocol gets [`Input::Tick`], in milliseconds.
 pub const TICK_MS: u64 = 20;
 
+/// What a driver has measured of its own thread and its links.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Load {
+    /// Whether the thread ran, or waited for a CPU, for most of the time.
+    pub is_busy: bool,
+    /// The shortest round-trip time of each link. It is measured only while the thread is busy.
+    pub round_trips: Vec<(ServerId, Duration)>,
+}
+
+impl Load {
+    /// Returns the shortest round-trip time to a server, if it is known.
+    pub fn round_trip(&self, to: ServerId) -> Option<Duration> {
+        self.round_trips.iter().find(|(server, _)| *server == to).map(|(_, time)| *time)
+    }
+}
+
 /// A pure replication protocol at one server.
 pub trait Protocol {
     /// What the servers say to one another.
@@ -72,8 +89,17 @@ pub trait Protocol {
     fn expect(&self, _inputs: &[Input<Self::Message, Self::Control>]) {}
 
     /// Whether the turn may stay open, so that later inputs share its messages. A driver that leaves it open sends the effects so
-    /// far, asks again after the next inputs, and ends the turn within some milliseconds in any case.
+    /// far, asks again after the next inputs, and ends the turn with the next tick at the latest.
     fn may_linger(&self) -> bool {
+        false
+    }
+
+    /// Takes the driver's latest measurement. It may affect performance only.
+    fn observe_load(&mut self, _load: &Load) {}
+
+    /// Returns whether the protocol sends its batches along a ring. A turn may then linger even if the thread is not busy, and until the
+    /// next tick.
+    fn uses_ring(&self) -> bool {
         false
     }
 

@@ -6,7 +6,7 @@ use crate::time::Time;
 
 /// The sampling period. Each result holds for the following period.
 const PERIOD: Duration = Duration::from_millis(100);
-/// With fewer writes in a period there is little to save, so the scheduler's statistics are not read.
+/// With fewer writes and peer messages in a period there is little to save, so the scheduler's statistics are not read.
 const WRITES_MIN: u64 = 100;
 
 /// The kernel's scheduler statistics for a thread.
@@ -37,30 +37,36 @@ pub(super) struct CpuPressure {
     pub(super) reads: u64,
     /// Requests other than reads of one key.
     pub(super) writes: u64,
+    pub(super) peer_messages: u64,
+    /// By how much the ticks were late. A thread that has used up its cgroup's quota does not count as waiting for a CPU.
+    pub(super) late: Duration,
     began: Time,
     times: Option<SchedTimes>,
 }
 
 impl CpuPressure {
-    /// Evaluates the period if it is over, and starts the next.
-    pub(super) fn tick(&mut self, now: Time, times: impl FnOnce() -> Option<SchedTimes>) {
+    /// Evaluates the period if it is over, and starts the next. Returns whether it was over.
+    pub(super) fn tick(&mut self, now: Time, times: impl FnOnce() -> Option<SchedTimes>) -> bool {
         let period = now.since(self.began);
         if period < PERIOD {
-            return;
+            return false;
         }
-        let times = if self.writes >= WRITES_MIN { times() } else { None };
+        let times = if self.writes + self.peer_messages >= WRITES_MIN { times() } else { None };
         let (after, before) = times.zip(self.times).unwrap_or_default();
         let ran = after.ran.saturating_sub(before.ran);
         let waited = after.waited.saturating_sub(before.waited);
         // Hysteresis: each change moves connections between threads, so the state is harder to enter than to stay in.
         let slack: u32 = if self.is_starved { 2 } else { 1 };
         *self = Self {
-            is_busy: ran + waited >= period / 2,
-            is_starved: waited >= period / (4 * slack) && self.reads <= self.writes * u64::from(3 * slack),
+            is_busy: times.is_some() && ran + waited.max(self.late) >= period / 2,
+            is_starved: waited >= period / (4 * slack)
+                && self.writes >= WRITES_MIN
+                && self.reads <= self.writes * u64::from(3 * slack),
             began: now,
             times,
             ..Self::default()
         };
+        true
     }
 }
 
@@ -99,6 +105,14 @@ mod tests {
         assert_eq!(after(&[near, near]), (true, false));
         assert_eq!(after(&[starved, near]), (true, true));
         assert_eq!(after(&[starved, (0, 0, 0, 0)]), (false, false));
+    }
+
+    #[test]
+    fn a_member_without_clients_is_busy_when_its_quota_is_used_up() {
+        let times = Some(SchedTimes::default());
+        let mut pressure = CpuPressure { peer_messages: 1000, late: PERIOD * 7 / 10, times, ..CpuPressure::default() };
+        pressure.tick(Time::ZERO + PERIOD, || Some(SchedTimes { ran: PERIOD / 10, waited: Duration::ZERO }));
+        assert!(pressure.is_busy && !pressure.is_starved);
     }
 
     #[test]

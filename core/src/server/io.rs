@@ -4,7 +4,7 @@ mod expiry;
 mod metrics;
 mod sending;
 
-use std::{rc::Rc, sync::Arc};
+use std::{rc::Rc, sync::Arc, time::Duration};
 
 use rustix::net::{Shutdown, shutdown};
 use tokio::{
@@ -13,7 +13,7 @@ use tokio::{
 };
 use tracing::info;
 
-use super::{Limits, links::Link, offload::OffloadShared};
+use super::{Limits, links::Link, offload::OffloadShared, round_trip};
 use crate::outbox::Outbox;
 use crate::{
     collections::{Map, Set},
@@ -395,6 +395,12 @@ impl Io {
 
     pub(crate) fn link(&self, to: ServerId) -> Option<ConnectionId> {
         self.links.get(&to).copied()
+    }
+
+    /// Returns the shortest round-trip time of each link.
+    pub(super) fn round_trips(&mut self) -> Vec<(ServerId, Duration)> {
+        let links = self.links.clone().into_iter();
+        links.filter_map(|(to, id)| Some((to, round_trip::shortest(self.get(id)?.socket())?))).collect()
     }
 
     pub(crate) fn fail_link(&mut self, to: ServerId, failed: bool) {

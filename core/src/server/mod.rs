@@ -19,6 +19,7 @@ mod offload;
 mod operation;
 mod reach;
 mod read_size;
+mod round_trip;
 mod supervisor;
 mod timers;
 mod turn;

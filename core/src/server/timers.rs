@@ -8,7 +8,7 @@ use tracing::info;
 use super::{Io, Observer, Shared, State, cpu_pressure::SchedTimes};
 use crate::{
     ids::ServerId,
-    protocol::{Input, Protocol, TICK_MS},
+    protocol::{Input, Load, Protocol, TICK_MS},
     time::Time,
 };
 
@@ -23,18 +23,25 @@ pub(super) async fn tick<P: Protocol + 'static>(
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut generation = shared.security.generation();
     loop {
-        timer.tick().await;
+        let late = timer.tick().await.elapsed();
         if std::mem::replace(&mut generation, shared.security.generation()) != generation {
             shared.with_io(Io::close_refused);
         }
-        shared.step(Input::Tick);
         {
-            let State { io, pressure, .. } = &mut *shared.state.borrow_mut();
+            let State { protocol, io, pressure, .. } = &mut *shared.state.borrow_mut();
             pressure.reads += io.offloaded.take_reads();
-            pressure.tick(shared.clock.now(), SchedTimes::of_this_thread);
+            pressure.late += late;
+            if pressure.tick(shared.clock.now(), SchedTimes::of_this_thread) {
+                let round_trips = if pressure.is_busy { io.round_trips() } else { Vec::new() };
+                protocol.observe_load(&Load { is_busy: pressure.is_busy, round_trips });
+            }
+            if protocol.uses_ring() {
+                io.record_ring_time(Duration::from_millis(TICK_MS) + late);
+            }
             io.batches_responses = pressure.is_starved;
             io.offloaded.recall(recalls_reads && pressure.is_starved);
         }
+        shared.step(Input::Tick);
         if let Some(observe) = &mut observer {
             observe(&shared.state.borrow().protocol);
         }

@@ -2,7 +2,7 @@
 
 use std::{rc::Rc, time::Duration};
 
-use super::{Shared, State, io::Io, supervisor::assert_invariants, yield_budget::YieldBudget};
+use super::{Shared, State, supervisor::assert_invariants, yield_budget::YieldBudget};
 use crate::protocol::{Effects, Protocol};
 
 /// So long waits what may wait (see [`Effects::broadcast_later`]), if nothing else goes the same way: long beside what an
@@ -14,22 +14,28 @@ pub(super) async fn end_turns<P: Protocol + 'static>(shared: Rc<Shared<P>>) {
     let mut yield_budget = YieldBudget::default();
     loop {
         shared.turn.notified().await;
-        let lingers = {
-            let state = shared.state.borrow();
-            state.pressure.is_busy && !state.turn_must_end && state.protocol.may_linger()
-        };
+        let state = shared.state.borrow();
+        let uses_ring = state.protocol.uses_ring();
+        let lingers = (state.pressure.is_busy || uses_ring) && !state.turn_must_end && state.protocol.may_linger();
+        drop(state);
         if lingers {
-            flush(&shared, true);
+            // On a ring the next batch ends the turn. A timer would put one more batch on the ring.
+            flush(&shared, !uses_ring);
         } else {
             end_turn(&shared);
         }
-        if shared.state.borrow().pressure.is_starved {
+        if should_yield(&shared.state.borrow()) {
             yield_budget.try_yield(shared.clock.now(), || {
                 std::thread::yield_now();
                 shared.clock.now()
             });
         }
     }
+}
+
+/// A yield makes batches larger, which it cannot do for a lone request.
+fn should_yield<P>(state: &State<P>) -> bool {
+    state.pressure.is_starved && state.io.under_way > 1
 }
 
 pub(super) fn end_turn<P: Protocol + 'static>(shared: &Rc<Shared<P>>) {
@@ -46,18 +52,26 @@ pub(super) fn end_turn<P: Protocol + 'static>(shared: &Rc<Shared<P>>) {
     flush(shared, false);
 }
 
-/// Writes to the sockets. One timer sends the messages that may wait, and ends a turn that `lingers`.
-fn flush<P: Protocol + 'static>(shared: &Rc<Shared<P>>, lingers: bool) {
+/// Sends the messages that have waited, and ends the turn unless it waits for a ring's next batch.
+fn on_timer<P: Protocol>(shared: &Shared<P>) {
+    let mut state = shared.state.borrow_mut();
+    state.later_is_due = false;
+    state.io.schedule_deferred();
+    state.turn_must_end |= !state.protocol.uses_ring();
+    shared.wake_turn(&mut state);
+}
+
+/// Writes to the sockets, and sets the timer if it `needs_timer` or if messages wait for it.
+fn flush<P: Protocol + 'static>(shared: &Rc<Shared<P>>, needs_timer: bool) {
     let mut state = shared.state.borrow_mut();
     let State { io, turn_is_due, later_is_due, .. } = &mut *state;
     *turn_is_due = false;
-    if (lingers || io.has_deferred()) && !std::mem::replace(later_is_due, true) {
+    if (needs_timer || io.has_deferred()) && !std::mem::replace(later_is_due, true) {
         let server = Rc::downgrade(shared);
         shared.supervisor.spawn(async move {
             tokio::time::sleep(SENT_LATER_AFTER).await;
             if let Some(shared) = server.upgrade() {
-                shared.state.borrow_mut().later_is_due = false;
-                shared.with_io(Io::schedule_deferred);
+                on_timer(&shared);
             }
         });
     }

@@ -1,7 +1,7 @@
 //! Runs of the Star protocol: what a seed stands for, and how to run it again.
 
 use star_core::store::MemoryStore;
-use star_protocol::{Bug as StarBug, JournalBug, MergeBug, ObjectBug, StarNode};
+use star_protocol::{Bug as StarBug, JournalBug, MergeBug, ObjectBug, RingBug, StarNode};
 
 use crate::{
     random::Random,
@@ -36,6 +36,8 @@ pub struct Campaign {
     pub holes: bool,
     /// Whether servers are short of CPU time, so that they let turns linger.
     pub busy: bool,
+    /// Whether there are at least three servers, which often send their batches along a ring.
+    pub ring: bool,
     /// Whether some messages arrive behind later ones, as those of a broken connection may.
     pub late: bool,
     /// Whether some servers and the control plane's majority are lost, and the others recover. No disk is damaged then.
@@ -97,6 +99,8 @@ pub enum Bug {
     Disk(DiskBug),
     /// In the rules of chunks and expiry.
     Object(ObjectBug),
+    /// In the ring route.
+    Ring(RingBug),
 }
 
 impl Bug {
@@ -104,7 +108,8 @@ impl Bug {
     pub fn all() -> impl Iterator<Item = Self> {
         let protocol = StarBug::ALL.into_iter().map(Self::Star).chain(JournalBug::ALL.into_iter().map(Self::Journal));
         let protocol = protocol.chain(ObjectBug::ALL.into_iter().chain(ObjectBug::OF_TIMES).map(Self::Object));
-        let protocol = protocol.chain(MergeBug::ALL.map(Self::Merge));
+        let protocol =
+            protocol.chain(MergeBug::ALL.map(Self::Merge)).chain(RingBug::ALL.iter().copied().map(Self::Ring));
         protocol.chain(ControlBug::ALL.into_iter().map(Self::Control)).chain(DiskBug::ALL.into_iter().map(Self::Disk))
     }
 
@@ -128,6 +133,7 @@ impl Bug {
             Self::Merge(bug) => format!("{bug:?}"),
             Self::Disk(bug) => format!("{bug:?}"),
             Self::Object(bug) => format!("{bug:?}"),
+            Self::Ring(bug) => format!("{bug:?}"),
         }
     }
 }
@@ -168,7 +174,12 @@ impl Campaign {
             settings = settings.with_objects(&mut random);
             subject.objects = settings.objects;
         }
+        if self.ring {
+            subject = subject.with_ring(&mut random);
+            settings.servers = settings.servers.max(3);
+        }
         match self.bug {
+            Some(Bug::Ring(bug)) => subject.ring_bug = Some(bug),
             Some(Bug::Star(bug)) => subject.bug = Some(bug),
             Some(Bug::Control(bug)) => {
                 settings.control_bug = Some(bug);
@@ -217,6 +228,7 @@ impl Campaign {
             (self.soon, " --soon"),
             (self.backups, " --backups"),
             (self.busy, " --busy"),
+            (self.ring, " --ring"),
             (self.late, " --late"),
             (self.disaster, " --disaster"),
             (self.objects, " --objects"),

@@ -35,6 +35,7 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --soon          servers acknowledge before they sync: a machine that fails loses the last writes
   --backups       a server's journal is sometimes replaced by an older backup
   --busy          servers hold back new writes for their next message, as they do when CPU time is short
+  --ring          servers send their batches along a ring under the least load, and change the route often
   --late          some messages arrive out of order, as after a broken connection
   --disaster      some servers and the control plane's majority are lost, and the others recover from an old cluster
                   document; the control plane's voters change too, and no disk is damaged
@@ -140,6 +141,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--soon" => (options.campaign.journals, options.campaign.soon) = (true, true),
             "--holes" => options.campaign.holes = true,
             "--busy" => options.campaign.busy = true,
+            "--ring" => options.campaign.ring = true,
             "--disaster" => options.campaign.disaster = true,
             "--objects" => options.campaign.objects = true,
             "--late" => options.campaign.late = true,

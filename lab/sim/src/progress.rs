@@ -161,6 +161,9 @@ impl Run {
         if total.objects != ObjectCounts::default() {
             let _ = write!(text, "\n{:?}", total.objects);
         }
+        if total.ring_sections > 0 {
+            let _ = write!(text, "\n{} sections sent along a ring", total.ring_sections);
+        }
         if total.went_around > 0 {
             let _ = write!(
                 text,

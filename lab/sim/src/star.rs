@@ -8,12 +8,13 @@ use star_core::{
     key::Key,
     message::to_postcard,
     object::Trailer,
+    protocol::{Load, Protocol},
     store::{MemoryStore, Modified, Snapshot},
     time::Time,
 };
 use star_protocol::{
-    Body, Bug, Control, DirtyReads, JournalBug, LinkWatch, MergeBug, NodeConfig, ObjectBug, Recovered, Route,
-    SnapshotObject, SnapshotPart, StarNode,
+    Body, Bug, Control, DirtyReads, JournalBug, LinkWatch, MergeBug, NodeConfig, ObjectBug, Recovered, RingBug,
+    RingPolicy, Route, SnapshotObject, SnapshotPart, StarNode,
 };
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -49,6 +50,10 @@ pub struct StarSettings {
     pub chain_from_bytes: usize,
     /// How `Route::Auto` finds slow links.
     pub link_watch: LinkWatch,
+    /// When batches take the ring. With `None`, no server is ever busy enough for that.
+    pub ring: Option<RingPolicy>,
+    /// A planted bug of the ring route.
+    pub ring_bug: Option<RingBug>,
     /// The most bytes of unfinished writes at an origin.
     pub buffer_bytes_max: u64,
     /// How long nothing must have moved before lost messages are said again.
@@ -85,6 +90,8 @@ impl StarSettings {
             piece_bytes: config.piece_bytes,
             chain_from_bytes: config.chain_from_bytes,
             link_watch: config.link_watch,
+            ring: None,
+            ring_bug: None,
             buffer_bytes_max: config.buffer_bytes_max,
             repair_after: config.repair_after,
             part_bytes: config.part_bytes,
@@ -109,6 +116,8 @@ impl StarSettings {
             piece_bytes: random.between(16, 128) as usize,
             chain_from_bytes: random.between(16, 128) as usize,
             link_watch: LinkWatch::default(),
+            ring: None,
+            ring_bug: None,
             buffer_bytes_max: *random.pick(&[600, 3_000, 1 << 20, 1 << 20]),
             repair_after: Duration::from_millis(random.between(40, 200)),
             part_bytes: *random.pick(&[1, 64, 1_000, 256 << 10]),
@@ -137,6 +146,28 @@ impl StarSettings {
         };
         self
     }
+
+    /// The same, with servers that take the ring under the least load, and change the route often.
+    #[must_use]
+    pub fn with_ring(mut self, random: &mut Random) -> Self {
+        let mut policy = RingPolicy::default();
+        policy.period = Duration::from_millis(random.between(20, 100));
+        policy.in_flight_min = 0.0;
+        policy.direct_up_to = *random.pick(&[0, 0, 1, 2]);
+        policy.batched_share_min = 0.0;
+        policy.deficit_max = *random.pick(&[1.0, f64::INFINITY, f64::INFINITY]);
+        self.route = Route::Auto;
+        self.ring = Some(policy);
+        self
+    }
+}
+
+/// Tells a new server what its driver would measure.
+fn with_load(mut node: StarNode<MemoryStore>, settings: &StarSettings) -> StarNode<MemoryStore> {
+    let mut load = Load::default();
+    load.is_busy = settings.ring.is_some();
+    node.observe_load(&load);
+    node
 }
 
 fn store(settings: &StarSettings, identity: &Identity) -> MemoryStore {
@@ -152,6 +183,8 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         piece_bytes: settings.piece_bytes,
         chain_from_bytes: settings.chain_from_bytes,
         link_watch: settings.link_watch,
+        ring: settings.ring.unwrap_or_default(),
+        ring_bug: settings.ring_bug,
         buffer_bytes_max: settings.buffer_bytes_max,
         repair_after: settings.repair_after,
         part_bytes: settings.part_bytes,
@@ -178,11 +211,11 @@ impl Subject for StarNode<MemoryStore> {
     type Settings = StarSettings;
 
     fn start(settings: &StarSettings, identity: &Identity) -> Self {
-        Self::new(config(settings, identity), store(settings, identity))
+        with_load(Self::new(config(settings, identity), store(settings, identity)), settings)
     }
 
     fn start_warm(settings: &StarSettings, identity: &Identity, before: Self) -> Self {
-        Self::new(config(settings, identity), before.into_store().after_crash())
+        with_load(Self::new(config(settings, identity), before.into_store().after_crash()), settings)
     }
 
     fn recover(
@@ -199,7 +232,7 @@ impl Subject for StarNode<MemoryStore> {
         let (node, found) =
             Self::try_recover(now, config(settings, identity), store, states, log).expect("its own records");
         let Recovered { runs, cluster, lineage, logs } = found;
-        Some((node, JournalFacts { runs, cluster, lacks_end, lineage, logs }))
+        Some((with_load(node, settings), JournalFacts { runs, cluster, lacks_end, lineage, logs }))
     }
 
     fn add_damaged(&mut self, DamagedSnapshot { snapshot, hole, is_in_log }: &DamagedSnapshot) {

@@ -1,7 +1,7 @@
 //! Every planted bug is found, by the check that is there for it, within the stated number of seeds: what the checks
 //! cannot find, they do not check. The same seed without the bug must pass, or the finding says nothing.
 
-use star_protocol::{Bug as Star, JournalBug as Journal, MergeBug as Merge, ObjectBug as Object};
+use star_protocol::{Bug as Star, JournalBug as Journal, MergeBug as Merge, ObjectBug as Object, RingBug as Ring};
 use star_sim::{
     campaign::{Bug, Campaign, Mode},
     world::settings::{ControlBug as Control, DiskBug as Disk},
@@ -121,6 +121,15 @@ const WITH_OBJECTS: [(Bug, Mode, &str, u64); 11] = [
     (Bug::Object(Object::TimesNotCopied), Mode::Turnover, "replicas agree on times", 20),
 ];
 
+/// The bugs of the ring route.
+const WITH_RING: [(Bug, Mode, &str, u64); 2] = [
+    (Bug::Ring(Ring::ForwardedAckRaised), Mode::Churn, "committed on all members", 20),
+    (Bug::Ring(Ring::ForwardedStampsAreAck), Mode::Churn, "committed on all members", 20),
+];
+
+/// `star_protocol::ring_route` has a script for each.
+const RING_SCRIPTS: [Ring; 2] = [Ring::OldEpochForwarded, Ring::StampsNotRepeated];
+
 /// Those that hardly any seed shows; `object_rules.rs` has a script for each.
 const OBJECT_SCRIPTS: [Object; 8] = [
     Object::EarlierTimesIgnored,
@@ -194,6 +203,11 @@ fn each_planted_bug_of_objects_is_found_by_its_check() {
 }
 
 #[test]
+fn each_planted_bug_of_the_ring_is_found_by_its_check() {
+    are_found(&WITH_RING, Campaign { ring: true, journals: true, ..Campaign::default() });
+}
+
+#[test]
 fn every_bug_is_stated() {
     let stated: Vec<Bug> = STATED
         .iter()
@@ -203,8 +217,10 @@ fn every_bug_is_stated() {
         .chain(&WITH_HOLES)
         .chain(&WITH_DISASTERS)
         .chain(&WITH_OBJECTS)
+        .chain(&WITH_RING)
         .map(|(stated, ..)| *stated)
         .chain(HISTORIES)
+        .chain(RING_SCRIPTS.map(Bug::Ring))
         .chain(OBJECT_SCRIPTS.map(Bug::Object))
         .collect();
     for bug in Bug::all() {

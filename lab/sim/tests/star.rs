@@ -99,6 +99,20 @@ fn busy_servers_keep_writes_for_their_next_letter() {
 }
 
 #[test]
+fn batches_take_the_ring_under_every_kind_of_fault() {
+    let ring = Campaign { ring: true, ..Campaign::default() };
+    for mode in Mode::ALL {
+        let in_memory = Campaign { mode, late: true, ..ring };
+        let durable = Campaign { mode, journals: true, damage: true, objects: true, busy: true, ..ring };
+        for campaign in [in_memory, durable] {
+            let total = run_seeds(campaign, 0..25);
+            // Only the last incarnation of each server counts.
+            assert!(total.ring_sections > 250 && total.faults > 50 && total.undecided == 0, "{mode:?}: {total:?}");
+        }
+    }
+}
+
+#[test]
 fn messages_arrive_behind_later_ones() {
     for journals in [false, true] {
         let total = run_seeds(

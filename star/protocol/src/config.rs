@@ -8,6 +8,7 @@ use star_core::ids::{Incarnation, ServerId};
 use super::{
     journal::{JournalBug, MergeBug},
     objects::ObjectBug,
+    ring_route::{RingBug, RingPolicy},
 };
 
 /// The settings of a [`super::StarNode`].
@@ -37,6 +38,8 @@ pub struct NodeConfig {
     pub piece_bytes: usize,
     /// How [`Route::Auto`] finds slow links.
     pub link_watch: LinkWatch,
+    /// When [`Route::Auto`] sends batches along a ring.
+    pub ring: RingPolicy,
     /// What a read of a dirty key does.
     pub dirty_reads: DirtyReads,
     /// Per star: results remembered of typed clients, as many of requests with a text, so that a repeated request takes
@@ -66,6 +69,8 @@ pub struct NodeConfig {
     pub merge_bug: Option<MergeBug>,
     /// A bug of chunks or expiry to plant. It has an effect only with the cargo feature `planted-bugs`.
     pub object_bug: Option<ObjectBug>,
+    /// A bug of the ring route to plant. It has an effect only with the cargo feature `planted-bugs`.
+    pub ring_bug: Option<RingBug>,
     /// A protocol bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
     pub bug: Option<Bug>,
 }
@@ -86,6 +91,7 @@ impl NodeConfig {
             chain_from_bytes: 256 << 10,
             piece_bytes: 256 << 10,
             link_watch: LinkWatch::default(),
+            ring: RingPolicy::default(),
             dirty_reads: DirtyReads::Wait,
             sessions_max: 1 << 16,
             session_age_max: Duration::from_secs(300),
@@ -100,6 +106,7 @@ impl NodeConfig {
             object_bug: None,
             journal_bug: None,
             merge_bug: None,
+            ring_bug: None,
             bug: None,
         }
     }
@@ -141,6 +148,13 @@ impl PlantedBug for Bug {
 impl PlantedBug for MergeBug {
     fn is_planted(self, config: &NodeConfig) -> bool {
         BUGS_ENABLED && config.merge_bug == Some(self)
+    }
+}
+
+impl PlantedBug for RingBug {
+    #[inline]
+    fn is_planted(self, config: &NodeConfig) -> bool {
+        BUGS_ENABLED && config.ring_bug == Some(self)
     }
 }
 

@@ -23,6 +23,7 @@ use super::{
     objects::{Arrived, WallClock},
     pace::CopyPace,
     peer_batch::PeerBatches,
+    ring_route::RingState,
     slow::SlowLinks,
     status::Counters,
     value_repair::RepairPass,
@@ -49,6 +50,7 @@ pub(crate) struct Shared {
     pub(crate) touched: Vec<StarId>,
     /// The messages to peers that are sent at the end of this turn.
     pub(crate) peer_batches: PeerBatches,
+    pub(crate) ring: RingState,
     /// Whether this turn may stay open for more writes.
     pub(crate) linger: Linger,
     /// A reusable buffer for the decoded writes of a batch; empty between messages.

@@ -32,6 +32,7 @@ pub mod replica;
 mod reserve;
 mod resume;
 mod ring;
+mod ring_route;
 pub mod salvage;
 mod sessions;
 mod slow;
@@ -49,6 +50,7 @@ pub use message::{Body, Message, Operation, Outcome, PassOn, Stamp, WriteHead, W
 pub use node::{Control, StarNode, claims};
 pub use objects::ObjectBug;
 pub use peer_batch::format_message;
+pub use ring_route::{RingBug, RingPolicy};
 pub use status::{Counters, PlaneRole, PlaneStatus};
 
 #[doc(hidden)]

@@ -28,6 +28,10 @@ impl Linger {
         self.unfinished -= 1;
     }
 
+    pub(crate) fn has_concurrent_writes(&self) -> bool {
+        self.unfinished > 1
+    }
+
     pub(crate) fn record_input(&mut self, is_request: bool) {
         self.is_urgent |= !is_request;
     }

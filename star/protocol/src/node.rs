@@ -10,7 +10,7 @@ use star_core::{
     key::Key,
     message::{Condition, ObjectRequest, RequestBody, ResponseBody},
     note::cluster_mark,
-    protocol::{Effects, Hosted, Input, Protocol, Token},
+    protocol::{Effects, Hosted, Input, Load, Protocol, Token},
     replication::{
         gather::Gathers,
         lists::List,
@@ -244,6 +244,7 @@ impl<S: Store> StarNode<S> {
 
     /// Has the stars say what this turn gave cause to say.
     fn end_turn_of_touched<E: Effects<Message>>(&mut self, effects: &mut E) {
+        self.count_in_flight();
         let mut touched = std::mem::take(&mut self.shared.touched);
         touched.sort_unstable();
         for star in touched.drain(..) {
@@ -340,6 +341,7 @@ impl<S: Store> Protocol for StarNode<S> {
             Input::Tick => {
                 self.each_replica(effects, |replica, cx| replica.on_tick(cx));
                 self.watch_links(effects);
+                self.choose_route(effects);
                 self.send_wall_clock(effects);
                 self.retry_awaiting_clocks(effects);
                 self.repair_values(effects);
@@ -360,7 +362,16 @@ impl<S: Store> Protocol for StarNode<S> {
     }
 
     fn may_linger(&self) -> bool {
-        self.shared.linger.is_allowed(self.config.linger_from)
+        // On a ring, the writes of other origins also bring another batch.
+        self.shared.linger.is_allowed(if self.uses_ring() { 0 } else { self.config.linger_from })
+    }
+
+    fn observe_load(&mut self, load: &Load) {
+        self.record_load(load);
+    }
+
+    fn uses_ring(&self) -> bool {
+        self.shared.ring.is_active(self.shared.now, &self.config.ring)
     }
 
     fn end_turn<E: Effects<Message>>(&mut self, now: Time, effects: &mut E) {

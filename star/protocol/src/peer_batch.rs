@@ -15,6 +15,8 @@
 //!
 //!  a stamp:  origin u16 | number u64 | outcome u8 | version u64 | repeat u8
 //! ```
+//!
+//! A section with [`FLAG_ITEMS`] has the items of the [ring route](super::ring_route) in place of the writes, and nothing else.
 
 use std::{mem, ops::Range};
 
@@ -30,15 +32,20 @@ use super::{
     context::Context,
     message::{Body, Message, Outcome, Stamp},
     replica::Replica,
+    ring_route::format_items,
     write_batch::decode_heads,
 };
 
 const HEADER_BYTES: usize = 35;
-const STAMP_BYTES: usize = 20;
+pub(crate) const STAMP_BYTES: usize = 20;
 
 /// Section flags: `ready` is a valid ack; the sender requests immediate acks.
 const FLAG_ACK: u8 = 1;
 const FLAG_URGENT: u8 = 2;
+/// Only servers of level 4 get this flag.
+const FLAG_ITEMS: u8 = 4;
+/// The sender has several writes of its own clients in flight. Earlier releases ignore this flag.
+const FLAG_CONCURRENT: u8 = 8;
 
 /// The peer batches of the current turn. Stars with the same set of peers share one batch.
 #[derive(Debug, Default)]
@@ -67,6 +74,17 @@ impl PeerBatches {
             self.0.len() - 1
         });
         &mut self.0[index]
+    }
+
+    /// Returns the buffer for a star's section to its successor on the ring.
+    pub(crate) fn for_successor(&mut self, successor: ServerId, star: StarId, epoch: Epoch) -> &mut BytesMut {
+        let batch = self.for_peers(&[successor]);
+        if batch.sections.is_empty() {
+            batch.star = star;
+            batch.epoch = epoch;
+        }
+        batch.urgent.clone_from(&batch.to);
+        &mut batch.sections
     }
 
     /// Sends all batches that are not empty.
@@ -102,6 +120,7 @@ struct Ack {
 pub(crate) struct Section {
     pub(crate) star: StarId,
     pub(crate) epoch: Epoch,
+    flags: u8,
     ack: Option<Ack>,
     first: Seq,
     writes: Range<usize>,
@@ -120,11 +139,16 @@ impl Section {
         (stamps.end <= batch.len()).then(|| Self {
             star: StarId(u16::from_le_bytes([header[0], header[1]])),
             epoch: Epoch(u64_at(2)),
+            flags,
             ack: (flags & FLAG_ACK != 0).then(|| Ack { ready: Seq(u64_at(11)), hurry: flags & FLAG_URGENT != 0 }),
             first: Seq(u64_at(19)),
             writes,
             stamps,
         })
+    }
+
+    fn has_flag(&self, flag: u8) -> bool {
+        self.flags & flag != 0
     }
 
     /// Returns the offset of the next section.
@@ -133,7 +157,23 @@ impl Section {
     }
 }
 
-fn put_stamp(out: &mut BytesMut, stamp: &Stamp) {
+/// Appends a section that consists of these encoded items.
+pub(crate) fn put_item_section(out: &mut BytesMut, star: StarId, epoch: Epoch, items: &[u8]) {
+    out.extend_from_slice(&header(star, epoch, FLAG_ITEMS, items.len()));
+    out.extend_from_slice(items);
+}
+
+/// Returns the header of a section without an ack or stamps.
+fn header(star: StarId, epoch: Epoch, flags: u8, write_bytes: usize) -> [u8; HEADER_BYTES] {
+    let mut header = [0; HEADER_BYTES];
+    header[..2].copy_from_slice(&star.0.to_le_bytes());
+    header[2..10].copy_from_slice(&epoch.0.to_le_bytes());
+    header[10] = flags;
+    header[27..31].copy_from_slice(&(write_bytes as u32).to_le_bytes());
+    header
+}
+
+pub(crate) fn put_stamp(out: &mut BytesMut, stamp: &Stamp) {
     let (outcome, version) = match stamp.outcome {
         Outcome::Written(version) => (0, version),
         Outcome::Conflict(version) => (1, version),
@@ -149,6 +189,11 @@ fn put_stamp(out: &mut BytesMut, stamp: &Stamp) {
     bytes[11..19].copy_from_slice(&version.0.to_le_bytes());
     bytes[19] = stamp.repeat.into();
     out.extend_from_slice(&bytes);
+}
+
+/// Decodes stamps, up to the first invalid one.
+pub(crate) fn read_stamps(bytes: &[u8]) -> impl Iterator<Item = Stamp> {
+    bytes.as_chunks().0.iter().map_while(read_stamp)
 }
 
 /// Decodes a stamp. Returns `None` if its outcome is invalid.
@@ -188,21 +233,18 @@ impl Replica {
                 batch.urgent.push(*peer);
             }
         }
-        self.put_section(&mut batch.sections, ack);
+        self.put_section(&mut batch.sections, ack, cx.shared.linger.has_concurrent_writes());
         cx.shared.peer_batches = peer_batches;
     }
 
     /// Appends this star's section, and clears the pending writes and stamps.
-    fn put_section(&mut self, out: &mut BytesMut, ack: Option<Ack>) {
+    fn put_section(&mut self, out: &mut BytesMut, ack: Option<Ack>, is_concurrent: bool) {
         let Ack { ready, hurry } = ack.unwrap_or_default();
-        let first = self.log.last().0 + 1 - self.stamps_due.len() as u64;
-        let mut header = [0; HEADER_BYTES];
-        header[..2].copy_from_slice(&self.star.0.to_le_bytes());
-        header[2..10].copy_from_slice(&self.view.epoch.0.to_le_bytes());
-        header[10] = if ack.is_some() { FLAG_ACK } else { 0 } | if hurry { FLAG_URGENT } else { 0 };
+        let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
+        let flags = flag(FLAG_ACK, ack.is_some()) | flag(FLAG_URGENT, hurry) | flag(FLAG_CONCURRENT, is_concurrent);
+        let mut header = header(self.star, self.view.epoch, flags, self.write_batch.len());
         header[11..19].copy_from_slice(&ready.0.to_le_bytes());
-        header[19..27].copy_from_slice(&first.to_le_bytes());
-        header[27..31].copy_from_slice(&(self.write_batch.len() as u32).to_le_bytes());
+        header[19..27].copy_from_slice(&self.first_stamp_due().0.to_le_bytes());
         header[31..].copy_from_slice(&(self.stamps_due.len() as u32).to_le_bytes());
         out.reserve(HEADER_BYTES + self.write_batch.len() + self.stamps_due.len() * STAMP_BYTES);
         out.extend_from_slice(&header);
@@ -211,11 +253,16 @@ impl Replica {
         self.stamps_due.drain(..).for_each(|stamp| put_stamp(out, &stamp));
     }
 
+    /// Returns the seq of the first stamp that this turn sends.
+    pub(crate) fn first_stamp_due(&self) -> Seq {
+        Seq(self.log.last().0 + 1 - self.stamps_due.len() as u64)
+    }
+
     /// Sends the write batch before the turn ends.
     pub(crate) fn flush_write_batch<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let mut section = BytesMut::new();
         let stamps = mem::take(&mut self.stamps_due);
-        self.put_section(&mut section, None);
+        self.put_section(&mut section, None, true);
         self.stamps_due = stamps;
         cx.effects.broadcast(&self.peers, &Message { tail: section.freeze(), ..self.message(Body::Letter) });
     }
@@ -239,10 +286,16 @@ impl Replica {
             }
             return;
         }
-        self.on_write_batch(cx, from, &batch[section.writes.clone()]);
+        if section.has_flag(FLAG_ITEMS) {
+            self.on_items(cx, from, &batch[section.writes.clone()]);
+            return self.advance(cx);
+        }
+        let writes = self.on_write_batch(cx, from, &batch[section.writes.clone()]);
+        if section.has_flag(FLAG_CONCURRENT) {
+            cx.shared.ring.selector.batched += writes;
+        }
         if !section.stamps.is_empty() {
-            let stamps = batch[section.stamps.clone()].as_chunks().0;
-            self.take_stamps(cx.config, from, section.first, stamps.iter().map_while(read_stamp));
+            self.take_stamps(cx.config, from, section.first, read_stamps(&batch[section.stamps.clone()]));
         }
         if let Some(Ack { ready, hurry }) = section.ack {
             self.record_ack(from, ready, hurry);
@@ -260,9 +313,13 @@ pub fn format_message(message: &Message) -> String {
     let mut at = 0;
     while let Some(section) = Section::read(&message.tail, at) {
         at = section.end();
+        if section.has_flag(FLAG_ITEMS) {
+            let items = format_items(&message.tail[section.writes.clone()]).join(", ");
+            sections.push(format!("{:?} {:?} Ring({items})", section.star, section.epoch));
+            continue;
+        }
         let writes = decode_heads(&message.tail[section.writes.clone()]);
-        let stamps: Vec<Stamp> =
-            message.tail[section.stamps.clone()].as_chunks().0.iter().map_while(read_stamp).collect();
+        let stamps: Vec<Stamp> = read_stamps(&message.tail[section.stamps.clone()]).collect();
         let writes = (!writes.is_empty()).then(|| format!("Writes({writes:?})"));
         let stamps = (!stamps.is_empty()).then(|| format!("Stamps({:?}, {stamps:?})", section.first));
         let ack = section.ack.map(|Ack { ready, hurry }| format!("Ack({ready:?}, {hurry})"));
@@ -309,8 +366,8 @@ mod tests {
         }
         other.write_batch.extend_from_slice(b"writes");
         let mut batch = BytesMut::new();
-        one.put_section(&mut batch, None);
-        other.put_section(&mut batch, Some(Ack { ready: Seq(9), hurry: true }));
+        one.put_section(&mut batch, None, false);
+        other.put_section(&mut batch, Some(Ack { ready: Seq(9), hurry: true }), true);
         assert!(one.stamps_due.is_empty() && other.write_batch.is_empty(), "nothing is pending");
 
         let first = Section::read(&batch, 0).expect("a section");

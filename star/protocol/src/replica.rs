@@ -31,6 +31,7 @@ use super::{
     recent_changes::RecentChanges,
     repair::Obstacle,
     resume::RecordedProgress,
+    ring_route::RingLink,
     sessions::Sessions,
     space::Space,
     uncommitted_writes::UncommittedWrites,
@@ -99,6 +100,7 @@ pub struct Replica {
     pub(crate) space: Space,
     /// Whether all other members support peer batches ([`Body::Letter`]).
     pub(crate) peers_support_batches: bool,
+    pub(crate) ring: RingLink,
     /// The encoded writes of this turn, which are sent at its end.
     pub(crate) write_batch: BytesMut,
     /// The time of the last write in `write_batch`.
@@ -217,6 +219,7 @@ impl Replica {
             promised_bytes: 0,
             space: Space::default(),
             peers_support_batches: false,
+            ring: RingLink::default(),
             write_batch: BytesMut::new(),
             write_batch_time: Modified::NONE,
             stamps_due: Vec::new(),
@@ -357,6 +360,7 @@ impl Replica {
     pub(crate) fn end_turn<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.reserve_memory(cx);
         if self.peers_support_batches {
+            self.add_to_ring_batch(cx);
             self.add_to_peer_batch(cx);
         } else {
             let (is_ack_due, stamps) = (self.take_ack_due(cx.config), std::mem::take(&mut self.stamps_due));

@@ -103,6 +103,7 @@ impl Replica {
         self.peers = view.members.iter().copied().filter(|other| *other != me && view.is_member(me)).collect();
         let knows = |peer| cx.shared.cluster.as_ref()?.server(peer).map(|server| server.knows_letters);
         self.peers_support_batches = self.peers.iter().all(|peer| knows(*peer) == Some(true));
+        self.reset_ring(cx);
         self.restart_catch_up(me, cx.now);
         self.update_resumability(me);
         if cx.config.has_bug(Bug::SessionsLostAtTakeover) {
@@ -386,7 +387,9 @@ impl Replica {
         let (view, early, is_touched) = (self.view.clone(), std::mem::take(&mut self.early), self.is_touched);
         let (tally, attachment, log_repair) = (self.tally, self.attachment, self.log_repair.take());
         let watermarks = self.watermarks;
-        *self = Self { view, watermarks, early, tally, attachment, log_repair, is_touched, ..Self::new(self.star) };
+        let ring = std::mem::take(&mut self.ring);
+        *self =
+            Self { view, watermarks, ring, early, tally, attachment, log_repair, is_touched, ..Self::new(self.star) };
     }
 
     /// This server is not a member any more: its clients must go elsewhere, and what it holds of the star is history.

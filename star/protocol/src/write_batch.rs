@@ -59,30 +59,33 @@ impl Replica {
         }
         let is_added = self.peers_support_batches
             && encode(&mut self.write_batch, &mut self.write_batch_time, head, value).is_some();
+        cx.shared.ring.selector.batched += u64::from(is_added && cx.shared.linger.has_concurrent_writes());
         if self.write_batch.len() >= MESSAGE_BYTES_MAX {
             self.flush_write_batch(cx);
         }
         is_added
     }
 
-    /// Processes a batch of writes whose origin is `from`.
+    /// Processes a batch of writes whose origin is `from`, and returns their number.
     pub(crate) fn on_write_batch<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         from: ServerId,
         batch: &[u8],
-    ) {
+    ) -> u64 {
         if batch.is_empty() {
-            return;
+            return 0;
         }
+        let mut count = 0;
         let mut at = 0;
         let mut time = Modified::NONE;
         if !self.leads(cx.me()) {
             while let Some((head, value)) = decode(from, batch, at, &mut time) {
                 at = value.end;
+                count += 1;
                 self.take_write(cx, head, &batch[value]);
             }
-            return;
+            return count;
         }
         // Prefetch only at the leader: no other member looks up the keys immediately.
         let mut writes = std::mem::take(&mut cx.shared.decoded_writes);
@@ -91,11 +94,13 @@ impl Replica {
             cx.store.expect_soon(&head.key);
             writes.push((head, value));
         }
+        count += writes.len() as u64;
         cx.store.expect(writes.iter().map(|(head, _)| &head.key));
         for (head, value) in writes.drain(..) {
             self.take_write(cx, head, &batch[value]);
         }
         cx.shared.decoded_writes = writes;
+        count
     }
 }
 

@@ -185,6 +185,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         }
         match P::Message::decode(header, tail) {
             Ok(message) => {
+                self.shared.state.borrow_mut().pressure.peer_messages += 1;
                 self.inputs.push(Input::Message { from, message });
                 Next::Read
             }

@@ -2,6 +2,8 @@
 //!
 //! A latency runs from the start of a request's batch to the end of the turn that answers it.
 
+use std::time::Duration;
+
 use super::{ConnectionId, Io};
 use crate::{
     message::{Request, ResponseBody},
@@ -25,6 +27,7 @@ pub(super) struct Recorder {
     answered: Vec<(Start, u64)>,
     totals: Totals,
     history: History,
+    ring_time: Duration,
 }
 
 impl Io {
@@ -86,6 +89,10 @@ impl Io {
         }
     }
 
+    pub(in crate::server) fn record_ring_time(&mut self, time: Duration) {
+        self.recorder.ring_time += time;
+    }
+
     /// Extends the history. Runs once a second.
     pub(in crate::server) fn sample_metrics(&mut self) {
         let Some(totals) = self.totals() else { return };
@@ -103,6 +110,7 @@ impl Io {
             operations: names.zip(self.totals().into_iter().flatten()).collect(),
             connections: self.open_connections() as u64,
             history: self.recorder.history.since(history_since_s),
+            ring_ms: self.recorder.ring_time.as_millis() as u64,
         }
     }
 

@@ -37,6 +37,8 @@ pub(crate) struct Window {
     results: VecDeque<DoneNumber>,
     /// Behind the one that was settled last: most are settled one after another.
     next: usize,
+    /// No result has a higher number. With this, a new request is judged without a cache miss on `results`.
+    highest: u64,
 }
 
 /// An origin as a client: younger than all others, so never taken for one that was forgotten.
@@ -51,6 +53,9 @@ fn is_typed(client: ClientId) -> bool {
 impl Window {
     /// Where the result for `number` is, or belongs. Most are looked for at the end, or when they are settled.
     fn place(&self, number: u64) -> Result<usize, usize> {
+        if number > self.highest {
+            return Err(self.results.len());
+        }
         if self.results.get(self.next).is_some_and(|done| done.number == number) {
             return Ok(self.next);
         }
@@ -58,6 +63,11 @@ impl Window {
             Some(last) if last.number >= number => self.results.binary_search_by_key(&number, |done| done.number),
             _ => Err(self.results.len()),
         }
+    }
+
+    fn insert(&mut self, place: usize, done: DoneNumber) {
+        self.highest = self.highest.max(done.number);
+        if place == self.results.len() { self.results.push_back(done) } else { self.results.insert(place, done) }
     }
 
     fn count_settled(&self) -> usize {
@@ -105,7 +115,7 @@ impl Clients {
         self.note_birth(client);
         let window = self.windows.entry(client).or_default();
         if let (Err(place), true) = (window.place(number), number >= window.lowest && seq > window.last) {
-            window.results.insert(place, DoneNumber { number, seq, outcome });
+            window.insert(place, DoneNumber { number, seq, outcome });
         }
     }
 
@@ -139,7 +149,7 @@ impl Clients {
         if let Err(place) = place
             && number >= window.lowest
         {
-            window.results.insert(place, DoneNumber { number, seq, outcome });
+            window.insert(place, DoneNumber { number, seq, outcome });
         }
         window.next = place.unwrap_or_else(|place| place) + 1;
         let before = std::mem::replace(&mut window.last, seq);
@@ -196,7 +206,8 @@ impl Clients {
             return;
         }
         let before = known.count_settled();
-        *known = Window { lowest, last, results: results.into(), next: 0 };
+        let highest = results.iter().map(|done| done.number).max().unwrap_or_default();
+        *known = Window { lowest, last, results: results.into(), next: 0, highest };
         if is_typed(client) {
             self.settled = (self.settled + known.results.len()).saturating_sub(before);
         }

@@ -40,7 +40,14 @@ pub(super) async fn respond(state: &State) -> Response {
             }
             out.common.push(("writer", writer.to_owned()));
             server::add_write_thread(&mut out, status);
-            requests.iter().for_each(|requests| add_requests(&mut out, "star", requests));
+            if let Some(requests) = requests {
+                add_requests(&mut out, "star", &requests);
+                out.add(
+                    "star_ring_seconds_total",
+                    "Time in which batches took the ring.",
+                    requests.ring_ms as f64 / 1e3,
+                );
+            }
         }
     }
     http::content("text/plain; version=0.0.4; charset=utf-8", out.finish())

@@ -1,0 +1,239 @@
+//! Tests of the ring route on a scripted cluster with one star, whose messages are counted.
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::Bytes;
+use star_core::{
+    ClusterState, View,
+    ids::{Epoch, Incarnation, RequestId},
+    key::Key,
+    message::{Condition, Request, RequestBody, ResponseBody},
+    protocol::{Effect, Input, Protocol, Token},
+    store::{Encoding, MemoryStore},
+    view::ServerRecord,
+};
+
+use super::*;
+use crate::{Control, format_message};
+
+struct Cluster {
+    nodes: Vec<StarNode<MemoryStore>>,
+    levels: Vec<u32>,
+    now: Time,
+    /// Senders, receivers and messages, in the order of sending.
+    in_flight: VecDeque<(u16, u16, Message)>,
+    /// The links of all delivered messages.
+    delivered: Vec<(u16, u16)>,
+    written: usize,
+}
+
+impl Cluster {
+    /// Starts a server of each level. Server 0 leads and coordinates.
+    fn new(levels: &[u32], bug: Option<RingBug>) -> Self {
+        let node = |id: u16| {
+            let mut config = NodeConfig::new(ServerId(id), id.to_string(), Incarnation(1), 1);
+            config.ring.in_flight_min = 0.0;
+            config.ring_bug = bug;
+            StarNode::new(config, MemoryStore::new(1, 64 << 20))
+        };
+        let nodes = (0..levels.len() as u16).map(node).collect();
+        let mut cluster = Self {
+            nodes,
+            levels: levels.to_vec(),
+            now: Time::ZERO,
+            in_flight: VecDeque::new(),
+            delivered: Vec::new(),
+            written: 0,
+        };
+        for id in 0..levels.len() as u16 {
+            let lease = Input::Control(Control::Lease { until: Time(u64::MAX) });
+            cluster.turn(id, vec![cluster.view(1), lease]);
+        }
+        cluster.deliver_all();
+        cluster
+    }
+
+    /// Starts servers whose coordinator has been busy for long enough to choose the ring.
+    fn busy(levels: &[u32], bug: Option<RingBug>) -> Self {
+        let mut cluster = Self::new(levels, bug);
+        let mut load = Load::default();
+        load.is_busy = true;
+        cluster.nodes[0].observe_load(&load);
+        for _ in 0..2 {
+            cluster.write(0, 8);
+            cluster.deliver_all();
+            cluster.now = cluster.now + RingPolicy::default().period;
+            cluster.turn(0, vec![Input::Tick]);
+            cluster.deliver_all();
+        }
+        cluster.delivered.clear();
+        cluster.written = 0;
+        cluster
+    }
+
+    fn view(&self, epoch: u64) -> Input<Message, Control> {
+        let mut state = ClusterState::new("test-1", 1);
+        let record = |(id, level): (u16, &u32)| ServerRecord {
+            id: ServerId(id),
+            name: id.to_string(),
+            incarnation: Incarnation(1),
+            knows_letters: true,
+            level: *level,
+            ..ServerRecord::default()
+        };
+        state.servers = (0..).zip(&self.levels).map(record).collect();
+        let members = state.servers.iter().map(|server| server.id).collect();
+        state.stars[0] = View { epoch: Epoch(epoch), founded: Epoch(1), members, ..View::default() };
+        Input::Control(Control::Cluster(state.into()))
+    }
+
+    fn turn(&mut self, id: u16, inputs: Vec<Input<Message, Control>>) {
+        let node = &mut self.nodes[usize::from(id)];
+        let mut effects = Vec::new();
+        inputs.into_iter().for_each(|input| node.step(self.now, input, &mut effects));
+        node.end_turn(self.now, &mut effects);
+        for effect in effects {
+            match effect {
+                Effect::Send { to, message } => self.in_flight.push_back((id, to.0, message)),
+                Effect::Reply { body: ResponseBody::Written { .. }, .. } => self.written += 1,
+                Effect::Reply { body, .. } => panic!("{body:?}"),
+            }
+        }
+    }
+
+    fn write_bytes(&mut self, origin: u16, count: u64, value_bytes: usize) {
+        let set = |request: u64| {
+            let key = Key::new(format!("{origin}-{request}"));
+            let request_id = RequestId::Unnamed;
+            let body = RequestBody::Set { key, encoding: Encoding::Raw, condition: Condition::Always, request_id };
+            let value = Bytes::from(vec![7; value_bytes]);
+            Input::Request { token: Token { connection: 0, request }, request: Request { body, value } }
+        };
+        self.turn(origin, (0..count).map(set).collect());
+    }
+
+    fn write(&mut self, origin: u16, count: u64) {
+        self.write_bytes(origin, count, 10);
+    }
+
+    /// Delivers the oldest or the newest message, if there is one.
+    fn deliver(&mut self, is_newest: bool) -> Option<()> {
+        let (from, to, message) = if is_newest { self.in_flight.pop_back() } else { self.in_flight.pop_front() }?;
+        self.delivered.push((from, to));
+        self.turn(to, vec![Input::Message { from: ServerId(from), message }]);
+        Some(())
+    }
+
+    fn deliver_all(&mut self) {
+        while self.deliver(false).is_some() {}
+    }
+
+    fn is_idle(&self) -> bool {
+        self.nodes.iter().all(StarNode::is_idle)
+    }
+
+    fn has_used_ring(&self) -> bool {
+        self.nodes.iter().any(|node| node.ring_sections_sent() > 0)
+    }
+}
+
+#[test]
+fn messages_grow_with_the_members_on_the_ring_and_with_their_square_otherwise() {
+    for members in [3, 5, 7] {
+        let levels = vec![RING_LEVEL; usize::from(members)];
+        let mut ring = Cluster::busy(&levels, None);
+        ring.write(0, 8);
+        while ring.written == 0 {
+            ring.deliver(false).expect("a message");
+        }
+        assert_eq!((ring.written, ring.delivered.len()), (8, usize::from(members)), "a leader's write takes one lap");
+        ring.deliver_all();
+        assert!(ring.is_idle() && ring.delivered.len() == 2 * usize::from(members - 1), "{:?}", ring.delivered);
+        assert!(ring.delivered.iter().all(|(from, to)| (from + 1) % members == *to), "{:?}", ring.delivered);
+
+        let mut direct = Cluster::new(&levels, None);
+        direct.delivered.clear();
+        direct.write(0, 8);
+        direct.deliver_all();
+        assert_eq!(direct.delivered.len(), usize::from(members * (members - 1)));
+    }
+}
+
+#[test]
+fn writes_of_all_origins_commit_on_the_ring_also_if_a_turn_has_several_batches() {
+    let mut cluster = Cluster::busy(&[RING_LEVEL; 5], None);
+    for origin in 0..5 {
+        cluster.write_bytes(origin, 12, 4096);
+    }
+    // One turn gets all that is in flight to its server, which is more than one section may forward.
+    while let Some(&(_, to, _)) = cluster.in_flight.front() {
+        let (own, others): (VecDeque<_>, _) = cluster.in_flight.drain(..).partition(|(_, other, _)| *other == to);
+        cluster.in_flight = others;
+        let input = |(from, _, message)| Input::Message { from: ServerId(from), message };
+        cluster.turn(to, own.into_iter().map(input).collect());
+    }
+    assert!(cluster.written == 60 && cluster.is_idle() && cluster.has_used_ring());
+}
+
+#[test]
+fn a_lone_write_goes_directly_although_the_ring_is_chosen() {
+    let mut cluster = Cluster::busy(&[RING_LEVEL; 5], None);
+    cluster.write(2, 1);
+    cluster.deliver_all();
+    assert!(cluster.written == 1 && cluster.is_idle() && !cluster.has_used_ring());
+}
+
+#[test]
+fn a_star_with_a_released_member_takes_no_ring() {
+    let mut cluster = Cluster::busy(&[RING_LEVEL, RING_LEVEL, RING_LEVEL - 1], None);
+    cluster.write(0, 8);
+    cluster.deliver_all();
+    assert!(cluster.written == 8 && !cluster.has_used_ring());
+}
+
+#[test]
+fn members_leave_the_ring_if_the_coordinator_does_not_repeat_its_choice() {
+    let mut cluster = Cluster::busy(&[RING_LEVEL; 3], None);
+    cluster.now = cluster.now + Duration::from_secs(1);
+    cluster.write(1, 8);
+    cluster.deliver_all();
+    assert!(cluster.written == 8 && !cluster.has_used_ring());
+}
+
+/// Stamps take the ring, and the next ones overtake them on the direct route. Returns how many writes commit without a timeout.
+fn written_after_a_change_of_route(bug: Option<RingBug>) -> usize {
+    let mut cluster = Cluster::busy(&[RING_LEVEL; 3], bug);
+    cluster.write(0, 8);
+    cluster.now = cluster.now + Duration::from_secs(1);
+    cluster.write(0, 1);
+    cluster.deliver(true);
+    cluster.deliver_all();
+    cluster.written
+}
+
+#[test]
+fn a_change_of_route_leaves_no_gap_in_the_stamps() {
+    assert_eq!(
+        written_after_a_change_of_route(Some(RingBug::StampsNotRepeated)),
+        8,
+        "the test detects the planted bug"
+    );
+    assert_eq!(written_after_a_change_of_route(None), 9);
+}
+
+/// Server 2 gets the ack of server 1, and then a new view in the same turn. Returns whether it sends that ack in the new epoch.
+fn forwards_an_old_ack(bug: Option<RingBug>) -> bool {
+    let mut cluster = Cluster::busy(&[RING_LEVEL; 3], bug);
+    cluster.write(0, 8);
+    cluster.deliver(false);
+    let (from, to, message) = cluster.in_flight.pop_front().expect("a batch");
+    assert!(format_message(&message).contains("1: Ack"), "{}", format_message(&message));
+    cluster.turn(to, vec![Input::Message { from: ServerId(from), message }, cluster.view(2)]);
+    cluster.in_flight.iter().any(|(_, _, message)| format_message(message).contains("1: Ack"))
+}
+
+#[test]
+fn no_item_is_forwarded_into_a_later_epoch() {
+    assert!(forwards_an_old_ack(Some(RingBug::OldEpochForwarded)), "the test detects the planted bug");
+    assert!(!forwards_an_old_ack(None));
+}
