@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use star_core::{
-    Incarnation, ServerId, StarId, Time,
+    Epoch, Incarnation, ServerId, StarId, Time,
     message::{Request, json},
     protocol::{Effect, Input, Protocol, Token},
     store::MemoryStore,
@@ -124,7 +124,22 @@ pub(crate) fn peer_seeds() -> Vec<Vec<u8>> {
         r#"{"Fragments":{"after":[1,1],"writes":[],"commits":[[1,2]],"is_last":true}}"#,
     ];
     seeds.extend(bodies.map(|body| seed::<(u16, u64, Body)>(&format!("[0,1,{body}]"))));
+    seeds.push(messages::input_of(&ring_batch()));
     seeds
+}
+
+/// Returns a peer batch with one item of each kind of the ring route, which two servers never take.
+fn ring_batch() -> Message {
+    let item =
+        |(kind, length): (u8, u32)| [&[kind, 1, 0], &length.to_le_bytes()[..], &vec![0; length as usize]].concat();
+    let items = [(0, 41), (1, 28), (2, 8), (3, 1)].map(item).concat();
+    let mut header = [0; 35];
+    header[10] = 4;
+    header[27..31].copy_from_slice(&(items.len() as u32).to_le_bytes());
+    let tail = [&header[..], &items].concat().into();
+    let batch = Message { star: StarId(0), epoch: Epoch(1), body: Body::Letter, tail };
+    assert!(format_message(&batch).contains("Choice"), "all items are decoded");
+    batch
 }
 
 /// Decodes journal records. The input has the header and the value of each, and the target adds their lengths.

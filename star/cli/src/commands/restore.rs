@@ -53,8 +53,8 @@ Journals are not changed. All their readable objects are restored, and what is m
 Exit code 1: no key is selected, some keys were skipped, the backup is damaged or incomplete,
 or the journals show that writes may be missing.";
 
-const LOST_SETTINGS: &str = "restore those settings from another backup with --bucket. Otherwise create the bucket if it is missing, \
-    and set its versioning, object lock, default retention, lifecycle rules, CORS rules and tags again";
+const LOST_SETTINGS: &str = "restore those settings from another backup with --bucket and --overwrite. Otherwise create the bucket if it is \
+    missing, and set its versioning, object lock, default retention, lifecycle rules, CORS rules and tags again";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

@@ -1,6 +1,10 @@
 //! Test helper of the damage matrix: writes zeros over a part of a file at every server, at different objects or at the same ones.
 
-use std::{collections::BTreeSet, fs, os::unix::fs::FileExt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    os::unix::fs::FileExt,
+};
 
 use crate::damage_matrix::{
     cell::{Cell, Extent, File, When},
@@ -10,7 +14,7 @@ use crate::damage_matrix::{
 
 const BLOCK: usize = 4096;
 
-/// Holes at different objects stay this far apart: a hole in a log costs the whole batches that it touches.
+/// Holes at different objects stay this far apart, and in different batches: a hole costs the whole batches that it touches.
 const DISTANCE: usize = 32 << 10;
 
 /// Returns the writes whose values begin within these bytes.
@@ -19,14 +23,28 @@ fn writes_between(target: &Target, start: usize, end: usize) -> impl Iterator<It
     target.writes[first..].iter().take_while(move |(at, _)| *at < end).map(|(_, write)| *write)
 }
 
+/// Returns the offsets at which the batches of a file begin.
+fn batch_starts(target: &Target) -> Vec<usize> {
+    memchr::memmem::find_iter(&fs::read(&target.path).unwrap_or_default(), b"STARJRN1").collect()
+}
+
+/// Returns the writes of the batches that these bytes touch, or those within the bytes if the file has no batches.
+fn writes_in_batches(target: &Target, starts: &[usize], start: usize, end: usize) -> impl Iterator<Item = u32> {
+    let first = starts.iter().rfind(|at| **at <= start).copied().unwrap_or(start);
+    let last = starts.iter().find(|at| **at >= end).copied().unwrap_or(end);
+    writes_between(target, first, last)
+}
+
 pub(crate) fn inflict(template: &Template, cell: Cell, seed: u64, hole_bytes: usize) -> Damage {
     // A snapshot's parity can look like a value with any number.
     let is_current =
         |write: &u32| template.writes.get(*write as usize).is_some_and(|key| template.objects[key].write == *write);
     let mut damage = Damage::default();
     let mut lost = BTreeSet::new();
+    let mut lost_with_batches = BTreeSet::new();
     for server in 0..usize::from(cell.servers) {
         let targets = targets(template, cell.file, server);
+        let starts: BTreeMap<_, _> = targets.iter().map(|target| (&target.path, batch_starts(target))).collect();
         let mut places: Vec<(&Target, usize)> = Vec::new();
         for target in &targets {
             let final_start = target.writes.last().map_or(0, |(at, _)| at.saturating_sub(hole_bytes));
@@ -42,9 +60,13 @@ pub(crate) fn inflict(template: &Template, cell: Cell, seed: u64, hole_bytes: us
         let best = places.iter().min_by_key(|(target, start)| {
             let inside = || writes_between(target, *start, start + hole_bytes);
             let near = writes_between(target, start.saturating_sub(DISTANCE), start + hole_bytes + DISTANCE);
+            let in_batches = writes_in_batches(target, &starts[&target.path], *start, start + hole_bytes);
             let misfits = match cell.extent {
                 Extent::AllSame if server > 0 => inside().filter(|write| !lost.contains(write)).count(),
-                _ => near.filter(|write| lost.contains(write)).count(),
+                _ => {
+                    near.filter(|write| lost.contains(write)).count()
+                        + in_batches.filter(|write| lost_with_batches.contains(write)).count()
+                }
             };
             (!inside().any(|write| is_current(&write)), misfits)
         });
@@ -54,6 +76,7 @@ pub(crate) fn inflict(template: &Template, cell: Cell, seed: u64, hole_bytes: us
         }
         let writes: BTreeSet<u32> = writes_between(target, *start, start + hole_bytes).collect();
         lost.extend(writes.iter().copied());
+        lost_with_batches.extend(writes_in_batches(target, &starts[&target.path], *start, start + hole_bytes));
         damage.losses.insert(server, Loss { writes, star: number_of(&target.path, "star-"), end_from: None });
     }
     damage
