@@ -106,8 +106,7 @@ fn batches_take_the_ring_under_every_kind_of_fault() {
         let durable = Campaign { mode, journals: true, damage: true, objects: true, busy: true, ..ring };
         for campaign in [in_memory, durable] {
             let total = run_seeds(campaign, 0..25);
-            // Only the last incarnation of each server counts.
-            assert!(total.ring_sections > 250 && total.faults > 50 && total.undecided == 0, "{mode:?}: {total:?}");
+            assert!(total.ring_sections > 1_000 && total.faults > 50 && total.undecided == 0, "{mode:?}: {total:?}");
         }
     }
 }

@@ -57,7 +57,7 @@ pub struct Summary {
     /// Writes that went around slow links, as far as the servers' last lives know.
     #[serde(default)]
     pub went_around: u64,
-    /// Sections of peer batches that the servers' last incarnations sent along a ring.
+    /// Sections of peer batches that were sent along a ring.
     pub ring_sections: u64,
     /// How often a turn stayed open for more writes.
     #[serde(default)]
@@ -190,7 +190,7 @@ impl<S: Subject> World<S> {
             damaged: self.damaged,
             logs_repaired: self.logs_repaired + nodes().map(S::logs_repaired).sum::<u64>(),
             went_around: nodes().map(S::went_around).sum(),
-            ring_sections: nodes().filter_map(S::as_star).map(|node| node.ring_sections_sent()).sum(),
+            ring_sections: self.ring_sections,
             disasters: self.disasters.count,
             lossy_disasters: self.disasters.lossy,
             refused: self.disasters.refused,

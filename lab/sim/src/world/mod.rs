@@ -101,6 +101,7 @@ pub struct World<S: Subject> {
     resumed: u64,
     /// How often a turn stayed open.
     lingered: u64,
+    ring_sections: u64,
     /// A star has gone on with a store that may lack writes that clients were told of. What comes after cannot be judged.
     is_over: bool,
     /// How often a server found its disk damaged or not mounted.
@@ -218,6 +219,7 @@ impl<S: Subject> World<S> {
             views: 0,
             resumed: 0,
             lingered: 0,
+            ring_sections: 0,
             is_over: false,
             damaged: 0,
             logs_repaired: 0,
