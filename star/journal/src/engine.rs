@@ -75,7 +75,9 @@ impl Engine {
 
     /// Queues a turn that references values up to `last_value`. Its batch is written once they are durable.
     pub fn write_after(&self, last_value: Option<Spot>, turn: u64, records: &mut Vec<u8>, count: usize) {
-        if last_value.is_none_or(|last| self.shared.values.sync_at_once(last)) && self.write_at_once(turn, records) {
+        if last_value.is_none_or(|last| self.shared.values.was_written_at_once(last))
+            && self.write_at_once(turn, records)
+        {
             return records.clear();
         }
         let mut waiting = self.shared.waiting.lock();

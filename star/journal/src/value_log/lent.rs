@@ -118,10 +118,9 @@ impl ValueLog {
         is_written
     }
 
-    /// Makes the records up to this one durable if it was the last to be [written at once](Self::write_at_once), and returns whether they are.
-    pub(crate) fn sync_at_once(&self, spot: Spot) -> bool {
-        let is_last = self.state.lock().written_at_once == Some(spot);
-        is_last && self.sync().is_ok()
+    /// Returns whether this record was the last to be [written at once](Self::write_at_once). Files in memory need no sync.
+    pub(crate) fn was_written_at_once(&self, spot: Spot) -> bool {
+        self.state.lock().written_at_once == Some(spot)
     }
 
     /// Writes one [group](LentRecord::is_grouped_with) of records. After a full disk the call can be repeated.
@@ -183,7 +182,10 @@ mod tests {
             for (is_logged, is_at_once) in [(true, false), (true, is_expected), (false, false)] {
                 let record = files.lend(&mut cursor, b"k", value.clone(), is_logged);
                 assert_eq!(files.write_at_once(&record), is_at_once);
-                assert_eq!((files.is_written(record.spot), files.sync_at_once(record.spot)), (is_at_once, is_at_once));
+                assert_eq!(
+                    (files.is_written(record.spot), files.was_written_at_once(record.spot)),
+                    (is_at_once, is_at_once)
+                );
                 if !is_at_once {
                     files.write_lent(&[&record]).unwrap();
                 }
