@@ -4,6 +4,7 @@
 //! an entry that I applied, and as long as has passed on my clock since I did". `DESIGN/raft.md` shows that no lease ends
 //! early by it; the rules of [`Replica::apply`] and [`Replica::advance`] are what that rests on.
 
+mod grants;
 mod renewals;
 
 use std::time::Duration;
@@ -17,7 +18,10 @@ use star_control::{
 };
 use star_core::Time;
 
-use self::renewals::{Durations, Unlogged};
+use self::{
+    grants::Grants,
+    renewals::{Durations, Unlogged},
+};
 use crate::store::{decoded, encoded};
 use crate::types::{Entry, LogId, Membership, Proposal, Reign, Stamp, StoreId};
 
@@ -34,6 +38,7 @@ pub(crate) struct Replica {
     membership: Membership,
     extension: Option<Extension>,
     unlogged: Unlogged,
+    grants: Grants,
 }
 
 /// The state that exists from the first [`Command::Extend`] on, and that older releases do not have.
@@ -95,6 +100,7 @@ impl Replica {
             membership: Membership::default(),
             extension: None,
             unlogged: Unlogged::default(),
+            grants: Grants::default(),
         }
     }
 
@@ -177,6 +183,7 @@ impl Replica {
                     if let Some(extension) = self.extension.as_mut().filter(|it| !it.durations.is_current(reign)) {
                         extension.durations.begin_reign(reign, self.time, &mut self.machine);
                         self.unlogged = Unlogged::default();
+                        self.grants = Grants::since(self.applied);
                     }
                 } else if matches!(command, Command::Acquire { .. } | Command::Renew { .. }) {
                     // The lease would run from a time that was over when it was asked for.
@@ -198,6 +205,8 @@ impl Replica {
             extension.durations.on_renewals_logged(leases);
         }
         let mut answer = self.machine.apply(self.time, command);
+        let lease = request.as_ref().map(|(name, holder, _)| (name.as_str(), *holder));
+        self.grants.on_applied(self.applied, lease, &self.machine);
         if let Some(extension) = &mut self.extension {
             extension.durations.on_applied(request, &answer, &self.machine);
             if let Answer::Leases(leases) = &mut answer {
@@ -247,6 +256,14 @@ impl Replica {
         }
     }
 
+    /// Returns the last entry that must be durable before an answer of [`Self::read`] to `command` is sent.
+    pub(crate) fn read_depends_on(&self, command: &Command) -> Option<LogId> {
+        match command {
+            Command::Renew { name, .. } => self.grants.last_entry(name),
+            _ => self.applied,
+        }
+    }
+
     /// What a snapshot of this replica holds.
     pub(crate) fn content(&self) -> Content {
         let (machine, membership) = (self.machine.clone(), self.membership.clone());
@@ -257,7 +274,8 @@ impl Replica {
     pub(crate) fn restored(me: StoreId, own_now: Time, content: Content) -> Self {
         let Content { machine, time, applied, membership, extension } = content;
         let unlogged = Unlogged::default();
-        Self { me, machine, time, since: (time, own_now), applied, membership, extension, unlogged }
+        let grants = Grants::since(applied);
+        Self { me, machine, time, since: (time, own_now), applied, membership, extension, unlogged, grants }
     }
 
     /// Returns the first snapshot of a plane that replaces this one, with this cluster document. Its only member gives it its id.

@@ -218,15 +218,15 @@ impl Service {
     /// Reads what is decided now: a majority confirms that this member leads, and all that was committed is applied.
     async fn read(&self, command: Command) -> Reply {
         let reign = leadership::confirm(&self.seat, &self.network).await;
-        let (answer, applied) = {
+        let (answer, depends_on) = {
             let mut replica = self.replica.lock();
             if reign.is_none() || reign != replica.applied().map(|applied| applied.leader_id) {
                 return self.leads().err().unwrap_or(Reply::NotLeader { leader: None });
             }
-            (replica.read(Clock.now(), command.clone()), replica.applied())
+            (replica.read(Clock.now(), command.clone()), replica.read_depends_on(&command))
         };
         match answer {
-            Some(answer) => self.once_on_disks(applied, answer).await,
+            Some(answer) => self.once_on_disks(depends_on, answer).await,
             None => self.propose(command).await,
         }
     }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use star_control::{
-    AgentConfig, AgentTask, CasOutcome, ControlEvent, ControlPlane, LeaseConfig, PlanConfig, ReportChannels, Revision,
-    ServerRecord, embedded::ClusterTimes,
+    AgentConfig, AgentTask, CasOutcome, ControlEvent, ControlPlane, LeaseConfig, PlanConfig, Renewed, ReportChannels,
+    Revision, ServerRecord, embedded::ClusterTimes,
 };
 use star_core::{Clock, Incarnation, ServerId, Time};
 use star_raft::RaftTimes;
@@ -15,7 +15,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::support::{Cluster, LATE, TTL_MAX, Transport, revision, set_for_sure};
+use crate::support::{Cluster, LATE, Transport, answered, revision, set_for_sure};
 
 /// How much longer each write to disk takes.
 const SLOWER: Duration = Duration::from_millis(250);
@@ -40,7 +40,7 @@ struct Server {
 
 impl Server {
     fn start(cluster: &Cluster, index: usize) -> Self {
-        let lease = LeaseConfig { ttl: TTL_MAX, drift_margin: TTL_MAX / 10 };
+        let lease = LeaseConfig { ttl: cluster.ttl, drift_margin: cluster.ttl / 10 };
         // As servers have it, but that a lease is longer here, and so may answers take.
         let times = ClusterTimes { late: lease.useful(), ..ClusterTimes::default() };
         let name = cluster.members[index].name.clone();
@@ -80,14 +80,21 @@ impl Server {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_are_kept_and_the_leader_stays_while_every_write_to_disk_is_slow() {
-    let cluster = Cluster::start(3, Transport::Tcp, times()).await;
+    // These renewals are logged, and two writes take half of a lease. The machine's own disk must not add to that.
+    let mut cluster = Cluster::new(3, Transport::Tcp, RaftTimes { answer: LATE, ..times() });
+    cluster.ttl = 8 * SLOWER;
+    cluster.keep_stores_in_memory();
+    for index in 0..3 {
+        cluster.restart(index).await;
+    }
+    cluster.answers().await;
     let leader = cluster.leader().await;
     let mut servers: Vec<_> = (0..3).map(|index| Server::start(&cluster, index)).collect();
     for server in &mut servers {
         server.lease().await;
     }
-    cluster.slow_disks.iter().for_each(|disk| disk.set(SLOWER));
-    let ends = Clock.now() + Duration::from_secs(6);
+    cluster.slow_disks.iter().for_each(|disk| disk.set(2 * SLOWER));
+    let ends = Clock.now() + Duration::from_secs(12);
     while Clock.now() < ends {
         tokio::time::sleep(Duration::from_millis(20)).await;
         servers.iter_mut().for_each(Server::held_its_lease);
@@ -97,6 +104,31 @@ async fn leases_are_kept_and_the_leader_stays_while_every_write_to_disk_is_slow(
     for server in servers {
         let _ = server.stop.send(());
         timeout(LATE, server.task).await.expect("in time").expect("a task");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_renewal_in_memory_does_not_wait_for_a_write_to_a_stuck_disk() {
+    let mut cluster = Cluster::new(1, Transport::Wires, RaftTimes { answer: LATE, ..times() });
+    cluster.ttl = LATE;
+    cluster.restart(0).await;
+    let plane = cluster.client_with(patient_client());
+    answered(|| plane.acquire("s", Incarnation(1), LATE)).await;
+    // The first renewals are logged, until the member has found that no older release takes part.
+    let began = Clock.now();
+    for expected in 0.. {
+        assert!(Clock.now().since(began) < LATE, "every renewal waits for the disk");
+        cluster.slow_disks[0].set(2 * LATE);
+        let value = Bytes::from_static(b"v");
+        let mut write = std::pin::pin!(set_for_sure(&plane, "k", expected, &value));
+        assert!(timeout(SLOWER, &mut write).await.is_err(), "the disk is stuck");
+        let renewed = timeout(SLOWER, plane.renew("s", Incarnation(1), LATE)).await;
+        cluster.slow_disks[0].set(Duration::ZERO);
+        write.await;
+        if renewed == Ok(Ok(Renewed::Held)) {
+            break;
+        }
+        tokio::time::sleep(SLOWER).await;
     }
 }
 

@@ -1,4 +1,4 @@
-//! Checks on random histories that no lease ends before its holder expects it, and that the check finds a bug in either rule.
+//! Checks on random histories that no lease ends before its holder expects it, and that the check finds a bug in each rule.
 
 use openraft::EntryPayload;
 use proptest::{prelude::*, test_runner::TestRunner};
@@ -17,6 +17,7 @@ const HOLDER: Incarnation = Incarnation(1);
 enum Bug {
     RenewalsAreNotLogged,
     NewLeaderDoesNotExtend,
+    RenewalDoesNotWaitForDisk,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -27,6 +28,10 @@ enum Event {
     /// Any entry that advances the log time.
     Poll,
     Commit,
+    /// Applies an entry that is not durable yet, so its client gets no answer.
+    CommitUnsynced,
+    /// All members lose the entries that no answer has waited for.
+    PowerLoss,
     /// The next member leads, starting from a snapshot. The entries in flight are committed or lost.
     Elect(bool),
 }
@@ -38,6 +43,8 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         5 => Just(Event::Renew),
         3 => Just(Event::Poll),
         8 => Just(Event::Commit),
+        2 => Just(Event::CommitUnsynced),
+        1 => Just(Event::PowerLoss),
         1 => any::<bool>().prop_map(Event::Elect),
     ];
     prop::collection::vec(event, 0..150)
@@ -53,6 +60,10 @@ struct World {
     in_flight: Vec<(Proposal, Time)>,
     /// Until when the holder relies on its lease.
     promised: Time,
+    /// The state after each entry.
+    states: Vec<Content>,
+    /// The number of entries that are durable.
+    durable: u64,
 }
 
 impl World {
@@ -65,7 +76,28 @@ impl World {
     fn apply(&mut self, payload: EntryPayload<crate::types::Types>) -> Option<Answer> {
         self.index += 1;
         let log_id = LogId::new(Reign::new(self.term, self.term), self.index);
-        self.leader.apply(self.now, Entry { log_id, payload })
+        let answer = self.leader.apply(self.now, Entry { log_id, payload });
+        self.states.push(self.leader.content());
+        answer
+    }
+
+    /// Renews the lease in memory if the leader can, and else through the log.
+    fn renew(&mut self) {
+        let renew = Command::Renew { name: "s".into(), holder: HOLDER, ttl: TTL };
+        if self.leader.read(self.now, renew.clone()).is_none() {
+            return self.propose(renew);
+        }
+        self.promised = self.now + TTL;
+        if self.bug != Some(Bug::RenewalDoesNotWaitForDisk) {
+            self.durable = self.durable.max(self.leader.read_depends_on(&renew).expect("an entry").index);
+        }
+    }
+
+    fn lose_power(&mut self) {
+        self.index = self.durable;
+        self.states.truncate(self.durable as usize);
+        self.leader = Replica::restored(self.term, self.now, self.states.last().expect("a state").clone());
+        self.elect();
     }
 
     fn commit(&mut self) {
@@ -74,6 +106,7 @@ impl World {
         let answer = self.apply(EntryPayload::Normal(proposal));
         if asks_for_lease && matches!(answer, Some(Answer::Acquired(Acquired::Held) | Answer::Renewed(Renewed::Held))) {
             self.promised = self.promised.max(sent + TTL);
+            self.durable = self.index;
         }
     }
 
@@ -92,8 +125,17 @@ impl World {
 
     fn new(bug: Option<Bug>) -> Self {
         let leader = Replica::new(0, TTL, Time::ZERO);
-        let mut world =
-            Self { bug, now: Time::ZERO, term: 0, index: 0, leader, in_flight: vec![], promised: Time::ZERO };
+        let mut world = Self {
+            bug,
+            now: Time::ZERO,
+            term: 0,
+            index: 0,
+            leader,
+            in_flight: vec![],
+            promised: Time::ZERO,
+            states: vec![],
+            durable: 1,
+        };
         world.elect();
         world.propose(Command::Extend { ttl_max: TTL, leases: vec![] });
         world
@@ -147,15 +189,18 @@ fn renewals_at_the_end_of_the_log_do_not_outlast_a_restart() {
 fn is_safe(events: &[Event], bug: Option<Bug>) -> bool {
     let mut world = World::new(bug);
     events.iter().all(|event| {
-        let renew = Command::Renew { name: "s".into(), holder: HOLDER, ttl: TTL };
         match *event {
             Event::Pass(milliseconds) => world.now = world.now + Duration::from_millis(milliseconds),
             Event::Acquire => world.propose(Command::Acquire { name: "s".into(), holder: HOLDER, ttl: TTL }),
-            Event::Renew if world.leader.read(world.now, renew.clone()).is_some() => world.promised = world.now + TTL,
-            Event::Renew => world.propose(renew),
+            Event::Renew => world.renew(),
             Event::Poll => world.propose(Command::Leases),
-            Event::Commit if world.in_flight.is_empty() => {}
+            Event::Commit | Event::CommitUnsynced if world.in_flight.is_empty() => {}
             Event::Commit => world.commit(),
+            Event::CommitUnsynced => {
+                let (proposal, _) = world.in_flight.remove(0);
+                world.apply(EntryPayload::Normal(proposal));
+            }
+            Event::PowerLoss => world.lose_power(),
             Event::Elect(keeps_entries) => {
                 while keeps_entries && !world.in_flight.is_empty() {
                     world.commit();
@@ -185,6 +230,24 @@ fn no_lease_ends_early() {
 #[test]
 fn a_leader_that_does_not_log_its_renewals_is_caught() {
     assert!(finds_early_end(Some(Bug::RenewalsAreNotLogged)).is_some());
+}
+
+#[test]
+fn a_renewal_that_does_not_wait_for_its_acquisition_to_be_durable_is_caught() {
+    assert!(finds_early_end(Some(Bug::RenewalDoesNotWaitForDisk)).is_some());
+}
+
+#[test]
+fn a_renewal_does_not_depend_on_later_entries() {
+    let mut world = World::new(None);
+    world.propose(Command::Acquire { name: "s".into(), holder: HOLDER, ttl: TTL });
+    (0..2).for_each(|_| world.commit());
+    let acquisition = world.leader.applied();
+    world.propose(Command::Acquire { name: "other".into(), holder: HOLDER, ttl: TTL });
+    world.commit();
+    let renew = Command::Renew { name: "s".into(), holder: HOLDER, ttl: TTL };
+    assert_eq!(world.leader.read_depends_on(&renew), acquisition);
+    assert!(world.leader.read_depends_on(&Command::Leases) > acquisition);
 }
 
 #[test]
