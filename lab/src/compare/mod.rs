@@ -121,10 +121,11 @@ impl CompareArgs {
 pub(crate) fn run(global: &GlobalArgs, args: &CompareArgs) -> CliResult {
     let is_wanted = |row: &Row| args.rows.is_empty() || args.rows.iter().any(|prefix| row.matches(prefix));
     let rows: Vec<Row> = ROWS.into_iter().filter(is_wanted).collect();
-    if rows.is_empty() {
+    let unknown = args.rows.iter().filter(|prefix| !ROWS.iter().any(|row| row.matches(prefix)));
+    let unknown: Vec<String> = unknown.map(|prefix| format!("{prefix:?}")).collect();
+    if !unknown.is_empty() {
         let names: Vec<&str> = ROWS.iter().map(|row| row.name).collect();
-        let wanted: Vec<String> = args.rows.iter().map(|prefix| format!("{prefix:?}")).collect();
-        return Err(CliError::usage(format!("no row begins with {}", wanted.join(" or ")))
+        return Err(CliError::usage(format!("no row begins with {}", unknown.join(" or ")))
             .hint(format!("the rows are: {}", names.join("; "))));
     }
     if let Some(directory) = &args.out {

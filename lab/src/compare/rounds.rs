@@ -23,6 +23,13 @@ pub(super) async fn run(global: &GlobalArgs, args: &CompareArgs, comparison: &mu
     let systems = comparison.systems.clone();
     let mut schedule = Schedule { global, args, comparison, systems, bar };
     for servers in schedule.comparison.servers.clone() {
+        let server_cores = cores.as_ref().map_or(1, Cores::server_count);
+        if let Some(quota) = args.cpu_quota.filter(|quota| quota.percent * u32::from(servers) > 100 * server_cores) {
+            output::note(format!(
+                "warning: {servers} quotas of {quota} exceed the servers' {} %, so the cores limit this run. Lower --cpu-quota",
+                100 * server_cores
+            ));
+        }
         // The processes that delay packets share the load generator's core.
         cores.iter().for_each(Cores::pin_to_load_core);
         let network = args.apart.then(|| Network::create(usize::from(servers), args.shaping())).transpose()?;

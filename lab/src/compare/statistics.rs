@@ -47,7 +47,7 @@ impl fmt::Display for Ratio {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mean = self.mean;
         let Some(factor) = self.factor else { return write!(formatter, "{mean:.2} (one round)") };
-        let warning = if self.is_precise() { "" } else { "; wider than 10 %" };
+        let warning = if self.is_precise() { "" } else { "; wider than ±10 %" };
         write!(formatter, "{mean:.2} ({:.2} to {:.2}{warning})", mean / factor, mean * factor)
     }
 }
@@ -66,7 +66,7 @@ mod tests {
         assert_eq!(shown(&[0.0, f64::INFINITY, f64::NAN]), None);
         assert_eq!(shown(&[1.5]).as_deref(), Some("1.50 (one round)"));
         // The logarithms are 0 and ±ln 2: the standard error is ln 2 / √3, and t is 4.303.
-        assert_eq!(shown(&[0.5, 1.0, 2.0]).as_deref(), Some("1.00 (0.18 to 5.60; wider than 10 %)"));
+        assert_eq!(shown(&[0.5, 1.0, 2.0]).as_deref(), Some("1.00 (0.18 to 5.60; wider than ±10 %)"));
         assert_eq!(shown(&[1.9, 2.0, 2.1, 2.0, 2.0]).as_deref(), Some("2.00 (1.91 to 2.09)"));
     }
 

@@ -96,7 +96,7 @@ fn cost(cell: &Cell) -> String {
     let messages = cell.median_of_counted(|report| report.messages_per_op).map(|count| format!("{count:.2} messages"));
     let bytes = cell.median_of_counted(|report| report.bytes_per_op).map(|count| format!("{count:.0} B"));
     let all: Vec<String> = [cpu, busiest, messages, bytes].into_iter().flatten().collect();
-    if all.is_empty() { NONE.to_owned() } else { all.join(", ") }
+    if all.is_empty() { NONE.to_owned() } else { all.join(", ") + &notes(cell) }
 }
 
 /// Names CRAQ's layout, and in a row of reads over TCP what it lacks.
@@ -131,7 +131,7 @@ mod tests {
             }
         }
         let line = line(3, &ROWS[0], &[SystemArg::Redis, SystemArg::Etcd], &cells, Figure::Beside(SystemArg::Star));
-        assert_eq!(line[1..], ["0.68 (0.20 to 2.29; wider than 10 %)", "-"]);
+        assert_eq!(line[1..], ["0.68 (0.20 to 2.29; wider than ±10 %)", "-"]);
     }
 
     #[test]
@@ -143,6 +143,7 @@ mod tests {
         }
         let shown = |figure| line(3, &ROWS[0], &[SystemArg::Craq], &cells, figure).remove(1);
         assert_eq!(shown(Figure::Speed), "400/s, 12 µs, mesh");
+        assert!(shown(Figure::Cost).ends_with(", mesh"));
         assert_eq!(shown(Figure::Speedup(SystemArg::Star)), "1.50 (one round), mesh");
     }
 
