@@ -17,6 +17,7 @@ pub mod key;
 #[cfg(feature = "server")]
 pub mod logger;
 pub mod machine;
+pub mod memory;
 pub mod message;
 #[cfg(feature = "server")]
 pub mod metrics;

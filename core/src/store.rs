@@ -183,6 +183,18 @@ pub trait Store {
         0
     }
 
+    /// Returns a range of a key's value for a client, or less if the value is shorter. `None` if those bytes are only on disk. They are
+    /// then read as for [`Store::missing_bytes`], but the rest of the value may stay on disk.
+    fn fetch_range(&self, key: &Key, range: std::ops::Range<usize>) -> Option<&[u8]> {
+        (self.missing_bytes(key, true) == 0)
+            .then(|| self.get(key).object.and_then(|object| object.data().get(range)).unwrap_or_default())
+    }
+
+    /// Returns whether a program of release 0.1.2 or earlier reads this store in place. It may stream an object without asking a server.
+    fn has_older_readers(&self) -> bool {
+        false
+    }
+
     /// The keys whose bytes have come from the disk. They are at hand until the next turn at least.
     fn take_fetched(&mut self) -> Vec<Key> {
         Vec::new()

@@ -44,6 +44,16 @@ impl Config {
 
     fn check_limits(&self) -> Result<(), Fault> {
         let limits = &self.limits;
+        let memory_bytes = limits.memory_bytes_max;
+        ensure(
+            "limits.memory_bytes_max",
+            memory_bytes == 0 || memory_bytes >= crate::memory::BUDGET_BYTES_MIN,
+            || {
+                format!(
+                    "{memory_bytes} bytes is less than 128 MiB; raise it, or use 0 for the limit of the container or machine"
+                )
+            },
+        )?;
         range("limits.key_bytes_max", limits.key_bytes_max, 1..=KEY_BYTES_LIMIT as u64)?;
         // A frame's tail has a 32-bit length; half of that leaves room for a JSON frame, which is longer.
         range("limits.value_bytes_max", limits.value_bytes_max, 1..=(2 << 30))?;

@@ -6,7 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{cluster_section::ClusterSection, units};
 pub use crate::store::{GroupAccess, ReaderIo};
-use crate::{cluster::ServerInfo, network::ClientOptions, server};
+use crate::{
+    cluster::ServerInfo,
+    memory::{Budget, Consumer},
+    network::ClientOptions,
+    server,
+};
 
 /// `[cluster]`: the cluster and its servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +54,9 @@ impl Default for ClusterConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LimitsConfig {
+    /// The memory budget of the process. 0 is the limit of its cgroup, or else the machine's memory.
+    #[serde(deserialize_with = "units::bytes")]
+    pub memory_bytes_max: u64,
     /// The longest key.
     #[serde(deserialize_with = "units::bytes")]
     pub key_bytes_max: u64,
@@ -67,7 +75,7 @@ pub struct LimitsConfig {
     #[serde(deserialize_with = "units::bytes")]
     pub outbox_bytes_max: u64,
     /// The most bytes of answers that wait for clients to take them, all connections of a server together; 0 for twice
-    /// `outbox_bytes_max`, and at least 512 MiB.
+    /// `outbox_bytes_max` and at least 512 MiB, within its share of the memory budget.
     #[serde(deserialize_with = "units::bytes")]
     pub unread_bytes_max: u64,
     /// The most bytes of frames that are not whole yet, all connections of a server together. 0 is automatic: see [`Self::partial_bytes`].
@@ -81,6 +89,7 @@ pub struct LimitsConfig {
 impl Default for LimitsConfig {
     fn default() -> Self {
         Self {
+            memory_bytes_max: 0,
             key_bytes_max: 1 << 10,
             value_bytes_max: 64 << 20,
             buffer_bytes_max: 0,
@@ -100,9 +109,17 @@ impl LimitsConfig {
         self.value_bytes_max + (self.value_bytes_max / 2).max(4 << 20)
     }
 
-    /// Returns `buffer_bytes_max`, or if that is 0, twice `value_bytes_max` and at least 256 MiB.
+    /// Returns the memory budget that these limits stand for on this machine.
+    pub fn budget(&self) -> Budget {
+        Budget::new(self.memory_bytes_max)
+    }
+
+    /// Returns `buffer_bytes_max`, or if that is 0, twice `value_bytes_max` and at least 256 MiB. A small memory budget lowers that to
+    /// half of the store's share, where these values are, but not below `value_bytes_max`.
     pub fn buffer_bytes(&self) -> u64 {
-        or_automatic(self.buffer_bytes_max, self.value_bytes_max, 256 << 20)
+        let bytes = or_automatic(self.buffer_bytes_max, self.value_bytes_max, 256 << 20);
+        let share_bytes = (self.budget().share(Consumer::Store) / 2).max(self.value_bytes_max);
+        if self.buffer_bytes_max > 0 { bytes } else { bytes.min(share_bytes) }
     }
 
     /// Returns `outbox_bytes_max`, or if that is 0, twice `value_bytes_max` and at least 256 MiB.
@@ -117,7 +134,10 @@ impl LimitsConfig {
 
     /// The limits of the server that stands around a protocol.
     pub fn server(&self) -> server::Limits {
-        let unread_bytes_max = or_automatic(self.unread_bytes_max, self.outbox_bytes(), 512 << 20);
+        let unread_bytes_max = match self.unread_bytes_max {
+            0 => or_automatic(0, self.outbox_bytes(), 512 << 20).min(self.budget().share(Consumer::Responses)),
+            bytes => bytes,
+        };
         server::Limits {
             frame_bytes_max: self.frame_bytes_max(),
             connections_max: self.connections_max,

@@ -1,19 +1,34 @@
 //! An in-memory index of one star's (shard's) expiry times and of the references to its runs. A store derives it from its objects.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::{RunId, Trailer, is_internal};
 use crate::key::Key;
 
+/// The number of released runs that a catalog remembers.
+const RELEASES_MAX: usize = 256;
+
 /// The index. Each stored object must be added once, and removed with the same trailer.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Eq)]
 pub struct Catalog {
     deadlines: BTreeSet<(u64, Key)>,
     runs: BTreeMap<RunId, Counts>,
     /// The runs that have chunks and no references.
     garbage: BTreeSet<RunId>,
+    /// The latest runs that became garbage by losing a reference, and how many did so far.
+    released: VecDeque<RunId>,
+    release_count: u64,
     internal_keys: u64,
     trailers: u64,
+}
+
+/// Catalogs of the same objects are equal, whatever was released before.
+impl PartialEq for Catalog {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { deadlines, runs, garbage, released: _, release_count: _, internal_keys, trailers } = self;
+        (deadlines, runs, garbage) == (&other.deadlines, &other.runs, &other.garbage)
+            && (*internal_keys, *trailers) == (other.internal_keys, other.trailers)
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,8 +69,14 @@ impl Catalog {
 
     fn update(&mut self, run: RunId, change: impl FnOnce(&mut Counts)) {
         let counts = self.runs.entry(run).or_default();
+        let was_referenced = counts.references > 0;
         change(counts);
         if counts.chunks > 0 && counts.references == 0 {
+            if was_referenced {
+                self.released.truncate(RELEASES_MAX - 1);
+                self.released.push_front(run);
+                self.release_count += 1;
+            }
             self.garbage.insert(run);
         } else {
             self.garbage.remove(&run);
@@ -89,6 +110,17 @@ impl Catalog {
     /// Returns whether an object or a hold references a run.
     pub fn is_referenced(&self, run: RunId) -> bool {
         self.runs.get(&run).is_some_and(|counts| counts.references > 0)
+    }
+
+    /// Returns how often a run with chunks has lost its last reference.
+    #[inline]
+    pub fn release_count(&self) -> u64 {
+        self.release_count
+    }
+
+    /// Returns the runs to which that has happened since [`Self::release_count`] was `count`; at most the latest 256.
+    pub fn released_after(&self, count: u64) -> impl Iterator<Item = RunId> {
+        self.released.iter().copied().take(self.release_count.saturating_sub(count) as usize)
     }
 
     /// Returns the runs that have chunks and no references.

@@ -18,6 +18,7 @@ pub(super) use self::accept::{AUTHENTICATE_WITHIN, HANDSHAKES_PER_TURN};
 use super::{
     ConnectionId, ControlConnection, Shared,
     files::{FOR_SERVERS, keep_alive},
+    io::SHORT_FRAME_BYTES_MAX,
     log_end,
     offload::{OffloadState, OffloadedConnection, ReadStreak},
     read_size::ReadSize,
@@ -219,8 +220,9 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             }
             let is_large = self.buffer.len() > KEPT_BYTES_MAX;
             let next = self.take_frames(&mut decoder);
-            if is_large && self.buffer.is_empty() {
-                self.buffer = BytesMut::new();
+            if is_large && self.buffer.len() <= KEPT_BYTES_MAX {
+                // The start of the next frame would keep the whole allocation.
+                self.buffer = BytesMut::from(&self.buffer[..]);
             }
             match next {
                 Next::End => return self.end(reader).await,
@@ -234,6 +236,12 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             }
             // Read no more than there is room for, and no more at once than leaves others their turn.
             let wanted_bytes = decoder.wanted_bytes(&self.buffer);
+            if wanted_bytes + self.buffer.len() > SHORT_FRAME_BYTES_MAX
+                && self.shared.with_io(|io| io.must_wait_for_memory(self.id))
+            {
+                self.wake.notified().await;
+                continue;
+            }
             let mut room = self.read_size.prepare(&mut self.buffer, wanted_bytes);
             let read = if self.is_tls {
                 room = room.clamp(TLS_READ_BYTES_MIN, session::READ_BYTES_MAX);

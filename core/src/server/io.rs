@@ -1,5 +1,6 @@
 //! The open connections of a server, and what is known of each.
 
+mod backpressure;
 mod expiry;
 mod metrics;
 mod sending;
@@ -13,6 +14,8 @@ use tokio::{
 };
 use tracing::info;
 
+use self::backpressure::Backpressure;
+pub(super) use self::backpressure::SHORT_FRAME_BYTES_MAX;
 use super::{Limits, links::Link, offload::OffloadShared, round_trip};
 use crate::outbox::Outbox;
 use crate::{
@@ -144,6 +147,7 @@ pub(crate) struct Io {
     pub(super) unread_bytes: usize,
     /// The sum of [`Connection::under_way`].
     pub(super) under_way: usize,
+    backpressure: Backpressure,
     recorder: metrics::Recorder,
 }
 
@@ -167,6 +171,7 @@ impl Io {
             partial_bytes: 0,
             unread_bytes: 0,
             under_way: 0,
+            backpressure: Backpressure::new(),
             recorder: metrics::Recorder::default(),
         }
     }
@@ -249,6 +254,7 @@ impl Io {
             link.news.notify_one();
         }
         self.partial_bytes -= connection.partial_bytes;
+        self.on_frame_ended(id, connection.partial_bytes);
         self.unread_bytes -= connection.unread_bytes;
         self.under_way -= connection.under_way;
         self.use_counts[id.slot as usize] += 1;
@@ -337,6 +343,9 @@ impl Io {
         }
         let before = std::mem::replace(&mut connection.partial_bytes, partial_bytes);
         self.partial_bytes = self.partial_bytes + partial_bytes - before;
+        if whole > 0 && before > 0 {
+            self.on_frame_ended(id, before);
+        }
         partial_bytes > before && self.partial_bytes > self.limits.partial_bytes_max && self.must_give_way(id)
     }
 

@@ -14,6 +14,9 @@ const LARGE_MAX: usize = 512 << 10;
 /// A large frame gets at most this many times the space that it has filled, so that a mere length reserves little.
 const GROWTH_FACTOR: usize = 128;
 
+/// With TLS, the last read of a frame also decrypts what follows it in its record. Without space for that, the whole frame would be copied.
+const SLACK: usize = 32 << 10;
+
 /// How much is read at once, in bytes: as much as comes. What is read together is answered together.
 #[derive(Debug)]
 pub(super) struct ReadSize(usize);
@@ -32,9 +35,9 @@ impl ReadSize {
     #[inline]
     pub(super) fn prepare(&self, buffer: &mut BytesMut, wanted_bytes: usize) -> usize {
         if wanted_bytes > 0 && buffer.len() + wanted_bytes > 2 * MAX {
-            // Each growth copies the frame, so it gets its space in few steps, and none for the frames that follow.
+            // Each growth copies the frame, so it gets its space in few steps, and little for the frames that follow.
             if buffer.capacity() - buffer.len() < wanted_bytes.min(MIN) {
-                buffer.reserve(wanted_bytes.min(MAX.max(GROWTH_FACTOR * buffer.len())));
+                buffer.reserve((wanted_bytes + SLACK).min(MAX.max(GROWTH_FACTOR * buffer.len())));
             }
             return wanted_bytes.min(LARGE_MAX).min(buffer.capacity() - buffer.len());
         }
@@ -69,6 +72,7 @@ mod tests {
             capacities.push(buffer.capacity());
             buffer.resize(buffer.len() + room, 1);
         }
+        assert!(buffer.capacity() >= frame_bytes + SLACK);
         capacities.dedup();
         assert!(capacities.len() == 2 && capacities[0] < 2 * MAX && buffer.len() == frame_bytes, "{capacities:?}");
     }

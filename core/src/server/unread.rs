@@ -85,6 +85,7 @@ impl Io {
     /// Once a second: gives back what idle connections keep, and closes clients that have stopped reading where others need
     /// the room.
     pub(crate) fn look_after_unread(&mut self) {
+        self.update_memory_gauges();
         for connection in self.connections.iter_mut().flatten() {
             connection.outbox.trim();
             connection.tls.iter_mut().for_each(|tls| tls.trim());

@@ -10,6 +10,7 @@ use tracing::debug;
 use super::{Connection, ConnectionId, Io, JSON_REQUEST};
 use crate::{
     ids::ServerId,
+    memory::MemoryUsage,
     message::{
         ResponseBody, Wire,
         frame::{self, FrameKind},
@@ -192,6 +193,17 @@ impl Io {
         }
     }
 
+    /// Adds what the protocol does not know to a status, and removes what the client may not see. `None` if nothing changes.
+    #[cold]
+    fn adjust_response(&mut self, token: Token, body: &ResponseBody) -> Option<ResponseBody> {
+        let with_memory = match body {
+            ResponseBody::Status(text) => MemoryUsage::measure().add_to_status(text).map(ResponseBody::Status),
+            _ => None,
+        };
+        let connection = self.get(ConnectionId::from_token(token))?;
+        connection.access.adjust_response(with_memory.as_ref().unwrap_or(body)).or(with_memory)
+    }
+
     /// Closes a link whose outbox exceeds its limit. Lost messages are retransmitted on the next connection.
     fn check_link(&mut self, to: ServerId, id: ConnectionId) {
         let bytes_max = self.limits.outbox_bytes_max;
@@ -220,8 +232,7 @@ impl<M: Wire> Effects<M> for Io {
 
     fn reply(&mut self, token: Token, body: &ResponseBody, value: &[u8]) {
         if matches!(body, ResponseBody::Status(_) | ResponseBody::Notices { .. })
-            && let Some(connection) = self.get(ConnectionId::from_token(token))
-            && let Some(adjusted) = connection.access.adjust_response(body)
+            && let Some(adjusted) = self.adjust_response(token, body)
         {
             return self.respond(token, &adjusted, &[]);
         }
