@@ -24,7 +24,7 @@ use tracing::warn;
 use crate::{
     Event,
     shared::{RETRY_PAUSE, Shared, WAITING_BYTES_MAX},
-    value_log::{LentRecord, Spot, Stored, ValueLog},
+    value_log::{LentRecord, Spot, Stored, ValueLog, ValueRange},
     wal,
 };
 
@@ -80,6 +80,8 @@ pub struct ValueRead {
     pub encoding: StoredEncoding,
     /// The value's location.
     pub stored: Stored,
+    /// The part of the value that [`IoPool::fetch`] returns. `None` is all of it.
+    pub range: Option<ValueRange>,
     /// The value, or why it is unreadable. A check that passes leaves it empty.
     pub value: Result<Vec<u8>, ValueFault>,
 }
@@ -87,7 +89,7 @@ pub struct ValueRead {
 impl ValueRead {
     /// Creates a request.
     pub fn new(key: Key, version: Version, encoding: StoredEncoding, stored: Stored) -> Self {
-        Self { key, version, encoding, stored, value: Ok(Vec::new()) }
+        Self { key, version, encoding, stored, range: None, value: Ok(Vec::new()) }
     }
 }
 
@@ -307,7 +309,7 @@ impl Work {
     fn read(&self, mut read: ValueRead) -> bool {
         let is_written = self.wait_for(read.stored.spot);
         if is_written {
-            read.value = self.journal.values.read(&read.key, read.version, read.encoding, read.stored);
+            read.value = self.journal.values.perform(&mut read);
             self.finish(&self.fetched, read);
         }
         is_written

@@ -59,7 +59,7 @@ pub use io_pool::{IoPool, Job, ValueRead};
 pub use journal::Journal;
 pub use snapshot::{Body, DamagedSnapshot, Entry, SnapshotItem};
 pub use snapshot_writer::Piece;
-pub use value_log::{Cursor, LentRecord, Spot, Stored, VALUE_BYTES_MIN, ValueLog};
+pub use value_log::{Cursor, LentRecord, Spot, Stored, VALUE_BYTES_MIN, ValueLog, ValueRange};
 
 /// The settings of a journal.
 #[derive(Clone, Debug)]

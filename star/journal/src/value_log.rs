@@ -5,6 +5,7 @@
 
 mod lent;
 mod location;
+mod ranges;
 mod search;
 mod spare;
 
@@ -26,6 +27,7 @@ pub(crate) use self::location::FILE_NUMBER_MAX;
 pub use self::{
     lent::LentRecord,
     location::{Cursor, Spot, Stored, VALUE_BYTES_MIN},
+    ranges::ValueRange,
 };
 use crate::{
     contents::Uncached,

@@ -13,6 +13,8 @@ mod alloc;
 mod block;
 mod checksum;
 mod chunk;
+#[cfg(feature = "writer")]
+mod copy_on_write;
 mod error;
 mod file;
 mod forks;
@@ -36,6 +38,8 @@ mod notes;
 #[cfg(feature = "writer")]
 mod notices;
 mod pins;
+#[cfg(feature = "writer")]
+mod process_limits;
 #[cfg(feature = "writer")]
 mod read_stats;
 mod reader;

@@ -1,32 +1,15 @@
 //! The memory and the file system of this machine, and how much of them stores of automatic size may take.
 
-use std::{fs, path::Path};
-
 use rustix::fs::StatFs;
+use star_core::memory::{Budget, Consumer, Resource, machine_memory};
 
-use crate::room::{TMPFS_MAGIC, cgroup_memory};
+use crate::room::TMPFS_MAGIC;
 
 const GIB: u64 = 1 << 30;
 
-/// The size of a resource, and how much of it is available.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Resource {
-    pub(crate) bytes: u64,
-    pub(crate) free_bytes: u64,
-}
-
-impl Resource {
-    const UNLIMITED: Self = Self { bytes: u64::MAX, free_bytes: u64::MAX };
-
-    /// Combines two limits that both apply.
-    pub(crate) fn min(self, other: Self) -> Self {
-        Self { bytes: self.bytes.min(other.bytes), free_bytes: self.free_bytes.min(other.free_bytes) }
-    }
-
-    /// Returns the bytes that values leave free.
-    fn reserve(self) -> u64 {
-        (self.bytes / 16).min(GIB)
-    }
+/// Returns the bytes of a resource that values leave free.
+fn reserve_of(resource: Resource) -> u64 {
+    (resource.bytes / 16).min(GIB)
 }
 
 /// What a store needs memory for.
@@ -51,17 +34,13 @@ pub(crate) struct Machine {
 impl Machine {
     /// Measures the memory, for a store on the given file system.
     pub(crate) fn measure(file_system: &StatFs) -> Self {
-        let read = |path| fs::read_to_string(path).unwrap_or_default();
-        let limit = cgroup_memory(Path::new("/sys/fs/cgroup"), &read("/proc/self/cgroup"));
-        let memory = physical_memory(&read("/proc/meminfo")).into_iter().chain(limit).reduce(Resource::min);
         let bytes = |blocks: u64| blocks.saturating_mul(file_system.f_frsize as u64);
         Self {
-            // A sandbox may hide `/proc/meminfo`.
-            memory: memory.unwrap_or(Resource { bytes: GIB, ..Resource::UNLIMITED }),
+            memory: machine_memory(),
             file_system: match file_system.f_blocks {
                 // A tmpfs without a size limit.
                 0 => Resource::UNLIMITED,
-                blocks => Resource { bytes: bytes(blocks), free_bytes: bytes(file_system.f_bavail) },
+                blocks => Resource::new(bytes(blocks), bytes(file_system.f_bavail)),
             },
             is_tmpfs: file_system.f_type as u64 == TMPFS_MAGIC,
         }
@@ -74,30 +53,19 @@ impl Machine {
 
     /// Returns the bytes that all stores of a cluster may take together. The rest is for the servers' heaps and for other programs.
     pub(crate) fn budget(&self) -> u64 {
-        let memory = self.memory.bytes;
-        let others = (memory / 4).max((memory / 2).min(GIB));
-        (memory - others).min(self.file_system.bytes - self.file_system.reserve())
+        Budget::new(self.memory.bytes).share(Consumer::Store).min(self.file_system.bytes - reserve_of(self.file_system))
     }
 
     /// Returns the bytes that are available now.
     pub(crate) fn available(&self, need: Need) -> u64 {
         let (memory_reserve, file_reserve) = match need {
-            Need::Values => (self.memory.reserve(), self.file_system.reserve()),
+            Need::Values => (reserve_of(self.memory), reserve_of(self.file_system)),
             // A full file system only fails a system call, but without memory the kernel kills a process.
-            Need::Essential => (self.memory.reserve() / 4, 0),
+            Need::Essential => (reserve_of(self.memory) / 4, 0),
         };
         let memory = if self.is_tmpfs { self.memory.free_bytes.saturating_sub(memory_reserve) } else { u64::MAX };
         memory.min(self.file_system.free_bytes.saturating_sub(file_reserve))
     }
-}
-
-/// Parses `/proc/meminfo`.
-fn physical_memory(text: &str) -> Option<Resource> {
-    let field = |name: &str| {
-        let kibibytes = text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?;
-        kibibytes.parse::<u64>().ok()?.checked_mul(1024)
-    };
-    Some(Resource { bytes: field("MemTotal:")?, free_bytes: field("MemAvailable:")? })
 }
 
 #[cfg(test)]
@@ -107,7 +75,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn idle(memory: u64, file_system: u64) -> Machine {
-        let free = |bytes| Resource { bytes, free_bytes: bytes };
+        let free = |bytes| Resource::new(bytes, bytes);
         Machine { memory: free(memory), file_system: free(file_system), is_tmpfs: true }
     }
 
@@ -126,12 +94,5 @@ mod tests {
         assert_eq!((machine.available(Need::Values), machine.available(Need::Essential)), (0, 256 * MIB));
         machine.is_tmpfs = false;
         assert_eq!(machine.available(Need::Values), 8 * GIB - 512 * MIB, "the kernel can reclaim pages of a disk");
-    }
-
-    #[test]
-    fn meminfo_is_read_in_kibibytes() {
-        let text = "MemTotal:  2048 kB\nMemFree: 1 kB\nMemAvailable:   1024 kB\n";
-        assert_eq!(physical_memory(text), Some(Resource { bytes: 2 * MIB, free_bytes: MIB }));
-        assert_eq!(physical_memory(""), None);
     }
 }

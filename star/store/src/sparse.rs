@@ -1,34 +1,35 @@
 //! Reserves the pages of a sparse store file before they are used, and finds those that were written.
 //!
-//! Any access to a hole in tmpfs allocates a page, and raises SIGBUS if there is none. So each region of the file is reserved from its
-//! start, and never released: a slow reader may still read a block that was freed long ago.
+//! Any access to a hole in tmpfs allocates a page, and raises SIGBUS if there is none. So a page is reserved before a block
+//! uses it, and released only after readers have had time to leave that block.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io,
     ops::Range,
     os::unix::fs::{FileExt, MetadataExt},
     path::PathBuf,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
 };
 
 use rustix::{
     fs::{FallocateFlags, SeekFrom, fallocate, fstatfs, seek},
     io::{Errno, retry_on_intr},
 };
+use star_core::memory::{Budget, Consumer};
 
 use crate::{
-    alloc::Backing,
+    alloc::{Backing, GUARD_BYTES},
     index::{Buckets, Extent, Table},
     layout::{BUCKET_WORDS, Geometry, WORD},
     machine::{Machine, Need},
     mapping::HUGE_BYTES,
     memory::Memory,
 };
-
-/// The bytes that stay reserved behind the last block. A reader checks the seqlock only after it has read a key of up to 64 KiB and a value
-/// of up to 4 KiB, whose lengths may be garbage. The scan of the pins reads a block header, a key, and a head of up to 384 KiB.
-const GUARD_BYTES: usize = (4 + 64 + 384) << 10;
 
 /// Returns the bytes of memory or disk that a file takes.
 pub(crate) fn allocated_bytes(file: &File) -> u64 {
@@ -102,6 +103,12 @@ impl SparseFile {
         Ok(())
     }
 
+    /// Frees the memory of `range`. A file system without holes keeps it.
+    fn punch_hole(&self, range: Range<u64>) {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let _ = retry_on_intr(|| fallocate(&*self.file, flags, range.start, range.end - range.start));
+    }
+
     /// Writes zeros into the holes of `range`, for a file system without `fallocate`.
     fn fill_holes(&self, range: Range<u64>) -> io::Result<()> {
         let zeros = vec![0; 1 << 20];
@@ -120,7 +127,10 @@ impl SparseFile {
     }
 }
 
-/// A store's part of its machine's budget.
+/// The number of automatic stores in this process.
+static OWN_STORES: AtomicU64 = AtomicU64::new(0);
+
+/// A store's part of the memory of its machine, and of its process's budget.
 #[derive(Debug)]
 pub(crate) struct Share {
     /// The directory of the cluster's stores on this machine.
@@ -131,6 +141,7 @@ pub(crate) struct Share {
 
 impl Share {
     pub(crate) fn new(directory: PathBuf) -> Self {
+        OWN_STORES.fetch_add(1, Relaxed);
         Self { directory, stores: 1 }
     }
 
@@ -138,7 +149,23 @@ impl Share {
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let files = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()));
         self.stores = self.stores.max(files.count() as u64);
-        machine.budget() / self.stores
+        (machine.budget() / self.stores).min(Budget::current().own_store_bytes() / self.own_stores())
+    }
+
+    /// Returns how many stores share the process's budget.
+    fn own_stores(&self) -> u64 {
+        OWN_STORES.load(Relaxed).clamp(1, self.stores)
+    }
+
+    /// Returns this store's part of what the keys on the heap take beyond their own share.
+    fn key_excess_bytes(&self) -> u64 {
+        Consumer::Keys.used_bytes().saturating_sub(Budget::current().share(Consumer::Keys)) / self.own_stores()
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        OWN_STORES.fetch_sub(1, Relaxed);
     }
 }
 
@@ -155,19 +182,40 @@ pub(crate) struct Region {
 }
 
 impl Backing for Region {
+    fn bytes_max(&self) -> u64 {
+        self.range.len() as u64
+    }
+
     fn limit(&mut self, reserved_bytes: u64, need: Need) -> u64 {
-        let more = self.file.machine().map_or(0, |machine| match (&mut self.share, need) {
+        let reserved_bytes = reserved_bytes.max(self.inherited_bytes);
+        let Some(machine) = self.file.machine() else { return reserved_bytes };
+        let limit = match (&mut self.share, need) {
             (Some(share), Need::Values) => {
-                machine.available(need).min(share.bytes(&machine).saturating_sub(allocated_bytes(&self.file.file)))
+                let unused_bytes = share.bytes(&machine).saturating_sub(allocated_bytes(&self.file.file));
+                let by_share = (reserved_bytes + unused_bytes).saturating_sub(share.key_excess_bytes());
+                by_share.min(reserved_bytes.saturating_add(machine.available(need)))
             }
-            _ => machine.available(Need::Essential),
-        });
-        reserved_bytes.max(self.inherited_bytes).saturating_add(more).min(self.range.len() as u64)
+            _ => reserved_bytes.saturating_add(machine.available(Need::Essential)),
+        };
+        limit.min(self.bytes_max())
     }
 
     fn reserve(&mut self, range: Range<u64>) -> io::Result<()> {
         let at = self.range.start;
-        self.file.reserve(at, at + range.start as usize..(at + range.end as usize + GUARD_BYTES).min(self.range.end))
+        self.file.reserve(at, at + range.start as usize..(at + (range.end + GUARD_BYTES) as usize).min(self.range.end))
+    }
+
+    fn release(&mut self, range: Range<u64>, pinned: &BTreeSet<u64>) {
+        self.inherited_bytes = 0;
+        let at = self.range.start as u64;
+        let kept = pinned.range(range.start.saturating_sub(GUARD_BYTES)..).copied().take_while(|pin| *pin < range.end);
+        let mut start = range.start;
+        for end in kept.chain([range.end]) {
+            if start < end {
+                self.file.punch_hole(at + start..at + end);
+            }
+            start = start.max(end + GUARD_BYTES);
+        }
     }
 }
 

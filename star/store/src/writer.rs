@@ -36,10 +36,13 @@ pub struct MappedStore {
     allocator: Allocator,
     /// Room for marks, which no object takes away.
     marks: Allocator,
+    gauges: Gauges,
     /// Set if the file is sparse.
     growth: Option<Growth>,
     /// The keys that have an object, by star, in order.
     keys: Vec<BTreeSet<CompactString>>,
+    /// An estimate of the memory that `keys` takes.
+    key_heap_bytes: u64,
     /// The expiry times and runs of each star.
     catalogs: Vec<Catalog>,
     /// Blocks that are nobody's object any more, and pinned.
@@ -150,13 +153,16 @@ fn is_dirty(slot: Slot, block: Block) -> bool {
 
 mod catalog;
 mod chunks;
+mod gauges;
 mod giving;
 mod growth;
 mod journaling;
+mod keys;
 mod moving;
 mod mutate;
 mod opening;
 mod rebuild;
+mod release;
 mod reserve;
 mod rooms;
 mod snapshots;
@@ -164,6 +170,7 @@ mod store_impl;
 mod tiering;
 mod watching;
 
+use gauges::Gauges;
 pub use giving::Pinned;
 use growth::Growth;
 use journaling::Journaling;

@@ -19,6 +19,7 @@ mod owners;
 mod pieces;
 mod pins;
 mod reboot;
+mod release;
 mod resize;
 mod rooms;
 mod time_namespace;

@@ -21,7 +21,7 @@ impl Allocator {
         let (wanted, slack) = (units(pages_of(bytes)), SYSTEM_PAGE_UNITS - 1);
         let taken = match self.extents.take(wanted + slack) {
             Some(taken) => taken,
-            None if self.replenish(bytes) => self.extents.take(wanted + slack)?,
+            None if self.replenish((wanted + slack) as usize * UNIT_BYTES) => self.extents.take(wanted + slack)?,
             None => return None,
         };
         let start = taken.next_multiple_of(SYSTEM_PAGE_UNITS);

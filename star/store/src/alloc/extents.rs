@@ -5,6 +5,7 @@ use std::{
     ops::Range,
 };
 
+use super::range_set::RangeSet;
 use crate::layout::PAGE_BYTES;
 
 /// Bytes of a unit.
@@ -26,6 +27,8 @@ pub(super) struct Extents {
     end: u64,
     /// Whether more units may follow.
     grows: bool,
+    /// The bytes that were withdrawn: neither free nor in use.
+    pub(super) gaps: RangeSet,
 }
 
 impl Extents {
@@ -39,6 +42,7 @@ impl Extents {
             first_word: 0,
             end: units,
             grows: false,
+            gaps: RangeSet::default(),
         };
         this.give(0, units);
         this
@@ -68,8 +72,10 @@ impl Extents {
     /// large blocks from high ones.
     pub(super) fn take(&mut self, units: u64) -> Option<u64> {
         let (length, start) = *self.by_length.range((units, 0)..).next()?;
-        // What is left of the last run must stay at the end, where growth extends it.
-        let at = if self.grows && start + length == self.end { start } else { start + length - units };
+        // What is left of a run must stay next to the end or the gap that follows it, where growth extends it.
+        let end = start + length;
+        let can_grow = self.grows && (end == self.end || self.gaps.containing(end * UNIT_BYTES as u64).is_some());
+        let at = if can_grow { start } else { start + length - units };
         self.split(start, length, at, units);
         Some(at)
     }

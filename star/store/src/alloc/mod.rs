@@ -8,6 +8,8 @@ mod alone;
 mod classes;
 mod extents;
 mod growth;
+mod range_set;
+mod release;
 mod room;
 #[cfg(test)]
 mod tests;
@@ -19,7 +21,8 @@ pub(crate) use aligned::{aligned_span, stale_header_offset};
 pub(crate) use alone::pages_of;
 use classes::{CLASS_BYTES, CLASSES, class_of};
 use extents::{Extents, PAGE_UNITS, UNIT_BYTES};
-pub(crate) use growth::Backing;
+pub(crate) use growth::{Backing, GUARD_BYTES};
+use range_set::RangeSet;
 use room::Emptying;
 pub(crate) use room::{Window, cost_of};
 
@@ -52,6 +55,10 @@ pub(crate) struct Allocator {
     limit_bytes: u64,
     /// The source of further memory, if the area can grow.
     backing: Option<Box<dyn Backing>>,
+    /// The parts of gaps that still have their memory.
+    unreleased: RangeSet,
+    /// Whether an earlier incarnation may have left memory in the gaps, or behind the area.
+    has_inherited_memory: bool,
 }
 
 /// A page that is divided into blocks of one class.
@@ -103,6 +110,8 @@ impl Allocator {
             capacity_bytes: area_bytes as u64,
             limit_bytes: area_bytes as u64,
             backing: None,
+            unreleased: RangeSet::default(),
+            has_inherited_memory: false,
         }
     }
 

@@ -58,7 +58,7 @@ impl Allocator {
             let all = self.extents.longest().take(RUNS_MAX).flat_map(around);
             all.filter(|one| one.end <= end).map(|one| (0, one)).collect()
         };
-        windows.retain(|(_, window)| !self.is_emptying_any(&self.whole(window)));
+        windows.retain(|(_, window)| !self.is_emptying_any(&self.whole(window)) && !self.overlaps_gap(window));
         for (cost, window) in &mut windows {
             *cost = self.cost_of_window(window);
         }
@@ -128,7 +128,8 @@ impl Allocator {
             unit..unit + self.large.get(&unit).copied().unwrap_or(1)
         };
         let stuck = fixed.iter().map(block).chain(self.emptying.iter().map(|one| one.range.clone()));
-        stuck.for_each(|range| costs[pages(&range)].fill(None));
+        let gaps = self.extents.gaps.iter().map(|gap| gap.start / UNIT_BYTES as u64..gap.end / UNIT_BYTES as u64);
+        stuck.chain(gaps).for_each(|range| costs[pages(&range)].fill(None));
         costs
     }
 

@@ -63,7 +63,7 @@ impl Limbo {
     }
 
     /// Where the blocks begin that readers have pinned now.
-    fn pinned(&self, memory: &Memory) -> BTreeSet<usize> {
+    pub(crate) fn pinned(&self, memory: &Memory) -> BTreeSet<usize> {
         self.table.all(memory).into_iter().map(|(_, block_at)| block_at).collect()
     }
 

@@ -2,7 +2,7 @@
 
 use star_core::{
     Key, Version,
-    object::{Catalog, is_internal, is_system},
+    object::{Catalog, Trailer, is_internal, is_system},
     store::{Header, StoredEncoding},
 };
 
@@ -42,7 +42,12 @@ impl MappedStore {
     #[inline]
     pub(super) fn remove_from_catalog(&mut self, key: &Key, block: Block) {
         if is_cataloged(key, block) {
-            self.update_catalog(key, block, |catalog, header| catalog.remove(key, header.trailer));
+            let mut runs = Vec::new();
+            self.update_catalog(key, block, |catalog, header| {
+                runs.extend(header.trailer.into_iter().flat_map(Trailer::runs).map(|run| run.id));
+                catalog.remove(key, header.trailer);
+            });
+            self.on_runs_released(key.star(self.geometry.stars), &runs);
         }
     }
 

@@ -5,7 +5,7 @@ use std::{io, path::Path, sync::Arc, time::Duration};
 use star_core::{Time, store::NoSpace};
 use tracing::info;
 
-use super::MappedStore;
+use super::{MappedStore, release::Release};
 use crate::{
     error::OpenError,
     file::failed,
@@ -13,6 +13,7 @@ use crate::{
     layout::{Geometry, Options, PAGE_BYTES, WORD},
     machine::{Machine, Need},
     new_file::directory_of,
+    process_limits::capacity_bytes_max,
     sparse::{Region, Share, SparseFile, allocated_bytes},
 };
 
@@ -36,6 +37,7 @@ const REVIEW_EVERY: Duration = Duration::from_secs(1);
 pub(super) struct Growth {
     file: SparseFile,
     next_review: Time,
+    release: Release,
     /// Whether the index could not grow since the last review.
     is_index_stuck: bool,
     /// Whether the area could not grow at the last review.
@@ -49,7 +51,7 @@ pub(super) fn geometry_for(options: &Options) -> Result<Geometry, OpenError> {
     }
     let existing = options.path.ancestors().skip(1).find(|directory| directory.exists()).unwrap_or(Path::new("."));
     let file_system = rustix::fs::statfs(existing).map_err(io::Error::from).map_err(failed("examine", existing))?;
-    let capacity_bytes = (Machine::measure(&file_system).bytes() >> 20).max(1) << 20;
+    let capacity_bytes = (Machine::measure(&file_system).bytes().min(capacity_bytes_max()) >> 20).max(1) << 20;
     Geometry::of_options(&Options { capacity_bytes, ..options.clone() })
 }
 
@@ -123,7 +125,13 @@ impl MappedStore {
         let share = Some(Share::new(directory_of(&self.path).to_owned()));
         let area = Region { file: file.clone(), range: area_at..file_bytes, share, inherited_bytes };
         self.allocator.grow_from(Box::new(area), AREA_BYTES_MIN)?;
-        self.growth = Some(Growth { file, next_review: Time::ZERO, is_index_stuck: false, was_at_limit: false });
+        self.growth = Some(Growth {
+            file,
+            next_review: Time::ZERO,
+            release: Release::Unscheduled,
+            is_index_stuck: false,
+            was_at_limit: false,
+        });
         Ok(())
     }
 
@@ -166,12 +174,12 @@ impl MappedStore {
 
     /// Grows the area beyond the store's share, if a replay needs that. Returns whether it has grown.
     pub(super) fn grow_for_replay(&mut self, bytes: usize) -> bool {
-        self.rebuild.is_some() && self.allocator.grow((bytes + 2 * PAGE_BYTES) as u64, Need::Essential)
+        self.rebuild.is_some() && self.allocator.grow_to_fit(bytes, Need::Essential)
     }
 
     /// Returns the free bytes whose memory is reserved.
     fn reserved_free_bytes(&self) -> u64 {
-        self.allocator.area_bytes() - self.allocator.used_bytes()
+        self.allocator.usable_bytes() - self.allocator.used_bytes()
     }
 
     /// Implements [`star_core::store::Store::assured_bytes`].
@@ -198,15 +206,21 @@ impl MappedStore {
             let is_at_limit = self.allocator.growth_bytes() == 0;
             if is_at_limit && !growth.was_at_limit {
                 info!(
-                    bytes = self.allocator.area_bytes(),
+                    bytes = self.allocator.usable_bytes(),
                     "the store stops growing: it has its share of the machine's memory, or memory or [store] directory is nearly full"
                 );
             }
             growth.was_at_limit = is_at_limit;
         }
-        if self.reserved_free_bytes() < AHEAD_BYTES && self.allocator.growth_bytes() > 0 {
-            self.allocator.grow(AHEAD_BYTES - self.reserved_free_bytes(), Need::Values);
+        if let Some(growth) = self.growth.as_mut().filter(|growth| growth.release.is_due(now)) {
+            let state = std::mem::replace(&mut growth.release, Release::Unscheduled);
+            let state = self.continue_release(state, now);
+            self.growth.as_mut().expect("the file is still sparse").release = state;
         }
+        while self.reserved_free_bytes() < AHEAD_BYTES
+            && self.allocator.growth_bytes() > 0
+            && self.allocator.grow(AHEAD_BYTES - self.reserved_free_bytes(), Need::Values)
+        {}
         let has_entries = self.reserve_entries(self.placed + AHEAD_ENTRIES) || !self.index.can_grow();
         has_entries && self.reserved_free_bytes() + self.evictable_bytes() >= AHEAD_BYTES
     }

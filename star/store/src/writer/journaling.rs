@@ -80,6 +80,7 @@ impl MappedStore {
         })?;
         self.referenced_files = files;
         self.keys = keys;
+        self.count_key_heap();
         Ok(())
     }
 

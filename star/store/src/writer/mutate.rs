@@ -1,8 +1,5 @@
 //! Applies writes to the store's hash index: marks a key dirty while a write is in flight, then replaces or removes its object.
 
-use std::collections::BTreeSet;
-
-use compact_str::CompactString;
 use star_core::{
     Key, Version,
     store::{Hint, Modified, NoSpace, Place, StoredEncoding},
@@ -85,8 +82,7 @@ impl MappedStore {
         self.set_placed(self.placed - 1);
         self.notify(key, written.0, Some(block));
         if !had_object {
-            self.objects += 1;
-            self.star_keys(key).insert(CompactString::new(key.as_str()));
+            self.add_key(key);
         }
     }
 
@@ -103,8 +99,7 @@ impl MappedStore {
         };
         if slot.has_object() || block.is_hidden() {
             self.forget_value(key, block);
-            self.objects -= 1;
-            self.star_keys(key).remove(key.as_str());
+            self.remove_key(key);
             self.notify(key, block.version(&self.memory), None);
         }
         if dirty {
@@ -144,10 +139,5 @@ impl MappedStore {
             block.copy_key(memory, &mut name);
             xxh3_64(&name)
         });
-    }
-
-    /// Returns the sorted keys of the star that `key` belongs to.
-    pub(super) fn star_keys(&mut self, key: &Key) -> &mut BTreeSet<CompactString> {
-        &mut self.keys[usize::from(key.star(self.geometry.stars).0)]
     }
 }

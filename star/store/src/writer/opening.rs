@@ -5,13 +5,14 @@ use std::{collections::BTreeSet, fmt, fs, io, path::Path, sync::Arc};
 use star_core::{Key, StarId, object::Catalog, store::Store};
 
 use super::{
-    MappedStore,
+    Gauges, MappedStore,
     growth::{AREA_BYTES_MIN, explain_shortage, first_buckets, geometry_for, geometry_instead_of, reserve_tables},
     tiering::Tiering,
 };
 use crate::{
     alloc::Allocator,
     checksum::Arriving,
+    copy_on_write,
     error::OpenError,
     file::{self, OldFile, failed},
     header::Header,
@@ -23,6 +24,7 @@ use crate::{
     notes::{Applying, Notes},
     notices::Journal,
     pins::{self, Limbo},
+    process_limits::{check_file_length, explain_mapping_error},
     recover::{Parts, Recovered, adopt_pinned, recover},
     room::reserve,
     rooms::Rooms,
@@ -73,7 +75,9 @@ impl MappedStore {
     fn prepare(options: &Options, geometry: &Geometry) -> Result<(Self, Place), OpenError> {
         let path = options.path.as_path();
         let boot = file::boot_id()?;
+        check_file_length(geometry.file_bytes).map_err(failed("create", path))?;
         let (file, place) = Place::prepare(path, options.group)?;
+        copy_on_write::disable(&file);
         let is_sparse = options.is_automatic();
         let (buckets, area_bytes) = if is_sparse {
             let buckets = first_buckets(geometry);
@@ -86,7 +90,7 @@ impl MappedStore {
             reserve(&file, geometry.file_bytes).map_err(failed("reserve space for", path))?;
             (Table::new(geometry).all(), geometry.area_bytes)
         };
-        let memory = Memory::writable(&file, geometry.file_bytes).map(Arc::new).map_err(failed("map", path))?;
+        let memory = map(&file, geometry.file_bytes, path)?;
         if options.huge_pages && !is_sparse {
             memory.make_huge(0..geometry.file_bytes);
         }
@@ -98,7 +102,9 @@ impl MappedStore {
         let mut store = Self {
             index: Index::empty(&memory, geometry, buckets),
             allocator: Allocator::new(area_bytes),
+            gauges: Gauges::default(),
             growth: None,
+            key_heap_bytes: 0,
             marks: Allocator::new(geometry.marks_bytes),
             keys: vec![BTreeSet::new(); usize::from(geometry.stars)],
             limbo: Limbo::new(geometry),
@@ -161,7 +167,7 @@ impl MappedStore {
         let file = file::open_locked(path)?;
         trust::check_found(&file, path)?;
         let geometry = file::inspect_and_mend(&file, options, wanted)?;
-        let memory = Memory::writable(&file, geometry.file_bytes).map(Arc::new).map_err(failed("map", path))?;
+        let memory = map(&file, geometry.file_bytes, path)?;
         let header = Header(&memory);
         agree(path, "cluster.name", &options.cluster, &header.cluster().unwrap_or_default())?;
         agree(path, "cluster.stars", &wanted.stars, &geometry.stars)?;
@@ -207,7 +213,9 @@ impl MappedStore {
         let mut store = Self {
             index,
             allocator,
+            gauges: Gauges::default(),
             growth: None,
+            key_heap_bytes: 0,
             marks: Allocator::new(geometry.marks_bytes),
             keys,
             limbo,
@@ -233,6 +241,7 @@ impl MappedStore {
         if !is_reserved {
             store.start_growth(huge_pages).map_err(failed("reserve space for", path))?;
         }
+        store.count_key_heap();
         store.finish_notes();
         store.build_catalogs();
         Ok((store, recovered))
@@ -271,6 +280,11 @@ impl fmt::Debug for MappedStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MappedStore").field("path", &self.path).field("usage", &self.usage()).finish_non_exhaustive()
     }
+}
+
+fn map(file: &fs::File, bytes: usize, path: &Path) -> Result<Arc<Memory>, OpenError> {
+    copy_on_write::warn_if_enabled(file, path);
+    Memory::writable(file, bytes).map(Arc::new).map_err(explain_mapping_error).map_err(failed("map", path))
 }
 
 /// Reserves all of an existing file, and returns whether there was enough memory.

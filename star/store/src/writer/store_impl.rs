@@ -1,6 +1,6 @@
 //! [`MappedStore`] as the [`Store`] that the protocols drive.
 
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
 use star_core::{
     Key, StarId, Time, Version,
@@ -19,6 +19,7 @@ use crate::{
     checksum,
     layout::WORD,
     notes::{Applying, Notes},
+    pins::PinTable,
 };
 
 /// How much of an expected object is asked for: its head, its key and a short value.
@@ -114,6 +115,14 @@ impl Store for MappedStore {
         self.fetch_if_evicted(key, by_client)
     }
 
+    fn fetch_range(&self, key: &Key, range: Range<usize>) -> Option<&[u8]> {
+        self.range_or_fetch(key, range)
+    }
+
+    fn has_older_readers(&self) -> bool {
+        PinTable::of_file(&self.geometry).has_older_reader(&*self.memory, &self.file)
+    }
+
     fn take_fetched(&mut self) -> Vec<Key> {
         self.finish_reads()
     }
@@ -142,6 +151,7 @@ impl Store for MappedStore {
     }
 
     fn reserve_ahead(&mut self, now: Time) -> bool {
+        self.update_gauges(now);
         (self.growth.is_none() || self.grow_ahead(now)) && !self.is_close_to_reserve()
     }
 

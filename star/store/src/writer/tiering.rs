@@ -14,6 +14,7 @@ use compact_str::CompactString;
 use star_core::{
     Clock, Key, StarId, Time, Version,
     collections::Map,
+    memory::{Budget, Consumer},
     note::Note,
     store::{Modified, NoSpace, Object, StoredEncoding, Summary},
 };
@@ -33,8 +34,13 @@ mod compaction;
 mod damaged_values;
 mod eviction;
 mod fetch;
+mod fetch_cache;
+mod in_flight;
 mod loans;
+mod probation;
+mod ranges;
 mod references;
+mod replaced;
 mod scrub;
 mod search;
 mod walk;
@@ -42,14 +48,23 @@ mod walk;
 pub(super) use append::LOG_RESERVE_BYTES;
 use compaction::Compaction;
 use damaged_values::Faults;
-use fetch::{FetchCache, InFlight, Purpose};
+use fetch_cache::FetchCache;
+use in_flight::{InFlight, Purpose};
 use loans::Loan;
+use probation::Probation;
+use ranges::Ranges;
+use replaced::ReplacedRun;
 use scrub::Scrubber;
 use search::Search;
 use walk::Walk;
 
 /// The time between two reviews of the disk's free space and of the value files.
 const REVIEW_EVERY: Duration = Duration::from_millis(100);
+
+/// Returns the most bytes of long reads in flight, and again of the cache. Short reads get a quarter of that, and the digests of blocks half.
+fn disk_read_bytes_max() -> usize {
+    (Budget::current().share(Consumer::DiskReads) as usize * 4 / 11).min(64 << 20)
+}
 
 /// The store's access to the value log.
 #[derive(Default)]
@@ -99,6 +114,9 @@ pub(super) struct Tiering {
     /// Values that were fetched from disk, but not loaded into the store.
     fetch_cache: FetchCache,
     in_flight: RefCell<InFlight>,
+    ranges: Ranges,
+    probation: Probation,
+    replaced: VecDeque<ReplacedRun>,
     next_review: Time,
     /// The progress of reloading evicted values after a start.
     warming: Option<Walk>,
@@ -204,6 +222,11 @@ impl Tiering {
         self.placed_bytes += bytes;
     }
 
+    /// Returns the bytes that reads from disk take on the heap.
+    pub(super) fn heap_bytes(&self) -> u64 {
+        (self.fetch_cache.heap_bytes() + self.ranges.heap_bytes() + self.in_flight.borrow().submitted_bytes()) as u64
+    }
+
     pub(super) fn has_hidden(&self) -> bool {
         self.hidden.get() > 0
     }
@@ -243,6 +266,9 @@ impl MappedStore {
     /// Does the background work of one turn. Returns whether it was time for a review.
     pub(super) fn maintain_values(&mut self, now: Time) -> bool {
         self.end_loans();
+        if !self.tiering.replaced.is_empty() {
+            self.evict_replaced();
+        }
         self.evict_if_low();
         self.warm_up();
         self.compact();
@@ -251,6 +277,7 @@ impl MappedStore {
         if is_due {
             self.tiering.next_review = now + REVIEW_EVERY;
             self.tiering.faults.expire(now);
+            self.tiering.fetch_cache.review();
             self.tiering.measure_disk();
             for file in self.tiering.files().map(ValueLog::take_lost).unwrap_or_default() {
                 self.found_lost(file);
@@ -417,6 +444,7 @@ impl MappedStore {
             self.tiering.remove_live(self.location_of(block), key.len());
             self.tiering.faults.clear(key);
             self.tiering.fetch_cache.remove(key);
+            self.tiering.ranges.remove(key);
         } else if self.is_evictable(block) {
             self.tiering.large_bytes = self.tiering.large_bytes.saturating_sub(block.shape.total() as u64);
             self.forget_copy(block);

@@ -6,4 +6,5 @@ mod eviction;
 mod full_disk;
 mod references;
 mod restart;
+mod scans;
 mod server;

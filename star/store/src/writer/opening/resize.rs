@@ -51,6 +51,7 @@ impl MappedStore {
         }
         pins::show_writer(&new.file, wanted);
         new.keys = mem::take(&mut self.keys);
+        new.key_heap_bytes = mem::take(&mut self.key_heap_bytes);
         new.catalogs = mem::take(&mut self.catalogs);
         new.objects = mem::take(&mut self.objects);
         Ok(new)

@@ -11,7 +11,7 @@ use std::{
 
 use star_core::Time;
 
-use super::{Disk, append::LOG_RESERVE_BYTES, fetch::Purpose, walk::Walk};
+use super::{Disk, Purpose, append::LOG_RESERVE_BYTES, walk::Walk};
 use crate::{journal::Job, writer::MappedStore};
 
 /// On a nearly full disk, a file is compacted once this fraction of it is garbage.

@@ -30,11 +30,16 @@ const PAGE_COST: usize = 1024;
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl MappedStore {
+    /// Returns the free bytes below which background eviction runs.
+    pub(super) fn low_watermark(&self) -> u64 {
+        self.allocator.limit_bytes() / FREE_DIVISOR
+    }
+
     /// Evicts in proportion to what was placed in this turn, if little memory is free.
     pub(super) fn evict_if_low(&mut self) {
         let placed_bytes = std::mem::take(&mut self.tiering.placed_bytes);
-        let is_low = self.allocator.free_bytes() < self.allocator.limit_bytes() / FREE_DIVISOR;
-        if is_low && self.evictable_bytes() > 0 {
+        let is_low = self.allocator.free_bytes() < self.low_watermark();
+        if is_low && self.evictable_bytes() > 0 && !self.evict_on_probation(self.low_watermark()) {
             // A value that is not on disk yet is evicted in a later turn.
             let _ = self.sweep(SWEPT_PER_PLACED * placed_bytes + PAGE_BYTES);
         }
@@ -51,6 +56,11 @@ impl MappedStore {
         let area = self.allocator.area_bytes();
         if !self.can_evict() || self.tiering.large_bytes + self.allocator.free_bytes() < bytes {
             return None;
+        }
+        while self.allocator.free_bytes() < free_bytes && self.evict_on_probation(self.allocator.free_bytes() + bytes) {
+            if let Some(offset) = allocate(&mut self.allocator) {
+                return Some(offset);
+            }
         }
         let end = self.tiering.back_hand + 2 * area / PAGE_BYTES as u64;
         let mut time_left = if self.disk_trouble().is_some() { Duration::ZERO } else { EVICTION_TIMEOUT };
@@ -111,60 +121,73 @@ impl MappedStore {
     fn hide_page(&mut self, page: usize) -> usize {
         let blocks = self.large_blocks(page);
         let pinned = self.limbo.pinned_by_live_readers(&self.memory, &self.file, &blocks);
-        let mut bytes = 0;
-        for block in blocks.into_iter().filter(|block| !pinned.contains(&block.at)) {
-            let Some((position, slot)) = self.slot_of(block).filter(|(_, slot)| slot.has_object() && !slot.is_dirty())
-            else {
-                continue;
-            };
-            if self.store_value(block).is_none() {
-                continue;
-            }
-            self.count_hidden();
-            // A reader may pin the block until the slot changes, and then reads its head in place. The scan of the pins begins with
-            // a fence: either it finds that pin, or the reader finds the changed slot and drops the pin.
-            Index::replace(&*self.memory, position, slot.without_object().with_dirty(true));
-            if self.limbo.is_pinned(&self.memory, block) {
-                Index::replace(&*self.memory, position, slot);
-                self.tiering.hidden.update(|hidden| hidden - 1);
-                continue;
-            }
-            block.mark(&self.memory, EVICTION_CANDIDATE);
-            bytes += block.shape.value_bytes();
-        }
-        bytes
+        let hidden = blocks.into_iter().filter(|block| !pinned.contains(&block.at) && self.hide(*block));
+        hidden.map(|block| block.shape.value_bytes()).sum()
     }
 
     /// Runs the back hand over a page: replaces each value that is still hidden with a stub. Returns their bytes.
     fn evict_page(&mut self, page: usize) -> Result<usize, Spot> {
-        let mut bytes = 0;
-        for block in self.large_blocks(page).into_iter().filter(|block| block.is_hidden()) {
-            let Some((position, _)) = self.slot_of(block) else { continue };
-            // The copy that the front hand wrote may have been found damaged since.
-            let Some(stored) = self.store_value(block) else { continue };
-            if self.tiering.files().is_some_and(|files| !files.is_written(stored.spot)) {
-                return Err(stored.spot);
-            }
-            let Ok(name) = str::from_utf8(self.key_of(block)) else { continue };
-            let key = Key::new(name);
-            let written = block.written(&self.memory);
-            let trailer = self.trailer_at(block).to_vec();
-            let shape = Shape::new(key.len(), Stored::BYTES + trailer.len())
-                .expect("a stub is shorter than the value that it replaces");
-            let in_area =
-                self.allocator.allocate_beyond_limit(shape.total()).map(|offset| self.geometry.area_at + offset);
-            // The area may be completely full, so the stub can fall back to the space for dirty marks.
-            let at = in_area.or_else(|| Some(self.geometry.marks_at + self.marks.allocate(shape.total())?));
-            let Some(at) = at else { continue };
-            let stub = Block::create(&self.memory, at, &key, block.told_encoding(), shape);
-            self.fill_stub(stub, &key, written, (stored, &trailer), if block.is_changing() { CHANGING } else { 0 });
-            Index::replace(&*self.memory, position, Slot::new(key.hash(), stub.at, false, true));
-            self.tiering.take_copy(block);
-            self.tiering.large_bytes = self.tiering.large_bytes.saturating_sub(block.shape.total() as u64);
-            self.tiering.evicted += 1;
-            self.free_block(block);
-            bytes += stored.value_bytes as usize;
+        self.large_blocks(page).into_iter().filter(|block| block.is_hidden()).map(|block| self.evict(block)).sum()
+    }
+
+    /// Evicts a value without regard to the clock. Returns false if it is pinned, dirty, or not on disk yet.
+    pub(super) fn evict_now(&mut self, block: Block) -> bool {
+        let is_written = |stored: &Stored| self.tiering.files().is_some_and(|files| files.is_written(stored.spot));
+        if self.rooms.holds(block.at) || !self.tiering.stored.get(&block.at).is_some_and(is_written) {
+            return false;
         }
-        Ok(bytes)
+        (block.is_hidden() || self.hide(block))
+            && Block::read(&self.memory, &self.geometry, block.at)
+                .is_some_and(|hidden| self.evict(hidden).is_ok_and(|bytes| bytes > 0))
+    }
+
+    /// Writes a clean value to disk, and hides it from readers of the mapped file. Returns false if it cannot, or if the value is pinned.
+    fn hide(&mut self, block: Block) -> bool {
+        let Some((position, slot)) = self.slot_of(block).filter(|(_, slot)| slot.has_object() && !slot.is_dirty())
+        else {
+            return false;
+        };
+        if self.store_value(block).is_none() {
+            return false;
+        }
+        self.count_hidden();
+        // A reader may pin the block until the slot changes, and then reads its head in place. The scan of the pins begins with
+        // a fence: either it finds that pin, or the reader finds the changed slot and drops the pin.
+        Index::replace(&*self.memory, position, slot.without_object().with_dirty(true));
+        if self.limbo.is_pinned(&self.memory, block) {
+            Index::replace(&*self.memory, position, slot);
+            self.tiering.hidden.update(|hidden| hidden - 1);
+            return false;
+        }
+        block.mark(&self.memory, EVICTION_CANDIDATE);
+        true
+    }
+
+    /// Replaces a hidden value with a stub. Returns its bytes, or 0 if it stays. Fails with its location if it is not on disk yet.
+    fn evict(&mut self, block: Block) -> Result<usize, Spot> {
+        let Some((position, _)) = self.slot_of(block) else { return Ok(0) };
+        // The copy that the front hand wrote may have been found damaged since.
+        let Some(stored) = self.store_value(block) else { return Ok(0) };
+        if self.tiering.files().is_some_and(|files| !files.is_written(stored.spot)) {
+            return Err(stored.spot);
+        }
+        let Ok(name) = str::from_utf8(self.key_of(block)) else { return Ok(0) };
+        let key = Key::new(name);
+        let written = block.written(&self.memory);
+        let trailer = self.trailer_at(block).to_vec();
+        let shape = Shape::new(key.len(), Stored::BYTES + trailer.len())
+            .expect("a stub is shorter than the value that it replaces");
+        let in_area = self.allocator.allocate_beyond_limit(shape.total()).map(|offset| self.geometry.area_at + offset);
+        // The area may be completely full, so the stub can fall back to the space for dirty marks.
+        let at = in_area.or_else(|| Some(self.geometry.marks_at + self.marks.allocate(shape.total())?));
+        let Some(at) = at else { return Ok(0) };
+        let stub = Block::create(&self.memory, at, &key, block.told_encoding(), shape);
+        self.fill_stub(stub, &key, written, (stored, &trailer), if block.is_changing() { CHANGING } else { 0 });
+        Index::replace(&*self.memory, position, Slot::new(key.hash(), stub.at, false, true));
+        self.tiering.take_copy(block);
+        self.tiering.large_bytes = self.tiering.large_bytes.saturating_sub(block.shape.total() as u64);
+        self.tiering.evicted += 1;
+        self.free_block(block);
+        Ok(stored.value_bytes as usize)
     }
 }

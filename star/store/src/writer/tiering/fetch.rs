@@ -1,22 +1,19 @@
 //! Reads evicted values from the value log on disk, and loads them back into memory or into a small cache: on demand, for compaction, and
 //! to warm up after a restart.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
-use star_core::{Key, Version, collections::Map, store::ValueFault};
+use star_core::{Key, Version, store::ValueFault};
 use tracing::warn;
 
-use super::{Disk, Tiering};
+use super::{Disk, Purpose, Tiering};
 use crate::{
     block::{Block, Shape},
     checksum,
     index::{Index, Slot},
-    journal::{Stored, ValueRead},
+    journal::{Stored, ValueRange, ValueRead},
     writer::MappedStore,
 };
-
-/// The most bytes of values that were fetched from disk but not loaded into the store.
-const FETCH_CACHE_BYTES: usize = 64 << 20;
 
 /// The most values that one turn loads from that cache.
 const CACHE_LOADS_MAX: usize = 16;
@@ -27,111 +24,37 @@ const WARM_UP_KEYS: usize = 64;
 /// The warm-up starts a read only while fewer bytes are in flight, because each read has a buffer on the heap.
 const WARM_UP_BYTES: u64 = 16 << 20;
 
-/// Compaction starts a read only while fewer reads and bytes are in flight. Clients' reads queue behind them.
-const BACKGROUND_READS_MAX: usize = 128;
-const BACKGROUND_BYTES_MAX: u64 = 4 << 20;
-
-/// Why a value is read. Each purpose includes the ones before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Purpose {
-    /// Compaction moves it.
-    Background,
-    /// The server needs its bytes once.
-    Server,
-    /// A client reads it, and may do so again.
-    Client,
-}
-
-/// The reads in flight, at most one for each key.
-#[derive(Debug, Default)]
-pub(super) struct InFlight {
-    reads: Map<Key, Pending>,
-    /// How many of them began in the background, and their bytes.
-    background_reads: usize,
-    background_bytes: u64,
-    /// Cached values that clients have read in this turn.
-    to_load: Vec<(Key, Version)>,
-}
-
-#[derive(Debug)]
-struct Pending {
-    purpose: Purpose,
-    stored: Stored,
-    began_in_background: bool,
-}
-
-/// A FIFO cache of fetched values, bounded by bytes.
-#[derive(Default)]
-pub(super) struct FetchCache {
-    values: Map<Key, (Version, Vec<u8>)>,
-    order: VecDeque<Key>,
-    bytes: usize,
-}
-
-impl FetchCache {
-    pub(super) fn get(&self, key: &Key, version: Version) -> Option<&[u8]> {
-        let (of, value) = self.values.get(key)?;
-        (*of == version).then_some(value)
-    }
-
-    /// Invalidates the value of an object that is gone. After a reset of its star, another object may get the same version.
-    pub(super) fn remove(&mut self, key: &Key) {
-        // The bytes stay until their turn in `order`. No object has version 0.
-        if let Some((version, _)) = self.values.get_mut(key) {
-            *version = Version(0);
-        }
-    }
-
-    /// Removes a value, and returns it.
-    fn take(&mut self, key: &Key, version: Version) -> Option<Vec<u8>> {
-        let (of, value) = self.values.get_mut(key).filter(|(of, _)| *of == version)?;
-        *of = Version(0);
-        self.bytes -= value.len();
-        Some(std::mem::take(value))
-    }
-
-    pub(super) fn put(&mut self, key: &Key, version: Version, value: Vec<u8>) {
-        self.bytes += value.len();
-        match self.values.insert(key.clone(), (version, value)) {
-            Some((_, before)) => self.bytes -= before.len(),
-            None => self.order.push_back(key.clone()),
-        }
-        while self.bytes > FETCH_CACHE_BYTES && self.order.len() > 1 {
-            let oldest = self.order.pop_front().and_then(|oldest| self.values.remove(&oldest));
-            self.bytes -= oldest.map_or(0, |(_, value)| value.len());
-        }
-    }
-}
-
 impl Tiering {
     pub(super) fn accepts_background_reads(&self) -> bool {
-        let in_flight = self.in_flight.borrow();
-        in_flight.background_reads < BACKGROUND_READS_MAX && in_flight.background_bytes < BACKGROUND_BYTES_MAX
+        self.in_flight.borrow().accepts_background_reads()
     }
 
     pub(super) fn is_reading_from(&self, files: &BTreeSet<u32>) -> bool {
-        self.in_flight.borrow().reads.values().any(|read| files.contains(&read.stored.spot.file))
+        self.in_flight.borrow().is_reading_from(files)
     }
 }
 
 impl MappedStore {
     /// Starts to read the disk copy of a block's value, unless the key is being read already.
     pub(super) fn read_value(&self, key: &Key, block: Block, stored: Stored, purpose: Purpose) {
+        self.start_read(key, block, stored, purpose, None);
+    }
+
+    /// Like [`Self::read_value`], for a range or for the whole value.
+    pub(super) fn start_read(
+        &self,
+        key: &Key,
+        block: Block,
+        stored: Stored,
+        purpose: Purpose,
+        range: Option<ValueRange>,
+    ) {
         let Disk::IoPool(io_pool) = &self.tiering.disk else { return };
+        let mut read = ValueRead::new(key.clone(), block.version(&self.memory), block.told_encoding(), stored);
+        read.range = range;
         let mut in_flight = self.tiering.in_flight.borrow_mut();
-        if let Some(pending) = in_flight.reads.get_mut(key) {
-            pending.purpose = pending.purpose.max(purpose);
-            return;
-        }
-        let began_in_background = purpose == Purpose::Background;
-        if began_in_background {
-            in_flight.background_reads += 1;
-            in_flight.background_bytes += u64::from(stored.value_bytes);
-        }
-        in_flight.reads.insert(key.clone(), Pending { purpose, stored, began_in_background });
-        let version = block.version(&self.memory);
-        let encoding = block.told_encoding();
-        io_pool.fetch(ValueRead::new(key.clone(), version, encoding, stored));
+        in_flight.add(read, purpose);
+        in_flight.submit(io_pool);
     }
 
     /// Has a cached value loaded at the end of the turn. Otherwise readers of the mapped file would not see it while it is cached.
@@ -149,7 +72,7 @@ impl MappedStore {
             if self.find(&key).is_some_and(|(.., block)| block.is_evicted())
                 && self.tiering.faults.of(&key).is_none()
                 && let Some(value) = self.tiering.fetch_cache.take(&key, version)
-                && self.load(&key, &value).is_none()
+                && !self.admit(&key, &value)
             {
                 self.tiering.fetch_cache.put(&key, version, value);
             }
@@ -158,22 +81,24 @@ impl MappedStore {
 
     /// Processes the reads that have ended. Returns the keys that the server waits for, and those that were repaired.
     pub(in crate::writer) fn finish_reads(&mut self) -> Vec<Key> {
+        self.tiering.ranges.end_turn();
+        self.tiering.probation.end_turn();
         if !self.tiering.in_flight.get_mut().to_load.is_empty() {
             self.load_from_cache();
         }
         let mut keys = std::mem::take(&mut self.tiering.repaired);
         let Disk::IoPool(io_pool) = &self.tiering.disk else { return keys };
-        for read in io_pool.take_fetched() {
-            let in_flight = self.tiering.in_flight.get_mut();
-            let Some(pending) = in_flight.reads.remove(&read.key) else { continue };
-            if pending.began_in_background {
-                in_flight.background_reads -= 1;
-                in_flight.background_bytes -= u64::from(pending.stored.value_bytes);
-            }
-            if pending.purpose > Purpose::Background {
-                keys.push(read.key.clone());
-            }
+        let reads = io_pool.take_fetched();
+        if reads.is_empty() {
+            return keys;
+        }
+        for read in reads {
+            let Some(pending) = self.tiering.in_flight.get_mut().remove(&read.key) else { continue };
+            keys.extend(pending.is_awaited.then(|| read.key.clone()));
             self.finish_read(read, pending.purpose);
+        }
+        if let Disk::IoPool(io_pool) = &self.tiering.disk {
+            self.tiering.in_flight.get_mut().submit(io_pool);
         }
         keys
     }
@@ -184,8 +109,10 @@ impl MappedStore {
         (now == stored && block.version(&self.memory) == version).then_some(block)
     }
 
-    fn finish_read(&mut self, read: ValueRead, purpose: Purpose) {
-        let ValueRead { key, version, stored, value, .. } = read;
+    /// `wanted` says why the whole value is needed, if it is.
+    fn finish_read(&mut self, read: ValueRead, wanted: Option<Purpose>) {
+        let ValueRead { key, version, stored, range, value, .. } = read;
+        let purpose = if range.is_some() { Purpose::Client } else { wanted.unwrap_or(Purpose::Server) };
         let Some(block) = self.block_of_read(&key, version, stored) else { return };
         let value = match value {
             Ok(value) => value,
@@ -206,11 +133,15 @@ impl MappedStore {
         if !block.is_evicted() {
             return;
         }
+        if let Some(range) = range {
+            self.tiering.ranges.add(&key, (version, stored), range, value);
+            return wanted.into_iter().for_each(|purpose| self.read_value(&key, block, stored, purpose));
+        }
         self.found_intact(&key);
         if self.tiering.compaction.empties(stored.spot.file) {
             self.rewrite_evicted(&key, block, &value);
         }
-        let is_loaded = purpose == Purpose::Client && self.load(&key, &value).is_some();
+        let is_loaded = purpose == Purpose::Client && self.admit(&key, &value);
         if purpose > Purpose::Background && !is_loaded {
             self.tiering.fetch_cache.put(&key, version, value);
         }
@@ -237,11 +168,11 @@ impl MappedStore {
 
     /// Loads evicted values after a start, while a quarter of the store is free.
     pub(super) fn warm_up(&mut self) {
-        let reads = &self.tiering.in_flight.get_mut().reads;
+        let reads = self.tiering.in_flight.get_mut();
         if self.tiering.warming.is_none() || reads.len() >= WARM_UP_KEYS / 2 {
             return;
         }
-        let mut bytes: u64 = reads.values().map(|read| u64::from(read.stored.value_bytes)).sum();
+        let mut bytes = reads.wanted_bytes();
         let spare_bytes = self.allocator.free_bytes().saturating_sub(self.allocator.limit_bytes() / 4);
         for _ in 0..WARM_UP_KEYS {
             if bytes >= spare_bytes.min(WARM_UP_BYTES) {

@@ -115,7 +115,7 @@ impl MappedStore {
         } else {
             self.insert(key, slot);
         }
-        self.objects += u64::from(self.star_keys(key).insert(key.as_str().into()));
+        self.add_key(key);
         self.add_to_catalog(key, block);
         self.notify(key, written.0, Some(block));
     }

@@ -1,0 +1,36 @@
+//! The sorted keys of each star, which are on the heap, and the memory that they take.
+
+use compact_str::CompactString;
+use star_core::Key;
+
+use super::MappedStore;
+
+/// A key's slot in a B-tree whose nodes are two thirds full. Shorter keys fit into it.
+const SLOT_BYTES: u64 = 40;
+
+fn heap_bytes(key: &str) -> u64 {
+    SLOT_BYTES + if key.len() > size_of::<CompactString>() { key.len().next_multiple_of(16) as u64 } else { 0 }
+}
+
+impl MappedStore {
+    /// Records that a key has an object.
+    pub(super) fn add_key(&mut self, key: &Key) {
+        if self.keys[usize::from(key.star(self.geometry.stars).0)].insert(CompactString::new(key.as_str())) {
+            self.objects += 1;
+            self.key_heap_bytes += heap_bytes(key.as_str());
+        }
+    }
+
+    /// Records that a key no longer has an object.
+    pub(super) fn remove_key(&mut self, key: &Key) {
+        if self.keys[usize::from(key.star(self.geometry.stars).0)].remove(key.as_str()) {
+            self.objects -= 1;
+            self.key_heap_bytes -= heap_bytes(key.as_str());
+        }
+    }
+
+    /// Counts the memory of keys that were set all at once.
+    pub(super) fn count_key_heap(&mut self) {
+        self.key_heap_bytes = self.keys.iter().flatten().map(|key| heap_bytes(key)).sum();
+    }
+}

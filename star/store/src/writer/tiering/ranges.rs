@@ -1,0 +1,142 @@
+//! Serves ranges of evicted values without loading them. Otherwise each short read of a slow download could cost a whole chunk.
+
+use std::{cell::Cell, collections::VecDeque, ops::Range, sync::Arc};
+
+use star_core::{Key, Version, collections::Map, store::Store};
+
+use super::Purpose;
+use crate::{
+    block::Block,
+    journal::{Stored, ValueRange},
+    writer::MappedStore,
+};
+
+/// A shorter value is always loaded.
+const VALUE_BYTES_MIN: usize = 256 << 10;
+
+/// What an entry takes beside its digests.
+const ENTRY_BYTES: usize = 200;
+
+#[derive(Debug, Default)]
+pub(super) struct Ranges {
+    /// The ranges that have arrived in this turn.
+    arrived: Map<Key, Arrived>,
+    /// The values whose blocks have known digests, and their keys, oldest first.
+    known: Map<Key, Known>,
+    order: VecDeque<Key>,
+    known_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Arrived {
+    version: Version,
+    offset: usize,
+    bytes: Vec<u8>,
+}
+
+#[derive(Debug)]
+struct Known {
+    /// The digest of the whole value.
+    digest: u64,
+    blocks: Arc<[u64]>,
+    /// The bytes that clients have requested since the value was last loaded.
+    requested_bytes: Cell<usize>,
+}
+
+impl Known {
+    fn heap_bytes(&self) -> usize {
+        ENTRY_BYTES + size_of_val(&*self.blocks)
+    }
+}
+
+impl Ranges {
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.known_bytes
+    }
+
+    /// Drops the ranges that have been served.
+    #[inline]
+    pub(super) fn end_turn(&mut self) {
+        if !self.arrived.is_empty() {
+            self.arrived.clear();
+        }
+    }
+
+    /// Drops the range of an object that is gone.
+    pub(super) fn remove(&mut self, key: &Key) {
+        self.arrived.remove(key);
+    }
+
+    /// Records the result of a read.
+    pub(super) fn add(&mut self, key: &Key, (version, stored): (Version, Stored), range: ValueRange, bytes: Vec<u8>) {
+        self.arrived.insert(key.clone(), Arrived { version, offset: range.offsets.start, bytes });
+        let Some(blocks) = range.digests.filter(|_| self.known(key, stored).is_none()) else { return };
+        let known = Known { digest: stored.digest, blocks, requested_bytes: Cell::new(0) };
+        self.known_bytes += known.heap_bytes();
+        match self.known.insert(key.clone(), known) {
+            Some(outdated) => self.known_bytes -= outdated.heap_bytes(),
+            None => self.order.push_back(key.clone()),
+        }
+        while self.known_bytes > super::disk_read_bytes_max() / 2
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.known_bytes -= self.known.remove(&oldest).map_or(0, |known| known.heap_bytes());
+        }
+    }
+
+    fn known(&self, key: &Key, stored: Stored) -> Option<&Known> {
+        self.known.get(key).filter(|known| known.digest == stored.digest)
+    }
+
+    fn get(&self, key: &Key, version: Version, range: &Range<usize>) -> Option<&[u8]> {
+        let arrived = self.arrived.get(key).filter(|arrived| arrived.version == version)?;
+        arrived.bytes.get(range.start.checked_sub(arrived.offset)?..range.end - arrived.offset)
+    }
+
+    /// Counts a request, and returns the blocks to read for it. `None` once more than the whole value was requested: it is popular.
+    fn request(&self, key: &Key, stored: Stored, wanted: &Range<usize>) -> Option<ValueRange> {
+        let value_bytes = stored.value_bytes as usize;
+        let Some(known) = self.known(key, stored) else { return Some(ValueRange::covering(wanted, value_bytes, None)) };
+        let requested_bytes = known.requested_bytes.take() + wanted.len();
+        (requested_bytes <= value_bytes).then(|| {
+            known.requested_bytes.set(requested_bytes);
+            ValueRange::covering(wanted, value_bytes, Some(Arc::clone(&known.blocks)))
+        })
+    }
+}
+
+impl MappedStore {
+    /// Implements [`Store::fetch_range`].
+    pub(in crate::writer) fn range_or_fetch(&self, key: &Key, range: Range<usize>) -> Option<&[u8]> {
+        if let Some((block, stored)) = self.stub_for_range(key, &range) {
+            if let Some(bytes) = self.tiering.ranges.get(key, block.version(&self.memory), &range) {
+                return Some(bytes);
+            }
+            if !self.has_spare_memory_for(stored.value_bytes as usize) {
+                if !self.tiering.in_flight.borrow_mut().wait_for(key) {
+                    self.start_read(
+                        key,
+                        block,
+                        stored,
+                        Purpose::Client,
+                        self.tiering.ranges.request(key, stored, &range),
+                    );
+                }
+                return None;
+            }
+        }
+        let is_available = self.fetch_if_evicted(key, true) == 0;
+        is_available.then(|| self.get(key).object.and_then(|object| object.data().get(range)).unwrap_or_default())
+    }
+
+    /// Returns the stub of a long, readable value that is only on disk, if `range` is at most half of it. An empty range requests a load.
+    fn stub_for_range(&self, key: &Key, range: &Range<usize>) -> Option<(Block, Stored)> {
+        if !self.tiering.has_evicted() || range.is_empty() || self.tiering.faults.of(key).is_some() {
+            return None;
+        }
+        let (block, stored) = self.disk_copy(key).filter(|(block, _)| block.is_evicted())?;
+        let value_bytes = stored.value_bytes as usize;
+        let is_part = value_bytes >= VALUE_BYTES_MIN && range.len() <= value_bytes / 2 && range.end <= value_bytes;
+        (is_part && self.tiering.fetch_cache.get(key, block.version(&self.memory)).is_none()).then_some((block, stored))
+    }
+}
