@@ -7,7 +7,7 @@ use star_control::{ClusterState, ServerRecord, View};
 use star_core::{
     ids::{Epoch, Incarnation, RequestId, ServerId},
     key::Key,
-    message::{Condition, ObjectRequest, Request, RequestBody, ResponseBody, WriteOptions},
+    message::{Condition, ObjectRequest, ReadPart, Request, RequestBody, ResponseBody, WriteOptions},
     object::Run,
     protocol::{Effect, Input, Protocol, TICK_MS, Token},
     store::{Encoding, MemoryStore, Store},
@@ -176,6 +176,40 @@ fn a_former_leader_does_not_delete_a_chunk_that_has_got_a_reference() {
         net.ask(0, ObjectRequest::PutChunk { key, run: run.id, index: 0, request_id }.with_value(VALUE));
         survives_a_late_delete(net, put(None, vec![run], Condition::Always))
     });
+}
+
+/// Writes an object of one chunk, lets `reader` read its runs, and replaces it. Returns whether the chunk still exists at that moment.
+fn keeps_replaced_chunk(net: &mut Net, run: u128, reader: Option<u16>) -> bool {
+    let (key, run, request_id) = (Key::new("k"), Run::new(run.into(), VALUE.len() as u64, 8), RequestId::Unnamed);
+    net.ask(1, ObjectRequest::PutChunk { key: key.clone(), run: run.id, index: 0, request_id }.with_value(VALUE));
+    net.ask(1, put(None, vec![run], Condition::Always));
+    if let Some(id) = reader {
+        let part = ReadPart::BytesOrRuns((..).into());
+        net.ask(id, ObjectRequest::Read { key: key.clone(), part, if_version: None }.into());
+    }
+    net.ask(1, put(None, Vec::new(), Condition::Always));
+    let read = net.ask(2, ObjectRequest::ReadChunk { key, run: run.id, index: 0, range: (..).into() }.into());
+    net.responses[&read].1 == VALUE
+}
+
+#[test]
+fn without_journals_a_replaced_chunk_stays_only_for_a_reader_at_any_member() {
+    for reader in [0, 2] {
+        check(ObjectBug::ReadersNotRecorded, |net| {
+            net.settle();
+            assert!(!keeps_replaced_chunk(net, 1, None));
+            keeps_replaced_chunk(net, 2, Some(reader))
+        });
+    }
+}
+
+#[test]
+fn a_replaced_chunk_stays_while_an_older_server_may_have_a_reader() {
+    let mut net = Net::new(None);
+    net.state.servers[2].level = 3;
+    net.elect(0);
+    net.settle();
+    assert!(keeps_replaced_chunk(&mut net, 1, None));
 }
 
 #[test]

@@ -10,6 +10,7 @@
 //! This file has the transitions between those states. `DESIGN/catch_up.md` explains why the copy is consistent, and why it ends.
 
 mod apply;
+mod large_parts;
 mod requests;
 mod source;
 mod times;
@@ -24,7 +25,7 @@ use star_core::{
     time::Time,
 };
 
-pub(crate) use self::{requests::Transfer, source::Question, write_limit::WriteLimits};
+pub(crate) use self::{large_parts::LargePartQueue, requests::Transfer, source::Question, write_limit::WriteLimits};
 use super::{
     config::{Bug, NodeConfig},
     context::Context,

@@ -55,6 +55,8 @@ pub struct NodeConfig {
     pub linger_from: usize,
     /// How many bytes of values a second a server takes over at most of stars that it comes into, all together; 0 for no limit.
     pub copy_bytes_per_second: u64,
+    /// The memory for the replies that a learner has requested, for all stars together. One reply may always exceed it.
+    pub catch_up_bytes_max: u64,
     /// How long nothing must have moved before a server says again what may have been lost.
     pub repair_after: Duration,
     /// How long a hold keeps chunks unless it is renewed.
@@ -99,6 +101,7 @@ impl NodeConfig {
             part_entries: 1024,
             linger_from: 8,
             copy_bytes_per_second: 128 << 20,
+            catch_up_bytes_max: 64 << 20,
             repair_after: Duration::from_millis(100),
             hold_ttl: Duration::from_secs(45),
             garbage_delay: Duration::from_secs(10),

@@ -15,6 +15,7 @@ use star_core::{
 };
 
 use super::{
+    catch_up::LargePartQueue,
     config::NodeConfig,
     invariants::Violation,
     journal::Journal,
@@ -65,6 +66,7 @@ pub(crate) struct Shared {
     pub(crate) slow: SlowLinks,
     /// How fast this server takes over objects.
     pub(crate) copy_pace: CopyPace,
+    pub(crate) large_parts: LargePartQueue,
     /// Requests with many parts.
     pub(crate) gathers: Gathers,
     /// Bytes of the responses that are being assembled from chunks.

@@ -5,6 +5,7 @@ mod assembly;
 mod bug;
 mod chunks;
 mod clock_wait;
+mod early_collection;
 mod expiry;
 mod requests;
 mod wall_clock;
@@ -23,8 +24,8 @@ use star_core::{
 
 pub use self::bug::ObjectBug;
 pub(crate) use self::{
-    assembly::Assembly, chunks::Collector, clock_wait::Arrived, expiry::Expiration, wall_clock::WallClock,
-    write_time::WriteClock,
+    assembly::Assembly, chunks::Collector, clock_wait::Arrived, early_collection::READER_REPORT, expiry::Expiration,
+    wall_clock::WallClock, write_time::WriteClock,
 };
 use crate::{
     context::Context,
@@ -79,6 +80,7 @@ impl Replica {
         std::mem::take(&mut self.postponed).into_iter().for_each(|read| self.read(cx, read));
         let was_refused = self.collector.record_shortages(cx.shared.counters.no_space);
         self.collector.review(cx.now, cx.store.catalog(self.star), cx.config.garbage_delay);
+        self.check_unknown_readers(cx);
         let last = self.log.last();
         if self.can_delete(cx) && last.0 - self.committed.0 < UNCOMMITTED_MAX {
             self.expire_due(cx);

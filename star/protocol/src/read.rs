@@ -19,7 +19,7 @@ use super::{
     config::{Bug, DirtyReads},
     context::Context,
     message::{Body, Message},
-    objects::{Expiration, ObjectBug},
+    objects::{Expiration, ObjectBug, READER_REPORT},
     replica::{Replica, Waiter},
 };
 
@@ -128,15 +128,8 @@ impl Replica {
         }
     }
 
-    /// Returns a read whose value is in memory. Any other waits for the disk or for a repair, or is refused.
-    pub(crate) fn wait_for_disk<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        read: Read,
-    ) -> Option<Read> {
-        if cx.store.missing_bytes(&read.key, true) == 0 {
-            return Some(read);
-        }
+    /// Has a read whose bytes are not in memory wait for the disk or for a repair, or refuses it.
+    pub(crate) fn wait_for_disk<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
         if cx.store.value_fault(&read.key).is_some() && self.dirty.contains_key(&read.key) {
             // The unreadable value is about to be replaced.
             self.read_dirty(cx, read);
@@ -145,7 +138,6 @@ impl Replica {
         } else {
             self.fetching.push(read);
         }
-        None
     }
 
     /// Starts the repair of a damaged value. Returns the refusal for a value that cannot be had.
@@ -182,6 +174,9 @@ impl Replica {
     ) {
         if !self.installed || !self.leads(cx.me()) {
             return; // The asker asks again.
+        }
+        if read == READER_REPORT {
+            return self.record_reader(cx, key);
         }
         match self.expire_if_due(cx, key) {
             Expiration::NotDue => {}

@@ -358,6 +358,7 @@ impl Replica {
 
     /// The end of a turn: says once what the turn's inputs gave cause to say.
     pub(crate) fn end_turn<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        self.collect_released(cx);
         self.reserve_memory(cx);
         if self.peers_support_batches {
             self.add_to_ring_batch(cx);

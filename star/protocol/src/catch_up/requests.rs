@@ -5,13 +5,16 @@ use star_core::{
     ids::{Seq, ServerId},
     object::is_internal,
     protocol::Effects,
-    replication::catch_up::Since,
+    replication::{catch_up::Since, retransmit::retransmit_timeout},
     store::Store,
 };
 
-use super::write_limit::WriteBudget;
+use super::{
+    large_parts::{Ask, LargePart, allowed_bytes},
+    write_limit::WriteBudget,
+};
 use crate::{
-    config::Bug,
+    config::{Bug, NodeConfig},
     context::Context,
     disk_space::Skipped,
     kept,
@@ -35,12 +38,15 @@ pub(crate) struct Transfer {
     /// Whether changes did not fit into the store. The scan then continues alone, because it may remove outdated objects.
     lacks_memory: bool,
     budget: WriteBudget,
+    /// Set if the part of the request in flight has a value that needs a place in the queue.
+    large_part: Option<LargePart>,
 }
 
 impl Transfer {
     /// Adapts to a new view, in which this server may be a learner.
     pub(super) fn on_view(&mut self, is_learner: bool) {
         self.asks_leader = false;
+        self.large_part = None;
         if !is_learner {
             self.budget = WriteBudget::default();
         }
@@ -50,11 +56,32 @@ impl Transfer {
 impl Replica {
     /// Sends the next request, unless an answer is still to be expected.
     pub(crate) fn tend_catch_up<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        if self.catch_up.is_due(cx.now, cx.config.repair_after)
-            && self.lacks_objects(cx.me())
-            && !self.awaits_space(cx.me(), cx.store)
-        {
+        if self.lacks_objects(cx.me()) && !self.awaits_space(cx.me(), cx.store) && self.is_request_due(cx) {
             self.request_next(cx);
+        }
+    }
+
+    /// Returns whether a request must be sent now. That of a large part waits for its turn, and has a longer timeout.
+    fn is_request_due<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) -> bool {
+        let NodeConfig { repair_after, catch_up_bytes_max, .. } = *cx.config;
+        let Some(part) = self.transfer.large_part.as_mut().filter(|_| !self.catch_up.is_behind) else {
+            return self.catch_up.is_due(cx.now, repair_after);
+        };
+        let timeout = retransmit_timeout(repair_after, part.requests.saturating_sub(1), part.value_bytes);
+        let is_due = cx.shared.large_parts.poll(self.star, part.value_bytes.into(), cx.now, catch_up_bytes_max)
+            && part.requested_at.is_none_or(|at| cx.now.since(at) >= timeout);
+        if is_due {
+            part.requested_at = Some(cx.now);
+            part.requests += 1;
+        }
+        is_due
+    }
+
+    /// Handles a source that has refused a part, because one of its values has `value_bytes`.
+    fn on_part_refused<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, value_bytes: u32) {
+        if self.transfer.large_part.is_none_or(|part| part.value_bytes < value_bytes) {
+            self.transfer.large_part = Some(LargePart { value_bytes, requested_at: None, requests: 0 });
+            self.tend_catch_up(cx);
         }
     }
 
@@ -129,6 +156,13 @@ impl Replica {
             }
             _ => Vec::new(),
         };
+        let value_bytes = match self.transfer.large_part {
+            // Writes wait for a joining member, so it must not wait for another star.
+            _ if self.catch_up.is_behind => 0,
+            Some(LargePart { value_bytes, requested_at: Some(_), .. }) => value_bytes,
+            _ => allowed_bytes(cx.config),
+        };
+        let ask = Ask { number: ask, value_bytes, is_refusal: false }.encode();
         self.send(cx, source, Body::CatchUp { ask, since, kept });
     }
 
@@ -145,7 +179,7 @@ impl Replica {
 
     /// Returns the request with this number, unless the catch-up has moved on since. An answer is valid only at its request's position.
     fn open_request(&self, me: ServerId, ask: u64) -> Option<Since> {
-        let request = self.catch_up.request(ask).filter(|_| self.lacks_objects(me)).cloned();
+        let request = self.catch_up.request(Ask::decode(ask).number).filter(|_| self.lacks_objects(me)).cloned();
         request.clone().filter(|_| request == self.catch_up.since || request == self.follow_request())
     }
 
@@ -160,7 +194,9 @@ impl Replica {
         if self.open_request(cx.me(), ask).is_none() {
             return;
         }
-        if from == self.view.leader {
+        if let Ask { value_bytes, is_refusal: true, .. } = Ask::decode(ask) {
+            self.on_part_refused(cx, value_bytes);
+        } else if from == self.view.leader {
             self.forget_order(cx);
             self.ask_for_changes(cx);
         } else if !std::mem::replace(&mut self.transfer.asks_leader, true) {
@@ -177,6 +213,9 @@ impl Replica {
         values: &Bytes,
     ) {
         let Some(request) = self.open_request(cx.me(), ask) else { return };
+        if self.transfer.large_part.take().is_some() {
+            cx.shared.large_parts.leave(self.star);
+        }
         let committed = changes.committed;
         if self.has_recorded_beyond(committed) && !cx.config.has_bug(Bug::OlderSourceTaken) {
             return; // The source has yet to apply what clients may know from here. It is asked again.

@@ -8,10 +8,10 @@ use star_core::{
     object::{OBJECTS_LEVEL, TIMES_LEVEL, Trailer},
     protocol::Effects,
     replication::catch_up::Since,
-    store::{Store, StoredEncoding, Summary, ValueFault},
+    store::{Modified, Store, StoredEncoding, Summary, ValueFault},
 };
 
-use super::{PLACEHOLDER_BYTES, times, write_limit::RETAINED_PARTS};
+use super::{PLACEHOLDER_BYTES, large_parts::Ask, times, write_limit::RETAINED_PARTS};
 use crate::{
     config::NodeConfig,
     context::Context,
@@ -44,11 +44,16 @@ struct Part {
     damaged: Vec<Key>,
     /// Damaged keys that could not be repaired. They are sent without their values, so that the copy can end.
     unrepaired: Set<Key>,
+    /// The longest value that the asker accepts; 0 for any.
+    allowed_bytes: usize,
+    /// The length of a longer value that the part would have.
+    refused_bytes: Option<usize>,
 }
 
 impl Part {
     fn is_full(&self, config: &NodeConfig) -> bool {
-        self.values.len() + self.missing_bytes >= config.part_bytes
+        self.refused_bytes.is_some()
+            || self.values.len() + self.missing_bytes >= config.part_bytes
             || self.objects.len().max(self.remembered.len()) >= config.part_entries
     }
 
@@ -73,6 +78,11 @@ impl Part {
             self.objects[*place].seq = seq;
             return;
         }
+        let value_bytes = store.header_of(key).map_or(0, |header| header.value_bytes);
+        if self.allowed_bytes > 0 && value_bytes > self.allowed_bytes {
+            self.refused_bytes = Some(value_bytes);
+            return;
+        }
         // The part has the same keys once their values are there.
         let missing_bytes = store.missing_bytes(key, false);
         let is_damaged = missing_bytes > 0 && store.value_fault(key) == Some(ValueFault::Damaged);
@@ -84,6 +94,8 @@ impl Part {
             None
         } else {
             store.get(key).object.map(|object| {
+                // The times follow the last value, and must not move a long one.
+                self.values.reserve(object.value.len() + (self.objects.len() + 1) * Modified::BYTES);
                 self.values.extend_from_slice(object.value);
                 let value_bytes = object.value.len() as u32;
                 ChangedObject { version: object.version, encoding: object.encoding, value_bytes, is_kept: false }
@@ -125,7 +137,7 @@ impl Replica {
             return; // It would serve chunks as objects, and could not decode the rest.
         }
         let unrepaired = if level >= 1 { self.value_repairs.failed() } else { Set::default() };
-        let mut part = Part { unrepaired, ..Part::default() };
+        let mut part = Part { unrepaired, allowed_bytes: Ask::decode(ask).value_bytes as usize, ..Part::default() };
         self.questions.retain(|question| question.from != from);
         let question = Question { from, ask, since: since.clone(), kept: kept.to_vec() };
         let next = match since {
@@ -143,6 +155,10 @@ impl Replica {
             // Which objects were changed since then is forgotten here.
             Since::Writes { .. } => return self.send(cx, from, Body::TooOld { ask }),
         };
+        if let Some(value_bytes) = part.refused_bytes {
+            let ask = Ask { value_bytes: value_bytes as u32, is_refusal: true, ..Ask::decode(ask) }.encode();
+            return self.send(cx, from, Body::TooOld { ask });
+        }
         if part.missing_bytes > 0 {
             part.damaged.iter().for_each(|key| drop(self.repair_value(cx, key)));
             return self.questions.push(question);

@@ -63,6 +63,7 @@ impl Replica {
         }
         let range = match part {
             ReadPart::BytesOrRuns(_) if !runs.is_empty() => {
+                self.record_reader(cx, &read.key);
                 return cx.answer(read.asker, &ObjectResponse::Runs(info, runs).into(), &[]);
             }
             ReadPart::Bytes(range) | ReadPart::BytesOrRuns(range) => range.within(info.size),
@@ -71,11 +72,13 @@ impl Replica {
         if !runs.is_empty() {
             return self.begin_assembly(cx, read, (info, runs), range);
         }
-        let Some(read) = self.wait_for_disk(cx, read) else { return };
-        let data = cx.store.get(&read.key).object.map_or(&[][..], |object| object.data());
-        let (body, bytes) = match data.get(range.start as usize..range.end as usize) {
-            Some(bytes) => (response(read.kind, info, range.start), bytes),
-            None => (ResponseBody::error(ErrorCode::Internal, "the object is shorter than its recorded size"), &[][..]),
+        let Some(bytes) = cx.store.fetch_range(&read.key, range.start as usize..range.end as usize) else {
+            return self.wait_for_disk(cx, read);
+        };
+        let (body, bytes) = if bytes.len() as u64 == range.end - range.start {
+            (response(read.kind, info, range.start), bytes)
+        } else {
+            (ResponseBody::error(ErrorCode::Internal, "the object is shorter than its recorded size"), &[][..])
         };
         read.asker.answer(cx.effects, &mut cx.shared.gathers, &body, bytes);
     }

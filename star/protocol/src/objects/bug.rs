@@ -42,6 +42,8 @@ pub enum ObjectBug {
     TimesNotCopied,
     /// An origin ignores the times of other origins' writes.
     EarlierTimesIgnored,
+    /// Chunks are collected at once although a reader has just got their runs.
+    ReadersNotRecorded,
 }
 
 impl ObjectBug {

@@ -19,7 +19,7 @@ use star_core::{
     time::Time,
 };
 
-use super::{ObjectBug, trailer_of};
+use super::{ObjectBug, early_collection::RecentReaders, trailer_of};
 use crate::{
     context::Context,
     message::{Message, Operation, WriteHead},
@@ -38,6 +38,9 @@ pub(crate) struct Collector {
     unreferenced_since: BTreeMap<RunId, Time>,
     /// Those whose delay had passed at the last review.
     due: Vec<RunId>,
+    /// Runs that need no delay, because they have no readers.
+    pub(super) unread: Vec<RunId>,
+    pub(super) readers: RecentReaders,
     next_review: Time,
     /// [`star_core::status::Counters::no_space`] at the last tick.
     shortages: u64,
@@ -54,6 +57,8 @@ impl Collector {
             return;
         }
         self.next_review = now + delay / REVIEWS_PER_DELAY;
+        self.readers.expire(now, delay);
+        self.unread.retain(|run| catalog.garbage().contains(run));
         let since = |run: &RunId| (*run, self.unreferenced_since.get(run).copied().unwrap_or(now));
         self.unreferenced_since = catalog.garbage().iter().map(since).collect();
         let due = self.unreferenced_since.iter().filter(|(_, since)| now.since(**since) >= delay);
@@ -125,15 +130,16 @@ impl Replica {
         }
         let referenced = self.uncommitted_references(cx);
         let mut keys = Vec::new();
-        while keys.len() < DELETES_PER_TICK
-            && let Some(run) = self.collector.due.pop()
-        {
+        while keys.len() < DELETES_PER_TICK {
+            let Collector { unread, due, .. } = &mut self.collector;
+            let queue = if unread.is_empty() { due } else { unread };
+            let Some(run) = queue.pop() else { break };
             if garbage.contains(&run) && !referenced.contains(&run) {
                 cx.store.list(self.star, &run.chunk_prefix(), None, &mut |key| {
                     keys.extend(Some(Key::new(key)).filter(|key| !self.dirty.contains_key(key)));
                     keys.len() < DELETES_PER_TICK
                 });
-                self.collector.due.extend((keys.len() == DELETES_PER_TICK).then_some(run));
+                queue.extend((keys.len() == DELETES_PER_TICK).then_some(run));
             }
         }
         for key in keys {

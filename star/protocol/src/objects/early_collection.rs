@@ -1,0 +1,126 @@
+//! Without journals, collects the chunks of a replaced object at once if no reader can need them. With journals, the store evicts them.
+//!
+//! A stream takes its hold only after 2 s. Until then the leader knows of it because a member has served the object's runs, and has told
+//! the leader. That message precedes the member's ack of any later write. If it is lost, the stream fails with `REPLACED`.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use star_core::{
+    ids::Epoch,
+    key::Key,
+    object::{RunId, TIMES_LEVEL, Trailer},
+    protocol::Effects,
+    store::Store,
+    time::Time,
+};
+
+use super::ObjectBug;
+use crate::{
+    context::Context,
+    message::{Body, Message},
+    replica::Replica,
+};
+
+/// The number in a [`Body::Read`] that reports a reader, and expects no answer. An empty key stands for readers of any object.
+pub(crate) const READER_REPORT: u64 = 0;
+
+/// A member repeats a report after this fraction of the delay of the garbage collection.
+const REPORTS_PER_DELAY: u32 = 10;
+
+#[derive(Debug, Default)]
+pub(crate) struct RecentReaders {
+    /// When a reader of each run was last recorded.
+    runs: BTreeMap<RunId, Time>,
+    /// The same for readers of unknown runs.
+    unknown: Option<Time>,
+    epoch: Epoch,
+    /// The number of the catalog's released runs that were considered.
+    seen_releases: u64,
+    next_check: Time,
+}
+
+impl RecentReaders {
+    pub(super) fn expire(&mut self, now: Time, delay: Duration) {
+        self.runs.retain(|_, at| now.since(*at) < delay);
+        self.unknown.take_if(|at| now.since(*at) >= delay);
+    }
+
+    fn may_read(&self, run: RunId) -> bool {
+        self.unknown.is_some() || self.runs.contains_key(&run)
+    }
+}
+
+/// Whether all members report their readers.
+fn is_enabled<S: Store, E: Effects<Message>>(cx: &Context<'_, S, E>) -> bool {
+    cx.shared.cluster.as_ref().is_some_and(|cluster| !cluster.relies_on_journals() && cluster.level() >= TIMES_LEVEL)
+}
+
+impl Replica {
+    /// Records that a client has got the runs of a key's object, here or at a member that has reported it.
+    pub(crate) fn record_reader<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, key: &Key) {
+        if !is_enabled(cx) || cx.config.has_bug(ObjectBug::ReadersNotRecorded) {
+            return;
+        }
+        let leads = self.leads(cx.me());
+        let interval = cx.config.garbage_delay / REPORTS_PER_DELAY;
+        let is_due = |at: Option<Time>| leads || at.is_none_or(|at| cx.now.since(at) >= interval);
+        let readers = &mut self.collector.readers;
+        let runs = cx.store.header_of(key).and_then(|header| header.trailer.map(Trailer::runs)).unwrap_or_default();
+        if key.is_empty() && is_due(readers.unknown) {
+            readers.unknown = Some(cx.now);
+        } else if runs.iter().any(|run| is_due(readers.runs.get(&run.id).copied())) {
+            readers.runs.extend(runs.iter().map(|run| (run.id, cx.now)));
+        } else {
+            return;
+        }
+        if !leads {
+            self.send(cx, self.view.leader, Body::Read { read: READER_REPORT, key: key.clone() });
+        }
+    }
+
+    /// Records the readers that nobody reports: those of an earlier view, and those of release 0.1.2 that read the mapped store.
+    pub(super) fn check_unknown_readers<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        let readers = &mut self.collector.readers;
+        let is_new_view = std::mem::replace(&mut readers.epoch, self.view.epoch) != self.view.epoch;
+        if cx.store.catalog(self.star).internal_keys() == 0 || !is_enabled(cx) || !self.serves(cx.me()) {
+            return;
+        }
+        let readers = &mut self.collector.readers;
+        if is_new_view || cx.now >= readers.next_check {
+            readers.next_check = cx.now + cx.config.garbage_delay / REPORTS_PER_DELAY.pow(2);
+            if is_new_view || cx.store.has_older_readers() {
+                self.record_reader(cx, &Key::new(""));
+            }
+        }
+    }
+
+    /// At the end of a turn: starts to delete the runs that have lost their last reference in it.
+    #[inline]
+    pub(crate) fn collect_released<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        if cx.store.catalog(self.star).release_count() != self.collector.readers.seen_releases {
+            self.collect_unread(cx);
+        }
+    }
+
+    #[cold]
+    fn collect_unread<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        let seen =
+            std::mem::replace(&mut self.collector.readers.seen_releases, cx.store.catalog(self.star).release_count());
+        if !is_enabled(cx) || !self.can_delete(cx) {
+            return;
+        }
+        self.collector.readers.next_check = Time::ZERO;
+        self.check_unknown_readers(cx);
+        let collector = &mut self.collector;
+        collector
+            .unread
+            .extend(cx.store.catalog(self.star).released_after(seen).filter(|run| !collector.readers.may_read(*run)));
+        let last = self.log.last();
+        if !self.collector.unread.is_empty() && last.0 - self.committed.0 < super::UNCOMMITTED_MAX {
+            self.collect_chunks(cx, false);
+        }
+        if self.log.last() > last {
+            self.advance(cx);
+        }
+    }
+}
