@@ -19,6 +19,7 @@ package_of() {
         ip) echo iproute2 ;;
         dpipe) echo vdeplug ;;
         wirefilter) echo vde-wirefilter ;;
+        mkfs.btrfs) echo btrfs-progs ;;
         mkfs.ext4) echo e2fsprogs ;;
         systemd-analyze) echo systemd ;;
         c++) echo g++ ;;

@@ -49,6 +49,12 @@ s3_tests() {
     MODEL_SEEDS="1000..$((1000 + 20 * scale))" scripts/python.sh test "$target/debug/star" "$@"
 }
 
+# They measure latencies, so they take the optimized program.
+s3_memory_tests() {
+    scripts/need.sh mkfs.btrfs && "$cargo" build --quiet --release || return
+    scripts/python.sh test "$target/release/star" -m soak -k test_memory_budget --capture=no
+}
+
 # One line for each step: its name, and its command.
 steps() {
     local mode servers sync when
@@ -88,6 +94,7 @@ sanitize submake sanitize
 s3/model s3_tests -k agrees_with_the_model
 s3/planted s3_tests -k a_planted_bug_is_found
 s3/versions s3_tests -m soak -k behind_many_versions
+s3/memory s3_memory_tests
 python python_libraries
 dist/build submake dist DIST_DIR=${DIST_DIR:-dist}
 dist/test submake test-dist DIST_DIR=${DIST_DIR:-dist}

@@ -212,6 +212,7 @@ fn options(server: &ServerInfo, servers: &[ServerInfo], replicas: Option<usize>,
         lease: LeaseConfig::default(),
         allows_faults: false,
         records_metrics: true,
+        memory_bytes_max: 0,
     }
 }
 

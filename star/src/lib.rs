@@ -29,8 +29,8 @@ pub use star_client as client;
 pub use star_client::{
     Attributes, BlockingClient, BlockingReader, BlockingWriter, ByteRange, Capacity, CasOutcome, ClientError,
     ClientOptions, Condition, Credentials, Encoding, ErrorCode, Event, Expiry, Failure, ListEntry, Listing,
-    NetworkError, Notice, Object, ObjectInfo, ObjectReader, ObjectRef, ObjectWriter, Options, Page, Room, Staged,
-    StarClient, Subscription, Transport, Value, Version, WriteOptions,
+    NetworkError, Notice, Object, ObjectInfo, ObjectReader, ObjectRef, ObjectWriter, Options, Page, Room, Spool,
+    SpoolingWriter, Staged, StarClient, Subscription, Transport, Value, Version, WriteOptions,
 };
 pub use star_host::ControlOptions;
 pub use star_protocol as protocol;

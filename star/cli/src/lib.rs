@@ -20,6 +20,7 @@ mod help;
 mod interrupt;
 mod judgement;
 mod laboratory;
+mod memory;
 pub mod names;
 pub mod output;
 pub mod processes;
@@ -32,10 +33,14 @@ use std::process::ExitCode;
 
 pub use commands::{completions::CompletionsArgs, man::ManArgs};
 pub use judgement::Judgement;
+#[doc(hidden)]
+pub use memory::Allocator;
 pub use star_core::signals;
 
 /// Does what the command line says, and prints what was wrong.
 pub fn main() -> ExitCode {
+    // A write beyond `ulimit -f` then fails with an error, instead of killing the process.
+    let _ = signal_hook::flag::register(signal_hook::consts::SIGXFSZ, std::sync::Arc::default());
     let (json, ended) = if laboratory::is_asked_for_help() {
         (false, laboratory::run())
     } else {

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: star_cli::Allocator = star_cli::Allocator;
 
 fn main() -> ExitCode {
     star_cli::main()

@@ -31,7 +31,9 @@ pub fn load_with(args: &GlobalArgs, own: &[(String, String)]) -> Result<Config, 
 /// The configuration, with what people should know of where its files are.
 pub fn locate(args: &GlobalArgs, own: &[(String, String)]) -> Result<Located, ConfigError> {
     let overrides: Vec<_> = overrides(args).chain(own.iter().cloned()).collect();
-    Config::locate(file(args).as_deref(), variables(), &overrides)
+    let located = Config::locate(file(args).as_deref(), variables(), &overrides)?;
+    crate::memory::apply_budget(&located.config);
+    Ok(located)
 }
 
 /// The configuration with its relative paths as they are written, and warnings about it.

@@ -54,7 +54,7 @@ pub use list::{Listing, Page};
 use mapped::MappedRead;
 pub use mapped::ObjectRef;
 use names::{Names, Ticket};
-pub use objects::{ObjectReader, ObjectWriter, Staged};
+pub use objects::{ObjectReader, ObjectWriter, Spool, SpoolingWriter, Staged};
 pub use options::{Options, Transport};
 pub use room::Room;
 use servers::Servers;

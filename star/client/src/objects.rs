@@ -3,10 +3,14 @@
 mod fence;
 mod hold;
 mod no_space;
+mod pieces;
 mod reader;
 mod reserve;
+mod spool;
+mod spooling_writer;
 mod staged;
 mod upload;
+mod window;
 mod writer;
 
 use bytes::Bytes;
@@ -22,7 +26,9 @@ use tokio::task::JoinSet;
 
 pub(crate) use self::no_space::RetryQueue;
 use self::upload::Upload;
-pub use self::{reader::ObjectReader, staged::Staged, writer::ObjectWriter};
+pub use self::{
+    reader::ObjectReader, spool::Spool, spooling_writer::SpoolingWriter, staged::Staged, writer::ObjectWriter,
+};
 use crate::{CasOutcome, ClientError, Object, StarClient, mapped::MappedRead, outcome};
 
 /// How often a read of a whole object starts again because the object was replaced meanwhile.

@@ -1,5 +1,7 @@
 //! Accepts and serves HTTP/1 connections, for the gateway and for the admin port of the program `star`. It is not part of the API.
 
+mod fair_socket;
+
 use std::{
     convert::Infallible,
     error::Error,
@@ -25,6 +27,9 @@ use tokio::{
 };
 use tokio_io_timeout::TimeoutWriter;
 use tracing::warn;
+
+use self::fair_socket::FairSocket;
+pub(crate) use self::fair_socket::buffer_bytes;
 
 /// A listener with a limit on its open connections. Further connections wait in the backlog.
 #[derive(Debug)]
@@ -71,7 +76,7 @@ impl Acceptor {
 /// Registers a socket with this thread's runtime. A write fails when it makes no progress for `write_timeout`.
 pub fn register(socket: TcpStream, write_timeout: Duration) -> io::Result<impl AsyncRead + AsyncWrite + Unpin> {
     socket.set_nodelay(true)?;
-    let mut stream = TimeoutWriter::new(tokio::net::TcpStream::from_std(socket)?);
+    let mut stream = TimeoutWriter::new(FairSocket::new(tokio::net::TcpStream::from_std(socket)?));
     stream.set_timeout(Some(write_timeout));
     Ok(Box::pin(stream))
 }

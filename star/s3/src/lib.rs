@@ -61,6 +61,8 @@ pub struct Settings {
     pub idle_timeout: Duration,
     /// The length of a day in lifecycle rules. Only tests shorten it.
     pub lifecycle_day: Duration,
+    /// A directory on a disk, for the incomplete chunks of uploads that get no memory. `None` is that for temporary files.
+    pub spool_directory: Option<PathBuf>,
     /// Where requests are counted and timed, if at all.
     pub metrics: Option<Arc<Metrics>>,
 }
@@ -75,6 +77,7 @@ impl Default for Settings {
             fast_etags: false,
             idle_timeout: Duration::from_secs(60),
             lifecycle_day: Duration::from_millis(http::text::DAY_MS),
+            spool_directory: None,
             metrics: None,
         }
     }

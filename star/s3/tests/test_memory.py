@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 import hashlib
-from pathlib import Path
 
 import pytest
 from buckets import Bucket
-from checks import KIB, MIB, data
+from checks import MIB, data
 from forms import form, signed_fields
 from gateway import Gateway
+from memory_limit import heap_bytes
 from raw_http import Connection
 from signer import SIGNED_CHUNKS, Signer, sha256
 
 SIZE = 128 * MIB
-
-
-def private_bytes(gateway: Gateway) -> int:
-    """Returns the resident memory of the process, without the mapped store."""
-    return int(Path(f"/proc/{gateway.pid}/status").read_text().split("RssAnon:")[1].split()[0]) * KIB
 
 
 @pytest.mark.parametrize("kind", ["chunk", "form"])
@@ -30,11 +25,11 @@ def test_a_large_body_is_streamed(gateway: Gateway, bucket: Bucket, kind: str) -
             request = Signer(fresh).chunked(f"/{bucket.name}/k", [body], SIGNED_CHUNKS)
         else:
             request = form(fresh, bucket, signed_fields(bucket, "k"), body)
-        limit = private_bytes(fresh) + SIZE // 2
+        limit = heap_bytes(fresh.pid) + SIZE // 2
         connection.write(request.head())
         for start in range(0, SIZE, MIB):
             connection.write(request.body[start : start + MIB])
-            assert private_bytes(fresh) < limit
+            assert heap_bytes(fresh.pid) < limit
         assert bucket.keys() == []
         connection.write(request.body[SIZE:])
         assert connection.response().status in (200, 204)
@@ -42,6 +37,6 @@ def test_a_large_body_is_streamed(gateway: Gateway, bucket: Bucket, kind: str) -
         received = hashlib.sha256()
         for piece in fresh.client().get_object(Bucket=bucket.name, Key="k")["Body"].iter_chunks(MIB):
             received.update(piece)
-            assert private_bytes(fresh) < limit
+            assert heap_bytes(fresh.pid) < limit
         assert received.hexdigest() == sha256(body)
     bucket.delete("k")

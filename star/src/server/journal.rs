@@ -27,6 +27,17 @@ const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// With `sync = "soon"`, the longest delay before an acknowledged write is synced.
 const SOON_SYNC_DELAY: Duration = Duration::from_millis(100);
 
+/// Warns if the limit on file sizes may be too low for the journal.
+pub(super) fn warn_of_file_size_limit() {
+    if let Some(bytes) = rustix::process::getrlimit(rustix::process::Resource::Fsize).current {
+        warn!(
+            "files may have at most {} MiB, and the server stops if its journal needs a longer one. Raise `ulimit -f` unless that is \
+             above 128 MiB, and above the size of a star's keys and small values",
+            bytes >> 20
+        );
+    }
+}
+
 /// A protocol node with its data loaded, and the recovery results that its agent needs.
 pub(super) struct OpenedNode {
     pub(super) node: Node,

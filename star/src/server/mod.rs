@@ -55,7 +55,11 @@ impl StarServer {
 
     /// Starts a server on a socket from [`ServerOptions::bind`] or [`star_core::server::bind`].
     pub fn start_on(listener: TcpListener, options: ServerOptions) -> Result<Self, StartError> {
+        star_core::memory::Budget::configure(options.memory_bytes_max);
         let bound = listener.local_addr().map_err(HostError::from)?;
+        if options.journal.is_some() {
+            journal::warn_of_file_size_limit();
+        }
         let keys = ServerKeys::load(&options)?;
         let security = Arc::clone(&keys.security);
         let access = PlaneAccess::new(Credentials::server(&security), options.redis_files.clone());

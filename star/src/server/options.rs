@@ -90,6 +90,8 @@ pub struct ServerOptions {
     pub allows_faults: bool,
     /// Whether requests are counted and timed.
     pub records_metrics: bool,
+    /// The memory budget of the whole process. 0 leaves it as it is.
+    pub memory_bytes_max: u64,
 }
 
 impl ServerOptions {
@@ -122,6 +124,7 @@ impl ServerOptions {
                 sessions_max: replication.sessions_max,
                 session_age_max: Duration::from_millis(replication.session_age_ms_max),
                 copy_bytes_per_second: replication.copy_bytes_per_second,
+                catch_up_bytes_max: limits.budget().share(star_core::memory::Consumer::CatchUp),
                 repair_after: Duration::from_millis(replication.repair_after_ms),
                 ..NodeConfig::new(ServerId::default(), name, Incarnation::default(), cluster.stars)
             },
@@ -166,6 +169,7 @@ impl ServerOptions {
             },
             allows_faults: config.faults.allow,
             records_metrics: config.admin.request_metrics,
+            memory_bytes_max: limits.memory_bytes_max,
         })
     }
 }

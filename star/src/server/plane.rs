@@ -79,8 +79,11 @@ pub(super) fn shared_settings(options: &ServerOptions) -> Vec<(String, u64)> {
         ("server.writer_port_step", options.writer_port_step.into()),
     ];
     // Automatic values are left out, so that they stay automatic at the new server.
-    let automatic =
-        star_core::config::LimitsConfig { value_bytes_max: node.value_bytes_max as u64, ..Default::default() };
+    let automatic = star_core::config::LimitsConfig {
+        memory_bytes_max: options.memory_bytes_max,
+        value_bytes_max: node.value_bytes_max as u64,
+        ..Default::default()
+    };
     let sizes = [
         ("limits.buffer_bytes_max", node.buffer_bytes_max, automatic.buffer_bytes()),
         ("limits.outbox_bytes_max", limits.outbox_bytes_max as u64, automatic.outbox_bytes()),

@@ -66,10 +66,11 @@ fn divide_resources(options: &ServerOptions, threads: usize) -> ServerOptions {
     let limits = &mut options.limits;
     let frame_bytes = limits.frame_bytes_max as usize;
     node.buffer_bytes_max = (node.buffer_bytes_max / count).max(node.value_bytes_max as u64);
+    node.catch_up_bytes_max /= count;
     if node.copy_bytes_per_second > 0 {
         node.copy_bytes_per_second = (node.copy_bytes_per_second / count).max(COPY_BYTES_MIN);
     }
-    limits.unread_bytes_max = (limits.unread_bytes_max / threads).max(frame_bytes);
+    limits.unread_bytes_max = (limits.unread_bytes_max / threads).max(frame_bytes.min(limits.unread_bytes_max));
     limits.partial_bytes_max = (limits.partial_bytes_max / threads).max(frame_bytes);
     // A client connects to every thread, so each keeps the full limit if there are enough file descriptors.
     limits.connections_max = (make_room(limits.connections_max.saturating_mul(threads)) / threads).max(1);

@@ -42,11 +42,13 @@ spec:
           resources: {{ toJson .Values.s3.resources }}
           volumeMounts:
             {{- include "star.mounts" . | nindent 12 }}
+            - {name: tmp, mountPath: /tmp}
             {{- if .Values.s3.tlsSecretName }}
             - {name: tls, mountPath: /tls, readOnly: true}
             {{- end }}
       volumes:
         {{- include "star.volumes" . | nindent 8 }}
+        - {name: tmp, emptyDir: {}}
         {{- with .Values.s3.tlsSecretName }}
         - name: tls
           secret: {secretName: {{ quote . }}, defaultMode: 0440}

@@ -54,6 +54,9 @@ impl Process {
         star_core::logger::init(&located.config.log, "s3")?;
         star_core::logger::log_panics();
         located.notes.iter().for_each(|note| warn!("{note}"));
+        crate::memory::apply_budget(&located.config);
+        // Before the store of `--single` is filled.
+        star_core::memory::Budget::add_gateway();
         star_core::server::make_room(0);
         let runtime = connection::runtime()?;
         let signals = runtime.block_on(async { Signals::new() })?;
@@ -120,6 +123,7 @@ impl Backend {
         let options = connection::without_frame_limit(options);
         let mut settings = args.settings();
         settings.metrics = metrics;
+        settings.spool_directory.clone_from(&args.data);
         if !buckets.is_empty() {
             let client = StarClient::connect(&addrs, options.clone()).await?;
             for name in buckets {

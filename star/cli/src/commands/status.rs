@@ -16,7 +16,7 @@ use crate::{
     connection,
     error::{CliError, CliResult, Exit},
     output, settings,
-    status::{self, ClusterStatus, Health, ServerLine, UP, security::Summary},
+    status::{self, ClusterStatus, Health, ServerLine, UP, memory::Memory, security::Summary},
 };
 
 const EXAMPLES: &str = "\
@@ -31,7 +31,7 @@ Server states:
   refused     it refused this command's key, or its certificate is not trusted
   down        not reachable
 `on disk` is the size of the journal (write-ahead log, snapshots and value files). `sync` is its recent sync latency.
-Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, and why a star is not served.
+Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, why a star is not served, and where each server's memory is.
 Exit code with --check: 0 all is well, 5 degraded, 1 some or all keys are unavailable.
 Exit code without it: 1 if no server answers or a star has lost all its members, and otherwise 0.";
 
@@ -58,13 +58,15 @@ struct Report<'a> {
     details: &'a Health,
     health: &'a Assessment,
     security: Summary<'a>,
+    memory: &'a Memory,
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let config = settings::load(global)?;
     let known = connection::servers(&global.connect, &config);
-    let mut cluster =
-        connection::runtime()?.block_on(status::gather_with(&known, args.timeout, &config.client_credentials()));
+    let runtime = connection::runtime()?;
+    let credentials = config.client_credentials();
+    let mut cluster = runtime.block_on(status::gather_with(&known, args.timeout, &credentials));
     if cluster.servers.iter().all(|server| server.own.is_none())
         && let Some((addr, why)) =
             cluster.servers.iter().find_map(|server| Some((&server.addr, server.error.as_ref()?)))
@@ -75,18 +77,21 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let strangers = if global.connect.is_empty() { cluster.take_out_strangers() } else { Vec::new() };
     cluster.sort_by_name();
     let (health, details) = (cluster.assess(), Health::of(&cluster));
+    let memory = runtime.block_on(Memory::gather(&cluster, args.timeout, &credentials));
+    let print_all = || print(&cluster).and_then(|()| memory.lines().try_for_each(output::line));
     let printed = if global.json {
         output::json_line(&Report {
             cluster: &cluster,
             details: &details,
             health: &health,
             security: Summary::of(&cluster.servers),
+            memory: &memory,
         })
     } else if strangers.is_empty() {
-        print(&cluster)
+        print_all()
     } else {
         let strangers = format!("in the configuration, but not in this cluster: {}", strangers.join(" "));
-        print(&cluster).and_then(|()| output::line(strangers))
+        print_all().and_then(|()| output::line(strangers))
     };
     match printed {
         // A closed pipe counts as success elsewhere, but `star status --check | head -1` must keep its exit code.

@@ -2,6 +2,7 @@
 
 mod arrivals;
 mod health;
+pub(crate) mod memory;
 pub(crate) mod security;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};

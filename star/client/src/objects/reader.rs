@@ -7,34 +7,39 @@ use std::{
     io,
     ops::Range,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::Bytes;
 use star_core::{
-    ErrorCode, Key, KeyRef, Version,
-    message::{ObjectRequest, ObjectResponse, ReadPart, ResponseBody},
-    object::{ByteRange, ChunkRange, ChunkRanges, ObjectInfo, Run},
+    Clock, ClusterState, ErrorCode, Key, Version,
+    memory::Reservation,
+    message::{ObjectResponse, ReadPart},
+    object::{ByteRange, ChunkRanges, ObjectInfo, Run},
 };
 use tokio::{
     io::{AsyncRead, ReadBuf},
+    sync::oneshot,
     task::JoinHandle,
 };
 
-use super::{hold::Hold, replaced};
-use crate::{ClientError, ObjectRef, StarClient, mapped::MappedRead};
+use super::{hold::Hold, pieces::Piece, window::Window};
+use crate::{ClientError, StarClient, mapped::MappedRead};
 
-/// The number of chunks that are requested ahead.
-const CHUNKS_IN_FLIGHT: usize = 2;
+/// The most pieces that are requested at a time.
+const PIECES_IN_FLIGHT: usize = 2;
 
 /// A read that lasts longer takes a hold. The servers keep the chunks of a replaced object for several times as long.
 const HOLD_AFTER: Duration = Duration::from_secs(2);
 
 /// Reads a range of one version of an object as a stream, from [`StarClient::reader`].
 ///
-/// It buffers at most 16 MiB of an object in chunks, and otherwise the range. While its runtime runs tasks, the servers keep that version
-/// even if the key is overwritten or deleted. If they have no space for that, the read fails with `REPLACED`. It never mixes versions.
+/// It buffers at most 16 MiB of an object in chunks, and less if the caller is slow or the process is short of memory. While its runtime
+/// runs tasks, the servers keep that version even if the key is overwritten or deleted. If they have no space for that, the read fails with
+/// `REPLACED`. Of an object without chunks it buffers the range. If that exceeds the process's memory budget, it reads the range in pieces,
+/// and an overwrite causes `REPLACED` too. It never mixes versions.
 ///
 /// The errors of [`AsyncRead`] wrap a [`ClientError`].
 pub struct ObjectReader {
@@ -44,8 +49,17 @@ pub struct ObjectReader {
     range: Range<u64>,
     /// Bytes that have arrived, and were not returned yet.
     buffered: Bytes,
-    unrequested: ChunkRanges,
-    in_flight: VecDeque<JoinHandle<Result<Bytes, ClientError>>>,
+    /// Whether `buffered` came with the object's description, and does not count against the budget yet.
+    has_unreserved_value: bool,
+    /// The bytes that have not been in `buffered` yet.
+    left_bytes: u64,
+    /// The pieces that come before `chunks`, and are not in flight.
+    unrequested: VecDeque<Piece>,
+    chunks: ChunkRanges,
+    in_flight: VecDeque<(Piece, JoinHandle<Result<Bytes, ClientError>>)>,
+    window: Window,
+    /// Completes when the bytes from [`Self::next_to_forward`] are dropped.
+    forwarded: Option<oneshot::Receiver<()>>,
     hold: Option<Hold>,
     /// Whether chunks are pinned instead of copied.
     is_in_place: bool,
@@ -74,7 +88,14 @@ impl ObjectReader {
         key: Key,
         range: ByteRange,
     ) -> Result<Option<Self>, ClientError> {
-        let mut reader = match client.inner.servers.describe_mapped((&key).into()) {
+        let servers = &client.inner.servers;
+        let has_journals = || servers.directory().cluster.as_ref().is_some_and(ClusterState::relies_on_journals);
+        let mut reader = match servers.describe_mapped((&key).into()) {
+            // Without journals, the servers keep the chunks of a replaced object only for the readers that they know of.
+            MappedRead::Answer(Some(found)) if !found.runs.is_empty() && !has_journals() => {
+                drop(found);
+                Box::pin(Self::open(client, key, range, None)).await?
+            }
             MappedRead::Answer(found) => found.map(|found| {
                 let data = Bytes::from_owner(found.data);
                 let part = range.within(data.len() as u64);
@@ -101,15 +122,20 @@ impl ObjectReader {
         let range = range.within(info.size);
         let ids = runs.iter().map(|run| run.id).collect();
         let hold = (!runs.is_empty()).then(|| Hold::take_after(client.clone(), key.clone(), ids, HOLD_AFTER));
-        let unrequested = ChunkRanges::new(runs, range.clone());
+        let chunks = ChunkRanges::new(runs, range.clone());
         Self {
             client,
             key,
             info,
+            has_unreserved_value: buffered.len() > Reservation::FREE_BYTES,
+            left_bytes: (range.end - range.start).saturating_sub(buffered.len() as u64),
             range,
             buffered,
-            unrequested,
+            unrequested: VecDeque::new(),
+            chunks,
             in_flight: VecDeque::new(),
+            window: Window::default(),
+            forwarded: None,
             hold,
             is_in_place: false,
             failure: None,
@@ -139,6 +165,8 @@ impl ObjectReader {
     /// Makes a reader from [`StarClient::reader_in_place`] return copies from now on.
     pub fn unpin(&mut self) {
         if std::mem::take(&mut self.is_in_place) {
+            self.cancel_reads(0);
+            self.reserve_value();
             self.buffered = Bytes::copy_from_slice(&self.buffered);
         }
     }
@@ -156,9 +184,30 @@ impl ObjectReader {
         Ok(Some(std::mem::take(&mut self.buffered)))
     }
 
+    /// Like [`Self::next_bytes`], for a caller that queues the bytes for a connection that may be slow.
+    ///
+    /// It first waits until the bytes of the previous call are dropped. Until then they count against the process's memory budget.
+    pub async fn next_to_forward(&mut self) -> Result<Option<Bytes>, ClientError> {
+        if let Some(dropped) = &mut self.forwarded {
+            let _ = dropped.await;
+            self.forwarded = None;
+        }
+        let Some(bytes) = self.next_bytes().await? else { return Ok(None) };
+        if self.left_bytes == 0 && bytes.len() <= Reservation::FREE_BYTES {
+            return Ok(Some(bytes));
+        }
+        let (on_drop, dropped) = oneshot::channel();
+        self.forwarded = Some(dropped);
+        Ok(Some(Bytes::from_owner(Forwarded {
+            bytes,
+            _reservation: Arc::clone(&self.window.reservation),
+            _on_drop: on_drop,
+        })))
+    }
+
     /// Returns all remaining bytes in one buffer.
     pub async fn read_all(mut self) -> Result<Bytes, ClientError> {
-        if self.hold.is_none() && self.failure.is_none() {
+        if self.hold.is_none() && self.left_bytes == 0 && self.failure.is_none() {
             return Ok(std::mem::take(&mut self.buffered));
         }
         let mut all = Vec::new();
@@ -181,18 +230,77 @@ impl ObjectReader {
         self.hold.is_some()
     }
 
-    /// Waits for the next chunk, unless bytes are buffered or the range has ended.
-    fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<Result<(), ClientError>> {
-        while self.buffered.is_empty() && self.failure.is_none() {
-            for part in self.unrequested.by_ref().take(CHUNKS_IN_FLIGHT - self.in_flight.len()) {
-                let read = read_chunk(self.client.clone(), self.key.clone(), self.info.version, part, self.is_in_place);
-                self.in_flight.push_back(tokio::spawn(read));
+    /// Counts a value that came with its description. If it does not fit into the budget, all but its first piece is read again later.
+    fn reserve_value(&mut self) {
+        let is_unreserved = std::mem::take(&mut self.has_unreserved_value);
+        if !is_unreserved || self.window.reservation.try_set(self.buffered.len()) {
+            return;
+        }
+        let end = self.range.end as usize;
+        let mut first = Piece::Value(end - self.buffered.len()..end);
+        if let Some(rest) = first.split_off(self.window.adapt(Clock.now(), self.buffered.len() as u64)) {
+            self.buffered = Bytes::copy_from_slice(&self.buffered[..first.len()]);
+            self.left_bytes = rest.len() as u64;
+            self.unrequested.push_back(rest);
+            self.window.on_piece(Clock.now(), first.len());
+        }
+    }
+
+    /// Gives up the last reads in flight, until the others have at most `bytes_max`. Returns the bytes of those.
+    fn cancel_reads(&mut self, bytes_max: usize) -> usize {
+        let mut bytes: usize = self.in_flight.iter().map(|(piece, _)| piece.len()).sum();
+        while bytes > bytes_max
+            && let Some((piece, read)) = self.in_flight.pop_back()
+        {
+            read.abort();
+            bytes -= piece.len();
+            self.unrequested.push_front(piece);
+        }
+        bytes
+    }
+
+    /// Requests the next piece, shortened to the window. It reads ahead only whole chunks that fit beside it.
+    fn request_pieces(&mut self) {
+        let window_bytes = self.window.adapt(Clock.now(), self.left_bytes);
+        let mut requested_bytes = self.cancel_reads(window_bytes);
+        while self.in_flight.len() < PIECES_IN_FLIGHT
+            && let Some(mut piece) = self.unrequested.pop_front().or_else(|| self.chunks.next().map(Piece::Chunk))
+        {
+            if requested_bytes > 0 && requested_bytes + piece.len() > window_bytes {
+                return self.unrequested.push_front(piece);
             }
-            let Some(next) = self.in_flight.front_mut() else { break };
+            let rest = piece.split_off(window_bytes);
+            // A short piece would pin its whole chunk.
+            let read = piece.clone().read(
+                self.client.clone(),
+                self.key.clone(),
+                self.info.version,
+                self.is_in_place && rest.is_none(),
+            );
+            requested_bytes += piece.len();
+            self.in_flight.push_back((piece, tokio::spawn(read)));
+            if let Some(rest) = rest {
+                return self.unrequested.push_front(rest);
+            }
+        }
+    }
+
+    /// Waits for the next piece, unless bytes are buffered or the range has ended.
+    fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<Result<(), ClientError>> {
+        if !self.is_in_place {
+            self.reserve_value();
+        }
+        while self.buffered.is_empty() && self.failure.is_none() && self.left_bytes > 0 {
+            self.request_pieces();
+            let Some((_, next)) = self.in_flight.front_mut() else { break };
             let joined = ready!(Pin::new(next).poll(context));
             self.in_flight.pop_front();
             match joined.unwrap_or_else(|error| Err(ClientError::unexpected(error))) {
-                Ok(bytes) => self.buffered = bytes,
+                Ok(bytes) => {
+                    self.left_bytes -= bytes.len() as u64;
+                    self.window.on_piece(Clock.now(), bytes.len());
+                    self.buffered = bytes;
+                }
                 Err(error) => self.failure = Some(error),
             }
         }
@@ -200,47 +308,17 @@ impl ObjectReader {
     }
 }
 
-/// Reads a part of a chunk of the object with this key and version.
-async fn read_chunk(
-    client: StarClient,
-    key: Key,
-    version: Version,
-    part: ChunkRange,
-    is_in_place: bool,
-) -> Result<Bytes, ClientError> {
-    if let Some(bytes) = read_mapped_chunk(&client, &key, &part, is_in_place) {
-        return Ok(bytes);
-    }
-    let range = (part.range.start as u64..part.range.end as u64).into();
-    let request = ObjectRequest::ReadChunk { key: key.clone(), run: part.run, index: part.index, range };
-    let response = client.call_object(request.into()).await?;
-    match response.body {
-        ResponseBody::Object(_) if response.value.len() == part.range.len() => Ok(response.value),
-        ResponseBody::NotFound if client.stat(key.as_str()).await?.is_some_and(|info| info.version == version) => {
-            let text = format!("a chunk of {key:?} is lost. Write the object again, or delete it");
-            Err(ClientError::refused(ErrorCode::Damaged, text))
-        }
-        ResponseBody::NotFound => Err(replaced(&key)),
-        other => Err(ClientError::unexpected(other)),
-    }
+/// The owner of the bytes that [`ObjectReader::next_to_forward`] returns.
+struct Forwarded {
+    bytes: Bytes,
+    _reservation: Arc<Reservation>,
+    _on_drop: oneshot::Sender<()>,
 }
 
-fn read_mapped_chunk(client: &StarClient, key: &Key, part: &ChunkRange, is_in_place: bool) -> Option<Bytes> {
-    let servers = &client.inner.servers;
-    let stars = u16::try_from(servers.directory().stars().count()).ok().filter(|stars| *stars > 0)?;
-    let chunk_key = part.run.chunk_key(part.index, key.star(stars), stars);
-    if is_in_place && let MappedRead::Answer(Some(chunk)) = servers.describe_mapped(KeyRef::from(&chunk_key)) {
-        let bytes = Bytes::from_owner(chunk.data);
-        return (bytes.len() == part.chunk_bytes).then(|| bytes.slice(part.range.clone()));
+impl AsRef<[u8]> for Forwarded {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
-    let MappedRead::Answer(Some(chunk)) = servers.pin_mapped(KeyRef::from(&chunk_key)) else { return None };
-    // A copy, because the caller may keep the bytes for longer than the store can spare them.
-    let bytes = chunk.get(part.range.clone()).map(Bytes::copy_from_slice);
-    if let (ObjectRef::InPlace(chunk), true) = (&chunk, part.range.len() == part.chunk_bytes) {
-        // Otherwise a long stream would count the whole store as this process's memory.
-        chunk.release_pages();
-    }
-    bytes
 }
 
 impl AsyncRead for ObjectReader {
@@ -254,7 +332,7 @@ impl AsyncRead for ObjectReader {
 
 impl Drop for ObjectReader {
     fn drop(&mut self) {
-        self.in_flight.iter().for_each(JoinHandle::abort);
+        self.in_flight.iter().for_each(|(_, read)| read.abort());
     }
 }
 

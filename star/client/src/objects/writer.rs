@@ -135,6 +135,48 @@ impl ObjectWriter {
         }
     }
 
+    pub(super) fn chunk_bytes(&self) -> usize {
+        self.chunk_bytes
+    }
+
+    /// Sends a whole chunk that more bytes will follow, without a copy. Nothing may be buffered.
+    pub(super) async fn send_chunk(&mut self, chunk: Bytes) -> Result<(), ClientError> {
+        if matches!(self.state, State::Small) {
+            let begun = Upload::begin(self.client.clone(), self.key.clone(), self.chunk_bytes).await;
+            self.state = self.state_after(begun);
+        }
+        match &mut self.state {
+            State::Uploading(upload) => upload.ready().await.map(|()| upload.send(chunk)),
+            _ => self.append(&chunk).await,
+        }
+    }
+
+    /// Like [`Self::stage`], after a last piece of at most one chunk.
+    pub(super) async fn stage_with(mut self, last: Bytes) -> Result<Staged, ClientError> {
+        if matches!(self.state, State::Small) {
+            return Ok(Staged::of_value(self.client, self.key, last).await);
+        }
+        self.send_chunk(last).await?;
+        self.stage().await
+    }
+
+    /// Like [`Self::commit`], after a last piece of at most one chunk.
+    pub(super) async fn commit_with(mut self, last: Bytes, condition: Condition) -> Result<CasOutcome, ClientError> {
+        if matches!(self.state, State::Small) {
+            return self.client.put(self.key.as_str(), last, self.options, condition).await;
+        }
+        self.send_chunk(last).await?;
+        self.commit(condition).await
+    }
+
+    fn state_after(&self, begun: Result<Upload, ClientError>) -> State {
+        match begun {
+            Ok(upload) => State::Uploading(upload),
+            Err(error) if error.has_code(ErrorCode::Disabled) && self.options.is_plain() => State::OneValue(error),
+            Err(error) => State::Failed(error),
+        }
+    }
+
     /// Returns whether background tasks work for this writer.
     pub(crate) fn has_tasks(&self) -> bool {
         matches!(self.state, State::Uploading(_))
@@ -165,13 +207,7 @@ impl ObjectWriter {
                 }
                 State::Starting(task) => {
                     let joined = ready!(task.poll_join_next(context)).expect("the set has one task");
-                    self.state = match joined.unwrap_or_else(|error| Err(ClientError::unexpected(error))) {
-                        Ok(upload) => State::Uploading(upload),
-                        Err(error) if error.has_code(ErrorCode::Disabled) && self.options.is_plain() => {
-                            State::OneValue(error)
-                        }
-                        Err(error) => State::Failed(error),
-                    };
+                    self.state = self.state_after(joined.unwrap_or_else(|error| Err(ClientError::unexpected(error))));
                 }
                 State::Uploading(upload) => {
                     ready!(upload.poll_ready(context))?;

@@ -99,7 +99,7 @@ impl Call {
         };
         let mut payload = Payload::new(&self.request, &self.identity, source)?;
         let mut document = Vec::new();
-        let _memory = self.worker.shared.uploads.reserve(payload.length.unwrap_or(XML_BYTES_MAX)).await?;
+        let _memory = self.worker.shared.buffers.reserve(payload.length.unwrap_or(XML_BYTES_MAX)).await?;
         loop {
             let bytes = payload.length.unwrap_or(document.len() as u64);
             ensure!(bytes <= XML_BYTES_MAX, MaxMessageLengthExceeded, "the XML exceeds {XML_BYTES_MAX} bytes");

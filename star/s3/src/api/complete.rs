@@ -81,7 +81,7 @@ async fn complete(call: &Call, name: &Name, mut upload: Upload, named: &Named) -
     let mut object = describe(&call.request, &upload, &parts)?;
     object.meta.etag = object_etag(named);
 
-    let _memory = call.worker.shared.uploads.reserve(object.info.size).await?;
+    let _memory = call.worker.shared.buffers.reserve(object.info.size).await?;
     let sources: Vec<_> = parts.into_iter().map(|part| (part.key, part.object.info.version)).collect();
     let staged = store.client.concatenate(name.as_str(), &sources).await?;
     // From here on, an abort is refused.

@@ -2,14 +2,14 @@
 
 use std::rc::Rc;
 
-use star_client::ByteRange;
+use star_client::{ByteRange, Staged};
 
 use super::{
     Call,
     attributes::with_checksum,
     call::{Right, Target},
     headers, multipart,
-    put::{self, Received, Sink},
+    put::{self, Sink},
 };
 use crate::{
     body::{Digests, checksum::Algorithm},
@@ -47,11 +47,11 @@ async fn transfer(
     name: &Name,
     algorithm: Option<Algorithm>,
     copy: &mut Object,
-) -> Result<Received> {
+) -> Result<Staged> {
     let mut reader = source.reader.take().expect("the source was opened with a range");
     let length = reader.range().end - reader.range().start;
     let digests = Digests::new(!call.settings().fast_etags, algorithm);
-    let mut sink = Sink::new(call, name, Some(length), digests).await?;
+    let mut sink = Sink::new(call, name, Some(length), digests)?;
     while let Some(bytes) = reader.next_bytes().await? {
         sink.write(&bytes).await?;
     }
@@ -96,8 +96,8 @@ pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response>
     let call = Rc::clone(call);
     let name = target.name.clone();
     let work = async move {
-        let received = transfer(&call, &mut source, &name, algorithm, &mut copy).await?;
-        call.store().put(&name, &received.staged, &mut copy, Preconditions::of(&call.request)).await?;
+        let staged = transfer(&call, &mut source, &name, algorithm, &mut copy).await?;
+        call.store().put(&name, &staged, &mut copy, Preconditions::of(&call.request)).await?;
         Ok(result("CopyObjectResult", &source, &copy))
     };
     early.keep_alive_during(work).await
@@ -121,9 +121,9 @@ pub(super) async fn part(call: &Rc<Call>, target: &Target) -> Result<Response> {
     let name = target.name.clone();
     let mut part = Object::default();
     let work = async move {
-        let received =
+        let staged =
             transfer(&call, &mut source, &name, upload.checksum.map(|method| method.algorithm), &mut part).await?;
-        call.store().put_part(&name, (&upload, number), &received.staged, &mut part).await?;
+        call.store().put_part(&name, (&upload, number), &staged, &mut part).await?;
         Ok(result("CopyPartResult", &source, &part))
     };
     Response::default().keep_alive_during(work).await

@@ -1,11 +1,12 @@
 //! `GetObject` and `HeadObject`.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use hyper::{Method, StatusCode};
-use star_client::{ByteRange, ObjectReader};
+use star_client::{ByteRange, ClientError, ObjectReader};
+use star_core::{Clock, Time};
 use tracing::warn;
 
 use super::{Call, call::Target, headers, lifecycle};
@@ -18,6 +19,9 @@ use crate::{
     server::Reservation,
     store::{Backoff, Found, Object},
 };
+
+/// A download that takes longer for one piece stops pinning, and leaves that budget to faster ones.
+const SLOW_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) async fn object(call: &Call, target: &Target) -> Result<Response> {
     let request = &call.request;
@@ -87,38 +91,55 @@ fn select_range(
     Ok(Some(parts.get(number as usize - 1).cloned().unwrap_or(0..object.info.size).into()))
 }
 
-/// Bytes that count against the gateway's budgets until they are sent.
-struct Reserved {
+/// Bytes that count against the thread's budget of pins until they are sent.
+struct Pinned {
     bytes: Bytes,
-    _reservation: Arc<Reservation>,
+    _permit: Arc<Reservation>,
 }
 
-impl AsRef<[u8]> for Reserved {
+impl AsRef<[u8]> for Pinned {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
+/// Reads each piece when the previous one has been sent.
+struct Download {
+    reader: ObjectReader,
+    /// Set while the pieces are read in place.
+    permit: Option<Arc<Reservation>>,
+    last_piece_at: Option<Time>,
+}
+
+impl Download {
+    async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
+        let Some(bytes) = self.reader.next_to_forward().await? else { return Ok(None) };
+        let Some(permit) = self.permit.clone() else { return Ok(Some(bytes)) };
+        let now = Clock.now();
+        if self.last_piece_at.replace(now).is_some_and(|at| now.since(at) > SLOW_AFTER) {
+            self.reader.unpin();
+            self.permit = None;
+        }
+        Ok(Some(Bytes::from_owner(Pinned { bytes, _permit: permit })))
+    }
+}
+
 async fn body(call: &Call, mut reader: ObjectReader) -> Result<Body> {
-    let shared = &call.worker.shared;
     let length = reader.range().end - reader.range().start;
     // A range pins its whole value or chunk.
-    let reservation = Arc::new(match call.worker.pins.try_reserve(reader.info().size) {
-        Some(pinned) => pinned,
-        None => {
-            reader.unpin();
-            shared.downloads.reserve(length).await?
-        }
-    });
-    let reserved = move |bytes| Bytes::from_owner(Reserved { bytes, _reservation: Arc::clone(&reservation) });
+    let permit = call.worker.pins.try_reserve(reader.info().size).map(Arc::new);
+    if permit.is_none() {
+        reader.unpin();
+    }
+    let mut download = Download { reader, permit, last_piece_at: None };
     // An error of the first read can still become the response's status.
-    let first = reserved(reader.next_bytes().await?.unwrap_or_default());
+    let first = download.next().await?.unwrap_or_default();
     let rest = (length > first.len() as u64).then(|| {
-        let next = async |mut reader: ObjectReader| {
-            let bytes = reader.next_bytes().await.inspect_err(|error| warn!(%error, "a download was cut off"))?;
-            Ok(bytes.map(|bytes| (bytes, reader)))
+        let next = async |mut download: Download| {
+            let bytes = download.next().await.inspect_err(|error| warn!(%error, "a download was cut off"))?;
+            Ok(bytes.map(|bytes| (bytes, download)))
         };
-        stream::try_unfold(reader, next).map(move |bytes| bytes.map(&reserved)).boxed_local()
+        stream::try_unfold(download, next).boxed_local()
     });
     Ok(Body { first, rest })
 }

@@ -73,7 +73,7 @@ pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &m
     // The length includes the fields.
     let length =
         length.map(|length| if length <= BODY_BYTES_MAX + (1 << 20) { length.min(BODY_BYTES_MAX) } else { length });
-    let mut sink = Sink::new(&call, &target.name, length, digests).await?;
+    let mut sink = Sink::new(&call, &target.name, length, digests)?;
     loop {
         let bytes = sink.write(&form.read_file()).await?;
         ensure!(bytes <= *sizes.end(), EntityTooLarge, "the form's policy allows at most {} bytes", sizes.end());
@@ -88,8 +88,8 @@ pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &m
         }
         form.push(&source.next().await?.ok_or_else(|| malformed("it ends inside its file"))?);
     }
-    let received = sink.finish(&[], &mut object).await?;
-    call.store().put(&target.name, &received.staged, &mut object, Preconditions::default()).await?;
+    let staged = sink.finish(&[], &mut object).await?;
+    call.store().put(&target.name, &staged, &mut object, Preconditions::default()).await?;
     Ok(success(&fields, &target.name, &object, &location))
 }
 

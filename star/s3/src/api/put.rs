@@ -1,13 +1,12 @@
 //! `PutObject`, and the way of any stream into the store.
 
-use star_client::{ObjectWriter, Staged, WriteOptions};
+use star_client::{SpoolingWriter, Staged, WriteOptions};
 
 use super::{Call, call::Target, headers, lifecycle};
 use crate::{
     body::{Digests, Payload, Source, checksum::Algorithm},
     error::{Result, ensure},
     http::{Response, conditions::Preconditions},
-    server::Reservation,
     store::{Name, Object},
 };
 
@@ -16,16 +15,9 @@ pub(super) const BODY_BYTES_MAX: u64 = 5 << 30;
 
 /// Hashes a stream and sends it to the servers. No key changes.
 pub(super) struct Sink {
-    writer: ObjectWriter,
+    writer: SpoolingWriter,
     digests: Digests,
     bytes: u64,
-    memory: Reservation,
-}
-
-/// A complete and verified stream.
-pub(super) struct Received {
-    pub(super) staged: Staged,
-    _memory: Reservation,
 }
 
 fn check_length(bytes: u64) -> Result<()> {
@@ -34,13 +26,11 @@ fn check_length(bytes: u64) -> Result<()> {
 }
 
 impl Sink {
-    /// Waits until the gateway has memory for a stream of at most `length` bytes.
-    pub(super) async fn new(call: &Call, name: &Name, length: Option<u64>, digests: Digests) -> Result<Self> {
+    /// Begins a stream of at most `length` bytes.
+    pub(super) fn new(call: &Call, name: &Name, length: Option<u64>, digests: Digests) -> Result<Self> {
         check_length(length.unwrap_or(0))?;
-        let memory = call.worker.shared.uploads.reserve(length.unwrap_or(u64::MAX)).await?;
-        let mut writer = call.store().client.writer(name.as_str(), WriteOptions::default());
-        writer.reserve(length.unwrap_or(0));
-        Ok(Self { writer, digests, bytes: 0, memory })
+        let writer = call.store().client.writer(name.as_str(), WriteOptions::default());
+        Ok(Self { writer: SpoolingWriter::new(writer, call.worker.shared.spool.clone(), length), digests, bytes: 0 })
     }
 
     /// Returns the number of bytes so far.
@@ -57,9 +47,9 @@ impl Sink {
     }
 
     /// Verifies the digests, and records them in `object`.
-    pub(super) async fn finish(self, trailer: &[(String, String)], object: &mut Object) -> Result<Received> {
+    pub(super) async fn finish(self, trailer: &[(String, String)], object: &mut Object) -> Result<Staged> {
         (object.meta.etag, object.meta.checksum) = self.digests.finish(trailer)?;
-        Ok(Received { staged: self.writer.stage().await?, _memory: self.memory })
+        Ok(self.writer.stage().await?)
     }
 }
 
@@ -70,13 +60,13 @@ pub(super) async fn receive(
     source: &mut Source,
     algorithm: Option<Algorithm>,
     object: &mut Object,
-) -> Result<Received> {
+) -> Result<Staged> {
     let request = &call.request;
     let has_body = request.header("content-length").or(request.header("transfer-encoding")).is_some();
     ensure!(has_body, MissingContentLength, "the request needs a Content-Length");
     let mut payload = Payload::new(request, &call.identity, source)?;
     let digests = Digests::of_request(request, !call.settings().fast_etags, algorithm)?;
-    let mut sink = Sink::new(call, name, payload.length, digests).await?;
+    let mut sink = Sink::new(call, name, payload.length, digests)?;
     while let Some(bytes) = payload.next().await? {
         sink.write(&bytes).await?;
     }
@@ -86,8 +76,8 @@ pub(super) async fn receive(
 pub(super) async fn object(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
     ensure!(call.request.version_id()?.is_none(), InvalidArgument, "a write cannot name a version");
     let mut object = headers::new_object(&call.request, &target.bucket)?;
-    let received = receive(call, &target.name, source, None, &mut object).await?;
-    call.store().put(&target.name, &received.staged, &mut object, Preconditions::of(&call.request)).await?;
+    let staged = receive(call, &target.name, source, None, &mut object).await?;
+    call.store().put(&target.name, &staged, &mut object, Preconditions::of(&call.request)).await?;
     Ok(lifecycle::add_header(written(&object), call, target, &object))
 }
 

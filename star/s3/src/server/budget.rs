@@ -1,4 +1,4 @@
-//! Bounds the memory of all transfers together.
+//! Bounds memory that requests keep until they end.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,7 +7,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::error::{Code, Result};
 
 /// The most that a stream of any length buffers.
-const STREAM_BYTES: u64 = 16 << 20;
+pub(super) const STREAM_BYTES: u64 = 16 << 20;
 /// Shorter transfers never wait. The limit of connections bounds them.
 const FREE_BYTES: u64 = 64 << 10;
 const WAIT_MAX: Duration = Duration::from_secs(20);

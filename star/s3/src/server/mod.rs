@@ -15,7 +15,8 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use star_client::{ClientError, Options};
+use star_client::{ClientError, Options, Spool};
+use star_core::memory::{self, Consumer};
 use tokio::{
     runtime::Builder,
     sync::{mpsc, watch},
@@ -23,13 +24,16 @@ use tokio::{
 };
 use tracing::error;
 
-use self::{budget::Budget, tls::Certificate};
 pub(crate) use self::{budget::Reservation, worker::Worker};
+use self::{
+    budget::{Budget, STREAM_BYTES},
+    tls::Certificate,
+};
 use crate::{Keys, Settings, lifecycle};
 
 const AUTOMATIC_THREADS_MAX: usize = 8;
-/// The memory for uploads, and again for downloads.
-const BUDGET_BYTES: u64 = 1 << 30;
+/// For each thread: those that write temporary files, and resolve names.
+const BLOCKING_THREADS_MAX: usize = 4;
 
 /// Why a gateway did not start.
 #[derive(Debug, thiserror::Error)]
@@ -51,8 +55,9 @@ pub enum StartError {
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) keys: Keys,
-    pub(crate) uploads: Budget,
-    pub(crate) downloads: Budget,
+    /// For XML documents, and for the parts that a completion copies. Uploads and downloads adapt to the memory that is left instead.
+    pub(crate) buffers: Budget,
+    pub(crate) spool: Spool,
     certificate: Option<Certificate>,
     is_stopping: watch::Sender<bool>,
 }
@@ -80,22 +85,17 @@ impl Gateway {
         keys: Keys,
         mut settings: Settings,
     ) -> Result<Self, StartError> {
+        memory::Budget::add_gateway();
         if settings.threads == 0 {
             settings.threads = thread::available_parallelism().map_or(1, NonZero::get).min(AUTOMATIC_THREADS_MAX);
         }
         settings.domains.iter_mut().for_each(|domain| domain.make_ascii_lowercase());
         let certificate = settings.tls.clone().map(Certificate::load).transpose();
         let certificate = certificate.map_err(|error| StartError::Certificate(error.to_string()))?;
-        let uploads = Budget::new(BUDGET_BYTES);
-        let downloads = Budget::new(BUDGET_BYTES);
-        let shared = Arc::new(Shared {
-            settings,
-            keys,
-            uploads,
-            downloads,
-            certificate,
-            is_stopping: watch::Sender::new(false),
-        });
+        let spool = settings.spool_directory.clone().map_or_else(Spool::default, Spool::new);
+        let buffers = Budget::new((memory::Budget::current().share(Consumer::Transfers) / 4).max(2 * STREAM_BYTES));
+        let shared =
+            Arc::new(Shared { settings, keys, buffers, spool, certificate, is_stopping: watch::Sender::new(false) });
         let mut gateway = Self { shared: Arc::clone(&shared), threads: Vec::new() };
 
         // Workers end when these are dropped, which after an error happens before `gateway` waits for them.
@@ -141,7 +141,7 @@ impl Gateway {
     }
 
     fn spawn(&mut self, name: String, work: impl AsyncFnOnce() + Send + 'static) -> io::Result<()> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let runtime = Builder::new_current_thread().max_blocking_threads(BLOCKING_THREADS_MAX).enable_all().build()?;
         self.threads.push(thread::Builder::new().name(name).spawn(move || LocalSet::new().block_on(&runtime, work()))?);
         Ok(())
     }

@@ -22,6 +22,7 @@ use crate::{
 
 /// The limit of a connection's buffer.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
+const TLS_BUFFER_BYTES_MAX: usize = 64 << 10;
 const HEADERS_MAX: usize = 256;
 /// How long requests may continue when the gateway stops.
 const STOP_WITHIN: Duration = Duration::from_secs(10);
@@ -84,7 +85,11 @@ impl Worker {
         let socket = http_server::register(socket, idle_timeout)?;
         match &self.shared.certificate {
             Some(certificate) => {
-                self.serve_http(timeout(idle_timeout, certificate.acceptor().accept(socket)).await??).await
+                let bytes = http_server::buffer_bytes().min(TLS_BUFFER_BYTES_MAX);
+                let accept =
+                    certificate.acceptor().accept_with(socket, |session| session.set_buffer_limit(Some(bytes)));
+                // On the heap, because a session would be part of every plain connection's task.
+                Box::pin(async { self.serve_http(timeout(idle_timeout, accept).await??).await }).await
             }
             None => self.serve_http(socket).await,
         }

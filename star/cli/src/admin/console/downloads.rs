@@ -55,7 +55,7 @@ pub(super) async fn send(state: &State, request: &Request) -> Result<Response, E
     let reader = caller.connect(state).await?.reader(&key, ..).await?.ok_or_else(deleted)?;
     let size = reader.info().size;
     let frames = stream::try_unfold(reader, async |mut reader| {
-        Ok(reader.next_bytes().await?.map(|bytes| (Frame::data(bytes), reader)))
+        Ok(reader.next_to_forward().await?.map(|bytes| (Frame::data(bytes), reader)))
     });
     let mut response =
         http::with_body("application/octet-stream", Either::Right(StreamBody::new(frames.boxed_local())));

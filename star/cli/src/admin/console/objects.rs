@@ -1,13 +1,17 @@
 //! Lists, describes, uploads and deletes objects. Each change names the version that the user saw, so it never destroys a newer one.
 
+use std::sync::LazyLock;
+
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use star::{CasOutcome, Condition, ObjectInfo, StarClient, Version, WriteOptions};
+use star::{CasOutcome, Condition, ObjectInfo, Spool, SpoolingWriter, StarClient, Version, WriteOptions};
 
 use super::{Error, Request};
 
 const PAGE_ENTRIES: u32 = 200;
 const PREVIEW_BYTES: u64 = 4096;
+
+static SPOOL: LazyLock<Spool> = LazyLock::new(Spool::default);
 
 pub(super) async fn list(client: &StarClient, request: &Request) -> Result<Value, Error> {
     let prefix = request.parameter("prefix").unwrap_or_default();
@@ -35,7 +39,7 @@ pub(super) async fn upload(client: &StarClient, request: &mut Request) -> Result
     let condition = condition(request)?;
     let mut options = WriteOptions::default();
     options.attributes.content_type = request.header("content-type").map(str::to_owned);
-    let mut writer = client.writer(&key, options);
+    let mut writer = SpoolingWriter::new(client.writer(&key, options), SPOOL.clone(), None);
     let copied = async {
         while let Some(bytes) = request.next_bytes().await? {
             writer.append(&bytes).await?;

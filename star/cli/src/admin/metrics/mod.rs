@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, fs};
 
 use futures_util::future::join_all;
 use rustix::time::{ClockId, clock_gettime};
-use star_core::{config::Config, health::Level, metrics::RequestMetrics, view::Standing};
+use star_core::{config::Config, health::Level, memory::MemoryUsage, metrics::RequestMetrics, view::Standing};
 
 use self::exposition::Exposition;
 use super::{
@@ -66,6 +66,14 @@ fn add_process(out: &mut Exposition) {
     let resident = |line: &str| line.strip_prefix("VmRSS:")?.strip_suffix("kB")?.trim().parse::<u64>().ok();
     if let Some(kib) = status.lines().find_map(resident) {
         out.add("process_resident_memory_bytes", "Resident memory, including mapped stores.", kib << 10);
+    }
+    let memory = MemoryUsage::measure();
+    out.add("star_memory_budget_bytes", "The memory that the process may take.", memory.budget_bytes);
+    out.add("star_memory_heap_bytes", "Resident private memory: everything but the stores.", memory.heap_bytes);
+    for (name, share) in &memory.shares {
+        let labels = [("consumer", name.as_str())];
+        out.add_with("star_memory_used_bytes", "The memory that a consumer takes.", &labels, share.used_bytes);
+        out.add_with("star_memory_share_bytes", "A consumer's share of the budget.", &labels, share.share_bytes);
     }
 }
 

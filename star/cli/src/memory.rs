@@ -1,0 +1,76 @@
+//! Fits the program's heap to its memory budget.
+
+use std::{
+    alloc::{GlobalAlloc, Layout},
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+};
+
+use mimalloc::MiMalloc;
+use rustix::mm::{Advice, madvise};
+use star_core::{config::Config, memory::Budget};
+
+/// A smaller budget trades speed for memory. Huge pages and the reuse of freed buffers leave tens of MiB unused.
+const LARGE_BUDGET_BYTES: u64 = 2 << 30;
+
+/// A freed block of this size returns to the kernel at once: with a large budget, and with a small one.
+const RETURNED_BYTES_MIN: usize = 16 << 20;
+const RETURNED_BYTES_MIN_IF_SMALL: usize = 512 << 10;
+
+/// A multiple of the page size of any machine.
+const PAGE_BYTES: usize = 64 << 10;
+
+static RETURNED_FROM_BYTES: AtomicUsize = AtomicUsize::new(RETURNED_BYTES_MIN);
+
+pub(crate) fn apply_budget(config: &Config) {
+    Budget::configure(config.limits.memory_bytes_max);
+    if Budget::current().bytes < LARGE_BUDGET_BYTES {
+        RETURNED_FROM_BYTES.store(RETURNED_BYTES_MIN_IF_SMALL, Relaxed);
+        if !config.store.huge_pages {
+            // A sandbox may refuse the call.
+            let _ = rustix::thread::disable_transparent_huge_pages(true);
+        }
+    }
+}
+
+/// mimalloc, except that large blocks return to the kernel when they are freed. It would keep each for a second or more.
+#[derive(Debug)]
+pub struct Allocator;
+
+#[inline]
+fn is_returned(layout: Layout) -> bool {
+    layout.size() >= RETURNED_BYTES_MIN_IF_SMALL && layout.size() >= RETURNED_FROM_BYTES.load(Relaxed)
+}
+
+#[allow(unsafe_code, reason = "an allocator is unsafe by nature")]
+// SAFETY: every block comes from mimalloc, and goes back to it with the same layout.
+unsafe impl GlobalAlloc for Allocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller's contract is the same.
+        unsafe { MiMalloc.alloc(layout) }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller's contract is the same.
+        unsafe { MiMalloc.alloc_zeroed(layout) }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        if is_returned(layout) {
+            let lead = block.addr().next_multiple_of(PAGE_BYTES) - block.addr();
+            let bytes = (layout.size() - lead) / PAGE_BYTES * PAGE_BYTES;
+            // SAFETY: this zeroes whole pages inside a block that the caller still owns, and no longer uses.
+            let _ = unsafe { madvise(block.add(lead).cast(), bytes, Advice::LinuxDontNeed) };
+        }
+        // SAFETY: the caller's contract is the same.
+        unsafe { MiMalloc.dealloc(block, layout) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_bytes: usize) -> *mut u8 {
+        // SAFETY: the caller's contract is the same.
+        unsafe { MiMalloc.realloc(block, layout, new_bytes) }
+    }
+}

@@ -1,0 +1,46 @@
+//! Where each server's memory is, for `star status`.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::join_all;
+use serde::Serialize;
+use star_core::{
+    memory::MemoryUsage,
+    message::{RequestBody, ResponseBody},
+    security::Credentials,
+};
+
+use super::{ClusterStatus, single_client};
+use crate::output;
+
+/// The memory of each server's process, by the server's name.
+#[derive(Debug, Serialize)]
+pub(crate) struct Memory(BTreeMap<String, MemoryUsage>);
+
+impl Memory {
+    /// Asks the servers that have responded. The released types of a status have no field for this.
+    pub(crate) async fn gather(cluster: &ClusterStatus, timeout: Duration, credentials: &Credentials) -> Self {
+        // Further write threads, such as `a.1`, are in the process of their server.
+        let servers = cluster.servers.iter().filter(|server| server.version.is_some() && !server.name.contains('.'));
+        let answers = servers.map(async |server| {
+            let response = single_client(&server.addr, timeout, credentials).call(&RequestBody::Status.into()).await;
+            let ResponseBody::Status(text) = response.ok()?.body else { return None };
+            Some((server.name.clone(), MemoryUsage::of_status(&text)?))
+        });
+        Self(join_all(answers).await.into_iter().flatten().collect())
+    }
+
+    /// Returns one line for each server. It names the parts of the heap that take 1 MiB or more.
+    pub(crate) fn lines(&self) -> impl Iterator<Item = String> {
+        self.0.iter().map(|(name, usage)| {
+            let store_bytes = usage.shares.get("store").map_or(0, |share| share.used_bytes);
+            let large = usage.shares.iter().filter(|(name, share)| *name != "store" && share.used_bytes >= 1 << 20);
+            let parts: Vec<_> = large
+                .map(|(name, share)| format!("{} {}", name.replace('_', " "), output::bytes(share.used_bytes)))
+                .collect();
+            let parts = if parts.is_empty() { String::new() } else { format!(" ({})", parts.join(", ")) };
+            let [store, heap, budget] = [store_bytes, usage.heap_bytes, usage.budget_bytes].map(output::bytes);
+            format!("memory of {name}: store {store}, heap {heap}{parts}; the budget is {budget}")
+        })
+    }
+}
