@@ -28,7 +28,7 @@ static HAS_GATEWAY: AtomicBool = AtomicBool::new(false);
 
 /// The most that a gateway's connections take from the store's share, and the least that they leave. The store must hold a value.
 const GATEWAY_BYTES_MAX: u64 = 128 << 20;
-const STORE_BYTES_MIN: u64 = 96 << 20;
+const STORE_BYTES_MIN: u64 = 80 << 20;
 
 /// A part of the process that takes memory in proportion to its data or its load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,6 +80,20 @@ impl Budget {
     pub fn configure(bytes: u64) {
         if bytes > 0 {
             CONFIGURED_BYTES.store(bytes, Relaxed);
+        }
+    }
+
+    /// Returns why the budget of this process may get it killed, if it may.
+    pub fn warning() -> Option<String> {
+        let [budget_mib, limit_mib] = [Self::current(), Self::new(0)].map(|budget| budget.bytes >> 20);
+        if limit_mib < BUDGET_BYTES_MIN >> 20 {
+            Some(format!(
+                "the memory limit is {limit_mib} MiB, so large requests may get the process killed. Allow it at least 128 MiB"
+            ))
+        } else {
+            (budget_mib > limit_mib).then(|| {
+                format!("[limits] memory_bytes_max is {budget_mib} MiB, but the process may use only {limit_mib} MiB. Lower it, or set it to 0")
+            })
         }
     }
 

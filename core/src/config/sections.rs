@@ -75,7 +75,7 @@ pub struct LimitsConfig {
     #[serde(deserialize_with = "units::bytes")]
     pub outbox_bytes_max: u64,
     /// The most bytes of answers that wait for clients to take them, all connections of a server together; 0 for twice
-    /// `outbox_bytes_max` and at least 512 MiB, within its share of the memory budget.
+    /// `outbox_bytes_max` and at least 512 MiB. If no size was raised, the memory budget may lower that.
     #[serde(deserialize_with = "units::bytes")]
     pub unread_bytes_max: u64,
     /// The most bytes of frames that are not whole yet, all connections of a server together. 0 is automatic: see [`Self::partial_bytes`].
@@ -134,10 +134,13 @@ impl LimitsConfig {
 
     /// The limits of the server that stands around a protocol.
     pub fn server(&self) -> server::Limits {
-        let unread_bytes_max = match self.unread_bytes_max {
-            0 => or_automatic(0, self.outbox_bytes(), 512 << 20).min(self.budget().share(Consumer::Responses)),
-            bytes => bytes,
-        };
+        let mut unread_bytes_max = or_automatic(self.unread_bytes_max, self.outbox_bytes(), 512 << 20);
+        let is_chosen = self.unread_bytes_max > 0
+            || self.outbox_bytes_max > 0
+            || self.value_bytes_max > Self::default().value_bytes_max;
+        if !is_chosen {
+            unread_bytes_max = unread_bytes_max.min(self.budget().share(Consumer::Responses));
+        }
         server::Limits {
             frame_bytes_max: self.frame_bytes_max(),
             connections_max: self.connections_max,

@@ -13,13 +13,14 @@ use super::{Budget, Consumer, limits::kibibyte_field};
 static USED_BYTES: [AtomicU64; Consumer::COUNT] = [const { AtomicU64::new(0) }; Consumer::COUNT];
 
 /// The consumers that count their memory. The replies of a catch-up count as requests while they arrive.
-const COUNTED: [(Consumer, &str); 6] = [
+const COUNTED: [(Consumer, &str); 7] = [
     (Consumer::Store, "store"),
     (Consumer::Keys, "keys"),
     (Consumer::Requests, "requests"),
     (Consumer::Responses, "responses"),
     (Consumer::DiskReads, "disk_reads"),
     (Consumer::Transfers, "transfers"),
+    (Consumer::Connections, "connections"),
 ];
 
 impl Consumer {

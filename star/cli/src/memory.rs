@@ -1,4 +1,5 @@
 //! Fits the program's heap to its memory budget.
+#![allow(unsafe_code, reason = "an allocator cannot be written without it")]
 
 use std::{
     alloc::{GlobalAlloc, Layout},
@@ -14,10 +15,7 @@ const LARGE_BUDGET_BYTES: u64 = 2 << 30;
 
 /// A freed block of this size returns to the kernel at once: with a large budget, and with a small one.
 const RETURNED_BYTES_MIN: usize = 16 << 20;
-const RETURNED_BYTES_MIN_IF_SMALL: usize = 512 << 10;
-
-/// A multiple of the page size of any machine.
-const PAGE_BYTES: usize = 64 << 10;
+const RETURNED_BYTES_MIN_IF_SMALL: usize = 64 << 10;
 
 static RETURNED_FROM_BYTES: AtomicUsize = AtomicUsize::new(RETURNED_BYTES_MIN);
 
@@ -41,7 +39,17 @@ fn is_returned(layout: Layout) -> bool {
     layout.size() >= RETURNED_BYTES_MIN_IF_SMALL && layout.size() >= RETURNED_FROM_BYTES.load(Relaxed)
 }
 
-#[allow(unsafe_code, reason = "an allocator is unsafe by nature")]
+/// Frees the memory of the whole pages in a block, which then read as zeros. Nothing may use the block.
+#[cold]
+unsafe fn discard_pages(block: *mut u8, bytes: usize) {
+    // SAFETY: the call has no preconditions, does not allocate, and cannot fail for this name.
+    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+    let lead = block.addr().next_multiple_of(page_bytes) - block.addr();
+    let whole = bytes.saturating_sub(lead) / page_bytes * page_bytes;
+    // SAFETY: the range is empty, or lies in the block.
+    let _ = unsafe { madvise(block.wrapping_add(lead).cast(), whole, Advice::LinuxDontNeed) };
+}
+
 // SAFETY: every block comes from mimalloc, and goes back to it with the same layout.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
@@ -59,10 +67,8 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         if is_returned(layout) {
-            let lead = block.addr().next_multiple_of(PAGE_BYTES) - block.addr();
-            let bytes = (layout.size() - lead) / PAGE_BYTES * PAGE_BYTES;
-            // SAFETY: this zeroes whole pages inside a block that the caller still owns, and no longer uses.
-            let _ = unsafe { madvise(block.add(lead).cast(), bytes, Advice::LinuxDontNeed) };
+            // SAFETY: the caller still owns the block, and no longer uses it.
+            unsafe { discard_pages(block, layout.size()) };
         }
         // SAFETY: the caller's contract is the same.
         unsafe { MiMalloc.dealloc(block, layout) }

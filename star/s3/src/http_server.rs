@@ -28,8 +28,8 @@ use tokio::{
 use tokio_io_timeout::TimeoutWriter;
 use tracing::warn;
 
-use self::fair_socket::FairSocket;
 pub(crate) use self::fair_socket::buffer_bytes;
+use self::fair_socket::{FairReader, FairSocket};
 
 /// A listener with a limit on its open connections. Further connections wait in the backlog.
 #[derive(Debug)]
@@ -102,7 +102,7 @@ where
     B: Body<Error: Into<Box<dyn Error + Send + Sync>>> + 'static,
 {
     let service = service_fn(|request| respond(request).map(Ok::<_, Infallible>));
-    let mut connection = pin!(options.serve_connection(TokioIo::new(stream), service));
+    let mut connection = pin!(options.serve_connection(TokioIo::new(FairReader(stream)), service));
     tokio::select! {
         biased;
         ended = &mut connection => return ended.map_err(io::Error::other),

@@ -5,15 +5,18 @@ from __future__ import annotations
 import json
 import os
 import resource
+import ssl
 import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPSConnection
 from multiprocessing import get_context
 from pathlib import Path
-from threading import Event
+from threading import Barrier, Event
+from urllib.parse import urlsplit
 
 import pytest
 import starstore
@@ -142,6 +145,40 @@ def test_slow_clients_fit_the_limit_and_shut_out_nobody(
         assert memory["budget_bytes"] == limit.bytes and memory["shares"]["store"]["used_bytes"] > film_mib * MIB
 
 
+def test_bursts_of_listings_and_of_transfers_over_https_fit_the_limit(tmp_path: Path, shm: Path) -> None:
+    certificate, key, clients = tmp_path / "tls.crt", tmp_path / "tls.key", 200
+    subject = ["-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1", "-keyout", key, "-out", certificate]
+    openssl = ["openssl", "req", "-x509", "-nodes", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
+    subprocess.run([*openssl, *map(str, subject)], check=True, capture_output=True)
+    command = [*single_command(shm), "--tls-cert", str(certificate), "--tls-key", str(key)]
+    with memory_limit(256 * MIB) as limit, running(limit.command(*command), tmp_path, ADMIN.environment()) as gateway:
+        bucket = Bucket(gateway.client(verify=str(certificate), signature_version="s3v4"), "star")
+        store, body = gateway.native(), os.urandom(MIB)
+        store.set_many({f"star/listed/{number:0200}": b"" for number in range(1000)})
+        context, together = ssl.create_default_context(cafile=certificate), Barrier(clients, timeout=TIMEOUT)
+
+        def request(method: str, operation: str, sent: bytes | None, **parameters: str) -> bytes:
+            url = urlsplit(bucket.s3.generate_presigned_url(operation, {"Bucket": "star", **parameters}))
+            with closing(HTTPSConnection(url.netloc, context=context, timeout=TIMEOUT)) as connection:
+                connection.connect()
+                together.wait()
+                connection.request(method, f"{url.path}?{url.query}", sent)
+                response = connection.getresponse()
+                assert response.status == 200 or b"SlowDown" in response.read()
+                return response.read()
+
+        def run_client(number: int) -> tuple[bool, int]:
+            request("PUT", "put_object", body, Key=str(number))
+            is_intact = request("GET", "get_object", None, Key=str(number)) == body
+            return is_intact, request("GET", "list_objects_v2", None, Prefix="listed/").count(b"<Key>")
+
+        heaps = []
+        with repeating(lambda: heaps.append(heap_bytes(gateway.pid)), 0.02), ThreadPoolExecutor(clients) as pool:
+            results = set(pool.map(run_client, range(clients)))
+        # On a loaded machine, a listing may wait for too long.
+        assert results - {(True, 0)} == {(True, 1000)} and max(heaps) < 160 * MIB
+
+
 def test_slow_downloads_of_a_value_without_chunks_are_read_in_pieces(tmp_path: Path, shm: Path) -> None:
     command = single_command(shm, "limits.memory_bytes_max=256MiB")
     with ExitStack() as stack:
@@ -236,15 +273,15 @@ class LimitedCluster:
 
 
 @pytest.mark.parametrize(
-    ("objects", "mib", "attributes"),
+    ("objects", "mib", "content_type"),
     [
-        pytest.param(10, 24, {}, id="values"),
-        soak(80, 60, {"content_type": "video/mp4"}, name="chunks"),
-        soak(5000, 1, {}, name="short-values"),
+        pytest.param(10, 24, None, id="values"),
+        soak(80, 60, "video/mp4", name="chunks"),
+        soak(5000, 1, None, name="short-values"),
     ],
 )
 def test_servers_of_256_mib_replace_a_member_and_make_a_backup_under_load(
-    tmp_path: Path, shm: Path, objects: int, mib: int, attributes: dict[str, str]
+    tmp_path: Path, shm: Path, objects: int, mib: int, content_type: str | None
 ) -> None:
     body = os.urandom(mib * MIB)
     with ExitStack() as stack:
@@ -258,7 +295,7 @@ def test_servers_of_256_mib_replace_a_member_and_make_a_backup_under_load(
 
         with repeating(load, 0.02):
             for number in range(objects):
-                store.set(f"object{number}", body[number:], **attributes)
+                store.set(f"object{number}", body[number:], content_type=content_type)
             cluster.configure("abcd")
             cluster.start("d")
             wait_until(lambda: cluster.is_well(4), 10 * TIMEOUT)
@@ -297,7 +334,7 @@ def test_a_store_on_a_full_btrfs_takes_overwrites(tmp_path: Path) -> None:
     subprocess.run(["mkfs.btrfs", "-q", image], check=True)
     subprocess.run(["mount", "-o", "loop", image, disk], check=True)
     with ExitStack() as stack:
-        stack.callback(subprocess.run, ["umount", "--lazy", disk])
+        stack.callback(lambda: subprocess.run(["umount", "--lazy", disk]))
         gateway = stack.enter_context(running(single_command(disk), tmp_path, ADMIN.environment()))
         bucket = Bucket(gateway.client(), "star")
         for step in range(240):

@@ -56,6 +56,7 @@ impl StarServer {
     /// Starts a server on a socket from [`ServerOptions::bind`] or [`star_core::server::bind`].
     pub fn start_on(listener: TcpListener, options: ServerOptions) -> Result<Self, StartError> {
         star_core::memory::Budget::configure(options.memory_bytes_max);
+        star_core::memory::Budget::warning().into_iter().for_each(|warning| warn!("{warning}"));
         let bound = listener.local_addr().map_err(HostError::from)?;
         if options.journal.is_some() {
             journal::warn_of_file_size_limit();

@@ -55,6 +55,11 @@ impl Process {
         star_core::logger::log_panics();
         located.notes.iter().for_each(|note| warn!("{note}"));
         crate::memory::apply_budget(&located.config);
+        // The server of `--single` warns by itself.
+        star_core::memory::Budget::warning()
+            .filter(|_| !args.single)
+            .into_iter()
+            .for_each(|warning| warn!("{warning}"));
         // Before the store of `--single` is filled.
         star_core::memory::Budget::add_gateway();
         star_core::server::make_room(0);

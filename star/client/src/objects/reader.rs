@@ -7,7 +7,7 @@ use std::{
     io,
     ops::Range,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, LazyLock},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -15,13 +15,13 @@ use std::{
 use bytes::Bytes;
 use star_core::{
     Clock, ClusterState, ErrorCode, Key, Version,
-    memory::Reservation,
+    memory::{Budget, Consumer, Reservation},
     message::{ObjectResponse, ReadPart},
     object::{ByteRange, ChunkRanges, ObjectInfo, Run},
 };
 use tokio::{
     io::{AsyncRead, ReadBuf},
-    sync::oneshot,
+    sync::{Semaphore, oneshot},
     task::JoinHandle,
 };
 
@@ -30,6 +30,9 @@ use crate::{ClientError, StarClient, mapped::MappedRead};
 
 /// The most pieces that are requested at a time.
 const PIECES_IN_FLIGHT: usize = 2;
+
+/// The part of the share of transfers that allows one more concurrent open at a server.
+const OPEN_BYTES: usize = 1 << 20;
 
 /// A read that lasts longer takes a hold. The servers keep the chunks of a replaced object for several times as long.
 const HOLD_AFTER: Duration = Duration::from_secs(2);
@@ -94,7 +97,7 @@ impl ObjectReader {
             // Without journals, the servers keep the chunks of a replaced object only for the readers that they know of.
             MappedRead::Answer(Some(found)) if !found.runs.is_empty() && !has_journals() => {
                 drop(found);
-                Box::pin(Self::open(client, key, range, None)).await?
+                return Box::pin(Self::open_at_server(client, key, range)).await;
             }
             MappedRead::Answer(found) => found.map(|found| {
                 let data = Bytes::from_owner(found.data);
@@ -106,9 +109,24 @@ impl ObjectReader {
                     (found.info, found.runs, data.slice(part.start as usize..part.end as usize)),
                 )
             }),
-            MappedRead::AskServer => Box::pin(Self::open(client, key, range, None)).await?,
+            MappedRead::AskServer => return Box::pin(Self::open_at_server(client, key, range)).await,
         };
         reader.iter_mut().for_each(|reader| reader.is_in_place = true);
+        Ok(reader)
+    }
+
+    /// Implements [`Self::open_in_place`] for an object whose description, and perhaps value, comes in a response.
+    async fn open_at_server(client: &StarClient, key: Key, range: ByteRange) -> Result<Option<Self>, ClientError> {
+        // The length of a response is not known before it arrives, so their number bounds their memory.
+        static OPENS: LazyLock<Semaphore> =
+            LazyLock::new(|| Semaphore::new(Budget::current().share(Consumer::Transfers) as usize / OPEN_BYTES + 1));
+        let _permit = OPENS.acquire().await;
+        let mut reader = Self::open(client, key, range, None).await?;
+        if let Some(reader) = &mut reader {
+            reader.reserve_value();
+            // Only chunks can still be pinned.
+            reader.is_in_place = reader.hold.is_some();
+        }
         Ok(reader)
     }
 

@@ -21,7 +21,7 @@ const RETRY_EVERY: Duration = Duration::from_millis(200);
 
 /// Writes one object as a stream, within the process's memory budget. It suits a server that forwards the uploads of many slow clients.
 ///
-/// The object is stored as from an [`ObjectWriter`]. After an error, the writer must be dropped or aborted.
+/// The object is stored as from an [`ObjectWriter`]. After an error or a cancelled call, the writer cannot commit.
 #[non_exhaustive]
 pub struct SpoolingWriter {
     writer: ObjectWriter,
@@ -30,6 +30,8 @@ pub struct SpoolingWriter {
     left_bytes: Option<u64>,
     /// The bytes after the last chunk that was sent.
     tail: Option<Tail>,
+    /// Whether a call of `append` has not completed, so that bytes may be missing.
+    is_incomplete: bool,
 }
 
 enum Tail {
@@ -53,7 +55,7 @@ fn file_failed(error: &io::Error) -> ClientError {
 impl SpoolingWriter {
     /// Wraps a writer to which nothing was appended. `length` is the most that will be, if that is known.
     pub fn new(writer: ObjectWriter, spool: Spool, length: Option<u64>) -> Self {
-        Self { writer, spool, left_bytes: length, tail: None }
+        Self { writer, spool, left_bytes: length, tail: None, is_incomplete: false }
     }
 
     /// Appends bytes to the object.
@@ -62,6 +64,8 @@ impl SpoolingWriter {
     ///
     /// Those of [`ObjectWriter::append`], and `OVERLOADED` if neither memory nor a temporary file is available for 20 s.
     pub async fn append(&mut self, mut bytes: &[u8]) -> Result<(), ClientError> {
+        self.check_complete()?;
+        self.is_incomplete = true;
         let chunk_bytes = self.writer.chunk_bytes();
         while !bytes.is_empty() {
             if self.tail.as_ref().is_some_and(|tail| tail.len() == chunk_bytes) {
@@ -85,17 +89,20 @@ impl SpoolingWriter {
             }
             bytes = rest;
         }
+        self.is_incomplete = false;
         Ok(())
     }
 
     /// Like [`ObjectWriter::stage`].
     pub async fn stage(mut self) -> Result<Staged, ClientError> {
+        self.check_complete()?;
         let last = self.take_tail().await?;
         self.writer.stage_with(last).await
     }
 
     /// Like [`ObjectWriter::commit`].
     pub async fn commit(mut self, condition: Condition) -> Result<CasOutcome, ClientError> {
+        self.check_complete()?;
         let last = self.take_tail().await?;
         self.writer.commit_with(last, condition).await
     }
@@ -103,6 +110,16 @@ impl SpoolingWriter {
     /// Like [`ObjectWriter::abort`].
     pub async fn abort(self) {
         self.writer.abort().await;
+    }
+
+    fn check_complete(&self) -> Result<(), ClientError> {
+        if self.is_incomplete {
+            return Err(ClientError::refused(
+                ErrorCode::Incomplete,
+                "an earlier append has failed. Write the object again",
+            ));
+        }
+        Ok(())
     }
 
     fn tail_bytes_max(&self) -> usize {

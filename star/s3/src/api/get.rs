@@ -91,18 +91,6 @@ fn select_range(
     Ok(Some(parts.get(number as usize - 1).cloned().unwrap_or(0..object.info.size).into()))
 }
 
-/// Bytes that count against the thread's budget of pins until they are sent.
-struct Pinned {
-    bytes: Bytes,
-    _permit: Arc<Reservation>,
-}
-
-impl AsRef<[u8]> for Pinned {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
 /// Reads each piece when the previous one has been sent.
 struct Download {
     reader: ObjectReader,
@@ -120,7 +108,7 @@ impl Download {
             self.reader.unpin();
             self.permit = None;
         }
-        Ok(Some(Bytes::from_owner(Pinned { bytes, _permit: permit })))
+        Ok(Some(permit.attach_to(bytes)))
     }
 }
 

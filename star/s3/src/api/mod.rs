@@ -38,6 +38,10 @@ use crate::{
     server::{Worker, metrics},
 };
 
+/// The length of a page, and what each entry takes while the page is built.
+const LISTED_ENTRIES_MAX: u64 = 1000;
+const LISTED_ENTRY_BYTES: u64 = 8 << 10;
+
 pub(crate) async fn respond(worker: Rc<Worker>, request: hyper::Request<Incoming>) -> Response {
     let (head, incoming) = request.into_parts();
     let settings = &worker.shared.settings;
@@ -100,5 +104,29 @@ async fn authenticate_and_route(worker: &Rc<Worker>, mut request: Request, sourc
     }
     let identity =
         worker.shared.keys.with_current(|keys| auth::authenticate(&mut request, keys, Clock.unix_ms())).await?;
-    routes::route(&Rc::new(Call { worker: Rc::clone(worker), request, identity }), source).await
+    let memory = match listed_entries(&request) {
+        Some(entries) => Some(Box::pin(worker.shared.buffers.reserve(entries * LISTED_ENTRY_BYTES)).await?),
+        None => None,
+    };
+    let mut response = routes::route(&Rc::new(Call { worker: Rc::clone(worker), request, identity }), source).await?;
+    if let Some(memory) = memory {
+        response.body.first = memory.shrink_to(response.body.first);
+    }
+    Ok(response)
+}
+
+/// Returns the most entries that a listing of objects, versions, uploads or parts may have. `None` for any other request.
+fn listed_entries(request: &Request) -> Option<u64> {
+    let is_of_bucket = request.key.is_empty() && !request.bucket.is_empty();
+    let is_listing = request.method == Method::GET
+        && (request.parameter("uploadId").is_some()
+            || is_of_bucket
+                && (request.parameter("uploads").is_some() || metrics::operation(request) == "ListObjects"));
+    let limit = || {
+        ["max-keys", "max-uploads", "max-parts"]
+            .into_iter()
+            .filter_map(|name| request.parameter(name)?.parse().ok())
+            .max()
+    };
+    is_listing.then(|| limit().unwrap_or(LISTED_ENTRIES_MAX).min(LISTED_ENTRIES_MAX))
 }

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::{Code, Result};
@@ -18,7 +19,32 @@ pub(crate) struct Budget(Arc<Semaphore>);
 /// A part of a budget, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Reservation {
-    _permit: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Reservation {
+    /// Returns bytes that keep as much of this reservation as they take, until they are dropped.
+    pub(crate) fn shrink_to(mut self, bytes: Bytes) -> Bytes {
+        let Some(permit) = self.permit.as_mut().filter(|_| bytes.len() as u64 > FREE_BYTES) else { return bytes };
+        drop(permit.split(permit.num_permits().saturating_sub(bytes.len())));
+        Arc::new(self).attach_to(bytes)
+    }
+
+    /// Returns bytes that keep this reservation until they are dropped.
+    pub(crate) fn attach_to(self: Arc<Self>, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(Reserved { bytes, _reservation: self })
+    }
+}
+
+struct Reserved {
+    bytes: Bytes,
+    _reservation: Arc<Reservation>,
+}
+
+impl AsRef<[u8]> for Reserved {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
 }
 
 impl Budget {
@@ -30,7 +56,7 @@ impl Budget {
     pub(crate) fn try_reserve(&self, length: u64) -> Option<Reservation> {
         let permit =
             (length > FREE_BYTES).then(|| Arc::clone(&self.0).try_acquire_many_owned(length.min(STREAM_BYTES) as u32));
-        Some(Reservation { _permit: permit.transpose().ok()? })
+        Some(Reservation { permit: permit.transpose().ok()? })
     }
 
     /// Like [`Self::try_reserve`], but waits for other transfers to end.
@@ -41,8 +67,8 @@ impl Budget {
         match tokio::time::timeout(WAIT_MAX, Arc::clone(&self.0).acquire_many_owned(length.min(STREAM_BYTES) as u32))
             .await
         {
-            Ok(Ok(permit)) => Ok(Reservation { _permit: Some(permit) }),
-            _ => Err(Code::SlowDown.because("the gateway has too many large transfers in progress")),
+            Ok(Ok(permit)) => Ok(Reservation { permit: Some(permit) }),
+            _ => Err(Code::SlowDown.because("the gateway has too many large requests in progress")),
         }
     }
 }

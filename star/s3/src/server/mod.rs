@@ -55,7 +55,7 @@ pub enum StartError {
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) keys: Keys,
-    /// For XML documents, and for the parts that a completion copies. Uploads and downloads adapt to the memory that is left instead.
+    /// For listings, XML documents, and the parts that a completion copies. Uploads and downloads adapt to the memory that is left instead.
     pub(crate) buffers: Budget,
     pub(crate) spool: Spool,
     certificate: Option<Certificate>,
