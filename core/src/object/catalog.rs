@@ -9,25 +9,29 @@ use crate::key::Key;
 const RELEASES_MAX: usize = 256;
 
 /// The index. Each stored object must be added once, and removed with the same trailer.
-#[derive(Clone, Debug, Default, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catalog {
     deadlines: BTreeSet<(u64, Key)>,
     runs: BTreeMap<RunId, Counts>,
     /// The runs that have chunks and no references.
     garbage: BTreeSet<RunId>,
-    /// The latest runs that became garbage by losing a reference, and how many did so far.
-    released: VecDeque<RunId>,
-    release_count: u64,
+    releases: Releases,
     internal_keys: u64,
     trailers: u64,
 }
 
+/// The runs that have become garbage by losing a reference.
+#[derive(Clone, Debug, Default, Eq)]
+struct Releases {
+    /// The latest first.
+    latest: VecDeque<RunId>,
+    count: u64,
+}
+
 /// Catalogs of the same objects are equal, whatever was released before.
-impl PartialEq for Catalog {
-    fn eq(&self, other: &Self) -> bool {
-        let Self { deadlines, runs, garbage, released: _, release_count: _, internal_keys, trailers } = self;
-        (deadlines, runs, garbage) == (&other.deadlines, &other.runs, &other.garbage)
-            && (*internal_keys, *trailers) == (other.internal_keys, other.trailers)
+impl PartialEq for Releases {
+    fn eq(&self, _: &Self) -> bool {
+        true
     }
 }
 
@@ -73,9 +77,9 @@ impl Catalog {
         change(counts);
         if counts.chunks > 0 && counts.references == 0 {
             if was_referenced {
-                self.released.truncate(RELEASES_MAX - 1);
-                self.released.push_front(run);
-                self.release_count += 1;
+                self.releases.latest.truncate(RELEASES_MAX - 1);
+                self.releases.latest.push_front(run);
+                self.releases.count += 1;
             }
             self.garbage.insert(run);
         } else {
@@ -115,12 +119,12 @@ impl Catalog {
     /// Returns how often a run with chunks has lost its last reference.
     #[inline]
     pub fn release_count(&self) -> u64 {
-        self.release_count
+        self.releases.count
     }
 
     /// Returns the runs to which that has happened since [`Self::release_count`] was `count`; at most the latest 256.
     pub fn released_after(&self, count: u64) -> impl Iterator<Item = RunId> {
-        self.released.iter().copied().take(self.release_count.saturating_sub(count) as usize)
+        self.releases.latest.iter().copied().take(self.releases.count.saturating_sub(count) as usize)
     }
 
     /// Returns the runs that have chunks and no references.
