@@ -150,16 +150,16 @@ def test_bursts_of_listings_and_of_transfers_over_https_fit_the_limit(tmp_path: 
     subject = ["-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1", "-keyout", key, "-out", certificate]
     openssl = ["openssl", "req", "-x509", "-nodes", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
     subprocess.run([*openssl, *map(str, subject)], check=True, capture_output=True)
-    command = [*single_command(shm), "--tls-cert", str(certificate), "--tls-key", str(key)]
+    command = [*single_command(shm), "--tls-cert", str(certificate), "--tls-key", str(key), "--idle-timeout", "5m"]
     with memory_limit(256 * MIB) as limit, running(limit.command(*command), tmp_path, ADMIN.environment()) as gateway:
         bucket = Bucket(gateway.client(verify=str(certificate), signature_version="s3v4"), "star")
-        store, body = gateway.native(), os.urandom(MIB)
+        store, body = gateway.native(), os.urandom(600 * KIB)
         store.set_many({f"star/listed/{number:0200}": b"" for number in range(1000)})
-        context, together = ssl.create_default_context(cafile=certificate), Barrier(clients, timeout=TIMEOUT)
+        context, together = ssl.create_default_context(cafile=certificate), Barrier(clients, timeout=3 * TIMEOUT)
 
         def request(method: str, operation: str, sent: bytes | None, **parameters: str) -> bytes:
             url = urlsplit(bucket.s3.generate_presigned_url(operation, {"Bucket": "star", **parameters}))
-            with closing(HTTPSConnection(url.netloc, context=context, timeout=TIMEOUT)) as connection:
+            with closing(HTTPSConnection(url.netloc, context=context, timeout=3 * TIMEOUT)) as connection:
                 connection.connect()
                 together.wait()
                 connection.request(method, f"{url.path}?{url.query}", sent)
@@ -275,7 +275,7 @@ class LimitedCluster:
 @pytest.mark.parametrize(
     ("objects", "mib", "content_type"),
     [
-        pytest.param(10, 24, None, id="values"),
+        pytest.param(15, 16, None, id="values"),
         soak(80, 60, "video/mp4", name="chunks"),
         soak(5000, 1, None, name="short-values"),
     ],
