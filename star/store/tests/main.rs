@@ -18,6 +18,7 @@ mod notes;
 mod owners;
 mod pieces;
 mod pins;
+mod planted_bugs;
 mod reboot;
 mod release;
 mod resize;
