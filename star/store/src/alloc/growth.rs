@@ -13,8 +13,8 @@ use crate::{layout::PAGE_BYTES, machine::Need};
 
 const PAGE: u64 = PAGE_BYTES as u64;
 
-/// The bytes that stay reserved behind any block. A reader checks the seqlock only after it has read a key of up to 64 KiB and a value of
-/// up to 4 KiB, whose lengths may be garbage. The scan of the pins reads a block header, a key, and a head of up to 384 KiB.
+/// The bytes that stay reserved behind any block. A reader reads a key of up to 64 KiB and a value of up to 4 KiB before it checks the
+/// seqlock. Their lengths may be garbage until then. The scan of the pins reads a block header, a key, and a head of up to 384 KiB.
 pub(crate) const GUARD_BYTES: u64 = (4 + 64 + 384) << 10;
 
 /// The area grows by a quarter beyond what is needed, but by at most this. The server's thread waits meanwhile.

@@ -12,18 +12,18 @@ use std::{
 
 use compact_str::CompactString;
 use star_core::{
-    Clock, Key, StarId, Time, Version,
+    Clock, Key, StarId, Time,
     collections::Map,
     memory::{Budget, Consumer},
     note::Note,
-    store::{Modified, NoSpace, Object, StoredEncoding, Summary},
+    store::{Object, Summary},
 };
 use tracing::warn;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::MappedStore;
 use crate::{
-    block::{Block, EVICTED},
+    block::Block,
     index::{Index, Position, Slot},
     journal::{Cursor, IoPool, Job, JournalOptions, Stored, ValueLog},
     notes::Notes,
@@ -43,6 +43,7 @@ mod references;
 mod replaced;
 mod scrub;
 mod search;
+mod stubs;
 mod walk;
 
 pub(super) use append::LOG_RESERVE_BYTES;
@@ -314,67 +315,12 @@ impl MappedStore {
         if self.can_evict() { self.tiering.large_bytes } else { 0 }
     }
 
-    /// Adds an evicted object of a snapshot; the caller records its key. `is_missing`: its file is absent or too short.
-    pub(super) fn insert_evicted(
-        &mut self,
-        key: &Key,
-        encoding: StoredEncoding,
-        written: (Version, Modified),
-        (stored, trailer): (Stored, &[u8]),
-        is_missing: bool,
-    ) -> Result<(), NoSpace> {
-        let block = self.new_stub(key, encoding, trailer.len())?;
-        let block = self.fill_stub(block, key, written, (stored, trailer), 0);
-        self.add_to_catalog(key, block);
-        self.count_evicted(key, stored);
-        self.insert(key, Slot::new(key.hash(), block.at, false, true));
-        if is_missing {
-            self.mark_damaged(key, stored);
-        }
-        Ok(())
-    }
-
-    fn new_stub(&mut self, key: &Key, encoding: StoredEncoding, trailer_bytes: usize) -> Result<Block, NoSpace> {
-        if !self.has_entry_for(key) {
-            return Err(self.no_space(Stored::BYTES));
-        }
-        self.new_block(key, encoding, Stored::BYTES + trailer_bytes)
-    }
-
-    /// Counts an object that enters the store as a stub.
-    fn count_evicted(&mut self, key: &Key, stored: Stored) {
-        self.count_hidden();
-        self.tiering.add_live(stored, key.len());
-        self.tiering.evicted += 1;
-    }
-
     /// Counts one more object that readers of the mapped file do not see.
     fn count_hidden(&mut self) {
         if !self.tiering.has_hidden() {
             self.set_complete_flags(false);
         }
         self.tiering.hidden.update(|hidden| hidden + 1);
-    }
-
-    /// Writes a value's disk location and its trailer into a stub, and returns the marked block.
-    fn fill_stub(
-        &self,
-        block: Block,
-        key: &Key,
-        written: (Version, Modified),
-        (stored, trailer): (Stored, &[u8]),
-        flags: u8,
-    ) -> Block {
-        self.memory.write(block.value_at() + Stored::BYTES, trailer);
-        self.memory.write(block.value_at(), &stored.to_bytes());
-        block.seal(&self.memory, written, key.hash(), 0);
-        block.mark(&self.memory, EVICTED | flags);
-        Block::read(&self.memory, &self.geometry, block.at).expect("the stub was just written")
-    }
-
-    /// Returns the disk location that a stub holds.
-    pub(super) fn location_of(&self, block: Block) -> Stored {
-        Stored::from_bytes(&self.value_of(block)[..Stored::BYTES]).expect("a stub holds a disk location")
     }
 
     /// Starts to fetch a key's value if it is evicted. Returns the bytes that are missing, or 0 if the value is available.
