@@ -59,6 +59,18 @@ async fn fill(client: &StarClient, sizes: &[usize]) {
     }
 }
 
+/// Like [`fill`], and then waits until all stars refuse writes. Each leader learns of a full disk by itself, and views change meanwhile.
+async fn fill_disk(client: &StarClient, sizes: &[usize]) {
+    fill(client, sizes).await;
+    let deadline = Clock.now() + TIMEOUT;
+    let mut refused_in_a_row = 0;
+    while refused_in_a_row < 200 {
+        assert!(Clock.now() < deadline, "writes are still accepted");
+        let result = client.set(&format!("fill/star/{refused_in_a_row}"), "value").await;
+        refused_in_a_row = if is_accepted(result) { 0 } else { refused_in_a_row + 1 };
+    }
+}
+
 /// Like [`fill`], and also uses the space that writes in flight have held. Unlike `set`, `put` waits for that.
 async fn fill_memory(client: &StarClient, sizes: &[usize]) {
     fill(client, sizes).await;
@@ -206,7 +218,7 @@ fn delete_on_a_full_disk(take_all: fn(&Path)) {
         let client = connect(&cluster.addrs).await;
         client.set("old", old.clone()).await.expect("a write");
         take_all(&foreign);
-        fill(&client, &[300_000, 10]).await;
+        fill_disk(&client, &[300_000, 10]).await;
         delete_a_version(&client, "current", &old).await;
 
         cluster.stop_all(Signal::KILL);
@@ -214,7 +226,7 @@ fn delete_on_a_full_disk(take_all: fn(&Path)) {
         cluster.place.names.clone().iter().for_each(|name| cluster.start(name, &[]));
         client.delete_many(&["absent".to_owned()]).await.expect("the servers have started");
         take_all(&foreign);
-        fill(&client, &[10]).await;
+        fill_disk(&client, &[10]).await;
         delete_a_version(&client, "current", &old).await;
         fs::remove_dir_all(foreign).expect("the other program's files");
         wait_until_writes_are_accepted(&client).await;
@@ -292,7 +304,7 @@ fn beside_blocked_members() {
         let long_key = |number: usize| format!("{number:03}{}", "k".repeat(1000));
         client.set("old", "old").await.expect("a write");
         take_all_bytes(&disk);
-        fill(&client, &[10]).await;
+        fill_disk(&client, &[10]).await;
         delete_a_version(&client, "current", &Bytes::from("old")).await;
 
         let impatient = connect_impatiently(&place.addrs[..1]).await;
