@@ -41,8 +41,7 @@ struct Server {
 impl Server {
     fn start(cluster: &Cluster, index: usize) -> Self {
         let lease = LeaseConfig { ttl: cluster.ttl, drift_margin: cluster.ttl / 10 };
-        // As servers have it, but that a lease is longer here, and so may answers take.
-        let times = ClusterTimes { late: lease.useful(), ..ClusterTimes::default() };
+        let times = ClusterTimes::for_leases(lease.ttl);
         let name = cluster.members[index].name.clone();
         let me = ServerRecord { name, incarnation: Incarnation(1), id: ServerId(0), ..ServerRecord::default() };
         let plan = PlanConfig { stars: 1, initial_servers: 3, replicas: None, follow_alive: true };
