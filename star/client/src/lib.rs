@@ -120,6 +120,7 @@ struct Inner {
     no_space: objects::RetryQueue,
     /// A queue of its own, so that writes that free space do not wait behind those that need it.
     no_space_in_reserve: objects::RetryQueue,
+    pacer: objects::Pacer,
 }
 
 /// Counts a request as long as it is under way.
@@ -181,9 +182,9 @@ impl StarClient {
         let (names, under_way) = (Names::new(), AtomicUsize::new(0));
         let (refresh, no_space) = (refresh::Schedule::new(), objects::RetryQueue::default());
         let no_space_in_reserve = objects::RetryQueue::default();
-        Ok(Self {
-            inner: Arc::new(Inner { servers, options, names, under_way, refresh, no_space, no_space_in_reserve }),
-        })
+        let pacer = objects::Pacer::default();
+        let inner = Inner { servers, options, names, under_way, refresh, no_space, no_space_in_reserve, pacer };
+        Ok(Self { inner: Arc::new(inner) })
     }
 
     /// Returns the addresses of the servers that this client currently uses. Another client can connect with them.

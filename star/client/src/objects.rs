@@ -3,6 +3,7 @@
 mod fence;
 mod hold;
 mod no_space;
+mod pacer;
 mod pieces;
 mod reader;
 mod reserve;
@@ -24,7 +25,7 @@ use star_core::{
 };
 use tokio::task::JoinSet;
 
-pub(crate) use self::no_space::RetryQueue;
+pub(crate) use self::{no_space::RetryQueue, pacer::Pacer};
 use self::upload::Upload;
 pub use self::{
     reader::ObjectReader, spool::Spool, spooling_writer::SpoolingWriter, staged::Staged, writer::ObjectWriter,

@@ -296,10 +296,14 @@ impl ObjectReader {
                 self.is_in_place && rest.is_none(),
             );
             requested_bytes += piece.len();
-            self.in_flight.push_back((piece, tokio::spawn(read)));
-            if let Some(rest) = rest {
-                return self.unrequested.push_front(rest);
-            }
+            let Some(rest) = rest else {
+                self.in_flight.push_back((piece, tokio::spawn(read)));
+                continue;
+            };
+            let client = self.client.clone();
+            let read = Box::pin(read);
+            self.in_flight.push_back((piece, tokio::spawn(async move { client.inner.pacer.run(read).await })));
+            return self.unrequested.push_front(rest);
         }
     }
 
