@@ -115,6 +115,13 @@ impl Budget {
         (self.bytes / 4).max((self.bytes / 2).min(GIB))
     }
 
+    /// Returns the bytes that a server may copy together into responses at a time: from chunks, or for a request with many keys.
+    ///
+    /// They pass through the heap up to three times, beside the shares. From 512 MiB on, a value of the default limit fits.
+    pub fn assembly_bytes(self) -> u64 {
+        (self.bytes.saturating_sub(192 << 20) / 5).max(8 << 20)
+    }
+
     /// Returns the bytes that a consumer may take.
     pub fn share(self, consumer: Consumer) -> u64 {
         let heap_bytes = self.heap_bytes();

@@ -23,6 +23,8 @@ pub struct Gathers {
     parts: usize,
     /// The bytes of values that all of them hold.
     value_bytes: usize,
+    /// What the memory budget allows of those. One value may always exceed it.
+    memory_bytes_max: Option<usize>,
 }
 
 #[derive(Debug)]
@@ -37,6 +39,11 @@ struct Gather {
 }
 
 impl Gathers {
+    /// Bounds the bytes of values that all answers hold together.
+    pub fn limit_memory(&mut self, bytes_max: usize) {
+        self.memory_bytes_max = Some(bytes_max);
+    }
+
     /// Begins a request with `parts` parts, at least one. Its answer has room for `value_bytes_max` bytes of values; a part
     /// whose value does not fit is refused as `OVERLOADED`, which has clients ask for that part again.
     pub fn open(&mut self, token: Token, parts: usize, value_bytes_max: usize) -> u64 {
@@ -84,8 +91,10 @@ impl Gathers {
         let part = open.parts.get_mut(index as usize)?;
         let is_full = open.value_bytes + value.len() > open.value_bytes_max
             || self.value_bytes + value.len() > open.value_bytes_max.saturating_mul(ANSWERS_KEPT_MAX);
-        let answer = if is_full && !value.is_empty() {
-            (refuse_part(open.value_bytes_max), Vec::new())
+        let exceeded =
+            self.memory_bytes_max.filter(|max| self.value_bytes > 0 && self.value_bytes + value.len() > *max);
+        let answer = if (is_full || exceeded.is_some()) && !value.is_empty() {
+            (refuse_part(exceeded.unwrap_or(open.value_bytes_max)), Vec::new())
         } else {
             (body.clone(), value.to_vec())
         };
@@ -128,7 +137,7 @@ fn count_deletes(results: impl Iterator<Item = ResponseBody>, more: bool) -> Res
 fn refuse_part(value_bytes_max: usize) -> ResponseBody {
     let text = format!(
         "the server's buffer for multi-key responses is full ({value_bytes_max} bytes of values per response, derived \
-         from [limits] value_bytes_max); ask for this key again, with fewer others"
+         from [limits] value_bytes_max and the memory budget); ask for this key again, with fewer others"
     );
     ResponseBody::error(ErrorCode::Overloaded, text)
 }

@@ -25,8 +25,8 @@ use star_core::{
 };
 use tokio::task::JoinSet;
 
-pub(crate) use self::{no_space::RetryQueue, pacer::Pacer};
 use self::upload::Upload;
+pub(crate) use self::{no_space::RetryQueue, pacer::Pacer};
 pub use self::{
     reader::ObjectReader, spool::Spool, spooling_writer::SpoolingWriter, staged::Staged, writer::ObjectWriter,
 };

@@ -57,6 +57,8 @@ pub struct NodeConfig {
     pub copy_bytes_per_second: u64,
     /// The memory for the replies that a learner has requested, for all stars together. One reply may always exceed it.
     pub catch_up_bytes_max: u64,
+    /// The memory for responses that are copied together from chunks, and again for those to requests with many keys.
+    pub assembly_bytes_max: usize,
     /// How long nothing must have moved before a server says again what may have been lost.
     pub repair_after: Duration,
     /// How long a hold keeps chunks unless it is renewed.
@@ -102,6 +104,7 @@ impl NodeConfig {
             linger_from: 8,
             copy_bytes_per_second: 128 << 20,
             catch_up_bytes_max: 64 << 20,
+            assembly_bytes_max: usize::MAX,
             repair_after: Duration::from_millis(100),
             hold_ttl: Duration::from_secs(45),
             garbage_delay: Duration::from_secs(10),

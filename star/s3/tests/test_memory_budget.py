@@ -11,8 +11,8 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
-from http.client import HTTPSConnection
+from contextlib import ExitStack, closing, contextmanager, suppress
+from http.client import HTTPConnection, HTTPSConnection
 from multiprocessing import get_context
 from pathlib import Path
 from threading import Barrier, Event
@@ -22,9 +22,10 @@ import pytest
 import starstore
 from buckets import Bucket
 from checks import KIB, MIB
-from gateway import ADMIN, FLAGS, STAR, TIMEOUT, Gateway, run, running
+from gateway import ADMIN, FLAGS, STAR, TIMEOUT, Gateway, run, running, wait_until
 from memory_limit import allocated_bytes, heap_bytes, memory_limit
 from ports import free_ports
+from signer import Signer
 from slow_clients import SlowDownload, SlowTransfer, SlowUpload
 
 
@@ -41,13 +42,6 @@ def shm() -> Iterator[Path]:
 def single_command(shm: Path, *settings: str) -> list[str]:
     settings = (f"store.directory={shm}", "control.lease_ttl_ms=3s", *settings)
     return [STAR, "s3", "--single", "--data", "data", *FLAGS, *(f"--set={setting}" for setting in settings)]
-
-
-def wait_until(holds: Callable[[], bool], seconds: float = TIMEOUT) -> None:
-    deadline = time.monotonic() + seconds
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 @contextmanager
@@ -177,6 +171,41 @@ def test_bursts_of_listings_and_of_transfers_over_https_fit_the_limit(tmp_path: 
             results = set(pool.map(run_client, range(clients)))
         # On a loaded machine, a listing may wait for too long.
         assert results - {(True, 0)} == {(True, 1000)} and max(heaps) < 160 * MIB
+
+
+def test_a_burst_of_deletes_with_many_keys_fits_the_limit(tmp_path: Path, shm: Path) -> None:
+    clients = 150
+    keys = "".join(f"<Object><Key>{number:0900}</Key></Object>" for number in range(500))
+    command = single_command(shm)
+    with memory_limit(256 * MIB) as limit, running(limit.command(*command), tmp_path, ADMIN.environment()) as gateway:
+        request = Signer(gateway).request("POST", "/star?delete", f"<Delete>{keys}</Delete>".encode())
+        together, heaps = Barrier(clients, timeout=TIMEOUT), []
+
+        def delete(_: int) -> int:
+            with closing(HTTPConnection(gateway.host, timeout=3 * TIMEOUT)) as connection:
+                together.wait()
+                with suppress(ConnectionError):
+                    connection.request("POST", request.target, request.body, request.headers)
+                    return connection.getresponse().read().count(b"<Deleted>")
+                return 0
+
+        with repeating(lambda: heaps.append(heap_bytes(gateway.pid)), 0.02), ThreadPoolExecutor(clients) as pool:
+            deleted = set(pool.map(delete, range(clients)))
+        # On a loaded machine, a request may wait for too long.
+        assert deleted - {0} == {500} and max(heaps) < 100 * MIB
+
+
+def test_whole_reads_of_chunks_and_of_many_keys_fit_the_limit(tmp_path: Path, shm: Path) -> None:
+    command, body = single_command(shm), os.urandom(60 * MIB)
+    with memory_limit(256 * MIB) as limit, running(limit.command(*command), tmp_path, ADMIN.environment()) as gateway:
+        store, heaps = starstore.connect(key_file=tmp_path / "data/client.key", transport="tcp", timeout=TIMEOUT), []
+        objects = {"film": body, "clip": body[: 12 * MIB], **{f"part{number}": body[:MIB] for number in range(80)}}
+        for key, value in objects.items():
+            store.set(key, value, content_type="video/mp4")
+        with repeating(lambda: heaps.append(heap_bytes(gateway.pid)), 0.01), ThreadPoolExecutor(6) as pool:
+            assert all(pool.map(lambda key: store.get(key) == objects[key], ["film", "clip", "clip"] * 2))
+            assert store.get_many(list(objects)) == list(objects.values())
+        assert max(heaps) < 128 * MIB
 
 
 def test_slow_downloads_of_a_value_without_chunks_are_read_in_pieces(tmp_path: Path, shm: Path) -> None:

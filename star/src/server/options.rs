@@ -125,6 +125,7 @@ impl ServerOptions {
                 session_age_max: Duration::from_millis(replication.session_age_ms_max),
                 copy_bytes_per_second: replication.copy_bytes_per_second,
                 catch_up_bytes_max: limits.budget().share(star_core::memory::Consumer::CatchUp),
+                assembly_bytes_max: limits.budget().assembly_bytes() as usize,
                 repair_after: Duration::from_millis(replication.repair_after_ms),
                 ..NodeConfig::new(ServerId::default(), name, Incarnation::default(), cluster.stars)
             },

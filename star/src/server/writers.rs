@@ -67,6 +67,7 @@ fn divide_resources(options: &ServerOptions, threads: usize) -> ServerOptions {
     let frame_bytes = limits.frame_bytes_max as usize;
     node.buffer_bytes_max = (node.buffer_bytes_max / count).max(node.value_bytes_max as u64);
     node.catch_up_bytes_max /= count;
+    node.assembly_bytes_max /= threads;
     if node.copy_bytes_per_second > 0 {
         node.copy_bytes_per_second = (node.copy_bytes_per_second / count).max(COPY_BYTES_MIN);
     }

@@ -13,6 +13,7 @@ use star_core::{
 };
 
 use crate::{
+    config::NodeConfig,
     context::Context,
     message::Message,
     read::{Read, ReadKind},
@@ -91,15 +92,18 @@ impl Replica {
         range: std::ops::Range<u64>,
     ) {
         let wanted_bytes = (range.end - range.start) as usize;
-        let limit = cx.config.value_bytes_max;
+        let NodeConfig { value_bytes_max, assembly_bytes_max, .. } = *cx.config;
+        let limit = value_bytes_max.min(assembly_bytes_max);
         if wanted_bytes > limit {
+            let origin =
+                if limit == value_bytes_max { "[limits] value_bytes_max" } else { "the server's memory budget" };
             let text = format!(
-                "the response would have {wanted_bytes} bytes; the limit is {limit} ([limits] value_bytes_max). Read the object in \
+                "the response would have {wanted_bytes} bytes; the limit is {limit} ({origin}). Read the object in \
                  ranges with READ, or with a client of release 0.1.2 or later"
             );
             return cx.answer(read.asker, &ResponseBody::error(ErrorCode::TooLarge, text), &[]);
         }
-        if cx.shared.assembling_bytes + wanted_bytes > BUFFERS_MAX * limit {
+        if cx.shared.assembling_bytes + wanted_bytes > (BUFFERS_MAX * limit).min(assembly_bytes_max) {
             let text = format!("server {} is assembling too many large responses. Retry later", cx.config.name);
             return cx.answer(read.asker, &ResponseBody::error(ErrorCode::Overloaded, text), &[]);
         }

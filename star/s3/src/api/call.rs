@@ -1,6 +1,6 @@
 //! An authenticated request, with what every operation needs.
 
-use std::rc::Rc;
+use std::{cell::Cell, rc::Rc};
 
 use star_core::security::Rights;
 
@@ -10,16 +10,24 @@ use crate::{
     body::{Digests, Payload, Source},
     error::{Result, ensure},
     http::{Request, xml::Element},
-    server::Worker,
+    server::{Reservation, Worker},
     store::{Bucket, Found, Name, Store},
 };
 
 const XML_BYTES_MAX: u64 = 4 << 20;
 
+/// The memory for each byte of a document: itself, its tree, and the response.
+const XML_MEMORY_FACTOR: u64 = 8;
+/// The deletes in flight of a `DeleteObjects` take more, up to a bound.
+const DELETES_MEMORY_FACTOR: u64 = 256;
+const DELETES_MEMORY_MAX: u64 = 1 << 20;
+
 pub(super) struct Call {
     pub(super) worker: Rc<Worker>,
     pub(super) request: Request,
     pub(super) identity: Identity,
+    /// The memory for the request's XML document, and for what is made from it.
+    pub(super) document_memory: Cell<Option<Reservation>>,
 }
 
 /// An object that the request may access, in a bucket that exists.
@@ -38,6 +46,10 @@ pub(super) enum Right {
 }
 
 impl Call {
+    pub(super) fn new(worker: &Rc<Worker>, request: Request, identity: Identity) -> Self {
+        Self { worker: Rc::clone(worker), request, identity, document_memory: Cell::new(None) }
+    }
+
     pub(super) fn store(&self) -> &Store {
         &self.worker.store
     }
@@ -99,7 +111,11 @@ impl Call {
         };
         let mut payload = Payload::new(&self.request, &self.identity, source)?;
         let mut document = Vec::new();
-        let _memory = self.worker.shared.buffers.reserve(payload.length.unwrap_or(XML_BYTES_MAX)).await?;
+        let length = payload.length.unwrap_or(XML_BYTES_MAX).min(XML_BYTES_MAX);
+        let deletes =
+            self.request.parameter("delete").map(|_| (length * DELETES_MEMORY_FACTOR).min(DELETES_MEMORY_MAX));
+        let memory = length * XML_MEMORY_FACTOR + deletes.unwrap_or(0);
+        self.document_memory.set(Some(self.worker.shared.documents.reserve(memory).await?));
         loop {
             let bytes = payload.length.unwrap_or(document.len() as u64);
             ensure!(bytes <= XML_BYTES_MAX, MaxMessageLengthExceeded, "the XML exceeds {XML_BYTES_MAX} bytes");

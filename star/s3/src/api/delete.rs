@@ -66,7 +66,11 @@ pub(super) async fn many(call: &Call, list: &Element) -> Result<Response> {
     results.sort_by_key(|(index, _)| *index);
     let is_quiet = list.text_of("Quiet").is_some_and(|text| text.trim().eq_ignore_ascii_case("true"));
     let shown = results.into_iter().map(|(_, result)| result).filter(|result| !is_quiet || result.name == "Error");
-    Ok(Response::xml(&Element::new("DeleteResult").with_all(shown)))
+    let mut response = Response::xml(&Element::new("DeleteResult").with_all(shown));
+    if let Some(memory) = call.document_memory.take() {
+        response.body.first = memory.shrink_to(response.body.first);
+    }
+    Ok(response)
 }
 
 /// Returns the results of one key's deletes, with their indexes in the request.

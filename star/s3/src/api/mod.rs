@@ -108,7 +108,7 @@ async fn authenticate_and_route(worker: &Rc<Worker>, mut request: Request, sourc
         Some(entries) => Some(Box::pin(worker.shared.buffers.reserve(entries * LISTED_ENTRY_BYTES)).await?),
         None => None,
     };
-    let mut response = routes::route(&Rc::new(Call { worker: Rc::clone(worker), request, identity }), source).await?;
+    let mut response = routes::route(&Rc::new(Call::new(worker, request, identity)), source).await?;
     if let Some(memory) = memory {
         response.body.first = memory.shrink_to(response.body.first);
     }

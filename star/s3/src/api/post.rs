@@ -61,7 +61,7 @@ pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &m
         }
     }
     unsupported::check(&request)?;
-    let call = Call { worker: Rc::clone(worker), request, identity };
+    let call = Call::new(worker, request, identity);
     let target = call.target(Right::Write, &call.request.bucket, &key).await?;
     let mut object = headers::new_object(&call.request, &target.bucket)?;
     if let Some(document) = fields.get("tagging") {

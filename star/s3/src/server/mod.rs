@@ -55,7 +55,9 @@ pub enum StartError {
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) keys: Keys,
-    /// For listings, XML documents, and the parts that a completion copies. Uploads and downloads adapt to the memory that is left instead.
+    /// For the XML documents of requests. A completion keeps its document while it waits for `buffers`.
+    pub(crate) documents: Budget,
+    /// For listings, and the parts that a completion copies. Uploads and downloads adapt to the memory that is left instead.
     pub(crate) buffers: Budget,
     pub(crate) spool: Spool,
     certificate: Option<Certificate>,
@@ -93,9 +95,17 @@ impl Gateway {
         let certificate = settings.tls.clone().map(Certificate::load).transpose();
         let certificate = certificate.map_err(|error| StartError::Certificate(error.to_string()))?;
         let spool = settings.spool_directory.clone().map_or_else(Spool::default, Spool::new);
+        let documents = Budget::new((memory::Budget::current().share(Consumer::Transfers) / 4).max(STREAM_BYTES));
         let buffers = Budget::new((memory::Budget::current().share(Consumer::Transfers) / 4).max(2 * STREAM_BYTES));
-        let shared =
-            Arc::new(Shared { settings, keys, buffers, spool, certificate, is_stopping: watch::Sender::new(false) });
+        let shared = Arc::new(Shared {
+            settings,
+            keys,
+            documents,
+            buffers,
+            spool,
+            certificate,
+            is_stopping: watch::Sender::new(false),
+        });
         let mut gateway = Self { shared: Arc::clone(&shared), threads: Vec::new() };
 
         // Workers end when these are dropped, which after an error happens before `gateway` waits for them.
