@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use rustls::ClientConnection;
 use tokio::{net::TcpStream, time::timeout};
 
-use super::Stream;
+use super::{Stream, resolve::resolve};
 use crate::{
     error::{ErrorCode, Failure, KEY_REQUIRED},
     message::{
@@ -106,8 +106,15 @@ pub async fn dial(addr: &str, credentials: &Credentials, connect_timeout: Durati
 }
 
 async fn connect(addr: &str, limit: Duration) -> Result<TcpStream, DialError> {
-    let late = |_| DialError::Unreachable(format!("timed out after {} ms", limit.as_millis()));
-    let socket = timeout(limit, TcpStream::connect(addr)).await.map_err(late)??;
+    let mut step = "its DNS lookup ";
+    let connect = async {
+        let found = resolve(addr).await?;
+        step = "";
+        TcpStream::connect(found.as_slice()).await
+    };
+    let socket = timeout(limit, connect).await;
+    let socket =
+        socket.map_err(|_| DialError::Unreachable(format!("{step}timed out after {} ms", limit.as_millis())))??;
     socket.set_nodelay(true)?;
     Ok(socket)
 }

@@ -8,10 +8,11 @@ mod client;
 mod connection;
 mod dial;
 mod error;
+mod resolve;
 mod stream;
 mod stub;
 
-pub use address::address;
+pub use address::{address, is_name};
 pub use client::{ClientOptions, TcpClient};
 pub use dial::{DialError, dial};
 pub use error::NetworkError;

@@ -6,11 +6,11 @@
 //!
 //! No message overtakes another. A second ticket follows the last message on the old connection, and new messages wait until that is back.
 
-use std::{cell::Cell, collections::BTreeMap, rc::Rc, time::Duration};
+use std::{cell::Cell, collections::BTreeMap, pin::pin, rc::Rc, time::Duration};
 
 use rustix::net::sockopt::set_tcp_user_timeout;
-use tokio::{net::TcpStream, sync::Notify, task::JoinHandle};
-use tracing::{debug, info};
+use tokio::{net::TcpStream, sync::Notify, task::JoinHandle, time::timeout};
+use tracing::{debug, info, warn};
 
 use super::{ConnectionId, Hello, Io, Peer, Shared, connection};
 use crate::{
@@ -26,6 +26,10 @@ const BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// The longest wait before dialing again: short, because a server that comes back is waited for.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// A server closes a link that is meant for another. One that lasts this long has been accepted.
+const ACCEPTED_AFTER: Duration = Duration::from_secs(1);
+/// After this many shorter links in a row, the peer counts as unreachable.
+const REJECTIONS_MAX: u32 = 3;
 /// How often a server is greeted on a link: so that one that hears nothing knows that something is wrong.
 const GREET_EVERY: Duration = Duration::from_secs(1);
 /// How long bytes may stay unacknowledged by the other machine until the link counts as broken. Long, because a program
@@ -91,6 +95,7 @@ impl Links {
 /// Dials a server again and again; tells the protocol when messages get through.
 async fn keep_linked<P: Protocol + 'static>(shared: Rc<Shared<P>>, server: ServerId, addr: String) {
     let mut backoff = BACKOFF_MIN;
+    let mut rejections = 0;
     let credentials = Credentials::server(&shared.security).with_purpose(Purpose::Peer);
     let redial = shared.state.borrow().reach.redial(server);
     loop {
@@ -102,11 +107,28 @@ async fn keep_linked<P: Protocol + 'static>(shared: Rc<Shared<P>>, server: Serve
         };
         match dialed {
             Ok(stream) => {
-                backoff = BACKOFF_MIN;
-                shared.state.borrow_mut().reach.linked(server);
-                serve_link(&shared, server, &addr, stream).await;
+                if rejections < REJECTIONS_MAX {
+                    backoff = BACKOFF_MIN;
+                    shared.state.borrow_mut().reach.linked(server);
+                }
+                let mut link = pin!(serve_link(&shared, server, &addr, stream));
+                if timeout(ACCEPTED_AFTER, &mut link).await.is_err() {
+                    rejections = 0;
+                    backoff = BACKOFF_MIN;
+                    shared.state.borrow_mut().reach.linked(server);
+                    link.await;
+                } else {
+                    rejections = rejections.saturating_add(1);
+                    if rejections >= REJECTIONS_MAX {
+                        shared.state.borrow_mut().reach.failed(server, began);
+                    }
+                    if rejections == REJECTIONS_MAX {
+                        warn!(%server, addr, "each link to this peer is closed at once. Its address may lead to another server: check DNS");
+                    }
+                }
             }
             Err(error) => {
+                rejections = 0;
                 debug!(%server, addr, %error, "cannot connect to a peer yet");
                 shared.state.borrow_mut().reach.failed(server, began);
             }

@@ -178,9 +178,11 @@ impl Run {
             }
             drop(stops_server);
         };
-        std::thread::Builder::new()
-            .name(format!("agent-{}", options.name))
-            .spawn(move || runtime.block_on(work.instrument(span)))
+        std::thread::Builder::new().name(format!("agent-{}", options.name)).spawn(move || {
+            runtime.block_on(work.instrument(span));
+            // A lookup of Redis's name may still wait for DNS.
+            runtime.shutdown_background();
+        })
     }
 }
 
