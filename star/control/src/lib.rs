@@ -7,6 +7,8 @@
 //! * The backends are [`embedded`], with its state machine in [`machine`] and its membership rules in [`voters`], and [`redis`].
 
 pub mod agent;
+#[doc(hidden)]
+pub mod clock;
 pub mod embedded;
 pub mod lease;
 pub mod machine;

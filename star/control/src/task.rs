@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
 use star_core::{
     ids::{Epoch, ServerId, StarId},
-    time::{Clock, Time},
+    time::Time,
 };
 use tokio::{
     sync::{mpsc::UnboundedSender, watch},
@@ -19,6 +19,7 @@ use crate::{
         Agent, AgentConfig, AgentError, Answer, Call, ControlEvent, Effect, Found, Input, JournalFacts, ServerReport,
         StoreFacts,
     },
+    clock::PlaneClock,
     document::CLUSTER_KEY,
     plane::{Acquired, ControlPlane, Renewed, Versioned},
     view::{ClusterState, Offer, ServerRecord},
@@ -118,7 +119,7 @@ impl<P: ControlPlane> AgentTask<P> {
         let mut calls = JoinSet::new();
         let mut input = Input::Look;
         loop {
-            let now = Clock.now();
+            let now = PlaneClock::now();
             for effect in self.agent.step(now, &self.report.latest(), input) {
                 match effect {
                     // A server that has closed the channel is stopping, and will stop its agent shortly.

@@ -6,10 +6,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use star_control::embedded::CarryError;
+use star_core::network::DialError;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use crate::{
+    contacts::Obstacle,
     host::MemberState,
     network::Network,
     options::Member,
@@ -20,8 +23,6 @@ use crate::{
 
 /// Between two looks around.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// How long one member may take to say who it is.
-const PROBE_LIMIT: Duration = Duration::from_millis(500);
 
 /// What one look around shows.
 enum Found {
@@ -99,13 +100,28 @@ pub(crate) fn report<G: Group>(state: &watch::Sender<MemberState>, news: MemberS
     state.send_replace(news);
 }
 
+/// Returns why a probe has failed, unless the server just does not run.
+fn obstacle(response: &Result<Told, CarryError>) -> Option<Obstacle> {
+    match response {
+        Ok(Told::Refused(why)) => Some(Obstacle::Refused(why.clone())),
+        Ok(_) => None,
+        Err(error) => match error.to_string() {
+            why if DialError::is_about_keys(&why) => Some(Obstacle::Refused(why)),
+            why if why.contains("Connection refused") => None,
+            why => Some(Obstacle::Unreachable(why)),
+        },
+    }
+}
+
 async fn look_around<G: Group>(me: Presence, network: &Network, members: &[Member], mine: usize) -> Found {
     let (mut sites, mut missing) = (BTreeMap::new(), Vec::new());
     for (index, member) in members.iter().enumerate() {
         let presence = if index == mine {
             me.clone()
         } else {
-            match network.ask(&member.addr, None, Ask::<G>::Probe, PROBE_LIMIT).await {
+            let response = network.ask(&member.addr, None, Ask::<G>::Probe, network.limit).await;
+            network.contacts.set_obstacle(&member.name, obstacle(&response));
+            match response {
                 Ok(Told::Probe(presence)) => presence,
                 _ => {
                     missing.push(member.name.clone());

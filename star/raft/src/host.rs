@@ -13,12 +13,14 @@ use std::{
 use bytes::Bytes;
 use star_control::{
     EmbeddedClient,
+    clock::PlaneClock,
     embedded::{Carried, Carrier, ClusterTimes, Envelope, TcpCarrier},
 };
 use tokio::{runtime, sync::watch};
 use tracing::{Instrument, error, info_span};
 
 use crate::{
+    contacts::Obstacle,
     door::{Answers, Door},
     life::{Current, Life, STOP_LIMIT, unfinished},
     options::{Member, RaftOptions, StartError},
@@ -78,14 +80,43 @@ impl RaftHost {
     ///
     /// If the store cannot be used and there are other members, the member starts without it, as [`MemberState::Failed`].
     pub fn start(options: RaftOptions) -> Result<Self, StartError> {
-        options.check()?;
-        let opened = store::open_member(&options, None);
         let system = |error: std::io::Error| StartError::System(error.to_string());
         let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
-        let handle = runtime.handle().clone();
+        let thread = std::thread::Builder::new().name(format!("control-{}", options.me));
+        let (started, is_started) = std::sync::mpsc::channel();
+        let (host, run) = Self::new(options, runtime.handle().clone(), started)?;
+        let thread = thread.spawn(move || {
+            let disk_thread = runtime.block_on(run);
+            // What the tasks hold of the store goes with them, and so the store's thread ends.
+            runtime.shutdown_timeout(STOP_LIMIT);
+            if disk_thread.is_some_and(|thread| thread.join().is_err()) {
+                error!("the thread that writes the control plane's log panicked");
+            }
+        });
+        let thread = thread.map_err(system)?;
+        is_started.recv().map_err(|_| StartError::System("it exited during startup".into())).flatten()?;
+        *host.0.thread.lock().unwrap_or_else(PoisonError::into_inner) = Some(thread);
+        Ok(host)
+    }
+
+    /// Starts a member as a task of the current runtime, for a simulation. [`Self::stop`] does not wait for it.
+    #[doc(hidden)]
+    pub fn spawn(options: RaftOptions) -> Result<Self, StartError> {
+        let (host, run) = Self::new(options, runtime::Handle::current(), std::sync::mpsc::channel().0)?;
+        tokio::spawn(run);
+        Ok(host)
+    }
+
+    /// Opens the store, and returns the member with the future that `runtime` must run.
+    fn new(
+        options: RaftOptions,
+        runtime: runtime::Handle,
+        started: std::sync::mpsc::Sender<Result<(), StartError>>,
+    ) -> Result<(Self, impl Future<Output = Option<JoinHandle<()>>> + Send), StartError> {
+        options.check()?;
+        let opened = store::open_member(&options, None);
         let (stop, stops) = watch::channel(false);
         let (report, state) = watch::channel(MemberState::Founding { missing: Vec::new() });
-        let (started, is_started) = std::sync::mpsc::channel();
         let (name, mut addrs) = (options.me.clone(), vec![options.own_addr().to_owned()]);
         for server in options.members.iter().chain(&options.seeds) {
             if !addrs.contains(&server.addr) {
@@ -95,18 +126,9 @@ impl RaftHost {
         let span = info_span!("control", name = %options.me);
         let current = Arc::<Current>::default();
         let life = Life { options, findings: Arc::default(), current: Arc::clone(&current), report, stops };
-        let thread = std::thread::Builder::new().name(format!("control-{}", life.options.me)).spawn(move || {
-            let disk_thread = runtime.block_on(life.run(opened, started).instrument(span));
-            // What the tasks hold of the store goes with them, and so the store's thread ends.
-            runtime.shutdown_timeout(STOP_LIMIT);
-            if disk_thread.is_some_and(|thread| thread.join().is_err()) {
-                error!("the thread that writes the control plane's log panicked");
-            }
-        });
-        let thread = thread.map_err(system)?;
-        is_started.recv().map_err(|_| StartError::System("it exited during startup".into())).flatten()?;
-        let (thread, door) = (Mutex::new(Some(thread)), Door::new(Arc::clone(&current)));
-        Ok(Self(Arc::new(Owner { current, door, runtime: handle, state, name, addrs, stop, thread })))
+        let door = Door::new(Arc::clone(&current));
+        let owner = Owner { current, door, runtime, state, name, addrs, stop, thread: Mutex::new(None) };
+        Ok((Self(Arc::new(owner)), life.run(opened, started).instrument(span)))
     }
 
     /// Answers one call: the header of a frame of kind `Control` in, the header of a `ControlAnswer` out. The work is done
@@ -170,7 +192,18 @@ impl RaftHost {
         })
     }
 
-    /// Stops the member. Blocks until its thread has ended and its store is closed.
+    /// Returns what an operator should change: a lease that is too short for the network, or a clock that differs from another's.
+    pub fn warnings(&self) -> Vec<String> {
+        let Some(service) = self.0.current.service() else { return Vec::new() };
+        service.network.contacts.warnings(PlaneClock::now(), service.options.ttl_max)
+    }
+
+    /// Returns why a server of [`MemberState::Founding`] is missing, if there is more to it than that it does not run.
+    pub fn obstacle(&self, server: &str) -> Option<Obstacle> {
+        self.0.current.service()?.network.contacts.obstacle(server)
+    }
+
+    /// Stops the member, which first hands over if it leads. Blocks until its thread has ended and its store is closed.
     pub fn stop(&self) {
         self.0.stop();
     }
@@ -239,5 +272,9 @@ impl Carrier for LocalFirst {
             };
             tokio::time::timeout(limit, answer).await.map(Bytes::from).map_err(late)
         })
+    }
+
+    fn on_wrong_peer(&self, addr: &str) {
+        self.carrier.on_wrong_peer(addr);
     }
 }

@@ -8,10 +8,11 @@ use openraft::{
     ServerState,
     raft::{AppendEntriesRequest, AppendEntriesResponse},
 };
+use star_core::planted::is_planted;
 use tokio::task::JoinSet;
 
 use crate::{
-    network::{LATE_RESPONSE_MAX, Network},
+    network::Network,
     rpc::{Ask, Told},
     seat::Seat,
     types::{Reign, StoreId, Types},
@@ -34,11 +35,11 @@ pub(crate) async fn confirm(seat: &Seat<Types>, network: &Network) -> Option<Rei
         let addr = membership.get_node(&voter)?.addr.clone();
         let heartbeat = AppendEntriesRequest::<Types> { vote, prev_log_id: None, entries: vec![], leader_commit: None };
         heartbeats.spawn(async move {
-            (voter, network.ask(&addr, Some(voter), Ask::Append(heartbeat), LATE_RESPONSE_MAX).await)
+            (voter, network.ask(&addr, Some(voter), Ask::Append(heartbeat), network.limit).await)
         });
     }
     let mut followers = BTreeSet::from([seat.store]);
-    while !is_quorum(membership.get_joint_config(), &followers) {
+    while !is_quorum(membership.get_joint_config(), &followers) && !is_planted("leader_reads_alone") {
         match heartbeats.join_next().await? {
             Ok((voter, Ok(Told::Append(AppendEntriesResponse::Success)))) => drop(followers.insert(voter)),
             Ok((_, Ok(Told::Append(AppendEntriesResponse::HigherVote(_))))) => return None,

@@ -25,10 +25,12 @@
 //! # Ok::<(), star_raft::StartError>(())
 //! ```
 
+mod contacts;
 #[doc(hidden)]
 pub mod decoders;
 #[doc(hidden)]
 pub mod door;
+mod election;
 #[doc(hidden)]
 pub mod founding;
 mod host;
@@ -53,6 +55,7 @@ pub mod store;
 #[doc(hidden)]
 pub mod types;
 
+pub use contacts::Obstacle;
 pub use host::{MemberState, RaftHost, remote_client};
 pub use membership::announcement::{Description, describe};
 pub use options::{Member, RaftOptions, RaftTimes, StartError};

@@ -11,21 +11,21 @@ use std::{
 };
 
 use openraft::{Config, SnapshotPolicy};
-use star_control::embedded::Reply;
-use star_core::{Clock, message::to_postcard};
+use star_control::{clock::PlaneClock, embedded::Reply};
+use star_core::message::to_postcard;
 use tokio::sync::watch;
 use tracing::{error, info};
 
 use crate::{
     door::Answers,
-    founding,
+    election, founding,
     host::MemberState,
     links::Links,
     membership::{
         discovery::{self, Findings, Outcome},
         reconcile,
     },
-    network::Network,
+    network::{LIMIT_MAX, LIMIT_MIN, Network},
     options::{RaftOptions, StartError},
     rpc::Told,
     seat::Seat,
@@ -131,7 +131,7 @@ impl Life {
     ) -> Option<JoinHandle<()>> {
         let (mut opened, mut started, mut held, mut pause) = (opened, Some(started), None, PAUSES.0);
         loop {
-            let began = Clock.now();
+            let began = PlaneClock::now();
             let why = match opened {
                 Ok((Opened { store, log, disk, snapshot, thread }, identity)) => {
                     let parts = Parts { store, log, disk, snapshot, identity: identity.clone() };
@@ -153,7 +153,7 @@ impl Life {
                 Err(error) => error.to_string(),
             };
             self.tell_failure(why);
-            pause = if Clock.now().since(began) > PAUSES.1 * 2 { PAUSES.0 } else { (pause * 2).min(PAUSES.1) };
+            pause = if PlaneClock::now().since(began) > PAUSES.1 * 2 { PAUSES.0 } else { (pause * 2).min(PAUSES.1) };
             tokio::select! {
                 _ = self.stops.wait_for(|stop| *stop) => return None,
                 () = tokio::time::sleep(pause) => {}
@@ -258,7 +258,12 @@ impl Life {
                 None
             }
             ((), never) = membership => match never {},
+            never = election::run(&service) => match never {},
         };
+        service.election.on_stop();
+        if why.is_none() && discovered.is_none() {
+            election::hand_over(&service).await;
+        }
         let _ = tokio::time::timeout(STOP_LIMIT, service.seat.raft.shutdown()).await;
         self.current.clear();
         let Some(why) = why else { return Ok(discovered.map_or(End::Stopped, End::Discovered)) };
@@ -287,6 +292,7 @@ async fn start_raft(options: &RaftOptions, parts: Parts, findings: Arc<Findings>
     let durable = disk.durable().clone();
     let network = Network {
         log: Some(log.shared()),
+        limit: (options.ttl_max * 5 / 6).clamp(LIMIT_MIN, LIMIT_MAX),
         ..Network::new(Arc::clone(&options.carrier), identity.group, durable.clone())
     };
     let replica = SharedReplica::new(store, identity.ttl_max);
@@ -317,6 +323,8 @@ fn config(options: &RaftOptions, store: StoreId) -> Config {
         snapshot_max_chunk_size: 1 << 20,
         max_in_snapshot_log_to_keep: ENTRIES_KEPT,
         max_payload_entries: 64,
+        // `election::run` starts the elections.
+        enable_elect: false,
         ..Config::default()
     }
 }

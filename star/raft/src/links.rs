@@ -47,4 +47,8 @@ impl Carrier for LinkedCarrier {
             if is_cut() { Err(CarryError::NoAnswer(format!("the link to {addr} is cut"))) } else { Ok(answer) }
         })
     }
+
+    fn on_wrong_peer(&self, addr: &str) {
+        self.carrier.on_wrong_peer(addr);
+    }
 }

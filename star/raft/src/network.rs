@@ -17,18 +17,21 @@ use openraft::{
     },
 };
 use star_control::{
+    clock::PlaneClock,
     embedded::{Carrier, CarryError, Envelope},
     voters::last_sendable,
 };
 use star_core::{
-    Clock, Time,
+    Time,
     message::{frame::HEADER_BYTES_MAX, from_postcard, to_postcard},
 };
 
 use crate::{
+    contacts::Contacts,
+    election::Grants,
     membership::directory::Directory,
     pipeline::{Pipeline, Range},
-    rpc::{Ask, MemberCall, Told},
+    rpc::{Ask, MemberCall, OTHER_GROUP, OTHER_STORE, Told},
     store::{Durable, Log},
     types::{Group, LogId, Site, StoreId},
 };
@@ -39,8 +42,9 @@ pub const CALL_BYTES_MAX: usize = HEADER_BYTES_MAX - 1024;
 /// How long a member that cannot be reached is left alone.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a response to `AppendEntries` is awaited, although the library has timed the call out.
-pub(crate) const LATE_RESPONSE_MAX: Duration = Duration::from_millis(500);
+/// The bounds of [`Network::limit`]. The upper one limits the calls in flight to a member that does not respond.
+pub(crate) const LIMIT_MIN: Duration = Duration::from_millis(500);
+pub(crate) const LIMIT_MAX: Duration = Duration::from_secs(5);
 
 /// The interval of heartbeats to a learner, and of attempts to reach one.
 const LEARNER_INTERVAL: Duration = Duration::from_millis(500);
@@ -57,11 +61,24 @@ pub struct Network {
     pub(crate) directory: Directory,
     /// This member's log, if its group changes members.
     pub(crate) log: Option<Arc<Mutex<Log>>>,
+    pub(crate) contacts: Contacts,
+    pub(crate) grants: Grants,
+    /// How long a response is awaited, although the library has timed the call out.
+    pub(crate) limit: Duration,
 }
 
 impl Network {
     pub fn new(carrier: Arc<dyn Carrier>, plane: u64, durable: Durable) -> Self {
-        Self { carrier, plane, durable, directory: Directory::default(), log: None }
+        Self {
+            carrier,
+            plane,
+            durable,
+            directory: Directory::default(),
+            log: None,
+            contacts: Contacts::default(),
+            grants: Grants::default(),
+            limit: LIMIT_MIN,
+        }
     }
 
     fn is_latest_membership(&self, id: LogId) -> bool {
@@ -80,7 +97,11 @@ impl Network {
         limit: Duration,
     ) -> Result<Told, CarryError> {
         let addr = to.map_or_else(|| addr.to_owned(), |to| self.directory.addr(to, addr));
-        self.carry(&addr, &self.call(to, ask), limit).await
+        let began = PlaneClock::now();
+        let told = self.carry(&addr, to, &self.call(to, ask), limit).await?;
+        let now = PlaneClock::now();
+        self.contacts.on_delay(now, now.since(began));
+        Ok(told)
     }
 
     fn call<G: Group>(&self, to: Option<StoreId>, ask: Ask<G>) -> Bytes {
@@ -90,9 +111,20 @@ impl Network {
         envelope.into()
     }
 
-    async fn carry(&self, addr: &str, call: &Bytes, limit: Duration) -> Result<Told, CarryError> {
+    async fn carry(&self, addr: &str, to: Option<StoreId>, call: &Bytes, limit: Duration) -> Result<Told, CarryError> {
         let answer = self.carrier.exchange(addr, call.clone(), limit).await?;
-        from_postcard(&answer).map_err(CarryError::NoAnswer)
+        let told = from_postcard(&answer).map_err(CarryError::NoAnswer)?;
+        match (&told, to) {
+            (Told::Append(_) | Told::Snapshot(_), Some(to)) => self.contacts.on_ack(PlaneClock::now(), to),
+            // A server that has lost its disk is the right peer, with another store.
+            (Told::Refused(why), _)
+                if why == OTHER_GROUP || why == OTHER_STORE && !self.directory.has_other(addr, to) =>
+            {
+                self.carrier.on_wrong_peer(addr);
+            }
+            _ => {}
+        }
+        Ok(told)
     }
 }
 
@@ -181,8 +213,9 @@ impl<G: Group> RaftNetwork<G> for Peer {
         let prev = append.prev_log_id;
         let range = Range { vote: append.vote, prev, last: append.entries.last().map(|entry| entry.log_id).or(prev) };
         let news = [range.last, append.leader_commit];
-        let is_repeated =
-            self.acknowledged.is_some_and(|(known, at)| known == news && Clock.now().since(at) < LEARNER_INTERVAL);
+        let is_repeated = self
+            .acknowledged
+            .is_some_and(|(known, at)| known == news && PlaneClock::now().since(at) < LEARNER_INTERVAL);
         if is_repeated && entries == 0 && !is_cut_off && self.network.directory.is_learner(self.target) {
             return Ok(AppendEntriesResponse::Success);
         }
@@ -191,14 +224,15 @@ impl<G: Group> RaftNetwork<G> for Peer {
             return Err(RPCError::PayloadTooLarge(PayloadTooLarge::new_entries_hint(entries / 2)));
         }
         let (network, addr) = (self.network.clone(), self.network.directory.addr(self.target, &self.addr));
-        let limit = option.hard_ttl().max(LATE_RESPONSE_MAX);
-        let call = async move { network.carry(&addr, &call, limit).await };
+        let limit = option.hard_ttl().max(network.limit);
+        let target = self.target;
+        let call = async move { network.carry(&addr, Some(target), &call, limit).await };
         match self.pipeline.send(range, call).await.map_err(|error| failure(&error))? {
             Told::Append(AppendEntriesResponse::Success) if is_cut_off => {
                 Ok(AppendEntriesResponse::PartialSuccess(range.last))
             }
             Told::Append(AppendEntriesResponse::Success) => {
-                self.acknowledged = Some((news, Clock.now()));
+                self.acknowledged = Some((news, PlaneClock::now()));
                 Ok(AppendEntriesResponse::Success)
             }
             Told::Append(response) => Ok(response),
@@ -222,6 +256,9 @@ impl<G: Group> RaftNetwork<G> for Peer {
     }
 
     async fn vote(&mut self, vote: VoteRequest<StoreId>, option: RPCOption) -> Result<VoteResponse<StoreId>, Failure> {
+        if let Some(response) = self.network.grants.get(self.target, &vote) {
+            return Ok(response);
+        }
         match self.ask(Ask::<G>::Vote(vote), &option).await? {
             Told::Vote(response) => Ok(response),
             other => Err(self.refused(other)),

@@ -7,6 +7,7 @@ use star_control::voters::MEMBER_COUNTS;
 use star_core::{config::ControlConfig, message::to_postcard, security::Credentials};
 
 use crate::{
+    network::LIMIT_MAX,
     store::SlowDisk,
     types::{StoreId, place_of},
 };
@@ -39,12 +40,10 @@ impl Member {
 ///
 /// The defaults let the members put another leader in the place of a killed one within a renewal of a 600 ms lease. Its
 /// holder counts on 540 ms from sending, and sends every 200 ms; so at the worst moment 340 ms are left. A member waits
-/// twice its own election time, looks at the clock every one and a half heartbeats, and needs two round trips, the first
-/// with a write to disk at both ends: 160 to 280 ms, and a few more. Election times are spread evenly over the members, so that two of
-/// them do not ask for votes at once, and get half of them each, again and again.
+/// twice its own election time, and needs two round trips, the first with a write to disk at both ends: 160 to 280 ms, and a few
+/// more. Election times are spread evenly over the members, so that two of them rarely ask for votes at once.
 ///
-/// Nobody is harmed by an election too many; it costs some milliseconds. Heartbeats do not wait for the disk, but votes do:
-/// nobody is elected while most disks take longer than `election_min` for a write.
+/// These are the shortest times. A member waits longer when it measures delays of the network, the disks or the CPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTimes {
     /// Between two heartbeats of a leader. Default: 25 ms.
@@ -110,7 +109,7 @@ pub struct RaftOptions {
 }
 
 impl RaftOptions {
-    /// A member that talks to the others over TCP, with the default times.
+    /// A member that talks to the others over TCP, with the times that suit this lease.
     pub fn new(
         cluster: impl Into<String>,
         me: impl Into<String>,
@@ -118,7 +117,8 @@ impl RaftOptions {
         directory: impl Into<PathBuf>,
         ttl_max: Duration,
     ) -> Self {
-        let times = RaftTimes::default();
+        let default = RaftTimes::default();
+        let times = RaftTimes { answer: default.answer.max(ttl_max * 5 / 6), ..default };
         Self {
             cluster: cluster.into(),
             me: me.into(),
@@ -129,14 +129,14 @@ impl RaftOptions {
             directory: directory.into(),
             ttl_max,
             times,
-            carrier: Arc::new(TcpCarrier::new(times.election_max * 4)),
+            carrier: Arc::new(TcpCarrier::new(connect_timeout(times, ttl_max))),
             slow_disk: SlowDisk::default(),
         }
     }
 
     /// Calls the other members over TCP with these credentials.
     pub fn use_credentials(&mut self, credentials: Credentials) {
-        self.carrier = Arc::new(TcpCarrier::with_credentials(self.times.election_max * 4, credentials));
+        self.carrier = Arc::new(TcpCarrier::with_credentials(connect_timeout(self.times, self.ttl_max), credentials));
     }
 
     /// Checks that the options make sense.
@@ -193,6 +193,10 @@ impl RaftOptions {
     pub(crate) fn plane(&self) -> u64 {
         group_number(&self.cluster, &self.members, self.ttl_max)
     }
+}
+
+fn connect_timeout(times: RaftTimes, ttl_max: Duration) -> Duration {
+    (ttl_max / 4).min(LIMIT_MAX).max(times.election_max * 4)
 }
 
 /// Hashes what the servers that bootstrap a plane must agree on. The plane keeps this number when its members change.

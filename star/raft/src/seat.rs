@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use crate::{
     leadership::is_quorum,
     links::Links,
-    rpc::{Ask, MemberCall, Presence, Told},
+    rpc::{Ask, MemberCall, OTHER_GROUP, OTHER_STORE, Presence, Told},
     store::{Durable, Log},
     types::{Group, LogId, Raft, Reign, Site, StoreId, place_of},
 };
@@ -60,19 +60,30 @@ impl<G: Group> Seat<G> {
 
     /// Answers another member's call, an encoded [`MemberCall`].
     pub async fn answer(&self, call: &[u8]) -> Told {
-        let MemberCall::<G> { plane, to, ask } = match from_postcard(call) {
-            Ok(call) => call,
-            Err(why) => return Told::Refused(format!("cannot decode the Raft request: {why}")),
-        };
+        match self.accept(call) {
+            Ok(ask) => self.execute(ask).await,
+            Err(why) => Told::Refused(why),
+        }
+    }
+
+    /// Decodes a call, and checks that it is for this member. The error is the reason for a refusal.
+    pub(crate) fn accept(&self, call: &[u8]) -> Result<Ask<G>, String> {
+        let MemberCall::<G> { plane, to, ask } =
+            from_postcard(call).map_err(|why| format!("cannot decode the Raft request: {why}"))?;
         if plane != self.plane {
-            return Told::Refused("this member belongs to another Raft group, or has a different configuration".into());
+            return Err(OTHER_GROUP.into());
         }
         if to.is_some_and(|to| to != self.store) {
-            return Told::Refused("the request is for a store that this member has lost".into());
+            return Err(OTHER_STORE.into());
         }
         if ask.sender().is_some_and(|sender| self.links.is_cut(place_of(sender))) {
-            return Told::Refused("the link is cut".into());
+            return Err("the link is cut".into());
         }
+        Ok(ask)
+    }
+
+    /// Executes an accepted call.
+    pub(crate) async fn execute(&self, ask: Ask<G>) -> Told {
         match ask {
             Ask::Probe => Told::Probe(self.presence()),
             Ask::Vote(vote) => self.raft.vote(vote).await.map_or_else(refused, Told::Vote),

@@ -11,17 +11,16 @@ use openraft::{
 };
 use star_control::{
     Revision,
-    embedded::{Call, CarryError, Envelope, Reply},
+    clock::PlaneClock,
+    embedded::{Call, CarryError, Envelope, OTHER_PLANE, Reply},
     machine::{Answer, Command},
 };
-use star_core::{
-    Clock,
-    message::{from_postcard, to_postcard},
-};
+use star_core::message::{from_postcard, to_postcard};
 use tokio::sync::Semaphore;
 
 use crate::{
     door::Answers,
+    election::{self, Election},
     leadership,
     membership::discovery::{self, Findings},
     network::{CALL_BYTES_MAX, Network},
@@ -53,6 +52,7 @@ pub(crate) struct Service {
     pub(crate) options: RaftOptions,
     pub(crate) identity: Identity,
     pub(crate) findings: Arc<Findings>,
+    pub(crate) election: Election,
     /// Whether the log had excluded older releases when the member started. The replica applies it only under a leader.
     was_extended: bool,
     pub(crate) calls: Semaphore,
@@ -66,7 +66,7 @@ impl Answers for Service {
         let (envelope, names_plane) = match from_postcard(call) {
             Ok(Envelope::ForPlane(id, _)) if self.plane_id().is_some_and(|own| own != id) => {
                 return encoded(&Reply::Unsure(format!(
-                    "{} belongs to another control plane. If that cluster was created anew on purpose, move this server's \
+                    "{} {OTHER_PLANE}. If that cluster was created anew on purpose, move this server's \
                      control directory away",
                     self.options.own_addr()
                 )));
@@ -88,7 +88,7 @@ impl Answers for Service {
                 (reply, _) => encoded(&reply),
             },
             Ok(Envelope::Member(call)) => {
-                let told = self.seat.answer(call).await;
+                let told = election::respond(self, call).await;
                 if matches!(told, Told::Refused(_)) {
                     self.findings.on_refused_call();
                 }
@@ -112,7 +112,8 @@ impl Service {
         let was_extended = seat.log.lock().unwrap_or_else(PoisonError::into_inner).entries.values().any(
             |entry| matches!(&entry.payload, EntryPayload::Normal(it) if matches!(it.command, Command::Extend { .. })),
         );
-        Self { seat, network, replica, options, identity, findings, was_extended, calls, watches }
+        let election = Election::new(&options, &seat);
+        Self { seat, network, replica, options, identity, findings, election, was_extended, calls, watches }
     }
 
     /// Returns the id of the plane whose log this member has.
@@ -223,7 +224,7 @@ impl Service {
             if reign.is_none() || reign != replica.applied().map(|applied| applied.leader_id) {
                 return self.leads().err().unwrap_or(Reply::NotLeader { leader: None });
             }
-            (replica.read(Clock.now(), command.clone()), replica.read_depends_on(&command))
+            (replica.read(PlaneClock::now(), command.clone()), replica.read_depends_on(&command))
         };
         match answer {
             Some(answer) => self.once_on_disks(depends_on, answer).await,
@@ -240,7 +241,7 @@ impl Service {
     }
 
     pub(crate) async fn propose(&self, command: Command) -> Reply {
-        let (renewals, proposal) = self.replica.lock().proposals(Clock.now(), command);
+        let (renewals, proposal) = self.replica.lock().proposals(PlaneClock::now(), command);
         let mut bytes = Vec::new();
         to_postcard(&proposal, &mut bytes);
         if bytes.len() > CALL_BYTES_MAX - PROPOSAL_MARGIN {
@@ -269,7 +270,7 @@ impl Service {
     async fn watch(&self, key: String, after: Revision, wait: Duration) -> Reply {
         // Listening before looking: a change between the two is heard.
         let mut changes = self.replica.changes();
-        let ends = Clock.now() + wait;
+        let ends = PlaneClock::now() + wait;
         loop {
             changes.mark_unchanged();
             let reply = self.in_time(self.command(Command::Get { key: key.clone() })).await;
@@ -277,7 +278,7 @@ impl Service {
                 return reply;
             };
             let revision = document.as_ref().map_or(Revision::ABSENT, |document| document.revision);
-            let left = ends.since(Clock.now());
+            let left = ends.since(PlaneClock::now());
             if revision != after || left.is_zero() {
                 return reply;
             }

@@ -9,6 +9,7 @@ mod conformance;
 mod faults;
 mod membership;
 mod processes;
+mod simulation;
 mod slow_disk;
 mod slow_network;
 mod support;

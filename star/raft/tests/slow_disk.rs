@@ -1,19 +1,12 @@
-//! Members whose disks take long for every write: leases are renewed in time, and nobody takes the leader for dead.
+//! Members whose real disk threads take long for every write. `simulation` checks that leases and the leader outlast such disks.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use star_control::{
-    AgentConfig, AgentTask, CasOutcome, ControlEvent, ControlPlane, LeaseConfig, PlanConfig, Renewed, ReportChannels,
-    Revision, ServerRecord, embedded::ClusterTimes,
-};
-use star_core::{Clock, Incarnation, ServerId, Time};
+use star_control::{CasOutcome, ControlPlane, Renewed, Revision, embedded::ClusterTimes};
+use star_core::{Clock, Incarnation};
 use star_raft::RaftTimes;
-use tokio::{
-    sync::{mpsc, oneshot},
-    task::JoinHandle,
-    time::timeout,
-};
+use tokio::time::timeout;
 
 use crate::support::{Cluster, LATE, Transport, answered, revision, set_for_sure};
 
@@ -27,82 +20,6 @@ fn times() -> RaftTimes {
         election_min: Duration::from_millis(200),
         election_max: Duration::from_millis(390),
         ..RaftTimes::default()
-    }
-}
-
-/// An agent in the process of a member, and what it tells its server.
-struct Server {
-    events: mpsc::UnboundedReceiver<ControlEvent>,
-    stop: oneshot::Sender<()>,
-    task: JoinHandle<()>,
-    until: Time,
-}
-
-impl Server {
-    fn start(cluster: &Cluster, index: usize) -> Self {
-        let lease = LeaseConfig { ttl: cluster.ttl, drift_margin: cluster.ttl / 10 };
-        let times = ClusterTimes::for_leases(lease.ttl);
-        let name = cluster.members[index].name.clone();
-        let me = ServerRecord { name, incarnation: Incarnation(1), id: ServerId(0), ..ServerRecord::default() };
-        let plan = PlanConfig { stars: 1, initial_servers: 3, replicas: None, follow_alive: true };
-        let (sender, events) = mpsc::unbounded_channel();
-        let (stop, stopped) = oneshot::channel::<()>();
-        let config = AgentConfig { cluster: "test".into(), plan, lease };
-        let agent = AgentTask::new(cluster.client_at(index, times), me, config, sender, ReportChannels::silent());
-        let task = tokio::spawn(async move {
-            agent.run(async move { drop(stopped.await) }).await.expect("a clean end");
-        });
-        Self { events, stop, task, until: Time::ZERO }
-    }
-
-    async fn lease(&mut self) {
-        loop {
-            match timeout(LATE, self.events.recv()).await.expect("in time").expect("a living agent") {
-                ControlEvent::Lease { until } => return self.until = until,
-                event => println!("{event:?}"),
-            }
-        }
-    }
-
-    /// Goes through what was told until now: the lease was held all along.
-    fn held_its_lease(&mut self) {
-        while let Ok(event) = self.events.try_recv() {
-            match event {
-                ControlEvent::Lease { until } => self.until = until,
-                ControlEvent::LeaseLost => panic!("it lost its lease"),
-                _ => {}
-            }
-        }
-        assert!(Clock.now() < self.until, "its lease is over");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leases_are_kept_and_the_leader_stays_while_every_write_to_disk_is_slow() {
-    // These renewals are logged, and two writes take half of a lease. The machine's own disk must not add to that.
-    let mut cluster = Cluster::new(3, Transport::Tcp, RaftTimes { answer: LATE, ..times() });
-    cluster.ttl = 8 * SLOWER;
-    cluster.keep_stores_in_memory();
-    for index in 0..3 {
-        cluster.restart(index).await;
-    }
-    cluster.answers().await;
-    let leader = cluster.leader().await;
-    let mut servers: Vec<_> = (0..3).map(|index| Server::start(&cluster, index)).collect();
-    for server in &mut servers {
-        server.lease().await;
-    }
-    cluster.slow_disks.iter().for_each(|disk| disk.set(2 * SLOWER));
-    let ends = Clock.now() + Duration::from_secs(12);
-    while Clock.now() < ends {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-        servers.iter_mut().for_each(Server::held_its_lease);
-    }
-    assert_eq!(cluster.leader().await, leader, "heartbeats do not wait for the disk");
-    cluster.slow_disks.iter().for_each(|disk| disk.set(Duration::ZERO));
-    for server in servers {
-        let _ = server.stop.send(());
-        timeout(LATE, server.task).await.expect("in time").expect("a task");
     }
 }
 

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use star_control::Plane;
 use star_core::{cluster::ServerInfo, config::Config, protocol::Input, server::Handle};
 use star_host::{ControlOptions, ControlPlane, HostError, PlaneAccess};
-use star_raft::{Member, MemberState};
+use star_raft::{Member, MemberState, Obstacle, RaftHost};
 use tokio::sync::watch;
 
 use super::{
@@ -27,14 +27,16 @@ fn status(plane: &ControlPlane, trouble: Option<&str>) -> PlaneStatus {
         return PlaneStatus { backend, role: PlaneRole::Client, leader: None, note, voters: Vec::new() };
     };
     let (role, note) = match &*member.state().borrow() {
-        MemberState::Founding { missing } => (PlaneRole::Founding, Some(founding(missing))),
+        MemberState::Founding { missing } => (PlaneRole::Founding, Some(founding(member, missing))),
         MemberState::Member if member.is_voter() => (PlaneRole::Member, None),
         MemberState::Joining if trouble.is_some() => (PlaneRole::Client, Some(WITHOUT_LEADER.to_owned())),
         MemberState::Member | MemberState::Joining => (PlaneRole::Client, None),
         MemberState::Stranger { why } => (PlaneRole::Stranger, Some(why.clone())),
         MemberState::Failed { why } => (PlaneRole::Failed, Some(failed(why))),
     };
-    let note = note.or_else(|| trouble.map(ToOwned::to_owned));
+    let mut notes = member.warnings();
+    notes.extend(note.or_else(|| trouble.map(ToOwned::to_owned)));
+    let note = (!notes.is_empty()).then(|| notes.join("; "));
     let mut voters: Vec<_> = member.voters().into_iter().map(|voter| voter.name).collect();
     voters.dedup();
     PlaneStatus { backend: "embedded", role, leader: member.leader().map(|leader| leader.name), note, voters }
@@ -99,12 +101,25 @@ fn seeds(servers: &[ServerInfo]) -> Vec<Member> {
     servers.iter().map(|server| Member::new(&server.name, &server.addr)).collect()
 }
 
-fn founding(missing: &[String]) -> String {
+fn founding(member: &RaftHost, missing: &[String]) -> String {
     if missing.is_empty() {
         return "the control plane is being initialized".to_owned();
     }
-    let missing = missing.join(", ");
-    format!("the control plane's first start needs all of its members: start {missing}")
+    let mut to_start = Vec::new();
+    let mut clauses = Vec::new();
+    for name in missing {
+        match member.obstacle(name) {
+            Some(Obstacle::Refused(why)) => clauses.push(format!("{name} runs, but cannot take part ({why})")),
+            Some(Obstacle::Unreachable(why)) => {
+                clauses.push(format!("start {name}, or if it runs, check the network and DNS ({why})"));
+            }
+            _ => to_start.push(name.as_str()),
+        }
+    }
+    if !to_start.is_empty() {
+        clauses.insert(0, format!("start {}", to_start.join(", ")));
+    }
+    format!("the control plane's first start needs all of its members: {}", clauses.join("; "))
 }
 
 fn failed(why: &str) -> String {

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use dashmap::DashMap;
 use serde::{Deserialize, Serialize};
 use star_core::{
-    Clock, Time,
+    Time,
     message::{ResponseBody, frame::FrameKind, from_postcard, to_postcard},
     network::{ClientOptions, NetworkError, TcpClient},
     security::{Credentials, Purpose},
@@ -24,6 +24,7 @@ use star_core::{
 
 use super::Call;
 use crate::{
+    clock::PlaneClock,
     machine::{Answer, Command},
     plane::PlaneError,
 };
@@ -73,7 +74,17 @@ pub type Carried<'a> = Pin<Box<dyn Future<Output = Result<Bytes, CarryError>> + 
 pub trait Carrier: Debug + Send + Sync + 'static {
     /// Sends `call`, an encoded [`Envelope`], to the member at `addr`, and waits at most `limit` for the answer.
     fn exchange<'a>(&'a self, addr: &'a str, call: Bytes, limit: Duration) -> Carried<'a>;
+
+    /// Reports that another server than the expected one answers at `addr`. The next call should resolve the name again.
+    fn on_wrong_peer(&self, _addr: &str) {}
 }
+
+/// Part of a member's reply to a call that names another control plane.
+#[doc(hidden)]
+pub const OTHER_PLANE: &str = "belongs to another control plane";
+
+/// How long a connection to a wrong server is kept, so that a stale name causes only a few handshakes per second.
+const WRONG_PEER_KEPT_FOR: Duration = Duration::from_millis(250);
 
 /// The longest that a member which could not be reached is left alone; then attempts begin anew from the shortest pause.
 const RETRY_MS_MAX: u64 = 50;
@@ -86,8 +97,8 @@ const ADDRESSES_MAX: usize = 4096;
 /// Brings calls over TCP, in `Control` frames. One connection for each address; they live on the runtime that uses them.
 #[derive(Debug)]
 pub struct TcpCarrier {
-    /// By the address of their server.
-    clients: DashMap<String, TcpClient>,
+    /// By the address of their server, with the time of their creation.
+    clients: DashMap<String, (TcpClient, Time)>,
     options: ClientOptions,
 }
 
@@ -111,10 +122,10 @@ impl TcpCarrier {
 
     fn client(&self, addr: &str) -> TcpClient {
         if let Some(client) = self.clients.get(addr) {
-            return client.clone();
+            return client.0.clone();
         }
-        let new = || TcpClient::new(addr.to_owned(), self.options.clone());
-        self.clients.entry(addr.to_owned()).or_insert_with(new).clone()
+        let new = || (TcpClient::new(addr.to_owned(), self.options.clone()), PlaneClock::now());
+        self.clients.entry(addr.to_owned()).or_insert_with(new).0.clone()
     }
 }
 
@@ -131,9 +142,12 @@ impl Carrier for TcpCarrier {
                     Err(CarryError::NotSent(format!("{addr}: {}", failure.message)))
                 }
                 // A server that does not know such frames has done nothing.
-                Ok((kind, ..)) => Err(CarryError::NotSent(format!(
-                    "the server at {addr} is not a member of the control plane (it sent a {kind:?} frame)"
-                ))),
+                Ok((kind, ..)) => {
+                    self.on_wrong_peer(addr);
+                    Err(CarryError::NotSent(format!(
+                        "the server at {addr} is not a member of the control plane (it sent a {kind:?} frame)"
+                    )))
+                }
                 Err(error @ NetworkError::Unreachable { retry_in_ms, .. }) => {
                     // A member that is back must be heard of well within a lease, however long it was away.
                     if retry_in_ms > RETRY_MS_MAX {
@@ -145,6 +159,11 @@ impl Carrier for TcpCarrier {
                 Err(error) => Err(CarryError::NoAnswer(error.without_advice())),
             }
         })
+    }
+
+    fn on_wrong_peer(&self, addr: &str) {
+        // The connection closes when its calls in flight have ended.
+        self.clients.remove_if(addr, |_, (_, created)| PlaneClock::now().since(*created) >= WRONG_PEER_KEPT_FOR);
     }
 }
 
@@ -182,7 +201,7 @@ impl ClusterTimes {
     pub fn for_leases(ttl: Duration) -> Self {
         let default = Self::default();
         let late = default.late.max(ttl * 5 / 6);
-        Self { late, answer: default.answer.max(late), ..default }
+        Self { late, answer: default.answer.max(late), attempt: default.attempt.max(ttl / 8), ..default }
     }
 }
 
@@ -260,11 +279,11 @@ impl Cluster {
         to_postcard(&Envelope::Client(call.clone()), &mut bytes);
         let bytes = Bytes::from(bytes);
         let (repeatable, wait) = (may_repeat(call), wait_of(call));
-        let ends = Clock.now() + self.times.answer + wait;
+        let ends = PlaneClock::now() + self.times.answer + wait;
         let (mut why, mut hops) = ("no request was sent".to_owned(), 0);
         let mut asked = Asked::new();
         loop {
-            let left = ends.since(Clock.now());
+            let left = ends.since(PlaneClock::now());
             if left.is_zero() || self.count() == 0 {
                 return Err(self.unreachable(format!("no leader responded in time (last error: {why})")));
             }
@@ -322,10 +341,20 @@ impl Cluster {
         };
         Ok(match from_postcard::<Reply>(&bytes) {
             Ok(Reply::Answer(answer)) => Attempt::Done(answer),
-            Ok(Reply::Unsure(why)) => Attempt::Unsure(why),
+            Ok(Reply::Unsure(why)) => {
+                if why.contains(OTHER_PLANE) {
+                    self.carrier.on_wrong_peer(&addr);
+                }
+                Attempt::Unsure(why)
+            }
             Ok(Reply::NotLeader { leader }) => match leader.map(|leader| self.index(leader)) {
                 Some(leader) if leader != member => Attempt::Ask(leader),
-                _ => Attempt::Next(format!("{addr} has no leader")),
+                // A member that does not lead never names its own address.
+                Some(_) => {
+                    self.carrier.on_wrong_peer(&addr);
+                    Attempt::Next(format!("{addr} leads to another server than the leader; its DNS entry may be stale"))
+                }
+                None => Attempt::Next(format!("{addr} has no leader")),
             },
             Err(why) => return Err(PlaneError::Corrupt { plane: addr, why }),
         })
@@ -343,7 +372,7 @@ impl Cluster {
     }
 
     async fn pause(&self, ends: Time) {
-        tokio::time::sleep(self.times.pause.min(ends.since(Clock.now()))).await;
+        tokio::time::sleep(self.times.pause.min(ends.since(PlaneClock::now()))).await;
     }
 
     fn unreachable(&self, why: String) -> PlaneError {

@@ -8,8 +8,8 @@ use star_core::message::to_postcard;
 
 use crate::{replica::Predecessor, store::Identity, types::StoreId};
 
-/// How long the other side may take to respond.
-const TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a description may take, including the connection to a distant server and its handshake.
+const DESCRIBE_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -17,6 +17,8 @@ pub(crate) enum Request {
     Announce { from: Box<Announcement>, to: Option<String> },
     /// Answered with a [`Description`].
     Describe,
+    /// Asks a voter to campaign at once, because the leader has stepped down. Answered with whether it does. Since release 0.2.0.
+    Campaign,
 }
 
 /// What a server reports about its part of the control plane.
@@ -34,6 +36,9 @@ pub(crate) struct Announcement {
     pub(crate) ttl: Duration,
     /// The address of the Raft leader, which may be its own.
     pub(crate) leader: Option<String>,
+    /// Its wall-clock time. Since release 0.2.0.
+    #[serde(default)]
+    pub(crate) unix_ms: Option<u64>,
 }
 
 impl Announcement {
@@ -59,17 +64,18 @@ pub struct Description {
 /// Asks the server at `addr` for a description of its cluster. Returns `None` if it cannot give one: it uses Redis, is older than
 /// release 0.1.2, or cannot read its control-plane file.
 pub async fn describe(carrier: &dyn Carrier, addr: &str) -> Result<Option<Description>, CarryError> {
-    exchange(carrier, addr, &Request::Describe).await
+    exchange(carrier, addr, &Request::Describe, DESCRIBE_WITHIN).await
 }
 
 pub(crate) async fn exchange<T: for<'a> Deserialize<'a>>(
     carrier: &dyn Carrier,
     addr: &str,
     request: &Request,
+    limit: Duration,
 ) -> Result<Option<T>, CarryError> {
     let mut call = Vec::new();
     to_postcard(&Envelope::Discovery(&to_json(request)), &mut call);
-    let response = carrier.exchange(addr, call.into(), TIMEOUT).await?;
+    let response = carrier.exchange(addr, call.into(), limit).await?;
     Ok(serde_json::from_slice(&response).ok())
 }
 

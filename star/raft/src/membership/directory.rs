@@ -6,7 +6,8 @@ use std::{
     time::Duration,
 };
 
-use star_core::{Clock, Time};
+use star_control::clock::PlaneClock;
+use star_core::Time;
 
 use super::announcement::Announcement;
 use crate::types::{Site, StoreId};
@@ -38,7 +39,7 @@ struct State {
 
 impl Directory {
     pub(crate) fn record(&self, from: &Announcement) {
-        let now = Clock.now();
+        let now = PlaneClock::now();
         let mut state = self.lock();
         state.live.retain(|_, live| now.since(live.last) < LIVE_FOR);
         let has_space = state.live.len() < SERVERS_MAX;
@@ -58,7 +59,7 @@ impl Directory {
     }
 
     pub(crate) fn live(&self) -> BTreeMap<StoreId, Live> {
-        let now = Clock.now();
+        let now = PlaneClock::now();
         let mut live = self.lock().live.clone();
         live.retain(|_, live| now.since(live.last) < LIVE_FOR);
         live
@@ -68,8 +69,13 @@ impl Directory {
     /// address only makes it fail.
     pub(crate) fn addr(&self, store: StoreId, logged: &str) -> String {
         let state = self.lock();
-        let live = state.live.get(&store).filter(|live| Clock.now().since(live.last) < LIVE_FOR);
+        let live = state.live.get(&store).filter(|live| PlaneClock::now().since(live.last) < LIVE_FOR);
         live.map_or(logged, |live| &live.site.addr).to_owned()
+    }
+
+    /// Returns whether a running server with another store than `store` has announced this address as its own.
+    pub(crate) fn has_other(&self, addr: &str, store: Option<StoreId>) -> bool {
+        self.live().iter().any(|(other, live)| Some(*other) != store && live.site.addr == addr)
     }
 
     /// Sets the members that need no regular heartbeats, because they never start an election.

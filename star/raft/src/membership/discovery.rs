@@ -3,10 +3,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
+use star_control::{clock::PlaneClock, embedded::CarryError};
 use star_core::{Clock, Time};
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 use tracing::warn;
@@ -15,6 +16,7 @@ use super::announcement::{Announcement, Description, Request, exchange, to_json}
 use crate::{
     founding,
     host::MemberState,
+    network::Network,
     serve::Service,
     store::Identity,
     types::{StoreId, Types},
@@ -62,7 +64,7 @@ struct Found {
 
 impl Findings {
     pub(crate) fn on_call(&self) {
-        self.lock().first_call.get_or_insert_with(|| Clock.now());
+        self.lock().first_call.get_or_insert_with(PlaneClock::now);
     }
 
     /// Returns the leader's address according to other servers.
@@ -72,7 +74,7 @@ impl Findings {
 
     /// Records a Raft call that was meant for another store or plane.
     pub(crate) fn on_refused_call(&self) {
-        self.lock().first_refused_call.get_or_insert_with(|| Clock.now());
+        self.lock().first_refused_call.get_or_insert_with(PlaneClock::now);
     }
 
     fn lock(&self) -> MutexGuard<'_, Found> {
@@ -85,9 +87,13 @@ pub(crate) fn respond(service: &Service, request: &[u8]) -> Vec<u8> {
     match serde_json::from_slice(request) {
         Ok(Request::Announce { from, to }) => {
             receive(service, &from, to.as_ref() == Some(&service.options.me));
+            if from.identity == service.identity && from.store != service.seat.store {
+                service.network.contacts.on_call(PlaneClock::now(), from.store);
+            }
             to_json(&announcement(service))
         }
         Ok(Request::Describe) => to_json(&description(service)),
+        Ok(Request::Campaign) => to_json(&service.election.request_campaign()),
         Err(error) => to_json(&format!("cannot decode the request: {error}")),
     }
 }
@@ -104,6 +110,7 @@ pub(crate) fn announcement(service: &Service) -> Announcement {
         addr: options.own_addr().to_owned(),
         ttl: options.ttl_max,
         leader: if service.leads().is_ok() { Some(options.own_addr().to_owned()) } else { service.leader_addr() },
+        unix_ms: Some(Clock.unix_ms()),
     }
 }
 
@@ -167,22 +174,28 @@ pub(crate) async fn announce(service: &Service) -> Outcome {
     let mut calls = JoinSet::new();
     let mut in_flight = BTreeSet::new();
     let mut leader_responded: Option<(String, Time)> = None;
+    let mut leader = None;
     let mut round = 0;
     // One that is left is about the store that the member had before.
     service.findings.lock().outcome = None;
     loop {
+        if std::mem::replace(&mut leader, service.leader_addr()) != leader && leader.is_some() {
+            leader_responded = None;
+        }
         let targets = match &leader_responded {
             _ if service.leads().is_ok() => silent_members(service),
-            Some((_, at)) if Clock.now().since(*at) < ANNOUNCE_EVERY => BTreeMap::new(),
-            Some((addr, at)) if Clock.now().since(*at) < ANNOUNCE_EVERY + TICK * 2 => [(addr.clone(), None)].into(),
+            Some((_, at)) if PlaneClock::now().since(*at) < ANNOUNCE_EVERY => BTreeMap::new(),
+            Some((addr, at)) if PlaneClock::now().since(*at) < ANNOUNCE_EVERY + TICK * 2 => {
+                [(addr.clone(), None)].into()
+            }
             _ => candidates(service, round),
         };
         round += 1;
         for (addr, to) in targets {
             if addr != service.options.own_addr() && in_flight.insert(addr.clone()) {
-                let request = Request::Announce { from: Box::new(announcement(service)), to };
-                let carrier = Arc::clone(&service.network.carrier);
-                calls.spawn(async move { (exchange::<Announcement>(&*carrier, &addr, &request).await, addr) });
+                let network = service.network.clone();
+                let own = announcement(service);
+                calls.spawn(async move { (announce_to(&network, &addr, to, own).await, addr) });
             }
         }
         sleep(TICK).await;
@@ -196,13 +209,36 @@ pub(crate) async fn announce(service: &Service) -> Outcome {
             let Some(from) = from else { continue };
             let is_own_plane = service.plane_id().is_none_or(|own| from.plane_id == Some(own));
             if from.is_of_leader() && from.identity == service.identity && is_own_plane {
-                leader_responded = Some((addr, Clock.now()));
+                leader_responded = Some((addr, PlaneClock::now()));
             }
         }
         if let Some(outcome) = service.findings.lock().outcome.take() {
             return outcome;
         }
     }
+}
+
+/// Sends one announcement to `addr`, where the log has the server `to`, and measures the response.
+async fn announce_to(
+    network: &Network,
+    addr: &str,
+    to: Option<String>,
+    own: Announcement,
+) -> Result<Option<Announcement>, CarryError> {
+    let cluster = own.identity.cluster.clone();
+    let request = Request::Announce { from: Box::new(own), to: to.clone() };
+    let began = PlaneClock::now();
+    let response = exchange::<Announcement>(&*network.carrier, addr, &request, network.limit).await?;
+    if let Some(from) = &response {
+        if from.identity.cluster != cluster || to.is_some_and(|to| to != from.name) {
+            network.carrier.on_wrong_peer(addr);
+        } else {
+            let ahead_ms = from.unix_ms.and_then(|other| Clock.unix_ms().checked_signed_diff(other));
+            let now = PlaneClock::now();
+            network.contacts.on_round_trip(now, &from.name, now.since(began), ahead_ms);
+        }
+    }
+    Ok(response)
 }
 
 /// Addresses to call, each with the name that the log has there.
@@ -241,7 +277,7 @@ fn candidates(service: &Service, round: usize) -> Targets {
 /// Reports the member's state until it has a log, and bootstraps the plane if there is none.
 pub(crate) async fn bootstrap(service: &Service, report: &watch::Sender<MemberState>) {
     let options = &service.options;
-    let started = Clock.now();
+    let started = PlaneClock::now();
     while !service.seat.is_founded() {
         let (plane_exists, first_call) = {
             let found = service.findings.lock();
@@ -258,7 +294,7 @@ pub(crate) async fn bootstrap(service: &Service, report: &watch::Sender<MemberSt
                 let may_bootstrap = || {
                     let listens_since = first_call.unwrap_or(started + LISTENS_AFTER);
                     let listen = if options.members.len() == 1 { options.bootstrap_wait } else { LISTEN_TOGETHER };
-                    let now = Clock.now();
+                    let now = PlaneClock::now();
                     let found = service.findings.lock();
                     (listen.is_zero() || now.since(listens_since) >= listen)
                         && found.first_refused_call.is_none_or(|at| now.since(at) >= LISTEN_AFTER_RAFT_CALL)

@@ -2,20 +2,22 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use openraft::{ChangeMembers, raft::VoteRequest};
+use openraft::ChangeMembers;
 use star_control::{
     ClusterState, Revision,
+    clock::PlaneClock,
     document::CLUSTER_KEY,
     machine::Command,
     voters::{Change, Facts, Running, next_change},
 };
-use star_core::{Clock, Time};
+use star_core::Time;
 use tracing::{debug, info};
 
 use super::{directory::LIVE_FOR, discovery};
 use crate::{
+    election,
     serve::Service,
-    types::{Reign, Site, StoreId, Vote},
+    types::{Reign, Site, StoreId},
 };
 
 const TICK: Duration = Duration::from_millis(100);
@@ -36,7 +38,7 @@ pub(crate) async fn run(service: &Service) -> std::convert::Infallible {
             directory.set_learners(BTreeSet::new());
             continue;
         };
-        let since = leads_since.filter(|(known, _)| *known == reign).map_or_else(|| Clock.now(), |(_, since)| since);
+        let since = leads_since.filter(|(known, _)| *known == reign).map_or_else(PlaneClock::now, |(_, since)| since);
         leads_since = Some((reign, since));
         if let Some(found) = service.replica.lock().document(CLUSTER_KEY).filter(|found| found.revision != document.0) {
             document = (found.revision, ClusterState::decode(&found.value).ok());
@@ -59,7 +61,6 @@ pub(crate) async fn run(service: &Service) -> std::convert::Infallible {
             directory.set_learners(BTreeSet::new());
             // The library may never respond if this member is deposed meanwhile. The next leader completes the change.
             let _ = tokio::time::timeout(CHANGE_WITHIN, apply(service, &facts, change)).await;
-            service.seat.raft.runtime_config().elect(true);
         }
     }
 }
@@ -72,7 +73,7 @@ fn established_reign(service: &Service) -> Option<Reign> {
 }
 
 fn facts(service: &Service, leads_since: Time) -> Facts {
-    let now = Clock.now();
+    let now = PlaneClock::now();
     let me = service.seat.store;
     let membership = service.membership();
     let progress = service.seat.raft.data_metrics().borrow().clone();
@@ -105,7 +106,7 @@ async fn apply(service: &Service, facts: &Facts, change: Change) {
             let reply = service.propose(Command::Extend { ttl_max, leases: Vec::new() }).await;
             return debug!(?reply, ?ttl_max, "proposed the longest lease");
         }
-        Change::StepDown => return step_down(service, facts).await,
+        Change::StepDown => return election::hand_over(service).await,
         Change::SetMembers(sites) => {
             let servers: Vec<_> = sites.values().map(|site| format!("{} at {}", site.name, site.addr)).collect();
             (ChangeMembers::SetNodes(sites), format!("the control plane replicates to {}", servers.join(", ")))
@@ -123,25 +124,5 @@ async fn apply(service: &Service, facts: &Facts, change: Change) {
     match service.seat.raft.change_membership(change, true).await {
         Ok(_) => info!("{done}"),
         Err(error) => debug!(%error, "a membership change did not complete; the leader will try again"),
-    }
-}
-
-/// Ends this member's term, and lets the others campaign first. The library cannot transfer the leadership.
-async fn step_down(service: &Service, facts: &Facts) {
-    let raft = &service.seat.raft;
-    let progress = raft.data_metrics().borrow().clone();
-    let matched = progress.replication.unwrap_or_default();
-    // This member would refuse its vote to a candidate with a shorter log.
-    let is_current = |store: &StoreId| *store != facts.leader && matched.get(store) == Some(&progress.last_log);
-    if !facts.voter_sets.iter().flatten().any(is_current) {
-        return;
-    }
-    raft.runtime_config().elect(false);
-    // A vote in the next term for the lowest id, which no member has. Every real candidate of that term supersedes it.
-    let term = raft.server_metrics().borrow().vote.leader_id.term;
-    let vote = raft.vote(VoteRequest::new(Vote::new(term + 1, 0), progress.last_log)).await;
-    if vote.is_ok_and(|response| response.vote_granted) {
-        info!("this server has stepped down as the control plane's leader, because it will stop being a voter");
-        tokio::time::sleep(service.options.times.election_max * 8).await;
     }
 }

@@ -190,6 +190,10 @@ impl SlowDisk {
         self.error.store(error.unwrap_or(0), Ordering::Relaxed);
     }
 
+    pub(super) fn delay(&self) -> Duration {
+        Duration::from_millis(self.longer.load(Ordering::Relaxed))
+    }
+
     pub(super) fn works(&self) -> io::Result<()> {
         match self.error.load(Ordering::Relaxed) {
             0 => Ok(()),

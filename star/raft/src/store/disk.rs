@@ -3,17 +3,18 @@
 use std::{
     fs, io,
     os::unix::fs::MetadataExt,
-    sync::{
-        Arc, Weak,
-        mpsc::{Receiver, Sender, channel},
-    },
+    sync::{Arc, Weak},
     thread::JoinHandle,
     time::Duration,
 };
 
 use openraft::storage::LogFlushed;
 use redb::{Database, ReadableDatabase, ReadableTable, WriteTransaction};
-use tokio::sync::{oneshot, watch};
+use star_control::clock::PlaneClock;
+use tokio::sync::{
+    mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
+    oneshot, watch,
+};
 use tracing::{error, warn};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -71,10 +72,12 @@ enum Waiter<G: Group> {
     None,
 }
 
+type Request<G> = (Change, Waiter<G>);
+
 /// The way to the thread that writes. It ends when the last of these is dropped.
 #[derive(Clone)]
 pub struct Disk<G: Group = Types> {
-    changes: Sender<(Change, Waiter<G>)>,
+    changes: UnboundedSender<Request<G>>,
     durable: Durable,
     _alive: Arc<()>,
 }
@@ -88,16 +91,20 @@ impl<G: Group> Disk<G> {
         held: Held,
         covered: Option<LogId>,
     ) -> io::Result<(Self, JoinHandle<()>)> {
-        let (changes, received) = channel();
+        let (changes, received) = unbounded_channel();
         let (report, written) = watch::channel(Written { vote: held.vote, ..Written::default() });
         let alive = Arc::new(());
         let file = identity(&place)?;
         let purges = Purges { covered, wanted: None };
         let members = Arc::downgrade(&alive);
-        let mut writer =
-            Writer { place, file, database: Some(database), journal, journalled: Vec::new(), purges, members };
+        let writer = Writer { place, file, database: Some(database), journal, journalled: Vec::new(), purges, members };
         let thread = std::thread::Builder::new().name(G::DISK_THREAD.into());
-        let thread = thread.spawn(move || writer.run(&received, &report))?;
+        let thread = if PlaneClock::is_simulated() {
+            tokio::spawn(writer.run_simulated(received, report));
+            thread.spawn(|| {})?
+        } else {
+            thread.spawn(move || writer.run(received, &report))?
+        };
         Ok((Self { changes, durable: Durable::new(held, written), _alive: alive }, thread))
     }
 
@@ -161,34 +168,51 @@ struct Writer {
 }
 
 impl Writer {
-    fn run<G: Group>(&mut self, changes: &Receiver<(Change, Waiter<G>)>, report: &watch::Sender<Written>) {
-        let mut failed: Option<String> = None;
-        while let Ok(first) = changes.recv() {
-            let batch: Vec<_> = std::iter::once(first).chain(changes.try_iter().take(BATCH_MAX - 1)).collect();
-            if failed.is_none() {
-                failed = self.write(&batch.iter().map(|(change, _)| change).collect::<Vec<_>>()).err();
-                self.place.disk.wait();
-            }
-            if failed.is_some() {
-                // Whoever hears of the failure may open the file again.
-                self.database = None;
-            }
-            let is_append = |change: &Change| matches!(change, Change::Append(_) | Change::Frequent(_));
-            let appends = batch.iter().filter(|(change, _)| is_append(change)).count() as u64;
-            let mut votes =
-                batch.iter().filter_map(|(change, _)| if let Change::Vote(vote) = change { Some(*vote) } else { None });
-            report.send_modify(|written| match &failed {
-                None => {
-                    written.appends += appends;
-                    written.vote = votes.next_back().or(written.vote);
-                }
-                Some(why) => written.failed = Some(why.as_str().into()),
-            });
-            for (_, waiter) in batch {
-                waiter.tell(failed.as_deref().map_or(Ok(()), Err));
-            }
+    fn run<G: Group>(mut self, mut changes: UnboundedReceiver<Request<G>>, report: &watch::Sender<Written>) {
+        let mut batch = Vec::new();
+        while changes.blocking_recv_many(&mut batch, BATCH_MAX) > 0 {
+            self.place.disk.wait();
+            self.write_batch(std::mem::take(&mut batch), report);
         }
         self.end();
+    }
+
+    /// Like [`Self::run`], as a task. A batch that is still delayed is lost if the simulation drops the task.
+    async fn run_simulated<G: Group>(
+        mut self,
+        mut changes: UnboundedReceiver<Request<G>>,
+        report: watch::Sender<Written>,
+    ) {
+        let mut batch = Vec::new();
+        while changes.recv_many(&mut batch, BATCH_MAX).await > 0 {
+            tokio::time::sleep(self.place.disk.delay()).await;
+            self.write_batch(std::mem::take(&mut batch), &report);
+        }
+        self.end();
+    }
+
+    fn write_batch<G: Group>(&mut self, batch: Vec<Request<G>>, report: &watch::Sender<Written>) {
+        let earlier = report.borrow().failed.clone();
+        let failed = earlier
+            .or_else(|| self.write(&batch.iter().map(|(change, _)| change).collect::<Vec<_>>()).err().map(Arc::from));
+        if failed.is_some() {
+            // Whoever hears of the failure may open the file again.
+            self.database = None;
+        }
+        let is_append = |change: &Change| matches!(change, Change::Append(_) | Change::Frequent(_));
+        let appends = batch.iter().filter(|(change, _)| is_append(change)).count() as u64;
+        let mut votes =
+            batch.iter().filter_map(|(change, _)| if let Change::Vote(vote) = change { Some(*vote) } else { None });
+        report.send_modify(|written| match &failed {
+            None => {
+                written.appends += appends;
+                written.vote = votes.next_back().or(written.vote);
+            }
+            Some(why) => written.failed = Some(Arc::clone(why)),
+        });
+        for (_, waiter) in batch {
+            waiter.tell(failed.as_deref().map_or(Ok(()), Err));
+        }
     }
 
     fn write(&mut self, changes: &[&Change]) -> Result<(), String> {

@@ -9,8 +9,8 @@ use std::{
 
 use bytes::Bytes;
 use openraft::{OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError, storage::RaftStateMachine};
+use star_control::clock::PlaneClock;
 use star_control::{CasOutcome, machine::Answer};
-use star_core::Clock;
 use tokio::sync::watch;
 
 use super::{
@@ -34,7 +34,7 @@ pub struct SharedReplica {
 impl SharedReplica {
     /// The replica of this member, which knows nothing yet; it gives leases of at most `ttl_max`.
     pub fn new(me: StoreId, ttl_max: Duration) -> Self {
-        let replica = Replica::new(me, ttl_max, Clock.now());
+        let replica = Replica::new(me, ttl_max, PlaneClock::now());
         Self { me, replica: Arc::new(Mutex::new(replica)), changes: watch::Sender::new(()) }
     }
 
@@ -45,7 +45,7 @@ impl SharedReplica {
 
     /// Becomes what a snapshot holds.
     fn restore(&self, content: Content) {
-        *self.lock() = Replica::restored(self.me, Clock.now(), content);
+        *self.lock() = Replica::restored(self.me, PlaneClock::now(), content);
     }
 
     /// Touched after every change of a document.
@@ -102,7 +102,7 @@ impl RaftStateMachine<Types> for StateStore {
     {
         let answers: Vec<_> = {
             let mut replica = self.replica.lock();
-            entries.into_iter().map(|entry| replica.apply(Clock.now(), entry)).collect()
+            entries.into_iter().map(|entry| replica.apply(PlaneClock::now(), entry)).collect()
         };
         if answers.iter().any(|answer| matches!(answer, Some(Answer::Set(CasOutcome::Done(_))))) {
             self.replica.changes.send_replace(());

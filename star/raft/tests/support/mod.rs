@@ -93,11 +93,6 @@ impl Cluster {
         }
     }
 
-    /// Puts the members' files on a memory file system, before they start. Only `slow_disks` then delays a write.
-    pub(crate) fn keep_stores_in_memory(&mut self) {
-        self.directories.fill_with(|| tempfile::tempdir_in("/dev/shm").expect("a directory"));
-    }
-
     pub(crate) fn options(&self, index: usize) -> RaftOptions {
         let directory = self.directories[index].path().join("control");
         let me = &self.members[index];

@@ -1,0 +1,128 @@
+//! Collects the votes of a majority, and only then lets the library start the election.
+//!
+//! The library then finds its responses in [`Grants`], so the votes may take any time. A member that cannot win never raises its own
+//! term, so it does not depose a working leader when it returns.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use openraft::raft::{VoteRequest, VoteResponse};
+use star_control::clock::PlaneClock;
+use star_core::Time;
+use tokio::{task::JoinSet, time::timeout};
+
+use super::position;
+use crate::{
+    leadership::is_quorum,
+    rpc::{Ask, Told},
+    serve::Service,
+    types::{StoreId, Types, Vote},
+};
+
+type Responses = BTreeMap<StoreId, VoteResponse<StoreId>>;
+
+/// The responses to the last request that a majority has granted. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Grants(Arc<Mutex<Option<Granted>>>);
+
+#[derive(Debug)]
+struct Granted {
+    request: VoteRequest<StoreId>,
+    responses: Responses,
+}
+
+impl Grants {
+    /// Returns a voter's response to exactly this request. To the library it is a response that took no time.
+    pub(crate) fn get(&self, voter: StoreId, request: &VoteRequest<StoreId>) -> Option<VoteResponse<StoreId>> {
+        self.lock().as_ref().filter(|granted| granted.request == *request)?.responses.get(&voter).cloned()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Granted>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the request that the library would send if it started an election now.
+fn next_request(service: &Service) -> VoteRequest<StoreId> {
+    let (vote, last_log_id) = position(&service.seat);
+    VoteRequest::new(Vote::new(vote.leader_id.term + 1, service.seat.store), last_log_id)
+}
+
+/// Campaigns until this member has won, has voted for another, or gets a heartbeat after `ignores_leader_until`.
+pub(super) async fn run(service: &Service, ignores_leader_until: Time) {
+    let began = PlaneClock::now();
+    let request = next_request(service);
+    {
+        let mut state = service.election.lock();
+        let until = began + state.timer.base() + service.network.contacts.delay(began);
+        state.campaign = Some((request.clone(), until));
+    }
+    if let Some(responses) = collect(service, &request, began.max(ignores_leader_until)).await {
+        *service.network.grants.lock() = Some(Granted { request, responses });
+        // An error means that the member is stopping.
+        let _ = service.seat.raft.trigger().elect().await;
+        service.election.lock().timer.restart(PlaneClock::now());
+    } else {
+        service.election.lock().campaign = None;
+    }
+}
+
+async fn collect(service: &Service, request: &VoteRequest<StoreId>, since: Time) -> Option<Responses> {
+    let Service { network, seat, options, .. } = service;
+    let mut responses = Responses::new();
+    let mut calls = JoinSet::new();
+    let mut in_flight = BTreeSet::new();
+    let mut ask_at = Time::ZERO;
+    loop {
+        let membership = service.membership();
+        let has_leader = service.election.lock().timer.contact().is_some_and(|contact| contact > since);
+        if next_request(service) != *request || membership.voter_ids().all(|voter| voter != seat.store) {
+            return None;
+        }
+        let supporters = responses.keys().copied().chain([seat.store]).collect();
+        if is_quorum(membership.membership().get_joint_config(), &supporters) {
+            return Some(responses);
+        }
+        if has_leader {
+            return None;
+        }
+        let now = PlaneClock::now();
+        if now >= ask_at {
+            ask_at = now + options.times.heartbeat * 2;
+            for voter in membership.voter_ids().filter(|voter| !supporters.contains(voter) && in_flight.insert(*voter))
+            {
+                let network = network.clone();
+                let addr = membership.membership().get_node(&voter)?.addr.clone();
+                let ask = Ask::<Types>::Vote(request.clone());
+                calls.spawn(async move { (voter, network.ask(&addr, Some(voter), ask, network.limit).await) });
+            }
+        }
+        let next_response = async {
+            match calls.join_next().await {
+                Some(joined) => joined,
+                None => std::future::pending().await,
+            }
+        };
+        let Ok(Ok((voter, result))) = timeout(ask_at.since(now), next_response).await else { continue };
+        in_flight.remove(&voter);
+        let Ok(Told::Vote(response)) = result else { continue };
+        if response.vote_granted && response.vote == request.vote {
+            responses.insert(voter, response);
+        } else if response.vote.leader_id > request.vote.leader_id {
+            // The next campaign is for a later term than the voter's.
+            enter_term(service, response.vote.leader_id.term).await;
+            service.election.lock().timer.restart(PlaneClock::now());
+            return None;
+        }
+    }
+}
+
+/// Makes this member a follower in `term`, and returns whether it is one now.
+///
+/// It votes for the lowest id, which no member has. Every real candidate of that term supersedes it.
+pub(super) async fn enter_term(service: &Service, term: u64) -> bool {
+    let request = VoteRequest::new(Vote::new(term, 0), position(&service.seat).1);
+    service.seat.raft.vote(request).await.is_ok_and(|response| response.vote_granted)
+}

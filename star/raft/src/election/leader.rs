@@ -1,0 +1,124 @@
+//! Ends this member's leadership: when it and the voters cannot reach each other, or when it stops or loses its vote.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use star_control::clock::PlaneClock;
+use star_core::planted::is_planted;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use super::{TICK, campaign::enter_term, position};
+use crate::{
+    leadership::is_quorum,
+    life::STOP_LIMIT,
+    membership::announcement::{Request, exchange},
+    serve::Service,
+    types::StoreId,
+};
+
+/// The shortest time without contact after which a leader steps down. A voter announces itself twice within it.
+const SILENCE_MIN: Duration = Duration::from_secs(1);
+
+/// For how many election timeouts a former leader lets the others campaign.
+const ABSTAIN_TIMEOUTS: u32 = 8;
+
+/// Returns when this member no longer leads. It steps down without a majority that it reaches, and one that reaches it.
+pub(super) async fn supervise(service: &Service) {
+    let contacts = &service.network.contacts;
+    let mut membership = service.membership();
+    let mut since = PlaneClock::now();
+    service.election.lock().timer.reset(since);
+    while service.leads().is_ok() {
+        let before = PlaneClock::now();
+        sleep(TICK).await;
+        let now = PlaneClock::now();
+        let silence = SILENCE_MIN.max(service.options.ttl_max / 3).max(service.options.times.election_max * 4)
+            + contacts.delay(now) * 2;
+        let has_new_members = std::mem::replace(&mut membership, service.membership()) != membership;
+        // If this process has stalled, the others' messages are still in its sockets.
+        if has_new_members || now.since(before) > silence / 2 {
+            since = now;
+        }
+        if now.since(since) < silence || service.leads().is_err() {
+            continue;
+        }
+        let is_majority = |mut members: BTreeSet<StoreId>| {
+            members.insert(service.seat.store);
+            is_quorum(membership.membership().get_joint_config(), &members)
+        };
+        // Releases before 0.1.2 do not announce themselves.
+        let expects_calls = service.replica.lock().is_extended() && !is_planted("unreachable_leader_stays");
+        // Voters that have failed neither call nor respond.
+        let is_unreachable =
+            !is_majority(contacts.called_since(now - silence)) && is_majority(contacts.acked_since(now - silence / 4));
+        if !is_majority(contacts.acked_since(now - silence)) {
+            if enter_next_term(service).await {
+                warn!("this server has stepped down as the control plane's leader, because most voters do not respond");
+            }
+        } else if expects_calls && is_unreachable && step_down(service).await {
+            let addr = service.options.own_addr();
+            warn!(%addr, "this server has stepped down as the control plane's leader, because most voters cannot reach it. \
+                          Check DNS and the firewall");
+            return;
+        }
+    }
+}
+
+async fn enter_next_term(service: &Service) -> bool {
+    enter_term(service, position(&service.seat).0.leader_id.term + 1).await
+}
+
+/// Ends this member's term, and lets the others campaign first.
+async fn step_down(service: &Service) -> bool {
+    let now = PlaneClock::now();
+    let pause = service.options.times.election_max * ABSTAIN_TIMEOUTS + service.network.contacts.delay(now) * 4;
+    service.election.lock().timer.abstain_until(now + pause);
+    enter_next_term(service).await
+}
+
+/// Returns the addresses of the other voters that respond and have the whole log. This member would refuse its vote to any other.
+fn successors(service: &Service, responded_within: Duration) -> Vec<String> {
+    let Service { network, seat, .. } = service;
+    let progress = seat.raft.data_metrics().borrow().clone();
+    let matched = progress.replication.unwrap_or_default();
+    let responsive = network.contacts.acked_since(PlaneClock::now() - responded_within);
+    let membership = service.membership();
+    let voters = membership.voter_ids().filter(|voter| *voter != seat.store && responsive.contains(voter));
+    let current = voters.filter(|voter| matched.get(voter) == Some(&progress.last_log));
+    let addr = |voter| Some(network.directory.addr(voter, &membership.membership().get_node(&voter)?.addr));
+    current.filter_map(addr).collect()
+}
+
+/// Transfers the leadership to another voter, if this member leads and one is ready. The others then need not wait for a timeout.
+pub(crate) async fn hand_over(service: &Service) {
+    let times = service.options.times;
+    let contacts = &service.network.contacts;
+    let now = PlaneClock::now();
+    let limit = (times.election_max * 2 + contacts.delay(now) * 4).min(STOP_LIMIT);
+    let responsive = contacts.acked_since(now - limit);
+    if service.leads().is_err() || !service.membership().voter_ids().any(|voter| responsive.contains(&voter)) {
+        return;
+    }
+    let transfer = async {
+        let successors = loop {
+            match successors(service, limit) {
+                none if none.is_empty() => sleep(times.heartbeat).await,
+                successors => break successors,
+            }
+        };
+        if service.leads().is_err() || !step_down(service).await {
+            return;
+        }
+        info!("this server has stepped down as the control plane's leader, so that another takes over");
+        let carrier = Arc::clone(&service.network.carrier);
+        for addr in successors {
+            if exchange(&*carrier, &addr, &Request::Campaign, limit).await == Ok(Some(true)) {
+                // The successor may need this member's vote.
+                let mut metrics = service.seat.raft.server_metrics();
+                let _ = metrics.wait_for(|it| it.current_leader.is_some_and(|leader| leader != it.id)).await;
+                return;
+            }
+        }
+    };
+    let _ = timeout(limit, transfer).await;
+}
