@@ -48,6 +48,9 @@ pub enum ErrorCode {
 /// How the message begins with which a cluster refuses a client without a key.
 pub(crate) const KEY_REQUIRED: &str = "this cluster requires keys";
 
+/// The message with which a server refuses the certificate of a connection that it had accepted.
+pub(crate) const CERTIFICATE_REFUSED: &str = "the certificate has expired, or is not that of a server of this cluster";
+
 impl ErrorCode {
     /// Whether the same request, with the same request id, may succeed later or at another server.
     pub fn retry(self) -> bool {
@@ -121,5 +124,15 @@ impl Failure {
             ErrorCode::Disabled => self.message.starts_with(KEY_REQUIRED),
             code => matches!(code, ErrorCode::Unauthenticated | ErrorCode::Forbidden),
         }
+    }
+
+    /// Returns whether the cluster requires keys, and the connection has presented none.
+    pub fn is_key_required(&self) -> bool {
+        self.is_access_denied() && self.message.starts_with(KEY_REQUIRED)
+    }
+
+    /// Returns whether the server no longer accepts the certificate with which the connection was opened.
+    pub fn is_certificate_refused(&self) -> bool {
+        self.code == ErrorCode::Unauthenticated && self.message == CERTIFICATE_REFUSED
     }
 }

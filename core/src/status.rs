@@ -229,6 +229,12 @@ impl ServerStatus {
         self.cluster.as_ref()?.server_named(&self.name)
     }
 
+    /// Returns whether this status has come from `addr` although that is the DNS name of another server.
+    pub fn is_misdirected(&self, addr: &str) -> bool {
+        let owners = || self.cluster.iter().flat_map(ClusterState::present).filter(|record| record.addr == addr);
+        crate::network::is_name(addr) && owners().next().is_some() && owners().all(|record| record.name != self.name)
+    }
+
     /// The file of its mapped store, for processes on the same machine.
     pub fn store_path(&self) -> Option<&str> {
         self.record()?.store.as_deref()

@@ -6,7 +6,7 @@ use rustls::pki_types::CertificateDer;
 
 use super::{KeyRecord, Refusal, Rights, Security, Session, login::Login, rules, tls};
 use crate::{
-    error::{ErrorCode, Failure, KEY_REQUIRED},
+    error::{CERTIFICATE_REFUSED, ErrorCode, Failure, KEY_REQUIRED},
     message::{Local, Request, RequestBody, ResponseBody},
     time::Clock,
 };
@@ -230,7 +230,7 @@ impl Access {
                 "{KEY_REQUIRED}, and only its servers may send this. Copy the cluster's key folder to this machine"
             ),
             Refusal::RevokedKey => "the key was revoked. Ask for a new key file".to_owned(),
-            _ => "the certificate has expired, or is not that of a server of this cluster".to_owned(),
+            _ => CERTIFICATE_REFUSED.to_owned(),
         };
         // Released clients have no TLS, and cannot decode a newer code.
         let code = if self.is_tls { ErrorCode::Unauthenticated } else { ErrorCode::Disabled };

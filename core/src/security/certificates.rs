@@ -31,7 +31,7 @@ pub struct Certificates {
     pub trusted: Vec<String>,
     /// The fingerprint of the CA that signed the server's certificate.
     pub issuer: String,
-    /// When the server's certificate expires, in seconds since 1970.
+    /// When the server's certificate or one of its intermediates expires, in seconds since 1970.
     pub expires_s: u64,
     /// The fingerprint of the cluster's secret.
     pub folder: String,
@@ -68,6 +68,20 @@ fn verify(
     let verifier = verifier.map_err(|error| Error::General(error.to_string()))?;
     verifier.verify_server_cert(certificate, intermediates, name, &[], at)?;
     tls::refuse_wildcard(chain, name)
+}
+
+/// Returns the last second in which a chain is valid: the first expiry of its certificates.
+///
+/// The verifier names one expiry in its error, which saves a second parser of certificates.
+fn end_of_validity(roots: &Arc<RootCertStore>, name: &ServerName<'_>, chain: &[CertificateDer<'_>]) -> u64 {
+    let mut end_s = END_OF_TIME_S;
+    while let Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) =
+        verify(roots, name, chain, UnixTime::since_unix_epoch(Duration::from_secs(end_s)))
+        && not_after.as_secs() < end_s
+    {
+        end_s = not_after.as_secs();
+    }
+    end_s
 }
 
 impl Certificates {
@@ -117,12 +131,7 @@ impl Certificates {
             tls::roots(std::slice::from_ref(authority))
                 .is_ok_and(|root| verify(&root, &server_name, &own.cert, now()).is_ok())
         };
-        // The verifier names the end of the validity in its error, which saves a second parser of certificates.
-        let end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(END_OF_TIME_S));
-        let expires_s = match verify(&roots, &server_name, &own.cert, end_of_time) {
-            Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => not_after.as_secs(),
-            _ => END_OF_TIME_S,
-        };
+        let expires_s = end_of_validity(&roots, &server_name, &own.cert);
         let mut config = ServerConfig::builder_with_provider(tls::provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider has suites of TLS 1.3")
@@ -153,5 +162,37 @@ impl Certificates {
     pub(super) fn setup(&self, purpose: Purpose, may_fall_back: bool) -> TlsSetup {
         let config = tls::client_config(Arc::clone(&self.roots), Some(Arc::clone(&self.own)), purpose);
         TlsSetup { config, server_name: self.server_name.clone(), login: None, may_fall_back }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
+
+    use super::*;
+
+    fn params(name: &str, last_year: i32) -> CertificateParams {
+        let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.not_after = date_time_ymd(last_year, 1, 1);
+        if name != "server" {
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        }
+        params
+    }
+
+    #[test]
+    fn a_chain_ends_with_its_first_expiry() {
+        for years in [[2200, 2300, 2400], [2300, 2200, 2400], [2400, 2300, 2200]] {
+            let key = || KeyPair::generate().unwrap();
+            let root = CertifiedIssuer::self_signed(params("root", 2500), key()).unwrap();
+            let upper = CertifiedIssuer::signed_by(params("upper", years[2]), key(), &root).unwrap();
+            let lower = CertifiedIssuer::signed_by(params("lower", years[1]), key(), &upper).unwrap();
+            let server = params("server", years[0]).signed_by(&key(), &lower).unwrap();
+            let chain = [server.der().clone(), lower.der().clone(), upper.der().clone()];
+            let roots = tls::roots(&[root.der().clone()]).unwrap();
+            let end_s = end_of_validity(&roots, &tls::server_name("server").unwrap(), &chain);
+            assert_eq!(end_s, date_time_ymd(2200, 1, 1).unix_timestamp() as u64, "{years:?}");
+        }
     }
 }

@@ -105,6 +105,11 @@ impl Credentials {
         })
     }
 
+    /// Returns whether a new connection would present a key or a certificate.
+    pub fn is_present(&self) -> bool {
+        matches!(self.setup(), Ok(Some(_)))
+    }
+
     pub(crate) fn purpose(&self) -> Purpose {
         self.purpose
     }

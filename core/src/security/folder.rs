@@ -1,9 +1,9 @@
 //! The key folder: the files that make a machine a server or an administrator of a cluster.
 
 use std::{
-    fs::{self, DirBuilder, File, OpenOptions},
+    fs::{self, DirBuilder, File, OpenOptions, Permissions},
     io::{self, Write},
-    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown},
     path::{Path, PathBuf},
 };
 
@@ -72,11 +72,25 @@ fn to_pem(der: &[u8]) -> String {
     format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }
 
-/// Replaces a file atomically and durably. Only its owner can read it.
+/// Gives a new file the owner, group and permissions of the one that it replaces, or else of the folder's secret, or else the owner of
+/// its directory. Otherwise root would lock the server's user out.
+fn inherit_access(file: &File, path: &Path) -> io::Result<()> {
+    let sibling = fs::metadata(path).or_else(|_| fs::metadata(path.with_file_name(SECRET)));
+    let directory = || fs::metadata(path.with_file_name("."));
+    let Ok(model) = sibling.or_else(|_| directory()) else { return Ok(()) };
+    // Only root may give a file away. If that fails, it stays private to this user.
+    if fchown(file, Some(model.uid()), Some(model.gid())).is_ok() && model.is_file() {
+        file.set_permissions(Permissions::from_mode(0o600 | model.mode() & 0o040))?;
+    }
+    Ok(())
+}
+
+/// Replaces a file atomically and durably. Other users than its owner and its group cannot read it.
 pub(super) fn write_private(path: &Path, text: &str) -> io::Result<()> {
     let temporary = path.with_added_extension("new");
     let _ = fs::remove_file(&temporary);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    inherit_access(&file, path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
@@ -270,6 +284,25 @@ impl KeyFolder {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rotation_keeps_the_owner_and_the_group_that_may_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let folder = KeyFolder::new(directory.path());
+        folder.create("star.internal", None).unwrap();
+        let files = || fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().path());
+        for file in files() {
+            // Without root, only the permissions are tested.
+            let _ = std::os::unix::fs::chown(&file, Some(4001), Some(4002));
+            fs::set_permissions(file, Permissions::from_mode(0o640)).unwrap();
+        }
+        let access = |file: PathBuf| fs::metadata(file).map(|it| (it.uid(), it.gid(), it.mode())).unwrap();
+        let before = access(directory.path().join(SECRET));
+        for step in [KeyFolder::add_next_ca, KeyFolder::switch_ca, KeyFolder::remove_old_cas] {
+            step(&folder).unwrap();
+            files().for_each(|file| assert_eq!(access(file), before));
+        }
+    }
 
     #[test]
     fn a_leftover_of_the_previous_rotation_is_no_new_ca() {

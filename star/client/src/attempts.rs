@@ -108,8 +108,9 @@ impl StarClient {
             course.pause = (course.pause * 2).min(PAUSE_MAX);
             course.attempt.number += 1;
             if matches!(error, ClientError::Network(_)) {
+                servers.reload_addresses();
                 // Whoever is next may know already who leads instead of a server that is gone.
-                servers.ask_who_serves(directory.choose(star, course.attempt), course.deadline).await;
+                servers.ask_who_serves(servers.directory().choose(star, course.attempt), course.deadline).await;
             }
         }
     }
@@ -181,6 +182,11 @@ impl StarClient {
             },
             _ => return Ok(response),
         };
+        if refusal.is_key_required() && self.inner.options.network.credentials.is_present() {
+            // The connection is older than the key folder. The next one uses it.
+            let addr = server.client.addr().to_owned();
+            return Err(NetworkError::Broken { addr, reason: refusal.message }.into());
+        }
         if refusal.code == ErrorCode::NotServing {
             self.inner.servers.ask_who_serves(server, deadline).await;
         }

@@ -35,11 +35,19 @@ const ASK_WITHIN: Duration = Duration::from_millis(500);
 /// A given address that has not answered for so long is not waited for alone: the next is asked as well.
 const NEXT_AFTER: Duration = Duration::from_millis(100);
 
+/// How often the key file is read while no server responds.
+const RELOAD_EVERY: Duration = Duration::from_millis(500);
+
 /// The servers of a cluster.
 #[derive(Debug)]
 pub(super) struct Servers {
     directory: RwLock<Arc<Directory>>,
+    /// The program's addresses, and then those that its key file has gained.
     given: RwLock<Vec<Given>>,
+    /// How many of them the program gave.
+    given_count: usize,
+    /// When the key file may be read again, as [`Time`] in a number.
+    reload_at: AtomicU64,
     options: Options,
     pub(super) pace: Pace,
     /// The cluster's name; `None` before its first view.
@@ -109,7 +117,14 @@ fn understand(
     if kind != FrameKind::Response {
         return Err(unexpected(format!("a frame of kind {kind:?}")));
     }
-    Response::decode(&header, tail).map_err(unexpected)
+    let response = Response::decode(&header, tail).map_err(unexpected)?;
+    match response.body {
+        // The connection has outlasted its certificate. The next one presents the current one.
+        ResponseBody::Error(failure) if failure.is_certificate_refused() => {
+            Err(NetworkError::Broken { addr: server.client.addr().to_owned(), reason: failure.message })
+        }
+        _ => Ok(response),
+    }
 }
 
 impl Servers {
@@ -178,7 +193,9 @@ impl Servers {
         let name = cluster.map(|one| one.name().to_owned());
         let servers = Self {
             directory: RwLock::new(Arc::new(Directory::new(&given, cluster, options, &[]))),
+            given_count: given.len(),
             given: RwLock::new(given),
+            reload_at: AtomicU64::new(0),
             options: options.clone(),
             pace: Pace::default(),
             next: AtomicUsize::new(star_core::session::random_number() as usize),
@@ -277,7 +294,35 @@ impl Servers {
         // Without an answer the operation goes on as it would without this: at one server after another.
         let Ok(Response { body: ResponseBody::Status(status), .. }) = answer else { return };
         let Ok(status) = serde_json::from_str::<ServerStatus>(&status) else { return };
-        self.update_directory(server.client.addr(), &status);
+        let addr = server.client.addr();
+        if status.is_misdirected(addr) {
+            // The next connection resolves the name again.
+            let reason = format!("it leads to server {}; its DNS entry may be stale", status.name);
+            server.client.disconnect(&NetworkError::Broken { addr: addr.to_owned(), reason });
+        }
+        self.update_directory(addr, &status);
+    }
+
+    /// Adds the key file's current addresses, if no server responds. `star s3 --single` writes its port there.
+    pub(super) fn reload_addresses(&self) {
+        let now = Clock.now();
+        let is_due = |at: u64| (now >= Time(at)).then_some((now + RELOAD_EVERY).0);
+        if self.options.only_given
+            || !self.directory().with_spare().all(|server| server.health.is_silent())
+            || self.reload_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_err()
+        {
+            return;
+        }
+        let addrs = self.options.network.credentials.addresses().unwrap_or_default();
+        let mut given = self.given.write();
+        if addrs.iter().all(|addr| given.iter().any(|one| one.addr == *addr)) {
+            return;
+        }
+        given.truncate(self.given_count);
+        let new: Vec<_> = addrs.into_iter().filter(|addr| given.iter().all(|one| one.addr != *addr)).collect();
+        given.extend(new.into_iter().map(|addr| Given { addr, name: None }));
+        let mut directory = self.directory.write();
+        *directory = Arc::new(Directory::new(&given, directory.cluster.as_ref(), &self.options, directory.all()));
     }
 
     /// Adopts the topology in the status of the server at `addr`, unless it is older than the known one.
@@ -297,7 +342,7 @@ impl Servers {
         for one in given.iter_mut() {
             // A given address does not lead to a server that has moved, or to its replacement.
             one.name.take_if(has_moved);
-            if one.addr == addr {
+            if one.addr == addr && !status.is_misdirected(addr) {
                 one.name = name(status);
             }
         }

@@ -18,8 +18,9 @@ use tracing::{Instrument, debug, error, info, info_span, warn};
 use super::options::{ServerOptions, StartError};
 
 const RELOAD_EVERY: Duration = Duration::from_secs(1);
-/// How often a server signs a new certificate for itself, or checks the given one.
-const RENEW_EVERY: Duration = Duration::from_secs(24 * 3600);
+/// How often a server signs a new certificate for itself, or checks the given one. It counts dates, as certificates do, so a
+/// step of the clock in either direction renews it too.
+const RENEW_EVERY_MS: u64 = 24 * 3600 * 1000;
 const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The keys are polled, because a watch would not show that they are still current.
@@ -58,8 +59,8 @@ pub(super) struct ServerKeys {
 struct State {
     mode: ServerMode,
     saved_mode: ServerMode,
-    /// The contents in use, and when their certificate was made.
-    loaded: Option<(FolderContents, Time)>,
+    /// The contents in use, and the wall-clock time at which their certificate was made, in milliseconds.
+    loaded: Option<(FolderContents, u64)>,
     /// The document in use, which is empty if the control plane has none. With one, the folder's secret must not change.
     document: Option<Bytes>,
     /// What is wrong with the folder, and with the document.
@@ -135,6 +136,8 @@ impl ServerKeys {
                 }
             };
             runtime.block_on(work.instrument(span));
+            // A lookup of Redis's name may still wait for DNS.
+            runtime.shutdown_background();
         })?;
         Ok(KeyThread(Some((stop, thread))))
     }
@@ -165,7 +168,7 @@ impl ServerKeys {
         }
         let contents = self.folder.read()?;
         match &state.loaded {
-            Some((old, at)) if *old == contents && Clock.now().since(*at) < RENEW_EVERY => return Ok(()),
+            Some((old, at)) if *old == contents && Clock.unix_ms().abs_diff(*at) < RENEW_EVERY_MS => return Ok(()),
             Some((old, _))
                 if old.secret != contents.secret
                     && state.document.as_ref().is_some_and(|document| !document.is_empty()) =>
@@ -182,10 +185,10 @@ impl ServerKeys {
         info!(%path, issuer = certificates.issuer, trusted = certificates.trusted.join(" "), "loaded the key folder");
         let left = Duration::from_secs(certificates.expires_s.saturating_sub(Clock.unix_ms() / 1000));
         if left < EXPIRY_WARNING {
-            warn!(%path, days = left.as_secs() / (24 * 3600), "the server's certificate expires soon: replace it");
+            warn!(%path, days = left.as_secs() / (24 * 3600), "the server's certificate expires soon, or one of its intermediates: replace it");
         }
         self.security.set_certificates(certificates);
-        state.loaded = Some((contents, Clock.now()));
+        state.loaded = Some((contents, Clock.unix_ms()));
         Ok(())
     }
 

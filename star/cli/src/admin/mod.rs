@@ -50,6 +50,8 @@ pub(crate) struct Options {
     pub(crate) s3_metrics: Option<Arc<star_s3::Metrics>>,
     /// The gateway's admin key, which the servers do not know.
     pub(crate) s3_key: Option<Login>,
+    /// Whether that key is only for a cluster without a key folder.
+    pub(crate) is_s3_key_provisional: bool,
 }
 
 /// The key with which a user signs in to the console.
@@ -74,7 +76,15 @@ impl Options {
     pub(crate) fn new(global: &GlobalArgs, config: &Config, default_port: DefaultPort) -> Self {
         let global = global.clone();
         let config = config.clone();
-        Self { global, config, own_servers: Vec::new(), default_port, s3_metrics: None, s3_key: None }
+        Self {
+            global,
+            config,
+            own_servers: Vec::new(),
+            default_port,
+            s3_metrics: None,
+            s3_key: None,
+            is_s3_key_provisional: false,
+        }
     }
 }
 

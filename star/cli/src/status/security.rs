@@ -110,7 +110,7 @@ impl<'a> Summary<'a> {
             let expires_s = status.certificate_expires_s;
             if expires_s > 0 && expires_s < Clock.unix_ms() / 1000 + EXPIRY_WARNING_S {
                 sentences.push(format!(
-                    "{name}: its certificate expires at {}. Replace server.crt",
+                    "{name}: its certificate expires at {}, by its own date or an intermediate's. Replace server.crt",
                     output::time(expires_s * 1000)
                 ));
             }

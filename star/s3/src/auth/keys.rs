@@ -79,6 +79,11 @@ impl Keys {
         state.of_cluster = keys;
     }
 
+    /// Removes a key of [`Self::fixed`].
+    pub fn remove_fixed(&self, id: &str) {
+        self.0.write().fixed.remove(id);
+    }
+
     /// Lets the cluster's keys be used until this time. Later requests get status 503, because their key may be revoked.
     pub fn confirm(&self, until: Time) {
         let mut state = self.0.write();

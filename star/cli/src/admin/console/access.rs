@@ -24,7 +24,7 @@ pub(super) enum Caller {
 impl Caller {
     pub(super) fn of(state: &State, request: &Request) -> Result<Self, Error> {
         let has_folder = state.options.config.key_folder().exists();
-        let s3_key = &state.options.s3_key;
+        let s3_key = state.options.s3_key.as_ref().filter(|_| !(has_folder && state.options.is_s3_key_provisional));
         if !has_folder && s3_key.is_none() {
             // An admin port that is opened for Prometheus must not bypass the firewall of the servers' ports.
             let why = "a cluster without keys shows its objects only on its own machine. Use an SSH tunnel, or see `star keys`";
@@ -32,7 +32,7 @@ impl Caller {
         }
         match presented_key(request) {
             None => Err(Error::new(StatusCode::UNAUTHORIZED, "this cluster has keys: sign in")),
-            key if key == *s3_key => Ok(Self::GatewayAdmin),
+            key if key.as_ref() == s3_key => Ok(Self::GatewayAdmin),
             Some(login) if has_folder => Ok(Self::Key(login)),
             Some(_) => Err(Error::wrong_key()),
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use star::{ClientError, Condition, ErrorCode, Options, StarClient};
 use star_core::{Clock, Time, config::Config, object::SYSTEM_PREFIX};
 use star_s3::Keys;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::{AdminKey, AdminPort, Backend, Process, Report, S3Args, admin_options, cluster_keys, listen};
 use crate::{
@@ -19,6 +19,7 @@ use crate::{
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_EVERY: Duration = Duration::from_millis(100);
+const FOLDER_POLL_EVERY: Duration = Duration::from_millis(250);
 const LOG_EVERY: Duration = Duration::from_secs(10);
 /// How long to wait for servers that are still joining, one of which may have this machine's mapped store.
 const JOIN_WAIT: Duration = Duration::from_secs(2);
@@ -42,15 +43,21 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         Some(AdminKey::from_environment()?.map_or_else(AdminKey::generate, Ok)?)
     };
     let (listener, endpoint) = listen::bind(args)?;
-    let admin = admin_options(global, args, &config, key.as_ref());
+    // Without a key file, a folder that appears later gives the gateway all rights. Its key must not outlast the open cluster then.
+    let awaits_folder = !has_folder && config.client.key_file.as_os_str().is_empty();
+    let is_provisional = awaits_folder && AdminKey::explicit()?.is_none();
+    let provisional = key.as_ref().filter(|_| is_provisional).map(|key| key.id.clone());
+    let keys = Keys::fixed(key.iter().map(AdminKey::access_key).collect());
+    let later = awaits_folder.then(|| follow_later(global, config.clone(), keys.clone(), provisional));
+    let mut admin = admin_options(global, args, &config, key.as_ref());
+    admin.is_s3_key_provisional = is_provisional;
     let metrics = admin.s3_metrics.clone();
     let admin = AdminPort::start(admin)?;
     let start = async {
         let addrs = wait_until_served(global, &config).await?;
         let options = Options { network: config.client_options(), ..Options::default() };
-        let keys = Keys::fixed(key.iter().map(AdminKey::access_key).collect());
         if has_folder {
-            cluster_keys::follow(discovery::configuration(global, config).await?, keys.clone()).await?;
+            cluster_keys::follow(discovery::configuration(global, config).await?, keys.clone(), None).await?;
         } else if !config.client.key_file.as_os_str().is_empty() {
             check_admin(&StarClient::connect(&addrs, options.clone()).await?).await?;
         }
@@ -59,7 +66,31 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         let gateway = Backend { addrs, options, keys, metrics }.start_gateway(listener, args, &buckets).await?;
         Ok((gateway, Report { endpoint, region, key, buckets, directory: None, is_temporary: false }))
     };
-    process.serve(global.json, admin, start, std::future::pending())
+    let background = async {
+        if let Some(later) = later {
+            later.await;
+        }
+        std::future::pending().await
+    };
+    process.serve(global.json, admin, start, background)
+}
+
+/// Follows the cluster's client keys once this user can read the key folder.
+async fn follow_later(global: &GlobalArgs, config: Config, keys: Keys, provisional: Option<String>) {
+    loop {
+        tokio::time::sleep(FOLDER_POLL_EVERY).await;
+        if !config.key_folder().is_readable() {
+            continue;
+        }
+        let follow = async {
+            let config = discovery::configuration(global, config.clone()).await?;
+            cluster_keys::follow(config, keys.clone(), provisional.clone()).await
+        };
+        match follow.await {
+            Ok(()) => return,
+            Err(error) => warn!(error = error.message(), "cannot use the new key folder yet"),
+        }
+    }
 }
 
 /// Waits until every star is served, and returns the addresses of the servers, beginning with those that are up.

@@ -22,11 +22,12 @@ const RELOAD_EVERY: Duration = Duration::from_secs(1);
 /// How long a poll confirms the keys, if the lease is shorter.
 const VALID_FOR_MIN: Duration = Duration::from_secs(1);
 
-/// Loads the keys, and spawns the task that keeps them current.
-pub(super) async fn follow(config: Config, keys: Keys) -> Result<(), CliError> {
+/// Loads the keys, and spawns the task that keeps them current. The fixed key `provisional` ends when the cluster requires keys.
+pub(super) async fn follow(config: Config, keys: Keys, provisional: Option<String>) -> Result<(), CliError> {
     let folder = config.key_folder().read()?;
     let plane = star::control_plane(&config)?;
-    let mut poller = Poller { config, keys, folder, plane, document: None, reload_at: Clock.now() + RELOAD_EVERY };
+    let reload_at = Clock.now() + RELOAD_EVERY;
+    let mut poller = Poller { config, keys, provisional, folder, plane, document: None, reload_at };
     while let Err(error) = poller.poll().await {
         if !error.is_plane_unreachable() {
             return Err(error);
@@ -41,6 +42,7 @@ pub(super) async fn follow(config: Config, keys: Keys) -> Result<(), CliError> {
 struct Poller {
     config: Config,
     keys: Keys,
+    provisional: Option<String>,
     folder: FolderContents,
     plane: Plane,
     /// The document in use, which is empty if the control plane has none.
@@ -88,8 +90,16 @@ impl Poller {
         let began = Clock.now();
         let document = self.plane.get(KEYS_DOCUMENT).await?.map(|found| found.value).unwrap_or_default();
         if self.document.as_ref() != Some(&document) {
-            let records =
-                if document.is_empty() { Vec::new() } else { Keyring::decrypt(&document, &self.folder.secret)?.keys };
+            let keyring = if document.is_empty() {
+                Keyring::default()
+            } else {
+                Keyring::decrypt(&document, &self.folder.secret)?
+            };
+            if let Some(id) = self.provisional.take_if(|_| keyring.is_required == Some(true)) {
+                warn!(id, "the cluster now requires keys, so the key from this gateway's start is no longer accepted");
+                self.keys.remove_fixed(&id);
+            }
+            let records = keyring.keys;
             info!(count = records.len(), "loaded the client keys");
             self.keys.replace(records.into_iter().map(|key| AccessKey::new(key.id, key.secret, key.rights)).collect());
             self.document = Some(document);

@@ -8,10 +8,14 @@ mod readiness;
 mod repair;
 mod temporary;
 
-use std::{path::Path, time::Duration};
+use std::{
+    net::{SocketAddr, TcpListener},
+    path::Path,
+    time::Duration,
+};
 
 use star::{Options, ServerOptions, StarServer};
-use star_core::status::Readiness;
+use star_core::{security::KeyFile, status::Readiness};
 use star_s3::Keys;
 use tracing::warn;
 
@@ -35,7 +39,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     let is_temporary = args.data.is_none();
-    let server_listener = star_core::server::bind("127.0.0.1:0")?;
+    let server_listener = bind_server(args.data.as_deref())?;
     let addr = server_listener.local_addr()?.to_string();
     let located = config::load(global, &addr, is_temporary)?;
     let process = Process::new(&located, args)?;
@@ -68,7 +72,7 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         let revision = client_key::write(&config, &data).await?;
         data.write(CONFIG_FILE, config::for_commands(&config).as_bytes())?;
         let keys = Keys::fixed(vec![key.access_key()]);
-        cluster_keys::follow(config.clone(), keys.clone()).await?;
+        cluster_keys::follow(config.clone(), keys.clone(), None).await?;
         let client = status::single_client(&addr, STATUS_TIMEOUT, &config.admin_credentials());
         wait_for(&client, data.path(), consent, |status| matches!(status.readiness(), Readiness::Ready { .. })).await;
 
@@ -95,6 +99,14 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         Ok((gateway, Report { endpoint, region, key: Some(key), buckets, directory, is_temporary }))
     };
     process.serve(global.json, admin, start, failure(&server, data.path()))
+}
+
+/// Binds the server's port of the previous start if it is free, so that running clients find the server again.
+fn bind_server(data: Option<&Path>) -> Result<TcpListener, CliError> {
+    let key_file = data.and_then(|data| KeyFile::read(&data.join(KEY_FILE)).ok());
+    let previous = key_file.and_then(|file| file.addresses.first()?.parse::<SocketAddr>().ok());
+    let bound = previous.and_then(|addr| star_core::server::bind(&format!("127.0.0.1:{}", addr.port())).ok());
+    Ok(bound.map_or_else(|| star_core::server::bind("127.0.0.1:0"), Ok)?)
 }
 
 /// Explains how to change a setting that an error names as `[section] key`.
