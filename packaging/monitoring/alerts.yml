@@ -11,6 +11,23 @@ groups:
           summary: Server {{ $labels.server }} of {{ $labels.cluster }} is down
           description: Restart it, or run `star server remove {{ $labels.server }}` if it is lost.
 
+      # An isolated server reports that it is up, and that all others are down.
+      - alert: StarServerUnreachable
+        expr: 0 < avg by (cluster, server) (star_cluster_server_up) < 0.5
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Server {{ $labels.server }} of {{ $labels.cluster }} runs, but most servers cannot reach it
+          description: Check DNS, the firewall and its key folder. `star status` names the cause.
+
+      - alert: StarServerWithoutLease
+        expr: min by (cluster, server) (star_lease_remaining_seconds) == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: Server {{ $labels.server }} of {{ $labels.cluster }} serves nothing, because it holds no lease
+          description: Check its network to the voters. `star status` names the cause.
+
       - alert: StarTargetDown
         expr: up{job="star"} == 0
         for: 5m
@@ -47,7 +64,9 @@ groups:
           description: Requests for their keys fail. `star status` names the cause and the next step.
 
       - alert: StarDegraded
-        expr: min by (cluster) (star_cluster_health{level="degraded"}) == 1
+        expr: >-
+          max by (cluster) (star_cluster_health{level="degraded"}) == 1
+          and max by (cluster) (star_cluster_health{level="ok"}) == 0
         for: 30m
         labels: { severity: warning }
         annotations:

@@ -98,6 +98,11 @@ impl<'a> Cluster<'a> {
         own.is_some_and(|own| own.lease_ms > 0 && own.incarnation == record.incarnation)
     }
 
+    /// Returns whether a server responds, or has only refused the request.
+    pub(super) fn is_running(&self, name: &str) -> bool {
+        self.answers.contains_key(name) || self.probes.iter().any(|probe| probe.name == name && probe.refusal.is_some())
+    }
+
     /// Returns whether every star has had members.
     pub(super) fn is_created(&self) -> bool {
         !self.views().is_empty() && self.views().iter().all(|view| !view.members.is_empty() || view.is_lost())

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Problem, ProblemKind,
+    Probe, Problem, ProblemKind,
     cluster::Cluster,
     quorum::Quorum,
     text::{list, plural},
 };
 use crate::{
+    network::is_name,
     status::{Readiness, ServerStatus},
     view::{ServerRecord, Standing},
 };
@@ -17,6 +18,7 @@ use crate::{
 pub(super) fn add(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problems: &mut Vec<Problem>) {
     let has_outage = !problems.is_empty();
     let is_voter = |name: &str| quorum.is_some_and(|quorum| quorum.is_reported && quorum.voters.contains(name));
+    problems.extend(cluster.probes.iter().filter_map(failed_probe));
     if cluster.has_any_lease() && cluster.is_created() {
         let unexplained = cluster.silent().into_iter().filter(|name| !is_named(problems, cluster.machine(name)));
         let records = unexplained.filter_map(|name| cluster.record(name));
@@ -30,6 +32,7 @@ pub(super) fn add(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problems: 
     for (name, own) in &cluster.answers {
         problems.extend(member(cluster, name, is_voter(name) && !has_outage));
         problems.extend(disk(cluster, name, own));
+        problems.extend(key_folder(cluster, name, own));
     }
     for probe in cluster.probes.iter().filter(|probe| probe.has_lost_store) {
         let cause = format!("the store file of {} has been removed", probe.name);
@@ -52,6 +55,24 @@ fn is_named(problems: &[Problem], name: &str) -> bool {
     problems.iter().any(|problem| problem.servers.iter().any(|server| server == name))
 }
 
+/// Returns the problem of a server whose probe has shown why it does not respond.
+fn failed_probe(probe: &Probe<'_>) -> Option<Problem> {
+    let name = probe.name;
+    if let Some(how) = probe.wrong_address {
+        let action = "wait until DNS is current, or correct its entry";
+        return Some(Problem::new(ProblemKind::Address, &[name], format!("{name} is not reached, as {how}"), action));
+    }
+    let cause = format!("{name} runs, but its keys do not match ({})", probe.refusal?);
+    Some(Problem::new(ProblemKind::Keys, &[name], cause, "give it and this machine the current key folder"))
+}
+
+/// Returns the problem of a server's key folder. Its write threads share that folder.
+fn key_folder(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem> {
+    let note = own.security.as_ref()?.note.as_ref().filter(|_| cluster.machine(name) == name)?;
+    let cause = format!("{name} cannot use its key folder, and may not start again");
+    Some(Problem::new(ProblemKind::Keys, &[name], cause, note))
+}
+
 /// Returns the problems of servers that should respond and do not.
 fn silent(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, records: &[&ServerRecord]) -> Vec<Problem> {
     let mut problems = Vec::new();
@@ -59,7 +80,12 @@ fn silent(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, records: &[&Server
     if !blocked.is_empty() {
         let names: Vec<&str> = blocked.iter().map(|record| record.name.as_str()).collect();
         let cause = format!("{} {}, but cannot be reached", list(&names), plural(names.len(), "runs", "run"));
-        let action = format!("open {} in the firewall", list(blocked.iter().map(|record| &record.addr)));
+        let addrs = list(blocked.iter().map(|record| &record.addr));
+        let action = if blocked.iter().any(|record| is_name(&record.addr)) {
+            format!("check that DNS is current for {addrs}, and that no firewall blocks the port")
+        } else {
+            format!("open {addrs} in the firewall")
+        };
         problems.push(Problem::new(ProblemKind::Blocked, &names, cause, action));
     }
     // The other members of a star remove a server as soon as its lease has expired.
@@ -157,7 +183,12 @@ fn link(cluster: &Cluster<'_>, name: &str) -> Option<Problem> {
     }
     let cause = format!("{name} cannot reach {}", list(&names));
     names.insert(0, name);
-    Some(Problem::new(ProblemKind::Link, &names, cause, "check the network and the firewall between them"))
+    let action = if cluster.records().any(|other| record.unreachable.contains(&other.id) && is_name(&other.addr)) {
+        "check that its DNS is current, and the network and the firewall between them"
+    } else {
+        "check the network and the firewall between them"
+    };
+    Some(Problem::new(ProblemKind::Link, &names, cause, action))
 }
 
 /// Returns the problem of a server that holds a lease, but is not ready or has a warning.

@@ -29,12 +29,16 @@ pub struct Probe<'a> {
     pub status: Option<&'a ServerStatus>,
     /// Whether its store file has been removed. Only a process on its machine can detect that.
     pub has_lost_store: bool,
+    /// Why it runs and gave no status: it refused the key, or its certificate is not trusted.
+    pub refusal: Option<&'a str>,
+    /// How its address leads to another server, if it does.
+    pub wrong_address: Option<&'a str>,
 }
 
 impl<'a> Probe<'a> {
     /// Creates a probe of a server whose store file is not known to be lost.
     pub fn new(name: &'a str, status: Option<&'a ServerStatus>) -> Self {
-        Self { name, status, has_lost_store: false }
+        Self { name, status, has_lost_store: false, refusal: None, wrong_address: None }
     }
 }
 
@@ -90,6 +94,10 @@ pub enum ProblemKind {
     OneVoter,
     /// A server reports trouble with the control plane, but still holds its lease.
     Warning,
+    /// A server refuses the key or is not trusted, or cannot use its key folder.
+    Keys,
+    /// A server's name resolves to another server.
+    Address,
 }
 
 impl ProblemKind {

@@ -56,7 +56,7 @@ fn no_majority(cluster: &Cluster<'_>, quorum: &Quorum<'_>) -> Option<Problem> {
         "the control plane has no majority, as {working} of {total} voters {}",
         plural(working, "works", "work")
     );
-    let verb = match missing.iter().filter(|name| cluster.answers.contains_key(*name)).count() {
+    let verb = match missing.iter().filter(|name| cluster.is_running(name)).count() {
         0 => "start",
         running if running == missing.len() => "repair",
         _ => "start or repair",
@@ -83,6 +83,7 @@ fn starting(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> Option<Proble
         }
         (Some(note), _) => note.to_owned(),
         (None, _) if silent.is_empty() => "wait, and if this lasts, start all configured servers".to_owned(),
+        (None, _) if silent.iter().any(|name| cluster.is_running(name)) => format!("repair {}", list(&silent)),
         (None, _) => format!("start {}", list(&silent)),
     };
     Some(Problem::new(ProblemKind::Starting, &silent, "the cluster is starting", action))

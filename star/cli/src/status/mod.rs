@@ -221,12 +221,15 @@ pub async fn gather(known: &[(String, String)], timeout: Duration) -> ClusterSta
 /// Like [`gather`], for a cluster that may require keys.
 pub async fn gather_with(known: &[(String, String)], timeout: Duration, credentials: &Credentials) -> ClusterStatus {
     let mut lines = ask_all(known.to_vec(), timeout, credentials).await;
+    let state = newest(&lines).cloned();
+    lines.iter_mut().for_each(check_address);
     let is_asked = |record: &&ServerRecord| {
         lines.iter().any(|line| line.addr == record.addr || (line.name == record.name && line.own.is_some()))
     };
-    let others = newest(&lines).into_iter().flat_map(ClusterState::present).filter(|record| !is_asked(record));
+    let others = state.iter().flat_map(ClusterState::present).filter(|record| !is_asked(record));
     let others: BTreeMap<_, _> = others.map(|record| (record.name.clone(), record.addr.clone())).collect();
-    for line in ask_all(others.into_iter().collect(), timeout, credentials).await {
+    for mut line in ask_all(others.into_iter().collect(), timeout, credentials).await {
+        check_address(&mut line);
         // A server that has moved is shown at its registered address, and not at the configured one.
         match lines.iter_mut().find(|known| known.name == line.name && known.own.is_none()) {
             Some(known) => *known = line,
@@ -244,11 +247,30 @@ pub async fn gather_with(known: &[(String, String)], timeout: Duration, credenti
     ClusterStatus { servers: lines, stars, arriving, plane }
 }
 
+/// Turns the response of another server than the one with this address into the failure of that one.
+fn check_address(line: &mut ServerLine) {
+    let Some(own) = line.own.take_if(|own| own.is_misdirected(&line.addr)) else { return };
+    let owner = own.cluster.iter().flat_map(ClusterState::present).find(|record| record.addr == line.addr);
+    *line = ServerLine {
+        name: owner.map_or(&line.addr, |record| &record.name).clone(),
+        addr: line.addr.clone(),
+        pid: None,
+        state: SILENT,
+        version: None,
+        is_exposed: false,
+        note: Some(format!("its address {} leads to server {}", line.addr, own.name)),
+        error: None,
+        own: None,
+    };
+}
+
 fn assess_lines(lines: &[ServerLine]) -> Assessment {
     let probes = lines.iter().map(|line| {
         let mut probe = Probe::new(&line.name, line.own.as_ref());
         let noted = line.own.as_ref().filter(|_| line.note.is_some());
         probe.has_lost_store = noted.is_some_and(|own| lost_store(own, &line.addr, line.pid).is_some());
+        probe.refusal = line.error.as_deref();
+        probe.wrong_address = line.note.as_deref().filter(|_| line.own.is_none());
         probe
     });
     assess(&probes.collect::<Vec<_>>())

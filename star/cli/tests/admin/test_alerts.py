@@ -15,7 +15,15 @@ from deployment import REPOSITORY, TIMEOUT_S, Deployment, eventually, program, r
 
 MONITORING = REPOSITORY / "packaging/monitoring"
 HAS_REAL_DELAYS = "REAL_DELAYS" in os.environ
-WATCHED = ("StarServerDown", "StarOneFailureFromOutage", "StarNotServed", "StarDiskNearlyFull", "StarAllTargetsDown")
+WATCHED = (
+    "StarServerUnreachable",
+    "StarServerWithoutLease",
+    "StarServerDown",
+    "StarOneFailureFromOutage",
+    "StarNotServed",
+    "StarDiskNearlyFull",
+    "StarAllTargetsDown",
+)
 UNSHARE = ("unshare", "--map-root-user", "--mount")
 
 
@@ -46,10 +54,10 @@ def test_alerts_fire_and_clear(star: Deployment) -> None:
     holder = star.spawn(*UNSHARE, "sh", "-ec", f"{mounts}; echo mounted; exec sleep 3600")
     assert holder.stdout and holder.stdout.readline() == b"mounted\n"
 
-    def start(names: str) -> None:
+    def start(names: str, *flags: str) -> None:
         enter = ("nsenter", f"--target={holder.pid}", "--user", "--mount", "--wd", "--preserve-credentials")
         for name in names:
-            star.start(name, f"--set=journal.directory={star.directory / name}", wrapper=enter)
+            star.start(name, f"--set=journal.directory={star.directory / name}", *flags, wrapper=enter)
 
     def firing() -> set[str]:
         alerts = json.loads(request(prometheus, "/api/v1/alerts")[1])["data"]["alerts"]
@@ -67,8 +75,13 @@ def test_alerts_fire_and_clear(star: Deployment) -> None:
     star.kill("c")
     expect("StarServerDown c", "StarOneFailureFromOutage")
     star.kill("b")
-    expect("StarServerDown b", "StarServerDown c", "StarNotServed")
-    start("bc")
+    expect("StarServerDown b", "StarServerDown c", "StarNotServed", "StarServerWithoutLease a")
+    start("b")
+    # It reaches the others, but is not at the address that they know.
+    start("c", "--listen", "127.0.0.2")
+    eventually(lambda: "StarServerUnreachable c" in firing(), True, TIMEOUT_S + 300 * HAS_REAL_DELAYS)
+    star.kill("c")
+    start("c")
     star.await_ready("abc")
     expect()
 
