@@ -119,7 +119,7 @@ pub(crate) struct StartArgs {
 /// How to stop.
 #[derive(Debug, Args)]
 pub(crate) struct StopArgs {
-    /// How long to wait after SIGTERM before killing a process [default: 5s, for Triton 30s]
+    /// How long to wait after SIGTERM before killing a process [default: 5s; for servers ten leases if that is longer; for Triton 30s]
     #[arg(long, value_name = "TIME", value_parser = star_core::config::units::parse_duration)]
     pub(crate) grace: Option<Duration>,
 }

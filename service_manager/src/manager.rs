@@ -78,13 +78,18 @@ impl Manager {
         let directory = &self.settings.directory;
         directory.create()?;
         // Another manager takes no longer than a start with everything that it must stop again.
-        let limit = self.timeout + 2 * self.grace(Service::Triton) + Duration::from_secs(10);
+        let limit =
+            self.timeout + 2 * self.grace(Service::Triton).max(self.grace(Service::Objstore)) + Duration::from_secs(10);
         let at = directory.path().display();
         directory.lock(limit, || say(format!("waiting for another service_manager, which has locked {at}"))).await
     }
 
     fn grace(&self, service: Service) -> Duration {
-        self.grace.unwrap_or(if service == Service::Triton { TRITON_GRACE } else { GRACE })
+        self.grace.unwrap_or_else(|| match service {
+            Service::Triton => TRITON_GRACE,
+            Service::Objstore => self.settings.config.control.stop_within(),
+            Service::Redis => GRACE,
+        })
     }
 
     async fn start_locked(&self, services: &[Service], done: &mut Vec<Outcome>) -> Result<(), ServiceError> {

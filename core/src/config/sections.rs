@@ -338,6 +338,13 @@ pub struct ControlConfig {
     pub bootstrap_wait_ms: u64,
 }
 
+impl ControlConfig {
+    /// Returns how long a server may need after SIGTERM. Each step of its handover has a timeout in leases.
+    pub fn stop_within(&self) -> std::time::Duration {
+        std::time::Duration::from_millis(self.lease_ttl_ms.saturating_mul(10).max(5000))
+    }
+}
+
 impl Default for ControlConfig {
     fn default() -> Self {
         Self {

@@ -23,12 +23,10 @@ use crate::{
     status::{self, ClusterStatus, ServerLine, UP},
 };
 
-/// How long servers may take until they serve.
+/// How long servers may take until they serve, unless their lease is long.
 const READY_WITHIN: Duration = Duration::from_secs(30);
 /// How often a starting cluster is looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// How long a server may take to stop before it is killed.
-const STOP_WITHIN: Duration = Duration::from_secs(5);
 /// How long a server may take to answer for its status.
 const STATUS_WITHIN: Duration = Duration::from_secs(1);
 
@@ -67,7 +65,7 @@ impl Processes {
     /// why, with the last lines of its log.
     pub async fn ready(&mut self, mut watch: impl FnMut(usize)) -> Result<ClusterStatus, CliError> {
         let clock = Clock;
-        let deadline = clock.now() + READY_WITHIN;
+        let deadline = clock.now() + self.ready_within();
         loop {
             if let Some(dead) = self.children.iter_mut().find_map(|child| child.ended().map(|how| (child, how))) {
                 return Err(dead.0.failure(&dead.1));
@@ -121,7 +119,7 @@ impl Processes {
     /// Stops a server in good order; the error says what was wrong with its end.
     pub async fn stop_one(&mut self, server: usize) -> Result<(), CliError> {
         self.children[server].terminate();
-        match self.children[server].finish(Clock.now() + STOP_WITHIN).await {
+        match self.children[server].finish(Clock.now() + self.plan.stop_within).await {
             None => Ok(()),
             Some(fault) => Err(CliError::new(fault)),
         }
@@ -191,7 +189,7 @@ impl Processes {
     pub async fn stop(mut self) -> Result<(), CliError> {
         let mut faults = Vec::new();
         self.children.iter_mut().for_each(Child::terminate);
-        let deadline = Clock.now() + STOP_WITHIN;
+        let deadline = Clock.now() + self.plan.stop_within;
         for child in &mut self.children {
             faults.extend(child.finish(deadline).await);
         }
@@ -205,11 +203,16 @@ impl Processes {
         stopped.map(|()| value)
     }
 
+    /// A start after a crash waits for the old leases.
+    fn ready_within(&self) -> Duration {
+        READY_WITHIN.max(self.plan.stop_within)
+    }
+
     fn too_late(&self, cluster: &ClusterStatus) -> CliError {
         let late = cluster.servers.iter().filter(|server| server.state != UP);
         let states: Vec<String> = late.clone().map(|server| format!("{} ({})", server.name, server.state)).collect();
         let logs: String = late.map(|server| self.log_tail(&server.name)).collect();
-        let seconds = READY_WITHIN.as_secs();
+        let seconds = self.ready_within().as_secs();
         CliError::new(format!("some servers are not ready after {seconds} s: {}\n{logs}", states.join(", ")))
             .hint("the log lines above show what they are waiting for")
     }

@@ -3,6 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use star_core::{
@@ -29,6 +30,8 @@ pub struct Plan {
     pub(super) credentials: Credentials,
     /// How many threads of each write.
     pub(super) writers: usize,
+    /// How long a server may take to stop before it is killed.
+    pub(super) stop_within: Duration,
     /// Where these run; those behind the last one, on this machine.
     hosts: Vec<Host>,
     /// The configuration file that each server reads.
@@ -182,6 +185,7 @@ impl Plan {
         }
         Ok(Self {
             credentials: config.admin_credentials(),
+            stop_within: config.control.stop_within(),
             servers: config.cluster.servers,
             writers: config.server.writers,
             hosts: Vec::new(),
