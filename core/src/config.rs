@@ -23,7 +23,7 @@ use std::{
 };
 
 pub use admin::AdminConfig;
-pub use discovery::{FILE_VARIABLE, chosen_file, system_file};
+pub use discovery::{FILE_VARIABLE, chosen_file, system_file, system_key_folder};
 pub use home::expand_home;
 use layers::Layers;
 pub use paths::Located;

@@ -6,15 +6,24 @@ use std::{
 };
 
 use super::{FILE_NAME, expand_home};
+use crate::security::KeyFolder;
 
 /// The environment variable that names the configuration file.
 pub const FILE_VARIABLE: &str = "STAR_CONFIG";
 
 /// Returns the machine's configuration file, `/etc/star/config.toml`, if it exists. It applies where [`chosen_file`] finds none.
 pub fn system_file() -> Option<PathBuf> {
+    Some(system_path()).filter(|path| path.exists())
+}
+
+/// Returns the machine's key folder, `/etc/star/keys`, which need not exist.
+pub fn system_key_folder() -> KeyFolder {
+    KeyFolder::new(system_path().with_file_name(super::security::FOLDER_NAME))
+}
+
+fn system_path() -> PathBuf {
     // Tests must neither read nor write the real one.
-    let path = env::var_os("TEST_STAR_SYSTEM_CONFIG").map_or_else(|| "/etc/star/config.toml".into(), PathBuf::from);
-    path.exists().then_some(path)
+    env::var_os("TEST_STAR_SYSTEM_CONFIG").map_or_else(|| "/etc/star/config.toml".into(), PathBuf::from)
 }
 
 /// Returns the file that the user has chosen: that of the `flag`, or of [`FILE_VARIABLE`], or `config.toml` in the working

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::{Config, expand_home, layers::Layers, paths::directory_of};
 use crate::security::{Credentials, KeyFolder};
 
-const FOLDER_NAME: &str = "keys";
+pub(super) const FOLDER_NAME: &str = "keys";
 
 impl Config {
     /// Returns the key folder, which need not exist: `[cluster] keys_directory`, or `keys` in the directory of `[service]`.

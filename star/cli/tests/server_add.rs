@@ -83,3 +83,35 @@ fn commands_reach_the_cluster_past_machines_that_do_not_respond() {
     fs::write(machine.path().join("config.toml"), config).expect("a file");
     assert_eq!(run(machine.path(), &["server", "list", "--json"]).expect(0).json()["servers"][0]["name"], "a");
 }
+
+#[test]
+fn a_machine_with_the_package_joins_with_its_configuration() {
+    let place = Place::new(1).with("[limits]\nvalue_bytes_max = \"1 MiB\"");
+    let (_running, peer) = cluster(&place);
+    let machine = TempDir::new().expect("a directory");
+    let system_file = machine.path().join("etc/config.toml");
+    let data = machine.path().join("var");
+    let packaged = include_str!("../../../packaging/config.toml").replace("/var/lib/star", &data.to_string_lossy());
+    fs::create_dir(machine.path().join("etc")).expect("a directory");
+    fs::write(&system_file, &packaged).expect("the package's file");
+    let on_machine = |mut command: Command| {
+        command.env("TEST_STAR_SYSTEM_CONFIG", &system_file).env("STAR_STORE__DIRECTORY", machine.path().join("shm"));
+        command
+    };
+    let holds_lease = |name: &str| server(&place, name)["lease"] == true;
+
+    let _foreground = Process::spawn(on_machine(add(&machine, &peer, &["x", &free_addr()])).stderr(Stdio::null()));
+    wait_until("the server in the foreground has joined", || holds_lease("x"));
+    assert_eq!(fs::read_to_string(&system_file).expect("the file"), packaged);
+
+    let output = on_machine(add(&machine, &peer, &["y", &free_addr(), "--no-start"])).output().expect("a run");
+    let said = String::from_utf8_lossy(&output.stderr);
+    let names_paths = [&system_file, &data].iter().all(|path| said.contains(&*path.to_string_lossy()));
+    assert!(output.status.success() && names_paths && said.contains("systemctl enable --now star@y"), "{said}");
+    assert!(
+        fs::read_to_string(&system_file).expect("the file").contains("# The journals and the control plane's data")
+    );
+    let _service = Process::spawn(on_machine(star(machine.path(), &["serve", "--name", "y"])).stderr(Stdio::null()));
+    wait_until("the service has joined", || holds_lease("y"));
+    assert!(data.join("journal/test/y").exists() && !machine.path().join("config.toml").exists());
+}

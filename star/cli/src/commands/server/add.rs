@@ -1,9 +1,7 @@
 //! `star server add`: runs a server that joins an existing cluster, and never creates one.
 
 use std::{
-    io::Write,
     net::{SocketAddr, ToSocketAddrs, UdpSocket},
-    path::Path,
     time::Duration,
 };
 
@@ -12,21 +10,20 @@ use star::{ControlOptions, ServerOptions};
 use star_control::{ClusterState, ServerRecord};
 use star_core::{
     cluster::ServerInfo,
-    config::{Config, FILE_NAME},
+    config::{Config, system_file, system_key_folder},
 };
 use star_raft::Description;
-use toml_edit::{Array, DocumentMut, InlineTable, Item, Table, value};
 
 use super::{
     discovery::{denied, describe_any, seeds, with_responder_first},
     find_state,
+    joined_settings::JoinedSettings,
 };
 use crate::{
     args::GlobalArgs,
-    atomic_file::AtomicFile,
     commands::serve,
     connection,
-    error::{CliError, CliResult},
+    error::{CliError, CliResult, Exit},
     output, settings, status,
 };
 
@@ -42,15 +39,28 @@ pub(super) struct AddArgs {
     /// The server's zone (failure domain) [default: server.zone, or that of the server which it replaces]
     #[arg(long)]
     zone: Option<String>,
+    /// Only write the cluster's settings to this machine's configuration file, so that systemd can start the server
+    #[arg(long)]
+    no_start: bool,
 }
 
 pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
     let runtime = connection::runtime()?;
     let name = args.name.as_str();
-    let zone: Vec<_> = args.zone.iter().map(|zone| ("server.zone".to_owned(), zone.clone())).collect();
-    let mut config = settings::load_with(global, &zone)?;
+    if args.no_start && global.connect.is_empty() {
+        return Err(CliError::usage("--no-start needs --connect, with the address of a running server"));
+    }
+    let file = settings::file(global);
+    let mut overrides: Vec<_> = args.zone.iter().map(|zone| ("server.zone".to_owned(), zone.clone())).collect();
+    let mut config = settings::load_with(global, &overrides)?;
+    if file.is_none() && config.cluster.keys_directory.as_os_str().is_empty() && system_key_folder().is_readable() {
+        let folder = serde_json::Value::from(system_key_folder().path().to_string_lossy());
+        overrides.push(("cluster.keys_directory".to_owned(), folder.to_string()));
+        config = settings::load_with(global, &overrides)?;
+    }
+    let is_unedited = file.is_some() && file == system_file() && is_as_packaged(&config, &global.connect);
     let mut description = None;
-    let addr = if settings::file(global).is_none() && !global.connect.is_empty() {
+    let addr = if (file.is_none() || is_unedited || args.no_start) && !global.connect.is_empty() {
         let addr = args.addr.clone().map_or_else(|| default_addr(&global.connect), Ok)?;
         let cluster = description.insert(runtime.block_on(wait_for_description(&global.connect, &config))?);
         config.cluster.name.clone_from(&cluster.cluster);
@@ -76,8 +86,36 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
     if let Some(description) = &description {
         // A file with a wrong address would be read by the next attempt.
         ServerOptions::from_config(&config, name)?.bind()?;
-        save_configuration(&config, description, name)?;
-        config = settings::load_with(global, &zone)?;
+        // A configuration that lists only the new server would make it create a cluster of its own.
+        if let ([only], Some((other, _))) = (config.cluster.servers.as_slice(), description.servers.first()) {
+            return Err(address_in_use(other, &only.addr));
+        }
+        let joined = JoinedSettings::new(&config, description);
+        if let Some(file) = file.as_ref().filter(|_| !args.no_start) {
+            output::note(format!(
+                "{} stays as it is. For systemd, run this command as root with --no-start",
+                file.display()
+            ));
+            overrides.extend(joined.overrides());
+            config = settings::load_with(global, &overrides)?;
+        } else {
+            let saved = joined.save(file.as_deref(), &config)?;
+            config = settings::load_with(global, &overrides)?;
+            let start = if file.is_some() && file == system_file() {
+                format!("`systemctl enable --now star@{name}` starts the server")
+            } else {
+                format!("`star serve --name {name}` starts the server{}", if args.no_start { "" } else { " again" })
+            };
+            let data = std::path::absolute(&config.service.directory)?;
+            output::note(format!(
+                "saved the cluster's settings as {}, and keeps the data in {}; {start}",
+                saved.display(),
+                data.display()
+            ));
+        }
+    }
+    if args.no_start {
+        return Ok(Exit::Done);
     }
     if let Some(state) = &state {
         let cluster = state.name();
@@ -92,6 +130,11 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
         options.control = ControlOptions::embedded(&options.seeds, directory);
     }
     serve::serve(global, &config, name, false, || Ok(options))
+}
+
+/// Returns whether a configuration lists only the package's server on loopback, and is not that of the cluster at `connect`.
+fn is_as_packaged(config: &Config, connect: &[String]) -> bool {
+    matches!(&config.cluster.servers[..], [only] if only.addr == "127.0.0.1:7000" && !connect.contains(&only.addr))
 }
 
 /// Returns the new server's address on a machine that has a configuration.
@@ -209,52 +252,4 @@ async fn wait_for_description(addrs: &[String], config: &Config) -> Result<Descr
         }
         tokio::time::sleep(RETRY_AFTER).await;
     }
-}
-
-/// Writes the cluster's settings to the working directory. Later starts must not depend on the server that has provided them.
-fn save_configuration(config: &Config, cluster: &Description, name: &str) -> Result<(), CliError> {
-    // A configuration that lists only the new server would make it create a cluster of its own.
-    if let ([only], Some((other, _))) = (config.cluster.servers.as_slice(), cluster.servers.first()) {
-        return Err(address_in_use(other, &only.addr));
-    }
-    let entry = |server: &ServerInfo| InlineTable::from_iter([("name", &server.name), ("addr", &server.addr)]);
-    let mut file = DocumentMut::new();
-    let mut set = |path: &str, item: Item| {
-        if let Some((section, key)) = path.split_once('.') {
-            file.entry(section).or_insert(Item::Table(Table::new()))[key] = item;
-        }
-    };
-    set("cluster.name", value(&cluster.cluster));
-    set("cluster.servers", value(config.cluster.servers.iter().map(entry).collect::<Array>()));
-    for (path, number) in &cluster.settings {
-        set(path, value(i64::try_from(*number).unwrap_or(i64::MAX)));
-    }
-    if !config.server.zone.is_empty() {
-        set("server.zone", value(&config.server.zone));
-    }
-    // Without a file, the folder may be elsewhere than beside the new one.
-    if config.key_folder().exists() {
-        set("cluster.keys_directory", value(config.key_folder().path().to_string_lossy().as_ref()));
-    }
-    let path = Path::new(FILE_NAME);
-    let write = || {
-        let mut output = AtomicFile::create_with_mode(path, 0o644)?;
-        output.write_all(file.to_string().as_bytes())?;
-        output.finish()
-    };
-    write().map_err(|error| {
-        CliError::new(format!("cannot save the cluster's settings as {FILE_NAME}: {error}"))
-            .hint("run the command in a writable directory, which will also hold the server's data")
-    })?;
-    // A later release may share a setting that this one lacks.
-    if let Err(error) = Config::load(Some(path), std::iter::empty(), &[]) {
-        std::fs::remove_file(path)?;
-        return Err(error.into());
-    }
-    let data = std::path::absolute(&config.service.directory)?;
-    output::note(format!(
-        "saved the cluster's settings as {FILE_NAME}, and keeps the data in {}; `star serve --name {name}` starts the server again",
-        data.display()
-    ));
-    Ok(())
 }

@@ -2,6 +2,7 @@
 
 mod add;
 pub(super) mod discovery;
+mod joined_settings;
 mod recover;
 mod remove;
 
@@ -29,6 +30,8 @@ Examples:
   star server list                       show the servers, their stars, and broken links
   star server add f 127.0.0.1:7005       run an additional server on this machine, in the foreground
   star server add f --connect HOST:PORT  the same on a new machine, which gets its settings from the cluster
+  star server add f --connect HOST:PORT --no-start
+                                         only write those settings, and then `systemctl enable --now star@f`
   star server drain b                    move its stars and its vote to other servers, and wait until that is done
   star server drain b --undo             cancel the drain
   star server remove b                   remove a server that is drained and stopped

@@ -1,0 +1,86 @@
+//! The settings that a new server takes from its cluster, as a file or as overrides.
+
+use std::{
+    fs,
+    io::{self, Write},
+    os::unix::fs::{MetadataExt, fchown},
+    path::{Path, PathBuf},
+};
+
+use star_core::{
+    cluster::ServerInfo,
+    config::{Config, FILE_NAME},
+};
+use star_raft::Description;
+use toml_edit::{Array, DocumentMut, InlineTable, Item, Table, Value};
+
+use crate::{atomic_file::AtomicFile, error::CliError};
+
+/// Each setting with its key, such as `cluster.name`.
+pub(super) struct JoinedSettings(Vec<(String, Value)>);
+
+impl JoinedSettings {
+    /// Combines the cluster's settings with the servers and the zone of `config`.
+    pub(super) fn new(config: &Config, cluster: &Description) -> Self {
+        let entry = |server: &ServerInfo| InlineTable::from_iter([("name", &server.name), ("addr", &server.addr)]);
+        let mut settings = vec![
+            ("cluster.name".to_owned(), Value::from(&cluster.cluster)),
+            ("cluster.servers".to_owned(), config.cluster.servers.iter().map(entry).collect::<Array>().into()),
+        ];
+        let number = |number: &u64| Value::from(i64::try_from(*number).unwrap_or(i64::MAX));
+        settings.extend(cluster.settings.iter().map(|(key, value)| (key.clone(), number(value))));
+        if !config.server.zone.is_empty() {
+            settings.push(("server.zone".to_owned(), Value::from(&config.server.zone)));
+        }
+        Self(settings)
+    }
+
+    /// Returns the settings in the form of `--set`.
+    pub(super) fn overrides(self) -> impl Iterator<Item = (String, String)> {
+        self.0.into_iter().map(|(key, value)| (key, value.to_string()))
+    }
+
+    /// Writes the settings into `file`, which keeps its other lines, or else into a new file in the working directory. Returns its path.
+    ///
+    /// Later starts must not depend on the server that has provided them.
+    pub(super) fn save(mut self, file: Option<&Path>, config: &Config) -> Result<PathBuf, CliError> {
+        let path = file.unwrap_or(Path::new(FILE_NAME));
+        let failed = |error: &dyn std::fmt::Display| {
+            let hint = match file {
+                Some(_) => "run the command as the file's owner, as with sudo",
+                None => "run the command in a writable directory, which will also hold the server's data",
+            };
+            CliError::new(format!("cannot save the cluster's settings as {}: {error}", path.display())).hint(hint)
+        };
+        let before = file.map(fs::read_to_string).transpose().map_err(|error| failed(&error))?;
+        let text = before.as_deref().unwrap_or_default().trim_start_matches('\u{feff}');
+        let mut document: DocumentMut = text.parse().map_err(|error| failed(&error))?;
+        // Without a file, the folder may be elsewhere than beside the new one.
+        if file.is_none() && config.key_folder().exists() {
+            let folder = Value::from(config.key_folder().path().to_string_lossy().as_ref());
+            self.0.push(("cluster.keys_directory".to_owned(), folder));
+        }
+        for (key, value) in self.0 {
+            if let Some((section, key)) = key.split_once('.') {
+                document.entry(section).or_insert(Item::Table(Table::new()))[key] = Item::Value(value);
+            }
+        }
+        replace(path, &document.to_string()).map_err(|error| failed(&error))?;
+        // A later release may share a setting that this one lacks.
+        if let Err(error) = Config::load(Some(path), std::iter::empty(), &[]) {
+            before.map_or_else(|| fs::remove_file(path), |before| replace(path, &before))?;
+            return Err(error.into());
+        }
+        Ok(path.to_owned())
+    }
+}
+
+/// Writes a file atomically. An existing one keeps its permissions and, if this user may set that, its owner.
+fn replace(path: &Path, text: &str) -> io::Result<()> {
+    let mut output = AtomicFile::create_with_mode(path, 0o644)?;
+    if let Ok(existing) = fs::metadata(path) {
+        let _ = fchown(output.file(), Some(existing.uid()), Some(existing.gid()));
+    }
+    output.write_all(text.as_bytes())?;
+    output.finish()
+}
