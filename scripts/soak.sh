@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the tests that take too long for every commit: soak.sh [PART...]
-# The parts are sim, chaos, damage, fuzz, sanitize, s3, python and dist; all by default. `sim/kills` names some steps of one part.
+# The parts are sim, chaos, damage, fuzz, sanitize, s3, network, python and dist; all by default. `sim/kills` names some steps of one part.
 # A step that has passed is not repeated until the code changes, so the same command resumes an interrupted run.
 #   SCALE=10   multiplies the numbers of seeds and the durations
 #   AGAIN=1    repeats steps that have passed
@@ -55,6 +55,15 @@ s3_memory_tests() {
     scripts/python.sh test "$target/release/star" -m soak -k test_memory_budget --capture=no
 }
 
+# network_tests NAME: they print latencies too.
+network_tests() {
+    "$cargo" build --quiet --release && scripts/python.sh test "$target/release/star" -m soak -k "$1" --capture=no
+}
+
+simulate_control_plane() {
+    SEEDS="1000..$((1000 + 300 * scale))" "$cargo" test --quiet --workspace --test integration simulation::random
+}
+
 # One line for each step: its name, and its command.
 steps() {
     local mode servers sync when
@@ -73,6 +82,7 @@ sim/churn/late simulate 400 --mode churn --late --objects
 sim/churn/backups simulate 400 --mode churn --backups --no-damage
 sim/kills/holes simulate 400 --mode kills --holes
 sim/kills/disaster simulate 400 --mode kills --disaster
+sim/control-plane simulate_control_plane
 chaos/embedded chaos 120
 chaos/redis chaos 60 --control redis
 chaos/memory-only chaos 60 --memory-only
@@ -95,6 +105,9 @@ s3/model s3_tests -k agrees_with_the_model
 s3/planted s3_tests -k a_planted_bug_is_found
 s3/versions s3_tests -m soak -k behind_many_versions
 s3/memory s3_memory_tests
+network/restarts network_tests rolling_restarts
+network/overload network_tests beside_busy_processes
+network/resize network_tests growing_and_shrinking
 python python_libraries
 dist/build submake dist DIST_DIR=${DIST_DIR:-dist}
 dist/test submake test-dist DIST_DIR=${DIST_DIR:-dist}
@@ -116,7 +129,7 @@ for part in "$@"; do
         ! is_selected "${line%% *}" "$part" || continue 2
     done
     echo "error: there is no part $part" >&2
-    echo "hint: the parts are sim, chaos, damage, fuzz, sanitize, s3, python and dist; make soak LIST=1 shows their steps" >&2
+    echo "hint: the parts are sim, chaos, damage, fuzz, sanitize, s3, network, python and dist; make soak LIST=1 shows their steps" >&2
     exit 2
 done
 
