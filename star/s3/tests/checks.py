@@ -52,10 +52,11 @@ def race(*calls: Callable[[], object]) -> list[str]:
         return list(pool.map(start, calls))
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT
+def wait_until(condition: Callable[[], object], seconds: float = TIMEOUT, explain: Callable[[], str] = str) -> None:
+    """Waits until a condition holds. After `seconds` it fails, with the text that `explain` returns."""
+    deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, "the condition did not become true"
+        assert time.monotonic() < deadline, f"timed out: {explain()}"
         time.sleep(0.1)
 
 

@@ -7,9 +7,8 @@ import os
 import select
 import subprocess
 import sys
-import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -61,13 +60,6 @@ OLD_FORMAT = {"STAR_S3_FORMAT": "1"}
 def unique_name() -> str:
     """Returns a new name for a bucket or a key."""
     return f"test-{uuid.uuid4().hex[:12]}"
-
-
-def wait_until(holds: Callable[[], object], seconds: float = TIMEOUT, explain: Callable[[], str] = str) -> None:
-    deadline = time.monotonic() + seconds
-    while not holds():
-        assert time.monotonic() < deadline, explain()
-        time.sleep(0.1)
 
 
 class Gateway:

@@ -13,7 +13,8 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 
-from gateway import ADMIN, FLAGS, STAR, TIMEOUT, Gateway, running, wait_until
+from checks import wait_until
+from gateway import ADMIN, FLAGS, STAR, TIMEOUT, Gateway, running
 from ports import free_ports
 
 #: The name under which commands and gateways resolve names.

@@ -21,8 +21,8 @@ from urllib.parse import urlsplit
 import pytest
 import starstore
 from buckets import Bucket
-from checks import KIB, MIB
-from gateway import ADMIN, FLAGS, STAR, TIMEOUT, Gateway, run, running, wait_until
+from checks import KIB, MIB, wait_until
+from gateway import ADMIN, FLAGS, STAR, TIMEOUT, Gateway, run, running
 from memory_limit import allocated_bytes, heap_bytes, memory_limit
 from ports import free_ports
 from signer import Signer

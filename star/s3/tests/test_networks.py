@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 from buckets import Bucket
 from checked_load import checked_load
-from gateway import TIMEOUT, wait_until
+from checks import wait_until
+from gateway import TIMEOUT
 from named_cluster import NamedCluster
 
 SOAK = [pytest.mark.soak, pytest.mark.timeout(4 * 3600)]

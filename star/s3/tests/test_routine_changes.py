@@ -12,7 +12,8 @@ import pytest
 from botocore.exceptions import ClientError
 from buckets import Bucket
 from checked_load import checked_load
-from gateway import ADMIN, Key, single, wait_until
+from checks import wait_until
+from gateway import ADMIN, Key, single
 from named_cluster import NamedCluster
 
 
