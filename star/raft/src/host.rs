@@ -84,7 +84,14 @@ impl RaftHost {
         let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
         let thread = std::thread::Builder::new().name(format!("control-{}", options.me));
         let (started, is_started) = std::sync::mpsc::channel();
-        let (host, run) = Self::new(options, runtime.handle().clone(), started)?;
+        let (host, run) = match Self::new(options, runtime.handle().clone(), started) {
+            Ok(parts) => parts,
+            Err(error) => {
+                // The caller may be a task, in which dropping a runtime panics.
+                runtime.shutdown_background();
+                return Err(error);
+            }
+        };
         let thread = thread.spawn(move || {
             let disk_thread = runtime.block_on(run);
             // What the tasks hold of the store goes with them, and so the store's thread ends.
