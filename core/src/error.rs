@@ -51,6 +51,10 @@ pub(crate) const KEY_REQUIRED: &str = "this cluster requires keys";
 /// The message with which a server refuses the certificate of a connection that it had accepted.
 pub(crate) const CERTIFICATE_REFUSED: &str = "the certificate has expired, or is not that of a server of this cluster";
 
+/// Part of the message with which a server refuses to join the chunks of one more object.
+#[doc(hidden)]
+pub const ASSEMBLY_REFUSED: &str = "is assembling too many large responses";
+
 impl ErrorCode {
     /// Whether the same request, with the same request id, may succeed later or at another server.
     pub fn retry(self) -> bool {
@@ -129,6 +133,11 @@ impl Failure {
     /// Returns whether the cluster requires keys, and the connection has presented none.
     pub fn is_key_required(&self) -> bool {
         self.is_access_denied() && self.message.starts_with(KEY_REQUIRED)
+    }
+
+    /// Returns whether the server has no memory now to join an object's chunks. It can still send them one by one.
+    pub fn is_assembly_refused(&self) -> bool {
+        self.code == ErrorCode::Overloaded && self.message.contains(ASSEMBLY_REFUSED)
     }
 
     /// Returns whether the server no longer accepts the certificate with which the connection was opened.

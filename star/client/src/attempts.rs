@@ -187,6 +187,13 @@ impl StarClient {
             let addr = server.client.addr().to_owned();
             return Err(NetworkError::Broken { addr, reason: refusal.message }.into());
         }
+        if refusal.is_assembly_refused() && matches!(request.body, RequestBody::Get { .. }) {
+            // Callers then read the chunks, instead of waiting for that memory.
+            return Err(ClientError::refused(
+                ErrorCode::TooLarge,
+                format!("{}, or read it as a stream", refusal.message),
+            ));
+        }
         if refusal.code == ErrorCode::NotServing {
             self.inner.servers.ask_who_serves(server, deadline).await;
         }

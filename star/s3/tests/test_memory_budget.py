@@ -16,7 +16,7 @@ from http.client import HTTPConnection, HTTPSConnection
 from multiprocessing import get_context
 from pathlib import Path
 from threading import Barrier, Event
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import pytest
 import starstore
@@ -193,6 +193,31 @@ def test_a_burst_of_deletes_with_many_keys_fits_the_limit(tmp_path: Path, shm: P
             deleted = set(pool.map(delete, range(clients)))
         # On a loaded machine, a request may wait for too long.
         assert deleted - {0} == {500} and max(heaps) < 100 * MIB
+
+
+def test_a_burst_of_completions_of_an_upload_with_many_parts_fits_the_limit(tmp_path: Path, shm: Path) -> None:
+    clients, command = 200, single_command(shm)
+    with memory_limit(256 * MIB) as limit, running(limit.command(*command), tmp_path, ADMIN.environment()) as gateway:
+        s3, signer = gateway.client(), Signer(gateway)
+        upload = s3.create_multipart_upload(Bucket="star", Key="k")["UploadId"]
+
+        def send(method: str, query: str, body: bytes) -> int:
+            request = signer.request(method, f"/star/k?{query}uploadId={quote(upload, safe='')}", body)
+            with closing(HTTPConnection(gateway.host, timeout=3 * TIMEOUT)) as connection:
+                connection.request(method, request.target, request.body, request.headers)
+                return connection.getresponse().status
+
+        # Its ETag is wrong, so each request lists the parts, and leaves the upload open.
+        named = (
+            b"<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>0</ETag></Part></CompleteMultipartUpload>"
+        )
+        heaps = []
+        with ThreadPoolExecutor(clients) as pool:
+            assert set(pool.map(lambda number: send("PUT", f"partNumber={number}&", b"x"), range(1, 1001))) == {200}
+            before = heap_bytes(gateway.pid)
+            with repeating(lambda: heaps.append(heap_bytes(gateway.pid)), 0.01):
+                assert 400 in set(pool.map(lambda _: send("POST", "", named), range(clients)))
+        assert max(heaps) < before + 48 * MIB
 
 
 def test_whole_reads_of_chunks_and_of_many_keys_fit_the_limit(tmp_path: Path, shm: Path) -> None:

@@ -5,7 +5,7 @@
 use std::iter::Peekable;
 
 use star_core::{
-    error::ErrorCode,
+    error::{ASSEMBLY_REFUSED, ErrorCode},
     message::{ObjectResponse, ReadPart, ResponseBody},
     object::{ChunkRanges, ObjectInfo, Run, Trailer},
     protocol::Effects,
@@ -104,7 +104,7 @@ impl Replica {
             return cx.answer(read.asker, &ResponseBody::error(ErrorCode::TooLarge, text), &[]);
         }
         if cx.shared.assembling_bytes + wanted_bytes > (BUFFERS_MAX * limit).min(assembly_bytes_max) {
-            let text = format!("server {} is assembling too many large responses. Retry later", cx.config.name);
+            let text = format!("server {} {ASSEMBLY_REFUSED}. Retry later", cx.config.name);
             return cx.answer(read.asker, &ResponseBody::error(ErrorCode::Overloaded, text), &[]);
         }
         cx.shared.assembling_bytes += wanted_bytes;

@@ -18,6 +18,9 @@ use crate::{
 /// The least size of every part but the last.
 const PART_BYTES_MIN: u64 = 5 << 20;
 
+/// The memory for all stored parts of an upload, however few of them a request names.
+const STORED_PARTS_BYTES: u64 = 4 << 20;
+
 /// The parts that a client names, by their numbers.
 type Named = BTreeMap<u64, Element>;
 
@@ -77,7 +80,10 @@ async fn complete(call: &Call, name: &Name, mut upload: Upload, named: &Named) -
         return Err(Upload::missing());
     }
     let store = call.store();
-    let parts = select(store.parts(name, &upload).await?, named)?;
+    let parts = {
+        let _memory = call.worker.shared.buffers.reserve(STORED_PARTS_BYTES).await?;
+        select(store.parts(name, &upload).await?, named)?
+    };
     let mut object = describe(&call.request, &upload, &parts)?;
     object.meta.etag = object_etag(named);
 
