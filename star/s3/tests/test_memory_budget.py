@@ -360,7 +360,7 @@ def test_servers_of_256_mib_replace_a_member_and_make_a_backup_under_load(
             cluster.star("backup", "all.backup")
             assert all(store.get(f"object{number}") == body[number:] for number in range(0, objects, objects // 5))
         assert cluster.is_well(3) and cluster.peak_heap_bytes < 128 * MIB
-        assert (tmp_path / "all.backup").stat().st_size > (objects - 1) * mib * MIB
+        assert (tmp_path / "all.backup").stat().st_size > sum(len(body) - number for number in range(objects))
         print(f"the largest heap: {cluster.peak_heap_bytes // MIB} MiB")
     (tmp_path / "all.backup").unlink()
 
