@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::{
     directory::{Directory, Server},
-    servers::exchange,
+    exchange::exchange,
 };
 
 /// How long a read waits for a sign of life before it asks for one: at least, at most, and before anything is known.

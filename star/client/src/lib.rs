@@ -24,6 +24,7 @@ mod bulk;
 mod directory;
 mod ears;
 mod error;
+mod exchange;
 mod health;
 mod list;
 mod load;
