@@ -28,6 +28,40 @@ groups:
           summary: Server {{ $labels.server }} of {{ $labels.cluster }} serves nothing, because it holds no lease
           description: Check its network to the voters. `star status` names the cause.
 
+      # A drained server has no star_cluster_server_up. A spare server does not degrade the cluster.
+      - alert: StarServerWithoutStars
+        expr: >-
+          sum by (cluster, server) (star_stars_served) == 0
+          and min by (cluster, server) (star_lease_remaining_seconds) > 0
+          and sum by (cluster, server) (rate(star_catch_up_objects_total[1m])) == 0
+          and on (cluster, server) star_cluster_server_up
+          unless on (cluster) star_cluster_health{level="ok"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Server {{ $labels.server }} of {{ $labels.cluster }} runs, but serves no star and copies none
+          description: Check its links to the other servers, and its disk. `star status` names the cause.
+
+      # A server that is down has an alert of its own.
+      - alert: StarVoterFailed
+        expr: >-
+          max by (cluster) (star_control_voters_up) < max by (cluster) (star_control_voters)
+          unless on (cluster) max by (cluster, server) (star_cluster_server_up) == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A voter of the control plane of {{ $labels.cluster }} does not work, although its server runs
+          description: Check the disk of its [control] directory. `star status` names the server.
+
+      # Each start ends the delay of the other alerts. The CPU time of a process falls only when it restarts.
+      - alert: StarProcessRestarts
+        expr: resets(process_cpu_seconds_total{job="star"}[15m]) > 3
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The process {{ $labels.instance }} keeps restarting
+          description: Read its log, and check the kernel log for the out-of-memory killer.
+
       - alert: StarTargetDown
         expr: up{job="star"} == 0
         for: 5m
@@ -43,6 +77,18 @@ groups:
         annotations:
           summary: Prometheus reaches no process of Star
           description: Run `star status`. If all is well, check that the scrape job is named star.
+
+      # A gateway or another cluster keeps StarAllTargetsDown silent. This one ends when the servers leave the scrape job.
+      - alert: StarClusterDown
+        expr: >-
+          count by (cluster) (last_over_time(star_cluster_stars[1d]) and on (job, instance) up)
+          unless on (cluster) star_cluster_stars
+          unless on () absent(up{job="star"} == 1)
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Prometheus reaches no server of {{ $labels.cluster }}
+          description: Run `star status`, and start the servers.
 
       - alert: StarOneFailureFromOutage
         expr: >-
@@ -83,8 +129,11 @@ groups:
           summary: The disk of server {{ $labels.server }} of {{ $labels.cluster }} is nearly full
           description: Delete objects or other files, or enlarge the disk. A server with a full disk stops being a replica.
 
+      # The latency is an average of the last syncs, which an idle server keeps.
       - alert: StarDiskSlow
-        expr: max by (cluster, server) (star_journal_disk_slow) == 1 or max by (cluster, server) (star_journal_sync_seconds) > 0.2
+        expr: >-
+          max by (cluster, server) (star_journal_disk_slow) == 1
+          or max by (cluster, server) (star_journal_sync_seconds and changes(star_journal_sync_seconds[4m]) > 0) > 0.2
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -118,8 +167,9 @@ groups:
           summary: Server {{ $labels.server }} of {{ $labels.cluster }} has repaired damaged data
           description: Check its disk, and replace it if this repeats.
 
+      # increase() extrapolates, so three losses give a little more than 3.
       - alert: StarLeasesLost
-        expr: max by (cluster, server) (increase(star_leases_lost_total[15m])) > 3
+        expr: max by (cluster, server) (increase(star_leases_lost_total[15m])) >= 4
         for: 1m
         labels: { severity: warning }
         annotations:

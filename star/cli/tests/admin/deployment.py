@@ -8,6 +8,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import subprocess
 import tempfile
 import time
@@ -94,6 +95,12 @@ class Deployment(contextlib.ExitStack):
     def kill(self, name: str) -> None:
         self.servers[name].kill()
         self.servers[name].wait()
+
+    def pause(self, name: str) -> None:
+        self.servers[name].send_signal(signal.SIGSTOP)
+
+    def resume(self, name: str) -> None:
+        self.servers[name].send_signal(signal.SIGCONT)
 
     def await_ready(self, names: str) -> None:
         eventually(lambda: {request(self.admin[name], "/readyz") for name in names}, {(200, "ready\n")})

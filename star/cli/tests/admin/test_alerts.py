@@ -1,103 +1,43 @@
-"""The shipped alert rules and dashboard, in a real Prometheus. With REAL_DELAYS=1 the rules keep their `for`."""
+"""The shipped alert rules and dashboard as a whole. The files test_alerts_*.py make each alert fire."""
 
 from __future__ import annotations
 
 import json
-import os
 import re
-import shutil
 import subprocess
 from pathlib import Path
-from urllib.parse import urlencode
 
-import pytest
-from deployment import REPOSITORY, TIMEOUT_S, Deployment, eventually, program, request
-
-MONITORING = REPOSITORY / "packaging/monitoring"
-HAS_REAL_DELAYS = "REAL_DELAYS" in os.environ
-WATCHED = (
-    "StarServerUnreachable",
-    "StarServerWithoutLease",
-    "StarServerDown",
-    "StarOneFailureFromOutage",
-    "StarNotServed",
-    "StarDiskNearlyFull",
-    "StarAllTargetsDown",
-)
-UNSHARE = ("unshare", "--map-root-user", "--mount")
-
-
-def start_prometheus(star: Deployment) -> str:
-    rules, addr = (MONITORING / "alerts.yml").read_text(), star.reserve()
-    (star.directory / "alerts.yml").write_text(rules if HAS_REAL_DELAYS else re.sub(r"for: \w+", "for: 1s", rules))
-    config = {
-        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-        "rule_files": ["alerts.yml"],
-        "scrape_configs": [{"job_name": "star", "static_configs": [{"targets": list(star.admin.values())}]}],
-    }
-    (star.directory / "prometheus.yml").write_text(json.dumps(config))
-    flags = ("--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", f"--web.listen-address={addr}")
-    star.spawn(program("prometheus"), *flags)
-    eventually(lambda: request(addr, "/api/v1/query?query=star_build_info")[1].count("instance"), len(star.admin))
-    return addr
+from deployment import Deployment, eventually, program
+from prometheus import MONITORING, RULES, Prometheus
 
 
 def test_promtool_accepts_the_rules() -> None:
     subprocess.run([program("promtool"), "check", "rules", "--lint-fatal", MONITORING / "alerts.yml"], check=True)
 
 
-def test_alerts_fire_and_clear(star: Deployment) -> None:
-    if subprocess.run([*UNSHARE, "true"]).returncode:
-        pytest.skip("needs user namespaces")
-    # Each journal gets a small file system, in a mount namespace that outlives the servers.
-    mounts = "for name in a b c; do mkdir $name; mount -t tmpfs -o size=1g disk $name; done"
-    holder = star.spawn(*UNSHARE, "sh", "-ec", f"{mounts}; echo mounted; exec sleep 3600")
-    assert holder.stdout and holder.stdout.readline() == b"mounted\n"
+def test_every_alert_has_a_test_that_makes_it_fire() -> None:
+    tests = "".join(path.read_text() for path in Path(__file__).parent.glob("test_alerts_*.py"))
+    arguments = "".join(re.findall(r"^ +prometheus\.await_firing\(([^)]*)", tests, re.MULTILINE))
+    assert set(re.findall(r'"(Star\w+)', arguments)) == set(re.findall(r"- alert: (\w+)", RULES))
 
-    def start(names: str, *flags: str) -> None:
-        enter = ("nsenter", f"--target={holder.pid}", "--user", "--mount", "--wd", "--preserve-credentials")
-        for name in names:
-            star.start(name, f"--set=journal.directory={star.directory / name}", *flags, wrapper=enter)
 
-    def firing() -> set[str]:
-        alerts = json.loads(request(prometheus, "/api/v1/alerts")[1])["data"]["alerts"]
-        labels = [alert["labels"] for alert in alerts if alert["state"] == "firing"]
-        return {f"{it['alertname']} {it.get('server', '')}".strip() for it in labels if it["alertname"] in WATCHED}
-
-    def expect(*alerts: str) -> None:
-        eventually(firing, set(alerts), TIMEOUT_S + 300 * HAS_REAL_DELAYS)
-
-    star.configure("abc")
-    start("abc")
-    prometheus = start_prometheus(star)
+def test_a_healthy_cluster_fills_the_dashboard_and_has_no_alert(star: Deployment) -> None:
+    star.configure("abc", '[control]\nlease_ttl_ms = "10 s"')
+    prometheus = Prometheus(star)
+    star.start("abc")
     star.await_ready("abc")
-    expect()
-    star.kill("c")
-    expect("StarServerDown c", "StarOneFailureFromOutage")
-    star.kill("b")
-    expect("StarServerDown b", "StarServerDown c", "StarNotServed", "StarServerWithoutLease a")
-    start("b")
-    # It reaches the others, but is not at the address that they know.
-    start("c", "--listen", "127.0.0.2")
-    eventually(lambda: "StarServerUnreachable c" in firing(), True, TIMEOUT_S + 300 * HAS_REAL_DELAYS)
-    star.kill("c")
-    start("c")
-    star.await_ready("abc")
-    expect()
+    prometheus.await_healthy()
+    # These depend on the machine's disk.
+    of_disks = {f"{name} {server}" for name in ("StarDiskNearlyFull", "StarDiskSlow") for server in "abc"}
+    prometheus.await_evaluation()
+    eventually(lambda: prometheus.alerts("pending", "firing") - of_disks, set())
+    assert {rule["health"] for rule in prometheus.rules()} == {"ok"}
 
-    filler = Path(f"/proc/{holder.pid}/cwd/b/filler")
-    with filler.open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(filler).free - 100 * 2**20)
-    eventually(lambda: "StarDiskNearlyFull b" in firing())
-    filler.unlink()
-    expect()
-
-    rules = json.loads(request(prometheus, "/api/v1/rules")[1])["data"]["groups"][0]["rules"]
-    assert {rule["health"] for rule in rules} == {"ok"}
-    for panel in json.loads((MONITORING / "dashboard.json").read_text())["panels"]:
-        for target in panel["targets"]:
-            query = target["expr"].replace("$cluster", "star").replace("$__rate_interval", "1m")
-            result = json.loads(request(prometheus, f"/api/v1/query?{urlencode({'query': query})}")[1])["data"][
-                "result"
-            ]
-            assert result or re.search("s3|errors|refusals|certificate", query), query
+    panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
+    queries = [target["expr"] for panel in panels for target in panel["targets"]]
+    queries = [query.replace("$cluster", "star").replace("$__rate_interval", "1m") for query in queries]
+    # Prometheus rejects a query that is malformed.
+    for query in queries:
+        prometheus.query(query)
+    required = [query for query in queries if not re.search("s3|errors|refusals|certificate", query)]
+    eventually(lambda: [query for query in required if not prometheus.query(query)], [])

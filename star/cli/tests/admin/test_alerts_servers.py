@@ -1,0 +1,87 @@
+"""Alerts for servers that are killed, paused or restarted."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from deployment import Deployment, eventually, metric
+from prometheus import LONG_INTERVAL_S, Prometheus
+
+ONE_SERVER = '[control]\nlease_ttl_ms = "1 s"\nbootstrap_wait_ms = 0\n[journal]\nsync = "off"'
+
+
+def test_killed_servers(star: Deployment) -> None:
+    one_down = ("StarServerDown c", "StarOneFailureFromOutage")
+    two_down = ("StarServerDown b", "StarNotServed", "StarServerWithoutLease a")
+    star.configure("abc", '[control]\nlease_ttl_ms = "2 s"')
+    prometheus = Prometheus(star)
+    star.start("abc")
+    prometheus.await_healthy()
+
+    prometheus.await_silent(*one_down, "StarTargetDown c")
+    star.kill("c")
+    prometheus.await_firing("StarServerDown c", "StarOneFailureFromOutage", "StarTargetDown c")
+
+    prometheus.await_silent(*two_down, "StarServerUnreachable c", "StarVoterFailed")
+    star.kill("b")
+    prometheus.await_firing("StarServerDown b", "StarNotServed", "StarServerWithoutLease a")
+    prometheus.await_silent("StarServerDown a", "StarOneFailureFromOutage", "StarAllTargetsDown")
+
+    star.kill("a")
+    prometheus.await_firing("StarAllTargetsDown")
+    prometheus.await_silent("StarClusterDown")
+
+    star.start("ab")
+    # It reaches the others, but is not at the address that they know.
+    star.start("c", "--listen", "127.0.0.2")
+    prometheus.await_firing("StarServerUnreachable c")
+
+    star.kill("c")
+    star.start("c")
+    prometheus.await_healthy()
+    prometheus.await_silent(*one_down, *two_down, "StarServerUnreachable c", "StarTargetDown c", "StarAllTargetsDown")
+
+
+@pytest.mark.soak
+def test_a_paused_leader_of_the_control_plane(star: Deployment) -> None:
+    star.configure("abc", '[control]\nlease_ttl_ms = "2 s"')
+    prometheus = Prometheus(star, LONG_INTERVAL_S)
+    star.start("abc")
+    prometheus.await_healthy()
+    leader = max("abc", key=lambda name: metric(star.admin[name], "star_control_leader"))
+    prometheus.await_silent(f"StarServerDown {leader}", f"StarTargetDown {leader}", "StarOneFailureFromOutage")
+    star.pause(leader)
+    prometheus.await_firing(f"StarServerDown {leader}", f"StarTargetDown {leader}", "StarOneFailureFromOutage")
+
+
+def test_a_server_that_keeps_stalling(star: Deployment) -> None:
+    def stall() -> None:
+        star.pause("a")
+        # Longer than the lease.
+        time.sleep(1.1)
+        star.resume("a")
+        star.await_ready("a")
+
+    star.configure("a", ONE_SERVER)
+    prometheus = Prometheus(star)
+    star.start("a")
+    prometheus.await_healthy()
+    prometheus.await_silent("StarLeasesLost a")
+    prometheus.await_firing("StarLeasesLost a", repeat=stall)
+
+
+@pytest.mark.soak
+def test_a_server_that_keeps_crashing(star: Deployment) -> None:
+    def crash() -> None:
+        star.kill("a")
+        started = time.time()
+        star.start("a")
+        eventually(lambda: bool(prometheus.query(f"timestamp(star_build_info) > {started}")))
+
+    star.configure("a", ONE_SERVER)
+    prometheus = Prometheus(star)
+    star.start("a")
+    prometheus.await_healthy()
+    prometheus.await_silent("StarProcessRestarts a")
+    prometheus.await_firing("StarProcessRestarts a", repeat=crash)
