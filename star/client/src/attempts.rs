@@ -35,16 +35,28 @@ struct Course {
     patience: Duration,
     /// Whether it has a connection to itself.
     alone: bool,
+    /// Whether the caller can read an object's chunks instead, if the server has no memory to join them.
+    may_read_chunks: bool,
 }
 
 impl StarClient {
     /// The same for a request of which parts may be refused.
-    pub(super) async fn call_whole(&self, request: &Request, deadline: Time) -> Outcome {
+    pub(super) fn call_whole(&self, request: &Request, deadline: Time) -> impl Future<Output = Outcome> {
+        self.call_with_retries(request, deadline, false)
+    }
+
+    /// Sends a GET. Returns `TOO_LARGE` at once if the server has no memory now to join the object's chunks.
+    pub(super) async fn get_unless_large(&self, key: Key) -> Result<Response, ClientError> {
+        let deadline = Clock.now() + self.inner.options.give_up_after;
+        self.call_with_retries(&RequestBody::Get { key }.into(), deadline, true).await.0
+    }
+
+    async fn call_with_retries(&self, request: &Request, deadline: Time, may_read_chunks: bool) -> Outcome {
         let (_under_way, others) = UnderWay::begin(&self.inner.under_way);
         let leader_first = !is_read(&request.body) && others < Self::leader_first_under_way_max(request.value.len());
         let attempt = Attempt { first: self.inner.servers.pick(), number: 0, leader_first };
         let patience = self.inner.servers.pace.patience(&request.body);
-        let course = Course { attempt, deadline, pause: PAUSE_MIN, patience, alone: is_bulk(request) };
+        let course = Course { attempt, deadline, pause: PAUSE_MIN, patience, alone: is_bulk(request), may_read_chunks };
         let began = Clock.now();
         let outcome = self.go(request, course).await;
         if is_read(&request.body) && !is_bulk(request) && outcome.0.is_ok() {
@@ -80,6 +92,13 @@ impl StarClient {
                 Ok(response) => return (Ok(response), may_be_done),
                 Err(error) => error,
             };
+            if let ClientError::Refused(refusal) = &error
+                && course.may_read_chunks
+                && refusal.is_assembly_refused()
+            {
+                let text = format!("{}, or read it as a stream", refusal.message);
+                return (Err(ClientError::refused(ErrorCode::TooLarge, text)), false);
+            }
             if is_bulk(request) && course.attempt.number < BULK_ATTEMPTS_MAX {
                 course.deadline = course.deadline + Clock.now().since(began);
             }
@@ -186,13 +205,6 @@ impl StarClient {
             // The connection is older than the key folder. The next one uses it.
             let addr = server.client.addr().to_owned();
             return Err(NetworkError::Broken { addr, reason: refusal.message }.into());
-        }
-        if refusal.is_assembly_refused() && matches!(request.body, RequestBody::Get { .. }) {
-            // Callers then read the chunks, instead of waiting for that memory.
-            return Err(ClientError::refused(
-                ErrorCode::TooLarge,
-                format!("{}, or read it as a stream", refusal.message),
-            ));
         }
         if refusal.code == ErrorCode::NotServing {
             self.inner.servers.ask_who_serves(server, deadline).await;

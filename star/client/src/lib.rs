@@ -325,7 +325,7 @@ impl StarClient {
     }
 
     async fn get_from_server(&self, key: Key) -> Result<Option<Object>, ClientError> {
-        match self.call(RequestBody::Get { key: key.clone() }.into()).await {
+        match self.get_unless_large(key.clone()).await {
             Err(error) if error.has_code(ErrorCode::TooLarge) => Box::pin(self.get_in_chunks(&key)).await,
             response => object(response?),
         }

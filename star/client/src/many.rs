@@ -46,7 +46,7 @@ impl StarClient {
             }
         }
         if let (true, Some(first)) = (found.is_empty(), keys.first()) {
-            found.push(object(self.call(RequestBody::Get { key: Key::new(*first) }.into()).await?)?);
+            found.push(object(self.get_unless_large(Key::new(*first)).await?)?);
         }
         Ok(found)
     }
