@@ -8,7 +8,7 @@ use std::{
 
 use star_core::Time;
 
-use crate::types::StoreId;
+use crate::{network::LIMIT_MAX, types::StoreId};
 
 /// A measurement counts for one to two of these periods.
 const PERIOD: Duration = Duration::from_secs(15);
@@ -156,9 +156,9 @@ impl Contacts {
         since(&self.lock().calls, earliest)
     }
 
-    /// Returns the longest time that a response has recently taken.
+    /// Returns the longest time that a response has recently taken. A stall of this process counts as no more than a call's timeout.
     pub(crate) fn delay(&self, now: Time) -> Duration {
-        self.lock().delays.longest(now)
+        self.lock().delays.longest(now).min(LIMIT_MAX)
     }
 
     /// Returns what an operator should change: a lease that is too short for the network, or a clock.

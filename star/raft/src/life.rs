@@ -303,6 +303,7 @@ async fn start_raft(options: &RaftOptions, parts: Parts, findings: Arc<Findings>
     let raft = Raft::new(store, Arc::new(config), network.clone(), log, state)
         .await
         .map_err(|error| StartError::Store { path: options.directory.clone(), why: error.to_string() })?;
+    network.metrics.get_or_init(|| raft.server_metrics());
     let (plane, patience) = (identity.group, options.times.patience());
     let seat = Seat { raft, log: shared, durable, patience, store, plane, links: Links::default() };
     // The library publishes the stored membership when its task has started.

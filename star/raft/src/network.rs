@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use openraft::{
     EntryPayload, RaftNetwork, RaftNetworkFactory,
     error::{InstallSnapshotError, NetworkError, PayloadTooLarge, RPCError, RaftError, RemoteError, Unreachable},
+    metrics::RaftServerMetrics,
     network::{Backoff, RPCOption},
     raft::{
         AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
@@ -24,7 +25,9 @@ use star_control::{
 use star_core::{
     Time,
     message::{frame::HEADER_BYTES_MAX, from_postcard, to_postcard},
+    planted::is_planted,
 };
+use tokio::sync::watch;
 
 use crate::{
     contacts::Contacts,
@@ -33,7 +36,7 @@ use crate::{
     pipeline::{Pipeline, Range},
     rpc::{Ask, MemberCall, OTHER_GROUP, OTHER_STORE, Told},
     store::{Durable, Log},
-    types::{Group, LogId, Site, StoreId},
+    types::{Group, LogId, Site, StoreId, Vote},
 };
 
 /// The most bytes of a call that surely fit a frame.
@@ -61,6 +64,8 @@ pub struct Network {
     pub(crate) directory: Directory,
     /// This member's log, if its group changes members.
     pub(crate) log: Option<Arc<Mutex<Log>>>,
+    /// This member's state, once the library runs, if its group changes members.
+    pub(crate) metrics: Arc<OnceLock<watch::Receiver<RaftServerMetrics<StoreId, Site>>>>,
     pub(crate) contacts: Contacts,
     pub(crate) grants: Grants,
     /// How long a response is awaited, although the library has timed the call out.
@@ -75,6 +80,7 @@ impl Network {
             durable,
             directory: Directory::default(),
             log: None,
+            metrics: Arc::default(),
             contacts: Contacts::default(),
             grants: Grants::default(),
             limit: LIMIT_MIN,
@@ -86,6 +92,17 @@ impl Network {
             let log = log.lock().unwrap_or_else(PoisonError::into_inner);
             !log.entries.range(id.index + 1..).any(|(_, entry)| matches!(entry.payload, EntryPayload::Membership(_)))
         })
+    }
+
+    /// Returns whether a member has no vote in this member's latest membership.
+    fn is_learner(&self, store: StoreId) -> bool {
+        self.metrics.get().is_some_and(|it| it.borrow().membership_config.voter_ids().all(|voter| voter != store))
+    }
+
+    /// Returns whether this member has voted again since it led with `vote`.
+    pub(crate) fn has_stepped_down(&self, vote: Vote) -> bool {
+        let own = self.log.as_ref().and_then(|log| log.lock().unwrap_or_else(PoisonError::into_inner).vote);
+        own.is_some_and(|own| own.leader_id > vote.leader_id)
     }
 
     /// Asks the member at `addr`, whoever it is if `to` is `None`.
@@ -182,6 +199,20 @@ impl Peer {
         first_withheld(durable.upto()).inspect(|count| append.entries.truncate(*count)).is_some()
     }
 
+    /// Cuts a call to a learner off behind the committed entries. Returns whether it did.
+    ///
+    /// A learner never campaigns. With the longest log, it would refuse its vote to every candidate whose membership has made it a voter.
+    fn withhold_uncommitted<G: Group>(&self, append: &mut AppendEntriesRequest<G>) -> bool {
+        let committed = append.entries.partition_point(|entry| Some(entry.log_id) <= append.leader_commit);
+        let is_cut_off = committed < append.entries.len()
+            && self.network.is_learner(self.target)
+            && !is_planted("learners_get_uncommitted_entries");
+        if is_cut_off {
+            append.entries.truncate(committed);
+        }
+        is_cut_off
+    }
+
     /// What an answer to something else means: a member that does not take part.
     fn refused<E: std::error::Error>(&self, told: Told) -> Failure<E> {
         let why = match told {
@@ -205,10 +236,23 @@ impl<G: Group> RaftNetwork<G> for Peer {
         mut append: AppendEntriesRequest<G>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<StoreId>, Failure> {
+        // The library keeps replicating after this member has stepped down, which would keep the others from voting.
+        if self.network.has_stepped_down(append.vote) {
+            return Err(Unreachable::new(&io::Error::other("this member no longer leads")).into());
+        }
         // The library counts this member's own copy as soon as it is in memory. What is not on disk here is not committed
         // for the others, or they would have applied what is in no log any more if this member lost it.
         append.leader_commit = append.leader_commit.min(self.network.durable.upto());
-        let is_cut_off = self.withhold_membership(&mut append, option.hard_ttl() / 4).await;
+        let wait = option.hard_ttl() / 4;
+        let mut is_cut_off = self.withhold_uncommitted(&mut append);
+        if is_cut_off && append.entries.is_empty() {
+            // The library repeats such a call at once.
+            tokio::time::sleep(wait).await;
+            if self.acknowledged.is_some_and(|(known, _)| known[0] == append.prev_log_id) {
+                return Ok(AppendEntriesResponse::PartialSuccess(append.prev_log_id));
+            }
+        }
+        is_cut_off |= self.withhold_membership(&mut append, wait).await;
         let entries = append.entries.len() as u64;
         let prev = append.prev_log_id;
         let range = Range { vote: append.vote, prev, last: append.entries.last().map(|entry| entry.log_id).or(prev) };

@@ -66,7 +66,7 @@ impl Answers for Service {
         let (envelope, names_plane) = match from_postcard(call) {
             Ok(Envelope::ForPlane(id, _)) if self.plane_id().is_some_and(|own| own != id) => {
                 return encoded(&Reply::Unsure(format!(
-                    "{} {OTHER_PLANE}. If that cluster was created anew on purpose, move this server's \
+                    "{} {OTHER_PLANE}. If that cluster was recreated on purpose, move this server's \
                      control directory away",
                     self.options.own_addr()
                 )));
@@ -208,7 +208,9 @@ impl Service {
     /// Nothing was done yet if this says that another member leads.
     pub(crate) fn leads(&self) -> Result<(), Reply> {
         let metrics = self.seat.raft.server_metrics().borrow().clone();
-        if metrics.state == ServerState::Leader && metrics.current_leader == Some(self.seat.store) {
+        // The metrics change only when a later vote is on disk.
+        let is_leader = metrics.state == ServerState::Leader && !self.network.has_stepped_down(metrics.vote);
+        if is_leader && metrics.current_leader == Some(self.seat.store) {
             return Ok(());
         }
         // A member without a log relies on what others report, and its server may know no other address.

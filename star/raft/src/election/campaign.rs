@@ -6,20 +6,26 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use openraft::raft::{VoteRequest, VoteResponse};
-use star_control::clock::PlaneClock;
+use star_control::{clock::PlaneClock, embedded::CarryError};
 use star_core::Time;
 use tokio::{task::JoinSet, time::timeout};
+use tracing::warn;
 
 use super::position;
 use crate::{
     leadership::is_quorum,
     rpc::{Ask, Told},
     serve::Service,
-    types::{StoreId, Types, Vote},
+    types::{Membership, StoreId, Types, Vote},
 };
+
+/// When a campaign without a result is first logged, and how often after that.
+const WARN_AFTER: Duration = Duration::from_secs(10);
+const WARN_EVERY: Duration = Duration::from_mins(1);
 
 type Responses = BTreeMap<StoreId, VoteResponse<StoreId>>;
 
@@ -52,6 +58,11 @@ fn next_request(service: &Service) -> VoteRequest<StoreId> {
 
 /// Campaigns until this member has won, has voted for another, or gets a heartbeat after `ignores_leader_until`.
 pub(super) async fn run(service: &Service, ignores_leader_until: Time) {
+    // Candidates that cannot win without this member still raise the terms of other voters, and could stay ahead of it for ever.
+    let refused_term = service.election.lock().refused_term;
+    if refused_term > position(&service.seat).0.leader_id.term {
+        enter_term(service, refused_term).await;
+    }
     let began = PlaneClock::now();
     let request = next_request(service);
     {
@@ -75,6 +86,8 @@ async fn collect(service: &Service, request: &VoteRequest<StoreId>, since: Time)
     let mut calls = JoinSet::new();
     let mut in_flight = BTreeSet::new();
     let mut ask_at = Time::ZERO;
+    let mut refusals = BTreeMap::new();
+    let mut warn_at = PlaneClock::now() + WARN_AFTER;
     loop {
         let membership = service.membership();
         let has_leader = service.election.lock().timer.contact().is_some_and(|contact| contact > since);
@@ -89,6 +102,11 @@ async fn collect(service: &Service, request: &VoteRequest<StoreId>, since: Time)
             return None;
         }
         let now = PlaneClock::now();
+        if now >= warn_at {
+            warn_at = now + WARN_EVERY;
+            let missing = describe_missing(&membership, &supporters, &refusals);
+            warn!(missing, "this server gets no majority of votes to lead the control plane");
+        }
         if now >= ask_at {
             ask_at = now + options.times.heartbeat * 2;
             for voter in membership.voter_ids().filter(|voter| !supporters.contains(voter) && in_flight.insert(*voter))
@@ -107,6 +125,7 @@ async fn collect(service: &Service, request: &VoteRequest<StoreId>, since: Time)
         };
         let Ok(Ok((voter, result))) = timeout(ask_at.since(now), next_response).await else { continue };
         in_flight.remove(&voter);
+        refusals.insert(voter, describe_refusal(request, &result));
         let Ok(Told::Vote(response)) = result else { continue };
         if response.vote_granted && response.vote == request.vote {
             responses.insert(voter, response);
@@ -117,6 +136,29 @@ async fn collect(service: &Service, request: &VoteRequest<StoreId>, since: Time)
             return None;
         }
     }
+}
+
+fn describe_refusal(request: &VoteRequest<StoreId>, result: &Result<Told, CarryError>) -> String {
+    match result {
+        Ok(Told::Vote(response)) if response.last_log_id > request.last_log_id => "has a longer log".to_owned(),
+        Ok(Told::Refused(why)) => format!("refuses ({why})"),
+        Ok(_) => "follows another server".to_owned(),
+        Err(error) => format!("does not respond ({error})"),
+    }
+}
+
+/// Says of each voter that is no supporter why it is none.
+fn describe_missing(
+    membership: &Membership,
+    supporters: &BTreeSet<StoreId>,
+    refusals: &BTreeMap<StoreId, String>,
+) -> String {
+    let describe = |voter: StoreId| {
+        let name = &membership.membership().get_node(&voter)?.name;
+        Some(format!("{name} {}", refusals.get(&voter).map_or("does not respond", String::as_str)))
+    };
+    let missing = membership.voter_ids().filter(|voter| !supporters.contains(voter));
+    missing.filter_map(describe).collect::<Vec<_>>().join("; ")
 }
 
 /// Makes this member a follower in `term`, and returns whether it is one now.

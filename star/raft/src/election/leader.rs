@@ -7,7 +7,7 @@ use star_core::planted::is_planted;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::{TICK, campaign::enter_term, position};
+use super::{TICK, campaign::enter_term, position, set_library_timer};
 use crate::{
     leadership::is_quorum,
     life::STOP_LIMIT,
@@ -19,10 +19,14 @@ use crate::{
 /// The shortest time without contact after which a leader steps down. A voter announces itself twice within it.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 
+/// The shortest time for which a membership entry may wait for the leader's disk. All later entries wait behind it.
+const DISK_WAIT_MIN: Duration = Duration::from_secs(5);
+
 /// For how many election timeouts a former leader lets the others campaign.
 const ABSTAIN_TIMEOUTS: u32 = 8;
 
-/// Returns when this member no longer leads. It steps down without a majority that it reaches, and one that reaches it.
+/// Returns when this member no longer leads. It steps down without a majority that it reaches, and one that reaches it, or if its disk
+/// blocks the log.
 pub(super) async fn supervise(service: &Service) {
     let contacts = &service.network.contacts;
     let mut membership = service.membership();
@@ -35,6 +39,7 @@ pub(super) async fn supervise(service: &Service) {
         let silence = SILENCE_MIN.max(service.options.ttl_max / 3).max(service.options.times.election_max * 4)
             + contacts.delay(now) * 2;
         let has_new_members = std::mem::replace(&mut membership, service.membership()) != membership;
+        set_library_timer(service);
         // If this process has stalled, the others' messages are still in its sockets.
         if has_new_members || now.since(before) > silence / 2 {
             since = now;
@@ -51,6 +56,14 @@ pub(super) async fn supervise(service: &Service) {
         // Voters that have failed neither call nor respond.
         let is_unreachable =
             !is_majority(contacts.called_since(now - silence)) && is_majority(contacts.acked_since(now - silence / 4));
+        let blocks_log = *membership.log_id() > service.seat.durable.upto()
+            && now.since(since) >= silence.max(DISK_WAIT_MIN)
+            && is_quorum(membership.membership().get_joint_config(), &contacts.acked_since(now - silence));
+        if blocks_log && !is_planted("leader_with_stuck_disk_stays") {
+            warn!("this server steps down as the control plane's leader, because its disk does not complete a write");
+            step_down(service).await;
+            return;
+        }
         if !is_majority(contacts.acked_since(now - silence)) {
             if enter_next_term(service).await {
                 warn!("this server has stepped down as the control plane's leader, because most voters do not respond");

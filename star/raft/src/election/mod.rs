@@ -11,7 +11,10 @@ use std::{
     time::Duration,
 };
 
-use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::{
+    ServerState,
+    raft::{VoteRequest, VoteResponse},
+};
 use star_control::clock::PlaneClock;
 use star_core::Time;
 use tokio::{sync::Notify, time::timeout};
@@ -42,13 +45,16 @@ struct State {
     timer: Timer,
     /// The request of a campaign that has just begun, and until when lower ones are rejected for it.
     campaign: Option<(VoteRequest<StoreId>, Time)>,
+    /// The highest term of a candidate with a shorter log, since the last heartbeat.
+    refused_term: u64,
     is_stopping: bool,
 }
 
 impl Election {
     pub(crate) fn new(options: &RaftOptions, seat: &Seat<Types>) -> Self {
         let timer = Timer::new(PlaneClock::now(), options, seat.store, position(seat).0.leader_id);
-        Self { state: Mutex::new(State { timer, campaign: None, is_stopping: false }), requested: Notify::new() }
+        let state = State { timer, campaign: None, refused_term: 0, is_stopping: false };
+        Self { state: Mutex::new(state), requested: Notify::new() }
     }
 
     /// Starts a campaign at once. Returns false if this member is stopping.
@@ -78,8 +84,8 @@ pub(crate) async fn run(service: &Service) -> Infallible {
     loop {
         let now = PlaneClock::now();
         let voters: Vec<StoreId> = service.membership().voter_ids().collect();
-        // The library elects a sole voter without any timeout.
-        seat.raft.runtime_config().elect(voters == [seat.store]);
+        set_library_timer(service);
+        leave_stale_leadership(service).await;
         if service.leads().is_ok() {
             leader::supervise(service).await;
             election.lock().timer.restart(PlaneClock::now());
@@ -100,11 +106,29 @@ pub(crate) async fn run(service: &Service) -> Infallible {
         };
         if now >= due {
             campaign::run(service, Time::ZERO).await;
-        } else if timeout(due.since(now).min(TICK), election.requested.notified()).await.is_ok() {
+        } else if timeout(due.since(now).min(TICK), election.requested.notified()).await.is_ok()
+            // Otherwise its own timer was first, and a second campaign would depose it.
+            && position(seat).0.leader_id.node_id != seat.store
+        {
             // Heartbeats that the old leader has sent may still arrive.
             let now = PlaneClock::now();
             campaign::run(service, now + TICK + network.contacts.delay(now)).await;
         }
+    }
+}
+
+/// Lets the library start elections only for a sole voter, which it elects without any timeout.
+fn set_library_timer(service: &Service) {
+    service.seat.raft.runtime_config().elect(service.membership().voter_ids().eq([service.seat.store]));
+}
+
+/// Makes a leader a follower if a voter has shown it a later vote for itself, which it had collected in a second campaign.
+///
+/// The library does not expect such a vote. It then neither leads nor starts another election.
+async fn leave_stale_leadership(service: &Service) {
+    let metrics = service.seat.raft.server_metrics().borrow().clone();
+    if metrics.state == ServerState::Leader && !metrics.vote.committed {
+        campaign::enter_term(service, metrics.vote.leader_id.term + 1).await;
     }
 }
 
@@ -122,10 +146,17 @@ pub(crate) async fn respond(service: &Service, call: &[u8]) -> Told {
         Ask::Vote(request) if rejects(service, request, began) => {
             return Told::Vote(VoteResponse { vote, vote_granted: false, last_log_id });
         }
+        Ask::Vote(request) if request.last_log_id < last_log_id => {
+            let mut state = service.election.lock();
+            state.refused_term = state.refused_term.max(request.vote.leader_id.term);
+            None
+        }
         Ask::Vote(_) | Ask::Probe => None,
     };
     if let Some(leader) = leader.filter(|leader| *leader >= vote.leader_id) {
-        service.election.lock().timer.on_heartbeat(began, leader);
+        let mut state = service.election.lock();
+        state.timer.on_heartbeat(began, leader);
+        state.refused_term = 0;
     }
     let told = service.seat.execute(ask).await;
     if matches!(told, Told::Vote(_)) {

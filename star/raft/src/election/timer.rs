@@ -80,6 +80,7 @@ impl Timer {
         self.vote = leader;
         self.contact = Some(now);
         self.elections = 0;
+        self.not_before = Time::ZERO;
     }
 
     /// Follows this member's vote. The timeout begins when a new one is on disk.

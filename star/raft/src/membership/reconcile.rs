@@ -11,7 +11,7 @@ use star_control::{
     voters::{Change, Facts, Running, next_change},
 };
 use star_core::Time;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::{directory::LIVE_FOR, discovery};
 use crate::{
@@ -26,11 +26,14 @@ const LAG_MAX: u64 = 32;
 /// How long changes of the voters wait for a new learner.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 const CHANGE_WITHIN: Duration = Duration::from_secs(30);
+/// How long a change waits for this member's disk to catch up.
+const DISK_WITHIN: Duration = Duration::from_secs(10);
 
 /// Runs for as long as the member does.
 pub(crate) async fn run(service: &Service) -> std::convert::Infallible {
     let mut leads_since: Option<(Reign, Time)> = None;
     let mut document = (Revision::ABSENT, None);
+    let mut waits_since = None;
     loop {
         tokio::time::sleep(TICK).await;
         let directory = &service.network.directory;
@@ -54,13 +57,24 @@ pub(crate) async fn run(service: &Service) -> std::convert::Infallible {
         // A document that cannot be decoded is of a later release.
         let change = next_change(&facts).filter(|_| facts.cluster.is_some() || document.0 == Revision::ABSENT);
         document.1 = facts.cluster.take();
-        // Other members get a membership entry only when it is on this disk, so a stuck disk would block the log.
+        // Other members get a membership entry only when it is on this disk, so a slow disk would delay the log.
+        // If the disk is stuck, the change begins later all the same, and this member then steps down.
         let applied = service.replica.lock().applied().map_or(0, |applied| applied.index);
         let is_disk_current = service.seat.durable.upto().is_some_and(|upto| upto.index + 1 >= applied);
-        if let Some(change) = change.filter(|_| is_disk_current) {
+        let now = PlaneClock::now();
+        waits_since = change.as_ref().map(|_| waits_since.unwrap_or(now));
+        let is_overdue = waits_since.is_some_and(|since| now.since(since) >= DISK_WITHIN);
+        if let Some(change) = change.filter(|_| is_disk_current || is_overdue) {
+            waits_since = None;
             directory.set_learners(BTreeSet::new());
             // The library may never respond if this member is deposed meanwhile. The next leader completes the change.
-            let _ = tokio::time::timeout(CHANGE_WITHIN, apply(service, &facts, change)).await;
+            let applied = tokio::time::timeout(CHANGE_WITHIN, apply(service, &facts, change.clone())).await;
+            if applied.is_err() && service.leads().is_ok() {
+                warn!(
+                    ?change,
+                    "a change of the control plane's members does not complete; `star status` names servers that are down"
+                );
+            }
         }
     }
 }

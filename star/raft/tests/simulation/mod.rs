@@ -3,6 +3,7 @@
 //! Each step checks safety (`history`). The tests check progress, in simulated time, so the load of the machine does not affect them.
 
 mod history;
+mod members;
 mod network;
 mod random;
 mod world;
@@ -128,6 +129,23 @@ fn a_stopping_leader_hands_over_sooner_than_an_election_timeout() {
 }
 
 #[test]
+fn a_handover_ends_with_a_leader_however_slow_the_disks_are() {
+    for (old_ms, others_ms) in [(150, 100), (200, 100), (250, 100), (200, 200), (300, 200), (400, 200)] {
+        let mut world = World::new(3, LEASE);
+        world.has_clients = false;
+        let mut world = world.boot();
+        let old = leader(&world);
+        world.machines.iter().for_each(|machine| machine.disk.set(millis(others_ms)));
+        world.machines[old].disk.set(millis(old_ms));
+        world.host(old).stop();
+        world.run(seconds(1));
+        world.kill(old);
+        world.run(seconds(2));
+        world.run_until("another member leads", seconds(5), |world| world.leader().is_some());
+    }
+}
+
+#[test]
 fn the_others_keep_their_leases_when_the_leader_is_killed() {
     for count in [3, 5] {
         let mut world = World::new(count, LEASE);
@@ -206,6 +224,12 @@ fn the_planted_bugs_are_found() {
     for (bug, test, message) in [
         ("unreachable_leader_stays", "a_leader_that_the_others_cannot_call_steps_down", "no progress"),
         ("leader_reads_alone", "a_partitioned_leader_answers_nothing", "a violation"),
+        (
+            "learners_get_uncommitted_entries",
+            "members::an_interrupted_growth_needs_no_vote_of_a_failed_leader",
+            "no progress",
+        ),
+        ("leader_with_stuck_disk_stays", "members::servers_join_although_the_leaders_disk_is_stuck", "no progress"),
     ] {
         let mut command = Command::new(std::env::current_exe().expect("the test program"));
         let output = command.args(["--exact", &format!("simulation::{test}")]).env("STAR_PLANTED_BUG", bug).output();

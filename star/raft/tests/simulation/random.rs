@@ -6,23 +6,23 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{LEASE, expect_writes, millis, seconds, world::World};
 
-struct Random {
+pub(super) struct Random {
     seed: u64,
     draws: u64,
 }
 
 impl Random {
-    fn below(&mut self, end: usize) -> usize {
+    pub(super) fn below(&mut self, end: usize) -> usize {
         self.draws += 1;
         xxh3_64(&[self.seed.to_le_bytes(), self.draws.to_le_bytes()].concat()) as usize % end
     }
 
-    fn millis(&mut self, end: usize) -> Duration {
+    pub(super) fn millis(&mut self, end: usize) -> Duration {
         millis(self.below(end) as u64)
     }
 }
 
-fn for_each_seed(default: Range<u64>, run: impl Fn(&mut Random)) {
+pub(super) fn for_each_seed(default: Range<u64>, run: impl Fn(&mut Random)) {
     let chosen = std::env::var("SEEDS").ok().map(|text| {
         let (first, end) = text.split_once("..").expect("SEEDS=FIRST..END");
         first.parse().expect("a seed")..end.parse().expect("a seed")

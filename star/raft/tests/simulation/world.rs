@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use star_control::{
-    AgentConfig, AgentError, AgentTask, ControlEvent, LeaseConfig, PlanConfig, ReportChannels, ServerRecord,
-    clock::PlaneClock, embedded::ClusterTimes,
+    AgentConfig, AgentError, AgentTask, ClusterState, ControlEvent, ControlPlane, EmbeddedClient, LeaseConfig,
+    PlanConfig, ReportChannels, ServerRecord, Standing, clock::PlaneClock, document::CLUSTER_KEY,
+    embedded::ClusterTimes, plan::marked,
 };
 use star_core::{Incarnation, Time};
 use star_raft::{Member, RaftHost, RaftOptions, SlowDisk};
@@ -26,6 +27,8 @@ pub(crate) struct World {
     pub(crate) network: Network,
     pub(crate) history: History,
     pub(crate) machines: Vec<Machine>,
+    /// How many of them bootstrap the control plane. The others join it.
+    pub(crate) founders: usize,
     pub(crate) ttl: Duration,
     /// The feature level of the servers. At 0, every renewal is logged.
     pub(crate) level: u32,
@@ -39,6 +42,8 @@ pub(crate) struct Machine {
     pub(crate) ip: Ip,
     pub(crate) disk: SlowDisk,
     pub(crate) paused_until: Time,
+    /// Whether its server asks to be drained whenever it starts.
+    pub(crate) drains: bool,
     /// How often its server's lease has ended.
     pub(crate) leases_lost: u32,
     /// The true time at which its server's lease ends.
@@ -65,6 +70,7 @@ impl World {
             ip: member,
             disk: SlowDisk::default(),
             paused_until: Time::ZERO,
+            drains: false,
             leases_lost: 0,
             lease_until: None,
             clock_offset: Duration::from_secs(1000 + 777 * member as u64),
@@ -75,6 +81,7 @@ impl World {
             network: Network::default(),
             history: History::default(),
             machines: (0..count).map(machine).collect(),
+            founders: count,
             ttl,
             level: ServerRecord::LEVEL,
             has_clients: true,
@@ -85,10 +92,11 @@ impl World {
         world
     }
 
-    /// Starts all machines, and runs until the control plane has stopped logging renewals, if it can.
+    /// Starts the founders, and runs until the control plane has stopped logging renewals, if it can.
     pub(crate) fn boot(mut self) -> Self {
-        self.members().for_each(|member| self.start(member));
-        self.run_until("all servers hold leases", Duration::from_secs(30), |world| world.all_hold_leases());
+        (0..self.founders).for_each(|member| self.start(member));
+        let have_leases = |world: &Self| (0..world.founders).all(|member| world.holds_lease(member));
+        self.run_until("the founders hold leases", Duration::from_secs(30), have_leases);
         self.run(Duration::from_secs(2));
         self.machines.iter_mut().for_each(|machine| machine.leases_lost = 0);
         self
@@ -118,9 +126,10 @@ impl World {
 
     pub(crate) fn start(&mut self, member: usize) {
         let name = |member: usize| format!("m{member}");
-        let members = self.members().map(|member| Member::new(name(member), addr(member))).collect();
+        let members = (0..self.founders).map(|member| Member::new(name(member), addr(member))).collect();
         let machine = &self.machines[member];
         let mut options = RaftOptions::new("test", name(member), members, machine.directory.path(), self.ttl);
+        options.seeds.push(Member::new(name(member), addr(member)));
         options.carrier = self.network.carrier(member);
         options.slow_disk = machine.disk.clone();
 
@@ -133,6 +142,9 @@ impl World {
             runtime.spawn(self.history.clone().write(plane.clone()));
             runtime.spawn(self.history.clone().compete(plane.clone(), self.ttl));
         }
+        if machine.drains {
+            runtime.spawn(drain(plane.clone(), name(member)));
+        }
         // There are no objects, so a server that restarts has lost nothing, and keeps its incarnation.
         let record = ServerRecord {
             name: name(member),
@@ -143,7 +155,7 @@ impl World {
         };
         let config = AgentConfig {
             cluster: "test".into(),
-            plan: PlanConfig { stars: 1, initial_servers: self.machines.len(), replicas: None, follow_alive: true },
+            plan: PlanConfig { stars: 1, initial_servers: self.founders, replicas: None, follow_alive: true },
             lease: LeaseConfig { ttl: self.ttl, drift_margin: self.ttl / 10 },
         };
         let (sender, events) = unbounded_channel();
@@ -178,6 +190,12 @@ impl World {
         self.machines.iter().map(|machine| machine.leases_lost).sum()
     }
 
+    /// Returns a running member that takes itself for the leader.
+    pub(crate) fn any_leader(&self) -> Option<usize> {
+        let leads = |member: &usize| self.host(*member).leader().is_some_and(|it| it.addr == addr(*member));
+        self.members().filter(|member| self.is_running(*member)).find(leads)
+    }
+
     /// Returns the leader that a majority follows.
     pub(crate) fn leader(&self) -> Option<usize> {
         let running = || self.members().filter(|member| self.is_running(*member));
@@ -197,9 +215,25 @@ impl World {
     pub(crate) fn run_until(&mut self, what: &str, limit: Duration, holds: impl Fn(&Self) -> bool) {
         let began = self.now;
         while !holds(self) {
-            assert!(self.now.since(began) < limit, "no progress: not within {limit:?} after {began}: {what}");
+            assert!(
+                self.now.since(began) < limit,
+                "no progress: not within {limit:?} after {began}: {what}\n{}",
+                self.describe()
+            );
             self.step();
         }
+    }
+
+    /// Returns a line for each running member, with its view of the control plane.
+    fn describe(&self) -> String {
+        let line = |member: usize| {
+            let host = self.host(member);
+            let leader = host.leader().map(|leader| leader.name);
+            let voters: Vec<String> = host.voters().into_iter().map(|voter| voter.name).collect();
+            let state = host.state().borrow().clone();
+            format!("m{member}: {state:?}, leader {leader:?}, voters {voters:?}, lease {}\n", self.holds_lease(member))
+        };
+        self.members().filter(|member| self.is_running(*member)).map(line).collect()
     }
 
     fn step(&mut self) {
@@ -210,6 +244,18 @@ impl World {
         }
         let violations = self.history.lock().violations.clone();
         assert!(violations.is_empty(), "a violation at {}: {violations:?}", self.now);
+    }
+}
+
+/// Marks a server as draining, as `star server drain` does.
+async fn drain(plane: EmbeddedClient, name: String) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        let Ok(Some(found)) = plane.get(CLUSTER_KEY).await else { continue };
+        let state = ClusterState::decode(&found.value).expect("a cluster document");
+        let id = state.server_named(&name).expect("it has registered").id;
+        let Some(next) = marked(&state, id, Standing::Draining) else { return };
+        let _ = plane.compare_and_set(CLUSTER_KEY, found.revision, next.encode(), &[]).await;
     }
 }
 
