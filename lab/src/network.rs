@@ -1,4 +1,5 @@
-//! The test network of the benchmark `star compare --apart`: a network namespace for each server, with optional bandwidth limits or delays.
+//! The test network of `star compare --apart` and `star chaos --round-trips`: a network namespace for each server, with optional bandwidth
+//! limits or delays.
 //!
 //! A bridge joins the namespaces and the load generator.
 
@@ -125,6 +126,29 @@ impl Network {
         Ok(network)
     }
 
+    /// Creates a namespace for each server, and a link for each pair. `round_trips_ms` is in the order ab, ac, bc, ad, bd, cd and so on.
+    pub(crate) fn with_round_trips(servers: usize, round_trips_ms: &[u16]) -> Result<Self, CliError> {
+        let mut network = Self::create(servers, None)?;
+        let pid = std::process::id();
+        let pairs = (0..servers).flat_map(|second| (0..second).map(move |first| (first, second)));
+        for ((first, second), round_trip_ms) in pairs.zip(round_trips_ms) {
+            let device = |from: usize, to: usize| format!("r{pid}-{from}-{to}");
+            network.delayed.push(DelayedLink::both_ways(
+                &device(first, second),
+                &device(second, first),
+                *round_trip_ms,
+            )?);
+            for (from, to) in [(first, second), (second, first)] {
+                let device = device(from, to);
+                let namespace = &network.namespaces[from];
+                let route = format!("{}/32 dev {device} src {}", network.hosts[to].ip, network.hosts[from].ip);
+                ip(None, &format!("link set {device} netns {namespace}"))?;
+                ip(Some(namespace), &format!("link set {device} up\nroute add {route}"))?;
+            }
+        }
+        Ok(network)
+    }
+
     /// Returns a host for each server.
     pub(crate) fn hosts(&self) -> &[Host] {
         &self.hosts
@@ -150,7 +174,7 @@ impl Network {
         for (number, (namespace, host)) in self.namespaces.iter().zip(&self.hosts).enumerate() {
             let device = format!("d{prefix}-{number}");
             let port = format!("p{prefix}-{number}");
-            self.delayed.push(DelayedLink::start(&device, &port, delay.milliseconds)?);
+            self.delayed.push(DelayedLink::one_way(&device, &port, delay.milliseconds)?);
             ip(None, &format!("link set {port} master {bridge} up\nlink set {device} netns {namespace}"))?;
             ip(Some(namespace), &format!("link set {device} up"))?;
             for other in self.hosts.iter().filter(|other| other.ip != host.ip) {
@@ -210,7 +234,7 @@ fn run_batch(program: &str, namespace: Option<&str>, commands: &str) -> Result<(
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let failed = |cause: &dyn fmt::Display| {
         CliError::new(format!("cannot set up the network namespaces: {program}: {cause}"))
-            .hint("--apart needs root and the package iproute2")
+            .hint("they need root and the package iproute2")
     };
     let mut child = command.spawn().map_err(|error| failed(&error))?;
     if let Some(mut stdin) = child.stdin.take() {

@@ -42,6 +42,18 @@ fn nothing_is_lost_with_the_embedded_control_plane() {
 }
 
 #[test]
+fn nothing_is_lost_across_distant_sites_in_network_namespaces() {
+    let report = chaos(&["--failures", "2", "--servers", "3", "--faults", "kill,link", "--round-trips", "20,110,250"]);
+    assert!(had(&report, "kill -9") > 0 && had(&report, "link cut") > 0, "{report:#}");
+}
+
+#[test]
+fn round_trips_need_a_value_for_each_pair_of_servers() {
+    let run = Place::new(1).run(&["chaos", "--round-trips", "20,110,250"]).expect(2);
+    assert!(run.stderr.contains("5 servers need 10"), "{run:?}");
+}
+
+#[test]
 fn nothing_is_lost_when_all_servers_are_killed() {
     let report =
         chaos(&["--failures", "4", "--servers", "5", "--faults", "all,staggered,paused,restart", "--memory-only"]);

@@ -19,7 +19,7 @@ use star_core::{
 
 use super::{
     ChaosArgs, ControlArg, disk::FullDisk, faults::Kind, power_disk::PowerDisk, redis::Redis, shared::Shared,
-    snapshots::Snapshots,
+    sites::Sites, snapshots::Snapshots,
 };
 use crate::keys;
 
@@ -64,6 +64,7 @@ pub(super) struct Cluster {
     pub(super) disk: Option<FullDisk>,
     /// With journals and the control plane, if power is to fail.
     pub(super) power_disk: Option<PowerDisk>,
+    pub(super) sites: Option<Sites>,
     pub(super) snapshots: Snapshots,
     /// Whether writes are acknowledged before they are synced.
     pub(super) syncs_soon: bool,
@@ -83,6 +84,7 @@ impl Cluster {
     /// Starts all servers, and Redis before them; also gives the configuration that they run with.
     pub(super) async fn start(global: &GlobalArgs, args: &ChaosArgs) -> Result<(Self, Config), CliError> {
         let faults = &args.faults;
+        let sites = Sites::create(global, args)?;
         let power_disk = if faults.contains(&Kind::Power) { Some(PowerDisk::create()?) } else { None };
         let redis = match args.control {
             ControlArg::Embedded => None,
@@ -111,7 +113,13 @@ impl Cluster {
         if faults.iter().any(|kind| kind.stops_all()) {
             own.push(("store.keep".to_owned(), "true".to_owned()));
         }
-        let mut plan = Plan::own_cluster(global, "chaos", usize::from(args.servers), &own)?;
+        let mut plan = match &sites {
+            Some(sites) => {
+                own.extend_from_slice(&sites.settings);
+                Plan::own_cluster_on(global, "chaos", sites.network.hosts(), &own)?
+            }
+            None => Plan::own_cluster(global, "chaos", usize::from(args.servers), &own)?,
+        };
         if !args.memory_only {
             plan = plan.with_journals("chaos")?;
         }
@@ -140,6 +148,7 @@ impl Cluster {
             redis,
             disk,
             power_disk,
+            sites,
             snapshots,
             syncs_soon,
             servers,
@@ -149,6 +158,11 @@ impl Cluster {
             lease,
         };
         Ok((cluster, config))
+    }
+
+    /// Returns how many times longer than on a local network the faults and the timeouts last.
+    pub(super) fn time_scale(&self) -> u32 {
+        self.sites.as_ref().map_or(1, |sites| sites.time_scale)
     }
 
     /// The disk of the fault `power`.
@@ -213,7 +227,7 @@ impl Cluster {
     /// Waits until every process serves every star as a full member; the clients follow the servers. The error says who does not,
     /// after a long wait, or whose process ended although nobody ended it.
     pub(super) async fn whole(&mut self, clients: &Shared) -> Result<(), CliError> {
-        let deadline = Clock.now() + WHOLE_WITHIN;
+        let deadline = Clock.now() + WHOLE_WITHIN * self.time_scale();
         loop {
             let cluster = self.processes.status().await;
             let followed = clients.follow(&cluster).await;
@@ -253,7 +267,7 @@ impl Cluster {
                 format!("star {}: members {members}, joining {joining:?}, learners {learners:?}", star.id)
             })
             .collect();
-        let seconds = WHOLE_WITHIN.as_secs();
+        let seconds = (WHOLE_WITHIN * self.time_scale()).as_secs();
         CliError::new(format!(
             "the cluster has not recovered {seconds} s after the fault ended: {}; {}",
             servers.join(", "),

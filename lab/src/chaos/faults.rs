@@ -275,7 +275,8 @@ impl Chaos<'_> {
     }
 
     pub(super) async fn pause(&mut self, low_ms: u64, high_ms: u64) {
-        tokio::time::sleep(Duration::from_millis(self.random.between(low_ms, high_ms))).await;
+        let duration = Duration::from_millis(self.random.between(low_ms, high_ms));
+        tokio::time::sleep(duration * self.cluster.time_scale()).await;
     }
 }
 

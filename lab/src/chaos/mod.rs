@@ -16,6 +16,7 @@ mod redis;
 mod report;
 mod s3;
 mod shared;
+mod sites;
 mod snapshots;
 mod starts;
 mod verdict;
@@ -64,6 +65,7 @@ Examples:
   star chaos --tls                            the default faults, with TLS and client keys
   star chaos --s3                             are S3 requests through several gateways linearizable too?
   star chaos --set server.writers=2           the default faults, with two write threads per process
+  star chaos --servers 3 --round-trips 20,110,250   the default faults, across three distant sites
 Clients continuously write, delete, compare-and-set and read on all servers, over TCP and from shared memory.
 Meanwhile servers are killed (one, two or all at once), paused until their lease expires, disconnected and restarted,
 and the control plane is interrupted. After each fault, the run waits until every server has recovered.
@@ -118,6 +120,10 @@ pub(crate) struct ChaosArgs {
     /// Add an S3 gateway for each server, inject faults into the gateways too, and check the history of S3 clients
     #[arg(long, conflicts_with = "little_memory")]
     s3: bool,
+    /// Round trips in milliseconds between the servers a-b, a-c, b-c, a-d and so on. The lease is twelve times the longest, unless you
+    /// set it. Needs root, and the packages iproute2, vdeplug and vde-wirefilter
+    #[arg(long, value_name = "MS", value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=1000))]
+    round_trips: Vec<u16>,
     /// How long the fault `busy` overloads a server
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = star_core::config::units::whole_seconds_in(1..=3600))]
     busy_seconds: u64,
@@ -180,7 +186,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &ChaosArgs) -> CliResult {
             cluster.processes.keep_logs();
         }
         // Redis goes last, so that the servers can give their leases back.
-        let Cluster { processes, redis: _redis, disk, .. } = cluster;
+        let Cluster { processes, redis: _redis, sites: _sites, disk, .. } = cluster;
         // What is mounted cannot be removed. The disk that can lose power is in no directory of the servers, and goes after them.
         drop(disk);
         match processes.stop_after(outcome).await? {
@@ -208,7 +214,8 @@ async fn break_all(
         let prefixes = [shared::HOT_PREFIX, shared::STILL_PREFIX, KEY_PREFIX];
         config.client.key_file = keys::add_client_key(&cluster.processes, &prefixes).await?;
     }
-    let shared = Rc::new(Shared::new(&status, &config, if args.little_memory { 40 } else { 1 }, seed).await?);
+    let large_percent = if args.little_memory { 40 } else { 1 };
+    let shared = Rc::new(Shared::new(&status, &config, large_percent, cluster.time_scale(), seed).await?);
     for key in &shared.still {
         shared.write_still(key).await?;
     }

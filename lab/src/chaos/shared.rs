@@ -57,12 +57,13 @@ impl Shared {
         cluster: &ClusterStatus,
         config: &Config,
         large_percent: usize,
+        time_scale: u32,
         seed: u64,
     ) -> Result<Self, CliError> {
         let stars = config.cluster.stars;
         let addrs: Vec<String> = config.cluster.servers.iter().map(|server| server.addr.clone()).collect();
-        let network = ClientOptions { request_timeout: WRITER_PATIENCE, ..config.client_options() };
-        let options = Options { network, ..connection::options(config, WRITER_GIVES_UP, Transport::Tcp) };
+        let network = ClientOptions { request_timeout: WRITER_PATIENCE * time_scale, ..config.client_options() };
+        let options = Options { network, ..connection::options(config, WRITER_GIVES_UP * time_scale, Transport::Tcp) };
         let writer = StarClient::connect(&addrs, options).await?;
         let mut servers = Vec::new();
         for server in &config.cluster.servers {

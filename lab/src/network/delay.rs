@@ -19,9 +19,18 @@ pub(super) struct DelayedLink(Child);
 
 impl DelayedLink {
     /// Creates the devices `from` and `to`. Only what is sent through `from` is delayed.
+    pub(super) fn one_way(from: &str, to: &str, milliseconds: u16) -> Result<Self, CliError> {
+        Self::start(from, to, &format!("LR{milliseconds}"))
+    }
+
+    /// Creates the devices `from` and `to`. Each direction takes half of the round trip.
+    pub(super) fn both_ways(from: &str, to: &str, round_trip_ms: u16) -> Result<Self, CliError> {
+        Self::start(from, to, &(f64::from(round_trip_ms) / 2.0).to_string())
+    }
+
     #[allow(clippy::disallowed_methods, reason = "no server or load runs yet")]
-    pub(super) fn start(from: &str, to: &str, milliseconds: u16) -> Result<Self, CliError> {
-        let pipeline = format!("vde_plug tap://{from} = wirefilter -d LR{milliseconds} = vde_plug tap://{to}");
+    fn start(from: &str, to: &str, delay: &str) -> Result<Self, CliError> {
+        let pipeline = format!("vde_plug tap://{from} = wirefilter -d {delay} = vde_plug tap://{to}");
         let mut command = Command::new("dpipe");
         command.args(pipeline.split(' ')).process_group(0);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -47,5 +56,5 @@ impl Drop for DelayedLink {
 
 fn failed(cause: &str) -> CliError {
     CliError::new(format!("cannot delay the links: {cause}"))
-        .hint("--link-delay needs root, /dev/net/tun, and the packages vdeplug and vde-wirefilter")
+        .hint("delays need root, /dev/net/tun, and the packages vdeplug and vde-wirefilter")
 }
