@@ -23,6 +23,30 @@ pub struct Token {
     pub request: u64,
 }
 
+/// A star (shard) that a server tries to join without progress.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StalledJoin {
+    /// The star.
+    pub star: StarId,
+    /// What the server waits for, and what an operator can do.
+    pub cause: String,
+    /// The current epoch, if the join is to start again in a new one.
+    pub restart: Option<Epoch>,
+}
+
+impl StalledJoin {
+    /// Creates one with these fields.
+    pub fn new(star: StarId, cause: String, restart: Option<Epoch>) -> Self {
+        Self { star, cause, restart }
+    }
+
+    /// Returns the joins that are to start again, each with its star's current epoch.
+    pub fn restarts(joins: &[Self]) -> Vec<(StarId, Epoch)> {
+        joins.iter().filter_map(|join| Some((join.star, join.restart?))).collect()
+    }
+}
+
 /// What can happen to a protocol.
 #[derive(Clone, Debug)]
 pub enum Input<M, C> {
@@ -201,6 +225,11 @@ pub trait Hosted: Protocol<Message: Send, Control: Send> + 'static {
     /// Since when its disk has kept it waiting for too long, or has had too little room.
     fn disk_trouble(&self) -> Option<Time> {
         None
+    }
+
+    /// The stars that it tries to join without progress.
+    fn stalled_joins(&self) -> Vec<StalledJoin> {
+        Vec::new()
     }
 
     /// Why the server must stop, if the protocol has found that it cannot continue.

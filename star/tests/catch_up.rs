@@ -8,7 +8,7 @@ use star_core::{
     ids::{ServerId, Version},
     key::Key,
     message::ResponseBody,
-    protocol::{Input, TICK_MS},
+    protocol::{Hosted, Input, TICK_MS},
     store::{Encoding, MemoryStore, Store},
 };
 
@@ -310,4 +310,56 @@ fn a_joining_member_fetches_an_object_again_that_its_log_has_overwritten() {
     net.settle(100);
     assert!(!net.nodes[usize::from(LEARNER)].may_advance().is_empty());
     assert_eq!(value(&net), Some(2));
+}
+
+/// Returns a cluster without load, in which the learner gets no parts from these servers.
+fn with_silent_sources(silent: &'static [u16]) -> Cluster {
+    let mut cluster = Cluster { writes_per_ms: 0, ..Cluster::new(Load::Overwrite, SMALL, 0) };
+    cluster.net.loses =
+        Box::new(|from, _, message| silent.contains(&from) && matches!(message.body, Body::Changes { .. }));
+    cluster
+}
+
+fn run_seconds(cluster: &mut Cluster, seconds: u64) {
+    (0..seconds * 1000).for_each(|_| cluster.run_one_ms());
+}
+
+#[test]
+fn a_learner_asks_the_leader_when_the_only_other_source_does_not_respond() {
+    let mut cluster = with_silent_sources(&[1]);
+    run_seconds(&mut cluster, 9);
+    assert!(!cluster.may_advance());
+    run_seconds(&mut cluster, 25);
+    assert!(cluster.may_advance());
+}
+
+#[test]
+fn a_join_without_progress_names_its_cause_and_asks_for_a_restart() {
+    let stalled = |cluster: &Cluster| cluster.net.nodes[usize::from(LEARNER)].stalled_joins();
+    let mut cluster = with_silent_sources(&[0, 1]);
+    run_seconds(&mut cluster, 9);
+    assert_eq!(stalled(&cluster), []);
+    run_seconds(&mut cluster, 2);
+    let join = stalled(&cluster).remove(0);
+    assert!(join.cause.starts_with("no member sends it data") && join.restart.is_none(), "{join:?}");
+    run_seconds(&mut cluster, 20);
+    assert_eq!(stalled(&cluster)[0].restart, Some(cluster.net.state.stars[0].epoch));
+
+    cluster.net.loses = Box::new(|_, _, _| false);
+    cluster.net.view(0, &[0, 1], 0, &[], &[LEARNER]);
+    cluster.net.tell_all();
+    run_seconds(&mut cluster, 1);
+    assert!(cluster.may_advance() && stalled(&cluster).is_empty());
+    run_seconds(&mut cluster, 11);
+    assert!(stalled(&cluster)[0].cause.starts_with("the control plane has not recorded"));
+}
+
+#[test]
+fn a_copy_that_waits_for_its_rate_limit_is_not_stalled() {
+    let mut cluster = Cluster { writes_per_ms: 0, ..Cluster::new(Load::Overwrite, LARGE, 10) };
+    for _ in 0..60 {
+        run_seconds(&mut cluster, 1);
+        assert_eq!(cluster.net.nodes[usize::from(LEARNER)].stalled_joins(), []);
+    }
+    assert!(!cluster.may_advance());
 }

@@ -40,6 +40,8 @@ pub struct Campaign {
     pub ring: bool,
     /// Whether some messages arrive behind later ones, as those of a broken connection may.
     pub late: bool,
+    /// Whether joins have so short a timeout that they often start again.
+    pub restart_joins: bool,
     /// Whether some servers and the control plane's majority are lost, and the others recover. No disk is damaged then.
     pub disaster: bool,
     /// Whether clients use objects with chunks and lifetimes, and servers have wall clocks.
@@ -178,6 +180,9 @@ impl Campaign {
             subject = subject.with_ring(&mut random);
             settings.servers = settings.servers.max(3);
         }
+        if self.restart_joins {
+            subject.join_timeout = std::time::Duration::from_millis(random.between(20, 200));
+        }
         match self.bug {
             Some(Bug::Ring(bug)) => subject.ring_bug = Some(bug),
             Some(Bug::Star(bug)) => subject.bug = Some(bug),
@@ -230,6 +235,7 @@ impl Campaign {
             (self.busy, " --busy"),
             (self.ring, " --ring"),
             (self.late, " --late"),
+            (self.restart_joins, " --restart-joins"),
             (self.disaster, " --disaster"),
             (self.objects, " --objects"),
         ];

@@ -8,7 +8,7 @@ use star_core::{
     key::Key,
     message::to_postcard,
     object::Trailer,
-    protocol::{Load, Protocol},
+    protocol::{Hosted, Load, Protocol, StalledJoin},
     store::{MemoryStore, Modified, Snapshot},
     time::Time,
 };
@@ -58,6 +58,8 @@ pub struct StarSettings {
     pub buffer_bytes_max: u64,
     /// How long nothing must have moved before lost messages are said again.
     pub repair_after: Duration,
+    /// How long a join may make no progress before it starts again.
+    pub join_timeout: Duration,
     /// An answer to a server that catches up holds about so many bytes of objects.
     pub part_bytes: usize,
     /// The most keys or requests in such an answer.
@@ -94,6 +96,7 @@ impl StarSettings {
             ring_bug: None,
             buffer_bytes_max: config.buffer_bytes_max,
             repair_after: config.repair_after,
+            join_timeout: config.join_timeout,
             part_bytes: config.part_bytes,
             part_entries: config.part_entries,
             sessions_max: config.sessions_max,
@@ -120,6 +123,7 @@ impl StarSettings {
             ring_bug: None,
             buffer_bytes_max: *random.pick(&[600, 3_000, 1 << 20, 1 << 20]),
             repair_after: Duration::from_millis(random.between(40, 200)),
+            join_timeout: Self::served().join_timeout,
             part_bytes: *random.pick(&[1, 64, 1_000, 256 << 10]),
             part_entries: random.between(1, 8) as usize,
             sessions_max: *random.pick(&[SESSIONS_FEW, 1 << 16, 1 << 16, 1 << 16]),
@@ -187,6 +191,7 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         ring_bug: settings.ring_bug,
         buffer_bytes_max: settings.buffer_bytes_max,
         repair_after: settings.repair_after,
+        join_timeout: settings.join_timeout,
         part_bytes: settings.part_bytes,
         part_entries: settings.part_entries,
         // A world has few clients.
@@ -298,6 +303,10 @@ impl Subject for StarNode<MemoryStore> {
 
     fn may_advance(&self) -> Vec<(StarId, Epoch)> {
         Self::may_advance(self)
+    }
+
+    fn stalled_joins(&self) -> Vec<(StarId, Epoch)> {
+        StalledJoin::restarts(&Hosted::stalled_joins(self))
     }
 
     fn settled(&self) -> Option<Vec<(StarId, Epoch)>> {

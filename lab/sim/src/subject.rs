@@ -97,6 +97,11 @@ pub trait Subject: Protocol<Control: Clone> + Sized {
         None
     }
 
+    /// The stars whose join is to start again, in their epochs.
+    fn stalled_joins(&self) -> Vec<(StarId, Epoch)> {
+        Vec::new()
+    }
+
     /// What this server has of stars without members; `None` if it never says.
     fn offers(&self) -> Option<Vec<Offer>> {
         None

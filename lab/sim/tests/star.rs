@@ -122,6 +122,15 @@ fn messages_arrive_behind_later_ones() {
     }
 }
 
+#[test]
+fn joins_start_again_at_any_step() {
+    for (mode, journals) in [(Mode::Churn, false), (Mode::Churn, true), (Mode::Kills, true)] {
+        let campaign = Campaign { mode, journals, ..Campaign::default() };
+        let with_restarts = run_seeds(Campaign { restart_joins: true, ..campaign }, 0..25);
+        assert_ne!(with_restarts.views, run_seeds(campaign, 0..25).views, "no join has started again");
+    }
+}
+
 /// Runs seeds as users run Star, with journals and objects, and requires that they met every situation of objects.
 fn run_durable(like: Campaign, seeds: u64) -> Summary {
     let total = run_seeds(Campaign { journals: true, objects: true, ..like }, 0..seeds);

@@ -83,3 +83,32 @@ fn a_new_server_joins_under_load_and_its_progress_never_falls() {
         }
     }
 }
+
+#[test]
+fn a_server_whose_store_is_too_small_says_so_starts_again_and_joins_once_the_objects_fit() {
+    let place = Place::new(1).without_journals().with_capacity("64 MiB").with("[limits]\nvalue_bytes_max = \"1 MiB\"");
+    let mut servers = Cluster::serve(&place);
+    let client = BlockingClient::connect(&place.addrs, Options::default()).expect("a server answers");
+    let keys: Vec<String> = (0..100).map(|number| format!("key {number}")).collect();
+    for key in &keys {
+        wait_until("the object is written", || client.set(key, Bytes::from(vec![1; 256 << 10])).is_ok());
+    }
+    servers.add("x", &free_addr(), &["--set", "store.capacity_bytes=12MiB"]);
+    let summary = || place.status()["health"]["summary"].as_str().unwrap_or_default().to_owned();
+    wait_until("the status names the cause", || summary().contains("because its store is full"));
+
+    wait_until("the drain names the cause", || {
+        place.run(&["server", "drain", "a", "--timeout", "1s"]).stderr.contains("because its store is full")
+    });
+    let epochs = || -> u64 {
+        let status = place.status();
+        status["stars"].as_array().into_iter().flatten().filter_map(|star| star["epoch"].as_u64()).sum()
+    };
+    let before = epochs();
+    wait_until("the join starts again", || place.log("x").contains("restarting a join") && epochs() > before);
+
+    for key in &keys {
+        wait_until("the object is deleted", || client.delete(key, star::Condition::Always).is_ok());
+    }
+    place.run(&["server", "drain", "a"]).expect(0);
+}

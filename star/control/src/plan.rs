@@ -19,6 +19,7 @@ mod zones;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use disaster::{RecoveryPlan, RecoveryRequest, plan_recovery};
+pub(crate) use join::restarted_joins;
 pub use leave::{advanced, stopped};
 pub use left::{Left, awaited, given_up, left};
 pub use recovery::{

@@ -76,6 +76,7 @@ pub struct AgentTask<P> {
     agent: Agent,
     events: UnboundedSender<ControlEvent>,
     report: ReportChannels,
+    stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
 }
 
 impl<P: ControlPlane> AgentTask<P> {
@@ -89,7 +90,8 @@ impl<P: ControlPlane> AgentTask<P> {
     ) -> Self {
         let name = me.name.as_str().into();
         let ttl = config.lease.ttl;
-        Self { plane, name, ttl, agent: Agent::new(me, config), events, report }
+        let stalled_joins = watch::channel(Vec::new()).1;
+        Self { plane, name, ttl, agent: Agent::new(me, config), events, report, stalled_joins }
     }
 
     /// Describes the store of the server, if other servers may rely on it.
@@ -103,6 +105,13 @@ impl<P: ControlPlane> AgentTask<P> {
     #[must_use]
     pub fn with_journal(mut self, journal: JournalFacts) -> Self {
         self.agent.know_journal(journal);
+        self
+    }
+
+    /// Adds the channel on which the server names the joins that are to start again: [`Agent::set_stalled_joins`].
+    #[must_use]
+    pub fn with_stalled_joins(mut self, stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>) -> Self {
+        self.stalled_joins = stalled_joins;
         self
     }
 
@@ -120,6 +129,7 @@ impl<P: ControlPlane> AgentTask<P> {
         let mut input = Input::Look;
         loop {
             let now = PlaneClock::now();
+            self.agent.set_stalled_joins(&self.stalled_joins.borrow());
             for effect in self.agent.step(now, &self.report.latest(), input) {
                 match effect {
                     // A server that has closed the channel is stopping, and will stop its agent shortly.

@@ -5,12 +5,12 @@ use std::{collections::BTreeMap, rc::Rc, sync::Arc, thread::JoinHandle};
 use star_control::{AgentConfig, AgentError, AgentTask, ControlEvent, Plane, ReportChannels, ServerRecord, Standing};
 use star_core::{
     Epoch, ServerId, StarId,
-    protocol::{Hosted, Protocol},
+    protocol::{Hosted, Protocol, StalledJoin},
     server::{Handle, Server},
 };
 use star_objstore::MappedStore;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tracing::{Instrument, error, info, info_span};
+use tracing::{Instrument, error, info, info_span, warn};
 
 use crate::{
     Companions, HostOptions,
@@ -31,6 +31,7 @@ pub(crate) struct Run {
 struct Agency {
     events: mpsc::UnboundedSender<ControlEvent>,
     word: ReportChannels,
+    stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
     stops: oneshot::Receiver<()>,
 }
 
@@ -52,9 +53,11 @@ impl Run {
         let settled = (!store.is_temporary).then_some(settled);
         let (offer, offers) = watch::channel(protocol.offers());
         let word = ReportChannels { ready, cut, disk_trouble, settled, leave: self.stops.clone(), offers };
-        let agent = self.start_agent(handle.clone(), Agency { events, word, stops: agent_stops });
+        let (report_stalled, stalled_joins) = watch::channel(Vec::new());
+        let agent = self.start_agent(handle.clone(), Agency { events, word, stalled_joins, stops: agent_stops });
         server.report_cut(report);
         let mut slow = Vec::new();
+        let mut stalled = Vec::new();
         let (report_failure, stops_server) = (self.report_failure.clone(), handle.clone());
         server.observe(Box::new(move |protocol| {
             if let Some(why) = protocol.failure().filter(|_| report_failure.borrow().is_none()) {
@@ -65,6 +68,12 @@ impl Run {
             tell_of_slow_links(&mut slow, protocol.slow_links());
             let ready = protocol.may_advance();
             advance.send_if_modified(|known| std::mem::replace(known, ready) != *known);
+            let joins = protocol.stalled_joins();
+            if joins != stalled {
+                log_stalled_joins(&stalled, &joins);
+                report_stalled.send_replace(StalledJoin::restarts(&joins));
+                stalled = joins;
+            }
             let trouble = protocol.disk_trouble();
             report_disk.send_if_modified(|known| std::mem::replace(known, trouble) != *known);
             let offers = protocol.offers();
@@ -128,7 +137,7 @@ impl Run {
         handle: Handle<P>,
         agency: Agency,
     ) -> std::io::Result<JoinHandle<()>> {
-        let Agency { events, word, mut stops } = agency;
+        let Agency { events, word, stalled_joins, mut stops } = agency;
         let (options, mut leave) = (&self.options, word.leave.clone());
         let security = Arc::clone(&options.company.security);
         let me = ServerRecord {
@@ -149,8 +158,9 @@ impl Run {
             ..ServerRecord::default()
         };
         let config = AgentConfig { cluster: options.cluster.clone(), plan: options.plan.clone(), lease: options.lease };
-        let mut agent =
-            AgentTask::new(options.plane.client.clone(), me, config, events, word).with_store(options.store);
+        let mut agent = AgentTask::new(options.plane.client.clone(), me, config, events, word)
+            .with_store(options.store)
+            .with_stalled_joins(stalled_joins);
         if let Some(journal) = options.journal.clone() {
             agent = agent.with_journal(journal);
         }
@@ -232,6 +242,17 @@ fn tell_of_slow_links(known: &mut Vec<ServerId>, now: Vec<ServerId>) {
         info!(%server, "the link from this server is in use again");
     }
     *known = now;
+}
+
+/// Logs each new cause and each restart once.
+fn log_stalled_joins(before: &[StalledJoin], joins: &[StalledJoin]) {
+    for StalledJoin { star, cause, restart, .. } in joins.iter().filter(|join| !before.contains(join)) {
+        if restart.is_some() {
+            warn!(%star, cause, "restarting a join that makes no progress");
+        } else if !before.iter().any(|known| known.star == *star && known.cause == *cause) {
+            warn!(%star, cause, "a join makes no progress");
+        }
+    }
 }
 
 /// Stops the server when the agent's thread ends, however it ends: nobody else would.

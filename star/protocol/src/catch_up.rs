@@ -13,6 +13,7 @@ mod apply;
 mod large_parts;
 mod requests;
 mod source;
+pub(crate) mod stall;
 mod times;
 mod write_limit;
 

@@ -61,6 +61,8 @@ pub struct NodeConfig {
     pub assembly_bytes_max: usize,
     /// How long nothing must have moved before a server says again what may have been lost.
     pub repair_after: Duration,
+    /// How long a join may make no progress before it starts again. The status reports it after a third of that.
+    pub join_timeout: Duration,
     /// How long a hold keeps chunks unless it is renewed.
     pub hold_ttl: Duration,
     /// How long chunks without references stay for readers, unless space is short.
@@ -106,6 +108,7 @@ impl NodeConfig {
             catch_up_bytes_max: 64 << 20,
             assembly_bytes_max: usize::MAX,
             repair_after: Duration::from_millis(100),
+            join_timeout: Duration::from_secs(30),
             hold_ttl: Duration::from_secs(45),
             garbage_delay: Duration::from_secs(10),
             is_durable: false,

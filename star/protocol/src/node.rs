@@ -10,7 +10,7 @@ use star_core::{
     key::Key,
     message::{Condition, ObjectRequest, RequestBody, ResponseBody},
     note::cluster_mark,
-    protocol::{Effects, Hosted, Input, Load, Protocol, Token},
+    protocol::{Effects, Hosted, Input, Load, Protocol, StalledJoin, Token},
     replication::{
         gather::Gathers,
         lists::List,
@@ -435,6 +435,10 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
         // A member without memory for a stamped write blocks its star as a full disk does, and leaves in the same way.
         let stalled = || self.replicas.iter().filter_map(|replica| replica.stalled_since(self.shared.now)).min();
         self.store.disk_trouble().filter(|since| !retries(*since)).or_else(stalled)
+    }
+
+    fn stalled_joins(&self) -> Vec<StalledJoin> {
+        self.timed_stalled_joins().into_iter().map(|(join, _)| join).collect()
     }
 
     fn failure(&self) -> Option<String> {

@@ -17,7 +17,7 @@ use star_core::{
 };
 
 use super::{
-    catch_up::{Question, Transfer, WriteLimits},
+    catch_up::{Question, Transfer, WriteLimits, stall::JoinProgress},
     config::Bug,
     context::{Context, Shared},
     disk_space::Skipped,
@@ -121,6 +121,7 @@ pub struct Replica {
     pub(crate) base: Seq,
     pub(crate) catch_up: CatchUp,
     pub(crate) transfer: Transfer,
+    pub(crate) join: JoinProgress,
     pub(crate) write_limits: WriteLimits,
     /// Something that this server said it had kept was not there: it offers nothing any more.
     pub(crate) offers_nothing: bool,
@@ -232,6 +233,7 @@ impl Replica {
             base: Seq(0),
             catch_up: CatchUp::default(),
             transfer: Transfer::default(),
+            join: JoinProgress::default(),
             write_limits: WriteLimits::default(),
             offers_nothing: false,
             skipped: Skipped::Nothing,
@@ -412,6 +414,7 @@ impl Replica {
         self.repair(cx);
         self.ask_reads_again(cx);
         self.tend_catch_up(cx);
+        self.watch_join(cx);
         self.repair_log(cx);
         self.update_attachment(cx);
         self.expire_value_repairs(cx);

@@ -1,14 +1,17 @@
 //! What a server says of itself, for people and scripts.
 
+use std::time::Duration;
+
 use serde::Serialize;
 pub use star_core::status::Counters;
 use star_core::{
     ids::ServerId,
+    protocol::StalledJoin,
     status::{self, ServerStatus, StarStatus},
     store::Store,
 };
 
-use super::node::StarNode;
+use super::{catch_up::stall, node::StarNode};
 
 /// What a server knows of its control plane, for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -73,6 +76,28 @@ impl<S: Store> StarNode<S> {
         self.shared.slow.to(self.config.me).collect()
     }
 
+    /// Returns the stalled joins, each with its time without progress.
+    pub(crate) fn timed_stalled_joins(&self) -> Vec<(StalledJoin, Duration)> {
+        let cluster = self.shared.cluster.as_deref();
+        self.replicas
+            .iter()
+            .filter_map(|replica| replica.stalled_join(self.shared.now, &self.config, cluster))
+            .collect()
+    }
+
+    /// Returns the status of the control plane. Its note also has the protocol's warnings, so that clients of every release show them.
+    fn plane_status(&self) -> Option<status::PlaneStatus> {
+        let mut plane = status::PlaneStatus::from(self.plane.as_ref()?);
+        let mut notes: Vec<String> = plane.note.into_iter().collect();
+        notes.extend(stall::describe(&self.timed_stalled_joins()));
+        // The members of an embedded control plane compare their clocks themselves.
+        if plane.backend == "redis" {
+            notes.extend(self.shared.wall_clock.skew_warning(self.shared.now));
+        }
+        plane.note = (!notes.is_empty()).then(|| notes.join("; "));
+        Some(plane)
+    }
+
     /// This server's status.
     pub(crate) fn status(&self) -> ServerStatus {
         let star = |replica: &super::replica::Replica| StarStatus {
@@ -107,7 +132,7 @@ impl<S: Store> StarNode<S> {
             counters,
             stars: self.replicas.iter().map(star).collect(),
             slow_links_from: self.slow_links(),
-            plane: self.plane.as_ref().map(Into::into),
+            plane: self.plane_status(),
             cluster: self.shared.cluster.as_deref().cloned(),
         }
     }

@@ -127,7 +127,9 @@ impl<S: Subject> World<S> {
 
     pub(super) fn step_agent(&mut self, id: ServerId, input: Input) -> Result<(), String> {
         let (now, life, word) = (self.server_clock(id), self.server(id).life, self.word(id));
-        let began = self.server(id).steward.began;
+        let server = self.server(id);
+        let began = server.steward.began;
+        server.steward.agent.set_stalled_joins(&server.node.as_ref().map(S::stalled_joins).unwrap_or_default());
         for effect in self.server(id).steward.agent.step(now, &word, input) {
             if self.server(id).life != life {
                 return Ok(()); // It has ended by the one before.

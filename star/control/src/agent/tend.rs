@@ -18,8 +18,8 @@ use super::{
 use crate::{
     lease::LeaseConfig,
     plan::{
-        advanced, can_do_without, clear_last_holders, given_up, plan, record_offers, reported, restore_dropped_fields,
-        withdraw_claims,
+        advanced, can_do_without, clear_last_holders, given_up, plan, record_offers, reported, restarted_joins,
+        restore_dropped_fields, withdraw_claims,
     },
     plane::{CasOutcome, Lease, Revision},
     reach::ReachKeeper,
@@ -33,6 +33,8 @@ pub(super) struct Tending {
     blocked: BlockedStars,
     expired: ExpiredPeers,
     calm: Option<Calm>,
+    /// The stars whose join is to start again, in their epochs.
+    stalled_joins: Vec<(StarId, Epoch)>,
     /// Until when others are given time to come back.
     pub(super) grace_until: Time,
     /// From when on a lease is of a server that lives: before, it may be of one that had just ended when this one came.
@@ -58,6 +60,7 @@ impl Tending {
             blocked: BlockedStars::default(),
             expired: ExpiredPeers::default(),
             calm: None,
+            stalled_joins: Vec::new(),
             grace_until: Time::ZERO,
             knows_others_at: NEVER,
             lives: BTreeMap::new(),
@@ -90,6 +93,7 @@ impl Tending {
                 && revision == calm.revision
                 && report.ready == calm.ready
                 && report.cut.is_empty()
+                && self.stalled_joins.is_empty()
                 && report.disk_trouble.is_none()
                 && report.offers.as_ref().is_none_or(Vec::is_empty)
                 && self.reach.is_calm()
@@ -98,6 +102,11 @@ impl Tending {
 }
 
 impl Agent {
+    /// Sets the stars whose join has stalled and is to start again, in their epochs.
+    pub fn set_stalled_joins(&mut self, stalled: &[(StarId, Epoch)]) {
+        stalled.clone_into(&mut self.tending.stalled_joins);
+    }
+
     /// Looks at the views again and again: soon, or as long as all is well when the first lease could be over. So servers
     /// with nothing to do do not ask the plane ten times as often.
     pub(super) fn tend_views(&mut self, now: Time, report: &ServerReport) {
@@ -156,7 +165,7 @@ impl Agent {
         let may_withdraw = has_journal && now >= self.tending.knows_others_at;
         let newcomers = self.tending.newcomers(now, &state, self.config.lease.ttl);
         let steps = self.ready_stars(now, report);
-        let Tending { reach, blocked, grace_until, .. } = &mut self.tending;
+        let Tending { reach, blocked, grace_until, stalled_joins, .. } = &mut self.tending;
         if blocked.update(now, self.config.lease.ttl, &state, &alive) {
             self.knowledge.tell(ControlEvent::Awaited(blocked.message.clone()));
         }
@@ -173,6 +182,7 @@ impl Agent {
             .or_else(|| record_offers(&state, me, report.offers.as_deref()?))
             .or_else(|| advanced(&state, me, steps, &alive))
             .or_else(|| reported(&state, me, &unreachable))
+            .or_else(|| restarted_joins(&state, me, stalled_joins, &alive))
             .or_else(|| may_withdraw.then(|| withdraw_claims(&state, me, &alive)).flatten())
             .or_else(|| {
                 let gives_up = self.store.lose_objects && blocked.has_timed_out(now, &self.config.lease);

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use star_core::ids::ServerId;
+use star_core::ids::{Epoch, ServerId, StarId};
 
 use super::{
-    leaderships,
+    ask_to_leave, chronicled, leaderships,
     leave::stops,
     machines,
     moves::{is_moving, may_move},
@@ -70,6 +70,32 @@ pub(super) fn add_learners(
     }
 }
 
+/// Returns the state in which the stalled joins of `me` start again; `None` if nothing changes. `stalled` names their epochs.
+///
+/// A learner gets a new epoch, in which every member starts its part again. A joining member blocks writes, so it leaves, and returns as
+/// a learner. Both keep their data. A star with a failed member stays as it is, because the planner changes its view anyway, or must wait.
+pub(crate) fn restarted_joins(
+    state: &ClusterState,
+    me: ServerId,
+    stalled: &[(StarId, Epoch)],
+    alive: &BTreeSet<ServerId>,
+) -> Option<ClusterState> {
+    let mut next = None;
+    for (star, epoch) in stalled {
+        let star = usize::from(star.0);
+        let Some(view) = state.stars.get(star).filter(|view| view.epoch == *epoch) else { continue };
+        if view.serving().next().is_none() || !view.members.iter().all(|id| alive.contains(id)) {
+            continue;
+        }
+        if view.learners.contains(&me) {
+            next.get_or_insert_with(|| state.clone()).stars[star].epoch = epoch.next();
+        } else if view.joining.contains(&me) && !view.leaving.contains(&me) {
+            ask_to_leave(next.get_or_insert_with(|| state.clone()), star, &BTreeSet::from([me]), &leaderships(state));
+        }
+    }
+    next.map(|next| chronicled(state, next))
+}
+
 /// Lets a server that leads few stars lead one of a server that leads at least two more; one move at a time, and only
 /// while nobody is on the way into a view. Stars that wait for their members go on as they are.
 pub(super) fn spread_leaders(state: &mut ClusterState, alive: &BTreeSet<ServerId>) {
@@ -95,8 +121,6 @@ pub(super) fn spread_leaders(state: &mut ClusterState, alive: &BTreeSet<ServerId
 
 #[cfg(test)]
 mod tests {
-    use star_core::ids::{Epoch, StarId};
-
     use super::*;
     use crate::{
         plan::{PlanConfig, advanced, plan, tests::cluster},
@@ -146,6 +170,22 @@ mod tests {
         assert_eq!(serving.stars[0].serving().count(), 3);
         assert_eq!(serving.stars[0].epoch, Epoch(8));
         assert_eq!(advanced(&serving, ServerId(2), &[(StarId(0), Epoch(8))], &alive(5)), None);
+    }
+
+    #[test]
+    fn a_stalled_join_starts_again_only_in_its_epoch_and_while_all_members_run() {
+        let me = ServerId(2);
+        let learns = View { learners: vec![me], ..view(0, &[0, 1], 0) };
+        let joins = View { joining: vec![me], ..view(1, &[0, 1, 2], 0) };
+        let start = state(vec![learns.clone(), joins.clone(), view(2, &[0, 1, 2], 0)]);
+        let stalled = |epoch| [0, 1, 2].map(|star| (StarId(star), Epoch(epoch)));
+        let next = restarted_joins(&start, me, &stalled(5), &alive(3)).expect("a change");
+        let without_past = |star: usize| View { past: Vec::new(), ..next.stars[star].clone() };
+        assert_eq!(without_past(0), View { epoch: Epoch(6), ..learns });
+        assert_eq!(without_past(1), View { epoch: Epoch(6), leaving: vec![me], ..joins });
+        assert_eq!(next.stars[2], start.stars[2], "it serves there");
+        assert_eq!(restarted_joins(&start, me, &stalled(4), &alive(3)), None);
+        assert_eq!(restarted_joins(&start, me, &stalled(5), &BTreeSet::from([ServerId(0), me])), None);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use star_core::{
 
 use super::{
     large_parts::{Ask, LargePart, allowed_bytes},
+    stall::Response,
     write_limit::WriteBudget,
 };
 use crate::{
@@ -50,6 +51,11 @@ impl Transfer {
         if !is_learner {
             self.budget = WriteBudget::default();
         }
+    }
+
+    /// Returns whether the next part waits for its turn in the queue of large parts.
+    pub(super) fn is_queued(&self) -> bool {
+        self.large_part.is_some_and(|part| part.requested_at.is_none())
     }
 }
 
@@ -105,7 +111,7 @@ impl Replica {
     }
 
     /// Whether the scan must wait for the rate limit. A joining member has no limit, because writes wait for it.
-    fn is_ahead_of_pace<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+    pub(super) fn is_ahead_of_pace<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
         self.is_scanning() && !self.catch_up.is_behind && cx.shared.copy_pace.must_wait(cx.now)
     }
 
@@ -167,10 +173,11 @@ impl Replica {
     }
 
     /// Whom to ask: when the leader waits for this server, the leader; else a member that has less to do, another one
-    /// from time to time, in case one does not answer.
+    /// from time to time, in case one does not answer. After a stall the leader takes its turn too.
     fn source(&self, me: ServerId) -> Option<ServerId> {
         let leader = self.view.leader;
-        let others: Vec<ServerId> = self.view.serving().filter(|one| *one != me && *one != leader).collect();
+        let is_source = |id: &ServerId| *id != me && (*id != leader || self.join.has_stalled);
+        let others: Vec<ServerId> = self.view.serving().filter(is_source).collect();
         if self.catch_up.is_behind || self.transfer.asks_leader || others.is_empty() {
             return (leader != me).then_some(leader);
         }
@@ -216,6 +223,7 @@ impl Replica {
         if self.transfer.large_part.take().is_some() {
             cx.shared.large_parts.leave(self.star);
         }
+        self.join.response = Response::Useless;
         let committed = changes.committed;
         if self.has_recorded_beyond(committed) && !cx.config.has_bug(Bug::OlderSourceTaken) {
             return; // The source has yet to apply what clients may know from here. It is asked again.
@@ -230,7 +238,11 @@ impl Replica {
         self.record_source_early(cx, committed);
         let is_complete = cx.config.has_bug(Bug::EarlyPromotion) || self.catch_up.is_complete(&next, committed);
         let has_moved = !is_complete && self.catch_up.advance(next);
+        if has_moved && !self.catch_up.is_exact() {
+            self.join.count_part();
+        }
         if is_complete {
+            self.join.response = Response::Missing;
             self.now_exact(cx, committed);
         }
         let is_caught_up = self.writes_behind() == 0;
@@ -340,7 +352,10 @@ impl Replica {
         values: &Bytes,
     ) -> Option<()> {
         let is_taken = self.take_part(cx, changes, values);
-        cx.shared.counters.no_space += u64::from(!is_taken);
+        if !is_taken {
+            cx.shared.counters.no_space += 1;
+            self.join.response = Response::TooLarge;
+        }
         is_taken.then_some(())
     }
 }

@@ -23,6 +23,9 @@ const SEND_EVERY: Duration = Duration::from_secs(1);
 /// How long such a report counts.
 const VALID_FOR: Duration = Duration::from_secs(5);
 
+/// The largest difference from the other servers' clocks that is not reported, in milliseconds.
+const SKEW_MAX_MS: u64 = 5000;
+
 /// A wall-clock time in milliseconds since 1970, and this server's monotonic time when it was read or received.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reading {
@@ -67,6 +70,22 @@ impl WallClock {
     /// Returns whether this server knows its own clock and those of all `peers`.
     pub(super) fn knows_all(&self, peers: &[ServerId]) -> bool {
         self.own.is_some() && peers.iter().all(|peer| self.peers.contains_key(peer))
+    }
+
+    /// Returns a warning if this server's clock is far from those of more than half of the peers that have reported lately.
+    pub(crate) fn skew_warning(&self, now: Time) -> Option<String> {
+        let own_ms = self.own?.at(now);
+        let valid = self.peers.values().filter(|report| now.since(report.taken_at) < VALID_FOR);
+        let mut ahead_ms: Vec<i64> = valid.filter_map(|report| own_ms.checked_signed_diff(report.at(now))).collect();
+        ahead_ms.sort_unstable_by_key(|ahead_ms| ahead_ms.unsigned_abs());
+        let median = *ahead_ms.get(ahead_ms.len().checked_sub(1)? / 2)?;
+        let direction = if median > 0 { "ahead of" } else { "behind" };
+        let seconds = (median.unsigned_abs() + 500) / 1000;
+        (median.unsigned_abs() > SKEW_MAX_MS).then(|| {
+            format!(
+                "its clock is {seconds} s {direction} those of the other servers: synchronize the clocks, as with NTP"
+            )
+        })
     }
 
     /// Returns the times of this server and of those `peers` that have reported lately, the latest first.
@@ -124,5 +143,25 @@ impl<S: Store> StarNode<S> {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_server_whose_clock_differs_from_most_reports_it() {
+        let warning = |own_s: u64, peers_s: &[u64], now| {
+            let own = Some(Reading { unix_ms: own_s * 1000, taken_at: Time::ZERO });
+            let mut clock = WallClock { own, ..WallClock::default() };
+            (0..).zip(peers_s).for_each(|(id, peer_s)| clock.record(Time::ZERO, ServerId(id), peer_s * 1000));
+            clock.skew_warning(now).unwrap_or_default()
+        };
+        assert!(warning(160, &[100, 100], Time::ZERO).contains("60 s ahead of"));
+        assert!(warning(100, &[160], Time::ZERO).contains("60 s behind"));
+        assert_eq!(warning(100, &[160, 101], Time::ZERO), "");
+        assert_eq!(warning(160, &[100, 100], Time::ZERO + VALID_FOR), "");
+        assert_eq!(warning(160, &[], Time::ZERO), "");
     }
 }

@@ -251,11 +251,15 @@ async fn drain(
             output::note(format!("server {name} is {role}"));
         }
         if !global.json && Clock.now().since(shown) >= SHOW_EVERY {
-            show_arrivals(config, &state).await;
+            let cluster = cluster_status(config, &state).await;
+            cluster.arriving.iter().for_each(|one| output::note(one.to_string()));
             shown = Clock.now();
         }
         if Clock.now() >= ends {
-            let why = format!("server {name} is still {role} after {}", humantime::format_duration(timeout));
+            let mut why = format!("server {name} is still {role} after {}", humantime::format_duration(timeout));
+            if let Some(problem) = cluster_status(config, &state).await.assess().problems.first() {
+                why = format!("{why}: {problem}");
+            }
             return Err(
                 CliError::new(why).hint("the drain continues in the background; `star server list` shows its progress")
             );
@@ -281,12 +285,11 @@ async fn drain_progress(
     Ok((state, left, vote))
 }
 
-/// Says how far those are that take the place of others.
-async fn show_arrivals(config: &Config, state: &ClusterState) {
+/// Asks all servers for their status, which has the progress of those that replace a drained one.
+async fn cluster_status(config: &Config, state: &ClusterState) -> status::ClusterStatus {
     let there = state.servers.iter().filter(|one| one.standing != Standing::Removed);
     let servers: Vec<_> = there.map(|one| (one.name.clone(), one.addr.clone())).collect();
-    let cluster = status::gather_with(&servers, SHOW_EVERY, &config.admin_credentials()).await;
-    cluster.arriving.iter().for_each(|one| output::note(one.to_string()));
+    status::gather_with(&servers, SHOW_EVERY, &config.admin_credentials()).await
 }
 
 /// Changes the cluster's document; tries again where somebody else was faster. Returns the server's number.
