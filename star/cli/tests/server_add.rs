@@ -72,6 +72,20 @@ fn a_refused_server_leaves_no_file() {
 }
 
 #[test]
+fn the_configuration_of_another_cluster_with_data_is_not_rewritten() {
+    let place = Place::new(1);
+    let (_running, peer) = cluster(&place);
+    let machine = TempDir::new().expect("a directory");
+    let file = machine.path().join("config.toml");
+    let config = "[cluster]\nname = \"other\"\n[journal]\ndirectory = \"journals\"\n";
+    fs::write(&file, config).expect("a file");
+    fs::create_dir_all(machine.path().join("journals/other/a")).expect("a directory");
+    let run = Run::of(&add(&machine, &peer, &["x", &free_addr(), "--no-start"]).output().expect("the program runs"));
+    assert!(run.code == Some(2) && run.stderr.contains("is for the cluster other, which has data"), "{run:?}");
+    assert_eq!(fs::read_to_string(&file).expect("the file"), config);
+}
+
+#[test]
 fn commands_reach_the_cluster_past_machines_that_do_not_respond() {
     let place = Place::new(1);
     let (_running, peer) = cluster(&place);

@@ -2,6 +2,7 @@
 
 use std::{
     net::{SocketAddr, ToSocketAddrs, UdpSocket},
+    path::Path,
     time::Duration,
 };
 
@@ -63,6 +64,9 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
     let addr = if (file.is_none() || is_unedited || args.no_start) && !global.connect.is_empty() {
         let addr = args.addr.clone().map_or_else(|| default_addr(&global.connect), Ok)?;
         let cluster = description.insert(runtime.block_on(wait_for_description(&global.connect, &config))?);
+        if let Some(file) = file.as_ref().filter(|_| args.no_start && config.cluster.name != cluster.cluster) {
+            check_no_other_cluster(&config, file, &cluster.cluster)?;
+        }
         config.cluster.name.clone_from(&cluster.cluster);
         config.cluster.servers = cluster.servers.iter().map(|(name, addr)| ServerInfo::new(name, addr)).collect();
         // The description may still list a removed server at this address.
@@ -135,6 +139,19 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
 /// Returns whether a configuration lists only the package's server on loopback, and is not that of the cluster at `connect`.
 fn is_as_packaged(config: &Config, connect: &[String]) -> bool {
     matches!(&config.cluster.servers[..], [only] if only.addr == "127.0.0.1:7000" && !connect.contains(&only.addr))
+}
+
+/// Refuses to rewrite the configuration of another cluster that has data on this machine. Its servers would not find that data again.
+fn check_no_other_cluster(config: &Config, file: &Path, joined: &str) -> Result<(), CliError> {
+    let other = &config.cluster.name;
+    let data = [config.journal_directory(), config.control_directory()].map(|directory| directory.join(other));
+    let Some(data) = data.iter().find(|directory| directory.exists()) else { return Ok(()) };
+    let why = format!(
+        "{} is for the cluster {other}, which has data in {}, and not for {joined}",
+        file.display(),
+        data.display()
+    );
+    Err(CliError::usage(why).hint("name another file with --config, or move that data away if it is no longer needed"))
 }
 
 /// Returns the new server's address on a machine that has a configuration.
