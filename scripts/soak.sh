@@ -37,7 +37,7 @@ simulate() {
 
 # chaos SECONDS OPTION...
 chaos() {
-    scripts/need.sh redis-server && "$cargo" build --quiet --release || return
+    scripts/need.sh redis-server ip dpipe wirefilter && "$cargo" build --quiet --release || return
     "$target/release/star" chaos --seconds "$(($1 * scale))" "${@:2}"
 }
 
@@ -60,8 +60,12 @@ network_tests() {
     "$cargo" build --quiet --release && scripts/python.sh test "$target/release/star" -m soak -k "$1" --capture=no
 }
 
+alert_tests() {
+    scripts/need.sh redis-server && scripts/prometheus.sh "$target/prometheus" && network_tests test_alerts
+}
+
 simulate_control_plane() {
-    SEEDS="1000..$((1000 + 300 * scale))" "$cargo" test --quiet --workspace --test integration simulation::random
+    SEEDS="1000..$((1000 + 300 * scale))" "$cargo" test --quiet --workspace --test integration -- simulation::random simulation::members
 }
 
 # One line for each step: its name, and its command.
@@ -79,6 +83,8 @@ sim/loss/soon simulate 400 --mode loss --soon --objects
 sim/kills/soon simulate 700 --mode kills --soon --objects
 sim/churn/busy simulate 400 --mode churn --busy --objects
 sim/churn/late simulate 400 --mode churn --late --objects
+sim/churn/joins simulate 400 --mode churn --restart-joins --objects
+sim/kills/joins simulate 400 --mode kills --restart-joins
 sim/churn/backups simulate 400 --mode churn --backups --no-damage
 sim/kills/holes simulate 400 --mode kills --holes
 sim/kills/disaster simulate 400 --mode kills --disaster
@@ -105,6 +111,8 @@ s3/model s3_tests -k agrees_with_the_model
 s3/planted s3_tests -k a_planted_bug_is_found
 s3/versions s3_tests -m soak -k behind_many_versions
 s3/memory s3_memory_tests
+network/chaos chaos 300 --servers 3 --round-trips 20,110,250 --tls
+network/alerts alert_tests
 network/restarts network_tests rolling_restarts
 network/overload network_tests beside_busy_processes
 network/resize network_tests growing_and_shrinking

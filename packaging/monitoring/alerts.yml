@@ -42,6 +42,14 @@ groups:
           summary: Server {{ $labels.server }} of {{ $labels.cluster }} runs, but serves no star and copies none
           description: Check its links to the other servers, and its disk. `star status` names the cause.
 
+      - alert: StarLinkDown
+        expr: max by (cluster) (star_cluster_servers_with_broken_links) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: Some servers of {{ $labels.cluster }} run, but cannot reach each other
+          description: Check DNS and the firewall. `star status` names the servers.
+
       # A server that is down has an alert of its own.
       - alert: StarVoterFailed
         expr: >-
@@ -53,9 +61,9 @@ groups:
           summary: A voter of the control plane of {{ $labels.cluster }} does not work, although its server runs
           description: Check the disk of its [control] directory. `star status` names the server.
 
-      # Each start ends the delay of the other alerts. The CPU time of a process falls only when it restarts.
+      # Each start ends the delay of the other alerts.
       - alert: StarProcessRestarts
-        expr: resets(process_cpu_seconds_total{job="star"}[15m]) > 3
+        expr: changes(process_start_time_seconds{job="star"}[15m]) > 4
         for: 1m
         labels: { severity: warning }
         annotations:

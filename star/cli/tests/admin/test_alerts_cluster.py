@@ -19,10 +19,11 @@ def test_a_link_is_cut(star: Deployment, ends: str) -> None:
     prometheus = Prometheus(star)
     star.start("abc")
     prometheus.await_healthy()
-    prometheus.await_silent("StarServerWithoutStars", "StarDegraded")
+    prometheus.await_silent("StarLinkDown", "StarServerWithoutStars", "StarDegraded")
     star.run("fault", "fail-link", "--at", "a", "b")
     if ends == "both ends":
         star.run("fault", "fail-link", "--at", "b", "a")
+    prometheus.await_firing("StarLinkDown")
     # Either a or b leaves the stars.
     prometheus.await_firing("StarServerWithoutStars")
     prometheus.await_firing("StarDegraded")

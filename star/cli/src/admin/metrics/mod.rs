@@ -3,11 +3,17 @@
 mod exposition;
 mod server;
 
-use std::{collections::BTreeSet, fs};
+use std::{collections::BTreeSet, fs, sync::LazyLock};
 
 use futures_util::future::join_all;
 use rustix::time::{ClockId, clock_gettime};
-use star_core::{config::Config, health::Level, memory::MemoryUsage, metrics::RequestMetrics, view::Standing};
+use star_core::{
+    config::Config,
+    health::{Level, ProblemKind},
+    memory::MemoryUsage,
+    metrics::RequestMetrics,
+    view::Standing,
+};
 
 use self::exposition::Exposition;
 use super::{
@@ -15,6 +21,9 @@ use super::{
     http::{self, Response},
 };
 use crate::status::{self, ClusterStatus};
+
+/// The unit of times in `/proc`, which Linux fixes.
+const TICKS_PER_SECOND: f64 = 100.0;
 
 pub(super) async fn respond(state: &State) -> Response {
     let Options { config, own_servers, s3_metrics, .. } = &state.options;
@@ -62,6 +71,9 @@ fn add_process(out: &mut Exposition) {
     out.add_with("star_build_info", "The program's version.", &[("version", star_core::VERSION)], 1);
     let cpu = clock_gettime(ClockId::ProcessCPUTime);
     out.add("process_cpu_seconds_total", "User and system CPU time.", cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9);
+    if let Some(started) = start_time_seconds() {
+        out.add("process_start_time_seconds", "When the process started, in seconds since 1970.", started);
+    }
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let resident = |line: &str| line.strip_prefix("VmRSS:")?.strip_suffix("kB")?.trim().parse::<u64>().ok();
     if let Some(kib) = status.lines().find_map(resident) {
@@ -75,6 +87,19 @@ fn add_process(out: &mut Exposition) {
         out.add_with("star_memory_used_bytes", "The memory that a consumer takes.", &labels, share.used_bytes);
         out.add_with("star_memory_share_bytes", "A consumer's share of the budget.", &labels, share.share_bytes);
     }
+}
+
+/// Returns when this process started. It is read once, because the kernel's boot time moves when the clock is set.
+fn start_time_seconds() -> Option<f64> {
+    static STARTED: LazyLock<Option<f64>> = LazyLock::new(|| {
+        let system = fs::read_to_string("/proc/stat").ok()?;
+        let booted: f64 = system.lines().find_map(|line| line.strip_prefix("btime "))?.parse().ok()?;
+        // Field 22. The second is the program's name in parentheses, which may contain spaces.
+        let process = fs::read_to_string("/proc/self/stat").ok()?;
+        let ticks: f64 = process.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()?;
+        Some(booted + ticks / TICKS_PER_SECOND)
+    });
+    *STARTED
 }
 
 fn add_requests(out: &mut Exposition, prefix: &str, metrics: &RequestMetrics) {
@@ -103,6 +128,8 @@ fn add_cluster(out: &mut Exposition, cluster: &ClusterStatus, config: &Config) {
         let help = "1 for the level that star status reports.";
         out.add_with("star_cluster_health", help, &[("level", name)], u8::from(health.level == level));
     }
+    let links = health.problems.iter().filter(|problem| problem.kind == ProblemKind::Link).count();
+    out.add("star_cluster_servers_with_broken_links", "Servers that cannot reach another running server.", links);
     let state = status::newest(&cluster.servers);
     // A drained server may be down.
     let is_active =
