@@ -62,7 +62,12 @@ fn failed_probe(probe: &Probe<'_>) -> Option<Problem> {
         let action = "wait until DNS is current, or correct its entry";
         return Some(Problem::new(ProblemKind::Address, &[name], format!("{name} is not reached, as {how}"), action));
     }
-    let cause = format!("{name} runs, but its keys do not match ({})", probe.refusal?);
+    let refusal = probe.refusal?;
+    if !["key", "certificate", "TLS"].iter().any(|word| refusal.contains(word)) {
+        let cause = format!("{name} gives no status ({refusal})");
+        return Some(Problem::new(ProblemKind::Silent, &[name], cause, "check its address and its log"));
+    }
+    let cause = format!("{name} runs, but its keys do not match ({refusal})");
     Some(Problem::new(ProblemKind::Keys, &[name], cause, "give it and this machine the current key folder"))
 }
 

@@ -131,6 +131,12 @@ impl Problem {
         let servers = servers.iter().map(ToString::to_string).collect();
         Self { kind, servers, cause: cause.into(), action: action.as_ref().trim_end_matches('.').to_owned() }
     }
+
+    /// Returns the sort key of its urgency. The variants of [`ProblemKind`] are in that order, except those added after a release.
+    fn rank(&self) -> (ProblemKind, ProblemKind) {
+        let is_late = matches!(self.kind, ProblemKind::Keys | ProblemKind::Address);
+        (if is_late { ProblemKind::Blocked } else { self.kind }, self.kind)
+    }
 }
 
 impl fmt::Display for Problem {
@@ -180,7 +186,7 @@ pub fn assess(probes: &[Probe<'_>]) -> Assessment {
     let quorum = Quorum::of(&cluster);
     let mut problems = outages::find(&cluster, quorum.as_ref());
     faults::add(&cluster, quorum.as_ref(), &mut problems);
-    problems.sort_by(|one, other| (one.kind, &one.servers).cmp(&(other.kind, &other.servers)));
+    problems.sort_by(|one, other| (one.rank(), &one.servers).cmp(&(other.rank(), &other.servers)));
     let level = problems.first().map_or(Level::Ok, |problem| problem.kind.level());
     let tolerance = Tolerance::of(&cluster, quorum.as_ref());
     let serves = level != Level::Unavailable;

@@ -20,6 +20,7 @@ use crate::{
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_EVERY: Duration = Duration::from_millis(100);
 const FOLDER_POLL_EVERY: Duration = Duration::from_millis(250);
+const FOLDER_RETRY_AFTER: Duration = Duration::from_secs(2);
 const LOG_EVERY: Duration = Duration::from_secs(10);
 /// How long to wait for servers that are still joining, one of which may have this machine's mapped store.
 const JOIN_WAIT: Duration = Duration::from_secs(2);
@@ -90,6 +91,7 @@ async fn follow_later(global: &GlobalArgs, config: Config, keys: Keys, provision
             Ok(()) => return,
             Err(error) => warn!(error = error.message(), "cannot use the new key folder yet"),
         }
+        tokio::time::sleep(FOLDER_RETRY_AFTER).await;
     }
 }
 
