@@ -79,14 +79,19 @@ impl Answers for Service {
             Ok(Envelope::ForPlane(..) | Envelope::Client(Call::Apply(Command::Extend { .. }))) => {
                 refused("a client cannot send this request".into())
             }
-            Ok(Envelope::Client(request)) => match (self.client(request).await, self.id_for_calls()) {
-                (Reply::NotLeader { leader: Some(leader) }, Some(id))
-                    if !names_plane && self.options.members.iter().all(|founder| founder.addr != leader) =>
-                {
-                    self.forward(id, leader, call).await
+            Ok(Envelope::Client(request)) => {
+                // A gateway must confirm its keys even if it reaches only other servers than the leader.
+                let is_read = matches!(request, Call::Apply(Command::Get { .. }));
+                let is_unknown = |leader: &str| self.options.members.iter().all(|founder| founder.addr != leader);
+                match (self.client(request).await, self.id_for_calls()) {
+                    (Reply::NotLeader { leader: Some(leader) }, Some(id))
+                        if !names_plane && (is_read || is_unknown(&leader)) =>
+                    {
+                        self.forward(id, leader, call).await
+                    }
+                    (reply, _) => encoded(&reply),
                 }
-                (reply, _) => encoded(&reply),
-            },
+            }
             Ok(Envelope::Member(call)) => {
                 let told = election::respond(self, call).await;
                 if matches!(told, Told::Refused(_)) {

@@ -31,6 +31,7 @@ def test_servers_that_get_each_others_addresses_serve_once_dns_is_current(tmp_pa
         cluster.publish()
         for name in "abc":
             cluster.start(name)
+        wait_until(lambda: "leads to server" in cluster.status()["health"]["summary"])
         time.sleep(3)
         cluster.update_dns()
         cluster.wait_until_well()
@@ -39,6 +40,17 @@ def test_servers_that_get_each_others_addresses_serve_once_dns_is_current(tmp_pa
         cluster.dns["client"]["b"] = cluster.ips["c"]
         cluster.publish()
         assert f"its address {cluster.addr('b')} leads to server c" in cluster.status()["health"]["summary"]
+
+
+def test_a_gateway_serves_although_it_cannot_reach_the_leader_of_the_control_plane(tmp_path: Path) -> None:
+    with NamedCluster(tmp_path, 3000) as cluster:
+        cluster.succeed("keys", "init")
+        cluster.boot()
+        cluster.dns["client"][cluster.status()["plane"]["leader"]] = "127.0.0.99"
+        cluster.publish()
+        bucket = Bucket(cluster.gateway().client(), "data")
+        bucket.put("key", b"value")
+        assert bucket.read("key") == b"value"
 
 
 def test_writes_continue_while_one_server_resolves_a_name_to_another_server(tmp_path: Path) -> None:

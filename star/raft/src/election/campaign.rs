@@ -18,7 +18,7 @@ use tracing::warn;
 use super::position;
 use crate::{
     leadership::is_quorum,
-    rpc::{Ask, Told},
+    rpc::{Ask, OTHER_STORE, Told},
     serve::Service,
     types::{Membership, StoreId, Types, Vote},
 };
@@ -141,6 +141,9 @@ async fn collect(service: &Service, request: &VoteRequest<StoreId>, since: Time)
 fn describe_refusal(request: &VoteRequest<StoreId>, result: &Result<Told, CarryError>) -> String {
     match result {
         Ok(Told::Vote(response)) if response.last_log_id > request.last_log_id => "has a longer log".to_owned(),
+        Ok(Told::Refused(why)) if why == OTHER_STORE => {
+            "is not at its address: its DNS entry is stale, or it has lost its disk".to_owned()
+        }
         Ok(Told::Refused(why)) => format!("refuses ({why})"),
         Ok(_) => "follows another server".to_owned(),
         Err(error) => format!("does not respond ({error})"),

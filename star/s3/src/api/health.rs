@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::{
+    auth::Keys,
     error::{Code, Result},
     http::{Request, Response},
     store::Store,
@@ -28,7 +29,10 @@ impl Probe {
             .then_some(probe)
     }
 
-    pub(super) async fn respond(self, store: &Store) -> Result<Response> {
+    pub(super) async fn respond(self, store: &Store, keys: &Keys) -> Result<Response> {
+        if self == Self::Ready {
+            keys.check_usable()?;
+        }
         // A listing needs every star.
         if self == Self::Ready
             && !matches!(tokio::time::timeout(READY_WITHIN, store.client.list("/", None, 1)).await, Ok(Ok(_)))

@@ -59,7 +59,7 @@ pub(crate) async fn respond(worker: Rc<Worker>, request: hyper::Request<Incoming
             return Box::pin(cors::preflight(&worker.store, &request)).await;
         }
         if let Some(probe) = health::Probe::of(&request) {
-            return Box::pin(probe.respond(&worker.store)).await;
+            return Box::pin(probe.respond(&worker.store, &worker.shared.keys)).await;
         }
         operation = metrics::operation(&request);
         if request.header("origin").is_some() {

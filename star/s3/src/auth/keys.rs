@@ -61,6 +61,18 @@ struct State {
     confirmations: u64,
 }
 
+impl State {
+    fn check_current(&self) -> Result<()> {
+        let is_current = self.confirmed_until.map_or(self.of_cluster.is_empty(), |until| Clock.now() < until);
+        ensure!(
+            is_current,
+            SlowDown,
+            "the gateway cannot confirm the cluster's keys, because it does not reach the control plane"
+        );
+        Ok(())
+    }
+}
+
 fn by_id(keys: Vec<AccessKey>) -> BTreeMap<String, Arc<AccessKey>> {
     keys.into_iter().map(|key| (key.id.clone(), Arc::new(key))).collect()
 }
@@ -107,17 +119,18 @@ impl Keys {
         verify(self)
     }
 
+    /// Fails if requests with the cluster's keys would.
+    pub(crate) fn check_usable(&self) -> Result<()> {
+        let state = self.0.read();
+        if state.of_cluster.is_empty() { Ok(()) } else { state.check_current() }
+    }
+
     pub(crate) fn find(&self, id: &str) -> Result<Arc<AccessKey>> {
         let state = self.0.read();
         if let Some(key) = state.fixed.get(id) {
             return Ok(Arc::clone(key));
         }
-        let is_current = state.confirmed_until.map_or(state.of_cluster.is_empty(), |until| Clock.now() < until);
-        ensure!(
-            is_current,
-            SlowDown,
-            "the gateway cannot confirm the cluster's keys, because it does not reach the control plane"
-        );
+        state.check_current()?;
         state
             .of_cluster
             .get(id)
