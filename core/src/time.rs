@@ -3,7 +3,7 @@
 use std::{
     fmt, fs, io,
     ops::{Add, Sub},
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use rustix::time::{ClockId, clock_gettime};
@@ -57,9 +57,9 @@ impl Clock {
     }
 
     /// Returns the wall-clock time in milliseconds since 1970. It can jump, so it serves only for dates and expiry.
+    #[allow(clippy::disallowed_methods, reason = "the logs and TLS read it through the C library too, and must agree")]
     pub fn unix_ms(self) -> u64 {
-        let now = clock_gettime(ClockId::Realtime);
-        u64::try_from(now.tv_sec).map_or(0, |seconds| seconds * 1000 + now.tv_nsec as u64 / 1_000_000)
+        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
     }
 
     /// Nanoseconds that this process's clock is ahead of the machine's own: a time namespace can shift it. Two processes
