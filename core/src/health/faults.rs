@@ -67,6 +67,15 @@ fn failed_probe(probe: &Probe<'_>) -> Option<Problem> {
         let cause = format!("{name} gives no status ({refusal})");
         return Some(Problem::new(ProblemKind::Silent, &[name], cause, "check its address and its log"));
     }
+    if refusal.contains("certificate has expired") {
+        let action = "replace the expired certificate in its key folder or in this machine's, or correct the clocks";
+        return Some(Problem::new(
+            ProblemKind::Keys,
+            &[name],
+            format!("{name} runs, but cannot be used ({refusal})"),
+            action,
+        ));
+    }
     let cause = format!("{name} runs, but its keys do not match ({refusal})");
     Some(Problem::new(ProblemKind::Keys, &[name], cause, "give it and this machine the current key folder"))
 }
@@ -172,9 +181,22 @@ fn disk(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem
 }
 
 fn lease(cluster: &Cluster<'_>, name: &str) -> Option<Problem> {
-    let action = cluster.note(name).unwrap_or("wait, and if this lasts, check its network to the control plane");
-    let problem = || Problem::new(ProblemKind::NoLease, &[name], format!("{name} holds no lease"), action);
-    (!cluster.has_lease(name)).then(problem)
+    if cluster.has_lease(name) {
+        return None;
+    }
+    let note = cluster.note(name);
+    let leader = cluster
+        .answers
+        .keys()
+        .filter(|other| cluster.has_lease(other))
+        .find_map(|other| cluster.plane(other)?.leader.as_ref());
+    let action = match (note, leader) {
+        (Some(note), Some(leader)) if note.contains("respond") && leader != cluster.machine(name) => {
+            format!("check DNS and the firewall between it and the control plane's leader {leader} ({note})")
+        }
+        _ => note.unwrap_or("wait, and if this lasts, check its network to the control plane").to_owned(),
+    };
+    Some(Problem::new(ProblemKind::NoLease, &[name], format!("{name} holds no lease"), action))
 }
 
 /// Returns the broken links between a server and others that respond.

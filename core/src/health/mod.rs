@@ -172,6 +172,18 @@ impl Assessment {
     }
 }
 
+/// Replaces the advice for an outage if names lead to the wrong servers or to none. Those servers may well run.
+fn explain_outage_by_address(problems: &mut [Problem]) {
+    let Some(address) = problems.iter().find(|problem| problem.kind == ProblemKind::Address).map(ToString::to_string)
+    else {
+        return;
+    };
+    let is_total = |kind| matches!(kind, ProblemKind::NoAnswer | ProblemKind::NoMajority | ProblemKind::NoControlPlane);
+    if let Some(outage) = problems.first_mut().filter(|problem| is_total(problem.kind)) {
+        outage.action = address;
+    }
+}
+
 /// Judges a cluster. Probe every server of [`newest_state`]: one without a response counts as failed.
 ///
 /// ```
@@ -187,6 +199,7 @@ pub fn assess(probes: &[Probe<'_>]) -> Assessment {
     let mut problems = outages::find(&cluster, quorum.as_ref());
     faults::add(&cluster, quorum.as_ref(), &mut problems);
     problems.sort_by(|one, other| (one.rank(), &one.servers).cmp(&(other.rank(), &other.servers)));
+    explain_outage_by_address(&mut problems);
     let level = problems.first().map_or(Level::Ok, |problem| problem.kind.level());
     let tolerance = Tolerance::of(&cluster, quorum.as_ref());
     let serves = level != Level::Unavailable;

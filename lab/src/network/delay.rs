@@ -2,7 +2,6 @@
 
 use std::{
     os::unix::process::CommandExt,
-    path::Path,
     process::{Child, Command, Stdio},
     time::Duration,
 };
@@ -35,7 +34,9 @@ impl DelayedLink {
         command.args(pipeline.split(' ')).process_group(0);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let link = Self(command.spawn().map_err(|error| failed(&format!("dpipe: {error}")))?);
-        let exists = |device: &str| Path::new("/sys/class/net").join(device).exists();
+        // Unlike /sys, this file is of the process's own network namespace.
+        let devices = || std::fs::read_to_string("/proc/net/dev").unwrap_or_default();
+        let exists = |device: &str| devices().lines().any(|line| line.split(':').next().map(str::trim) == Some(device));
         for _ in 0..START_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
             if exists(from) && exists(to) {
                 return Ok(link);

@@ -7,7 +7,7 @@ use std::{
 };
 
 use serde_json::Value;
-use star_test_support::{Cluster, Place, Process, Run, free_addr, run, star, wait_until};
+use star_test_support::{Cluster, Place, Process, RedisServer, Run, free_addr, run, star, wait_until};
 use tempfile::TempDir;
 
 fn add(machine: &TempDir, peer: &str, args: &[&str]) -> Command {
@@ -86,6 +86,16 @@ fn the_configuration_of_another_cluster_with_data_is_not_rewritten() {
 }
 
 #[test]
+fn a_cluster_on_redis_is_refused_with_the_way_that_works() {
+    let redis = RedisServer::start("");
+    let place = Place::new(1).with(&format!("[control]\nbackend = \"redis\"\nredis_url = \"{}\"", redis.url()));
+    let (_running, peer) = cluster(&place);
+    let machine = TempDir::new().expect("a directory");
+    let run = Run::of(&add(&machine, &peer, &["x", &free_addr(), "--no-start"]).output().expect("the program runs"));
+    assert!(run.code == Some(2) && run.stderr.contains("copy its configuration file"), "{run:?}");
+}
+
+#[test]
 fn commands_reach_the_cluster_past_machines_that_do_not_respond() {
     let place = Place::new(1);
     let (_running, peer) = cluster(&place);
@@ -128,4 +138,18 @@ fn a_machine_with_the_package_joins_with_its_configuration() {
     let _service = Process::spawn(on_machine(star(machine.path(), &["serve", "--name", "y"])).stderr(Stdio::null()));
     wait_until("the service has joined", || holds_lease("y"));
     assert!(data.join("journal/test/y").exists() && !machine.path().join("config.toml").exists());
+}
+
+#[test]
+fn root_does_not_create_the_files_of_a_service_that_runs_as_another_user() {
+    let machine = TempDir::new().expect("a directory");
+    let system_file = machine.path().join("system.toml");
+    let data = machine.path().join("var");
+    fs::write(&system_file, format!("[service]\ndirectory = \"{}\"\n", data.display())).expect("a file");
+    fs::create_dir(&data).expect("a directory");
+    std::os::unix::fs::chown(&data, Some(1001), None).expect("root may do that");
+    let mut command = add(&machine, &free_addr(), &["x", &free_addr()]);
+    let run = Run::of(&command.env("TEST_STAR_SYSTEM_CONFIG", &system_file).output().expect("the program runs"));
+    assert!(run.code == Some(2) && run.stderr.contains("add --no-start"), "{run:?}");
+    assert_eq!(fs::read_dir(&data).expect("a directory").count(), 0);
 }

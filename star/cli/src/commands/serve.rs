@@ -1,10 +1,10 @@
 //! `star serve`: one server in the foreground.
 
-use std::io::Read;
+use std::{io::Read, os::unix::fs::MetadataExt};
 
 use clap::Args;
 use star::{ServerOptions, StarServer, StartError};
-use star_core::config::{Config, Located};
+use star_core::config::{Config, Located, system_file};
 use star_objstore::journal::is_given_up;
 use tokio::sync::oneshot;
 use tracing::{info, warn};
@@ -48,6 +48,17 @@ pub(crate) struct ServeArgs {
     until_stdin_closes: bool,
 }
 
+/// Returns why root should not run a server with the machine's configuration, if its data directory is that of a service's user.
+pub(super) fn foreign_data_owner(global: &GlobalArgs, config: &Config) -> Option<String> {
+    let directory = &config.service.directory;
+    let is_foreign = rustix::process::geteuid().is_root()
+        && settings::file(global).is_some_and(|file| Some(file) == system_file())
+        && directory.metadata().is_ok_and(|found| found.uid() != 0);
+    is_foreign.then(|| {
+        format!("{} belongs to another user, who cannot open the files that root creates there", directory.display())
+    })
+}
+
 pub(crate) fn run(global: &GlobalArgs, args: &ServeArgs) -> CliResult {
     let listen = args.listen.iter().map(|listen| ("cluster.listen".to_owned(), listen.clone()));
     let zone = args.zone.iter().map(|zone| ("server.zone".to_owned(), zone.clone()));
@@ -55,6 +66,9 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServeArgs) -> CliResult {
     let lose_objects = args.lose_objects;
     let run = || {
         serve(global, &config, &args.name, args.until_stdin_closes, || {
+            if let Some(why) = foreign_data_owner(global, &config) {
+                warn!("{why}; start the server with systemd, or give the files back with chown");
+            }
             if let Some(file) = settings::file(global) {
                 info!("read the configuration file {}", std::path::absolute(&file).unwrap_or(file).display());
             } else {

@@ -14,7 +14,7 @@ use star_core::{
     health::{Assessment, Probe, ProblemKind, assess, newest_state},
     machine,
     message::{RequestBody, Response, ResponseBody},
-    network::{ClientOptions, DialError, NetworkError, TcpClient},
+    network::{ClientOptions, DialError, NetworkError, TcpClient, is_name},
     security::Credentials,
     status::{Readiness, ServerStatus, server_version},
 };
@@ -187,7 +187,16 @@ pub async fn ask(addr: &str, timeout: Duration) -> Result<ServerStatus, NetworkE
 
 /// Returns a client with one connection, and one timeout for everything.
 pub(crate) fn single_client(addr: &str, timeout: Duration, credentials: &Credentials) -> TcpClient {
-    let (connect_timeout, request_timeout, credentials) = (timeout, timeout, credentials.clone());
+    client_with_timeouts(addr, timeout, timeout, credentials)
+}
+
+fn client_with_timeouts(
+    addr: &str,
+    connect_timeout: Duration,
+    request_timeout: Duration,
+    credentials: &Credentials,
+) -> TcpClient {
+    let credentials = credentials.clone();
     TcpClient::new(
         addr.to_owned(),
         ClientOptions { pool_size: 1, connect_timeout, request_timeout, credentials, ..ClientOptions::default() },
@@ -222,14 +231,14 @@ pub async fn gather(known: &[(String, String)], timeout: Duration) -> ClusterSta
 pub async fn gather_with(known: &[(String, String)], timeout: Duration, credentials: &Credentials) -> ClusterStatus {
     let mut lines = ask_all(known.to_vec(), timeout, credentials).await;
     let state = newest(&lines).cloned();
-    lines.iter_mut().for_each(check_address);
+    lines.iter_mut().for_each(|line| check_address(line, known));
     let is_asked = |record: &&ServerRecord| {
         lines.iter().any(|line| line.addr == record.addr || (line.name == record.name && line.own.is_some()))
     };
     let others = state.iter().flat_map(ClusterState::present).filter(|record| !is_asked(record));
     let others: BTreeMap<_, _> = others.map(|record| (record.name.clone(), record.addr.clone())).collect();
     for mut line in ask_all(others.into_iter().collect(), timeout, credentials).await {
-        check_address(&mut line);
+        check_address(&mut line, known);
         // A server that has moved is shown at its registered address, and not at the configured one.
         match lines.iter_mut().find(|known| known.name == line.name && known.own.is_none()) {
             Some(known) => *known = line,
@@ -248,11 +257,18 @@ pub async fn gather_with(known: &[(String, String)], timeout: Duration, credenti
 }
 
 /// Turns the response of another server than the one with this address into the failure of that one.
-fn check_address(line: &mut ServerLine) {
-    let Some(own) = line.own.take_if(|own| own.is_misdirected(&line.addr)) else { return };
+///
+/// A server that has not reached the control plane knows no addresses, so the `known` ones count for it.
+fn check_address(line: &mut ServerLine, known: &[(String, String)]) {
+    let configured = known.iter().find(|(name, addr)| *addr == line.addr && name != addr).map(|(name, _)| name);
+    let is_misdirected = |own: &mut ServerStatus| match configured.filter(|_| own.cluster.is_none()) {
+        Some(name) => is_name(&line.addr) && *name != own.name && known.iter().any(|(name, _)| *name == own.name),
+        None => own.is_misdirected(&line.addr),
+    };
+    let Some(own) = line.own.take_if(is_misdirected) else { return };
     let owner = own.cluster.iter().flat_map(ClusterState::present).find(|record| record.addr == line.addr);
     *line = ServerLine {
-        name: owner.map_or(&line.addr, |record| &record.name).clone(),
+        name: owner.map(|record| &record.name).or(configured).unwrap_or(&line.addr).clone(),
         addr: line.addr.clone(),
         pid: None,
         state: SILENT,
@@ -292,7 +308,9 @@ fn plane(lines: &[ServerLine], health: &Assessment) -> Option<PlaneLine> {
 async fn ask_all(servers: Vec<(String, String)>, timeout: Duration, credentials: &Credentials) -> Vec<ServerLine> {
     let mut asked = JoinSet::new();
     for (place, (name, addr)) in servers.into_iter().enumerate() {
-        let client = single_client(&addr, timeout, credentials);
+        // A connection to a name times out first, because its error says whether DNS is the cause.
+        let connect_timeout = if is_name(&addr) { timeout.mul_f64(0.9) } else { timeout };
+        let client = client_with_timeouts(&addr, connect_timeout, timeout, credentials);
         asked.spawn(async move {
             let line = match status_and_version(&client).await {
                 Ok((own, version)) => {
@@ -314,7 +332,12 @@ async fn ask_all(servers: Vec<(String, String)>, timeout: Duration, credentials:
                     }
                 }
                 Err(error) => {
+                    let has_no_dns = error.to_string().contains("DNS lookup timed out");
+                    let note = has_no_dns.then(|| format!("the DNS server does not respond for {addr}"));
                     let (state, error) = match error {
+                        NetworkError::Unreachable { reason, .. } if is_name(&addr) && reason.contains("timed out") => {
+                            (SILENT, None)
+                        }
                         NetworkError::TimedOut { .. } => (SILENT, None),
                         NetworkError::Unexpected { reason, .. } => (REFUSED, Some(reason)),
                         NetworkError::Unreachable { reason, .. } | NetworkError::Broken { reason, .. }
@@ -331,7 +354,7 @@ async fn ask_all(servers: Vec<(String, String)>, timeout: Duration, credentials:
                         state,
                         version: None,
                         is_exposed: false,
-                        note: None,
+                        note,
                         error,
                         own: None,
                     }

@@ -83,6 +83,10 @@ pub trait Carrier: Debug + Send + Sync + 'static {
 #[doc(hidden)]
 pub const OTHER_PLANE: &str = "belongs to another control plane";
 
+/// Part of the error for a server that has no embedded control plane.
+#[doc(hidden)]
+pub const NOT_A_MEMBER: &str = "is not a member of the control plane";
+
 /// How long a connection to a wrong server is kept, so that a stale name causes only a few handshakes per second.
 const WRONG_PEER_KEPT_FOR: Duration = Duration::from_millis(250);
 
@@ -144,9 +148,7 @@ impl Carrier for TcpCarrier {
                 // A server that does not know such frames has done nothing.
                 Ok((kind, ..)) => {
                     self.on_wrong_peer(addr);
-                    Err(CarryError::NotSent(format!(
-                        "the server at {addr} is not a member of the control plane (it sent a {kind:?} frame)"
-                    )))
+                    Err(CarryError::NotSent(format!("the server at {addr} {NOT_A_MEMBER} (it sent a {kind:?} frame)")))
                 }
                 Err(error @ NetworkError::Unreachable { retry_in_ms, .. }) => {
                     // A member that is back must be heard of well within a lease, however long it was away.

@@ -8,7 +8,7 @@ use std::{
 
 use clap::Args;
 use star::{ControlOptions, ServerOptions};
-use star_control::{ClusterState, ServerRecord};
+use star_control::{ClusterState, ServerRecord, embedded::NOT_A_MEMBER};
 use star_core::{
     cluster::ServerInfo,
     config::{Config, system_file, system_key_folder},
@@ -59,6 +59,10 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
         overrides.push(("cluster.keys_directory".to_owned(), folder.to_string()));
         config = settings::load_with(global, &overrides)?;
     }
+    if let Some(why) = serve::foreign_data_owner(global, &config).filter(|_| !args.no_start) {
+        return Err(CliError::usage(why)
+            .hint("add --no-start, and start the server with systemd; or run this command as that user"));
+    }
     let is_unedited = file.is_some() && file == system_file() && is_as_packaged(&config, &global.connect);
     let mut description = None;
     let addr = if (file.is_none() || is_unedited || args.no_start) && !global.connect.is_empty() {
@@ -97,7 +101,8 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
         let joined = JoinedSettings::new(&config, description);
         if let Some(file) = file.as_ref().filter(|_| !args.no_start) {
             output::note(format!(
-                "{} stays as it is. For systemd, run this command as root with --no-start",
+                "{} stays as it is, so later starts and other commands need --connect too. For systemd, run this command as root \
+                 with --no-start",
                 file.display()
             ));
             overrides.extend(joined.overrides());
@@ -257,10 +262,8 @@ async fn wait_for_description(addrs: &[String], config: &Config) -> Result<Descr
             Ok(Some(_)) if !std::mem::replace(&mut has_waited, true) => {
                 output::note("waiting for the cluster's first start");
             }
-            Ok(None) => {
-                let why = "the cluster does not provide its settings: it uses Redis, or a release before 0.1.2";
-                return Err(CliError::usage(why).hint("copy its configuration file to this machine"));
-            }
+            Ok(None) => return Err(no_description()),
+            Err(error) if error.to_string().contains(NOT_A_MEMBER) => return Err(no_description()),
             Err(error) if let Some(denial) = denied(&error, config) => return Err(denial),
             Err(error) if !std::mem::replace(&mut has_waited, true) => {
                 output::note(format!("waiting for the cluster: {error}"));
@@ -269,4 +272,10 @@ async fn wait_for_description(addrs: &[String], config: &Config) -> Result<Descr
         }
         tokio::time::sleep(RETRY_AFTER).await;
     }
+}
+
+fn no_description() -> CliError {
+    CliError::usage("the cluster does not provide its settings: it uses Redis, or a release before 0.1.2").hint(
+        "copy its configuration file to this machine, append this server to [cluster] servers, and start it with `star serve` or systemd",
+    )
 }

@@ -16,7 +16,11 @@ use star_control::{
     embedded::TcpCarrier,
     plan::{alive, ended_lives, marked},
 };
-use star_core::{Clock, ServerId, config::Config};
+use star_core::{
+    Clock, ServerId,
+    config::Config,
+    health::{Problem, ProblemKind},
+};
 
 use crate::{
     args::GlobalArgs,
@@ -218,6 +222,8 @@ async fn drain(
     .await?;
     let Some(timeout) = wait else { return done(global, name, standing, false) };
     let (ends, mut said, mut shown) = (Clock.now() + timeout, BTreeSet::new(), Clock.now());
+    let mut last_progress: Vec<String> = Vec::new();
+    let mut reported = BTreeSet::new();
     loop {
         let (state, left, vote) = match drain_progress(config, &plane, id, name).await {
             Ok(progress) => progress,
@@ -240,6 +246,7 @@ async fn drain(
             return done(global, name, standing, true);
         }
         if left == 0 && vote == Vote::None {
+            warn_of_few_copies(config, &state);
             return done(global, name, standing, true);
         }
         let role = if left == 0 {
@@ -252,13 +259,20 @@ async fn drain(
         }
         if !global.json && Clock.now().since(shown) >= SHOW_EVERY {
             let cluster = cluster_status(config, &state).await;
-            cluster.arriving.iter().for_each(|one| output::note(one.to_string()));
+            let progress: Vec<String> = cluster.arriving.iter().map(ToString::to_string).collect();
+            progress.iter().filter(|line| !last_progress.contains(line)).for_each(output::note);
+            last_progress = progress;
+            for problem in cluster.assess().problems.iter().filter(|problem| blocks_drain(problem)) {
+                if reported.insert((problem.kind, problem.servers.clone())) {
+                    output::note(problem.to_string());
+                }
+            }
             shown = Clock.now();
         }
         if Clock.now() >= ends {
             let mut why = format!("server {name} is still {role} after {}", humantime::format_duration(timeout));
-            if let Some(problem) = cluster_status(config, &state).await.assess().problems.first() {
-                why = format!("{why}: {problem}");
+            for problem in cluster_status(config, &state).await.assess().problems {
+                why = format!("{why}\n  {problem}");
             }
             return Err(
                 CliError::new(why).hint("the drain continues in the background; `star server list` shows its progress")
@@ -283,6 +297,22 @@ async fn drain_progress(
         Vote::None
     };
     Ok((state, left, vote))
+}
+
+/// Warns if a drain has ended although no server took over, because too few can.
+fn warn_of_few_copies(config: &Config, state: &ClusterState) {
+    let replicas = usize::from(config.cluster.replicas);
+    let copies = state.stars.iter().map(|view| view.serving().count()).min().unwrap_or(replicas);
+    if copies < replicas {
+        output::note(format!(
+            "warning: some stars now have {copies} of {replicas} replicas, because no other server can take them; see `star status`"
+        ));
+    }
+}
+
+/// Returns whether a problem is more than the copy that every drain causes.
+fn blocks_drain(problem: &Problem) -> bool {
+    problem.kind != ProblemKind::Joining || problem.action.contains("no progress")
 }
 
 /// Asks all servers for their status, which has the progress of those that replace a drained one.
