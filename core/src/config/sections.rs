@@ -289,11 +289,19 @@ pub struct JournalConfig {
     /// How fast the scrubber reads the journal to find damage. 0 turns it off.
     #[serde(deserialize_with = "units::bytes")]
     pub scrub_bytes_per_second: u64,
+    /// The time within which the scrubber checks every value. The default rate rises as far as that needs. 0 for no limit.
+    #[serde(deserialize_with = "units::milliseconds")]
+    pub scrub_period_ms: u64,
 }
 
 impl Default for JournalConfig {
     fn default() -> Self {
-        Self { sync: SyncMode::default(), directory: PathBuf::new(), scrub_bytes_per_second: 8 << 20 }
+        Self {
+            sync: SyncMode::default(),
+            directory: PathBuf::new(),
+            scrub_bytes_per_second: 8 << 20,
+            scrub_period_ms: 30 * 86_400_000,
+        }
     }
 }
 

@@ -39,8 +39,10 @@ pub fn has_recoverable_data(directory: &Path) -> bool {
 
 /// Returns whether a directory has any file of a journal besides the lock. Returns true if it cannot be listed.
 pub fn has_files(directory: &Path) -> bool {
-    let is_empty =
-        |listing: Listing| listing.leftovers.is_empty() && listing.names.iter().all(|name| *name == Name::Lock);
+    let is_empty = |listing: Listing| {
+        listing.leftovers.is_empty()
+            && listing.names.iter().all(|name| matches!(name, Name::Lock | Name::ScrubPosition))
+    };
     !list(directory).is_ok_and(is_empty)
 }
 

@@ -40,6 +40,8 @@ pub(crate) enum Name {
     Unsynced,
     /// Marker file beside [`Name::Unsynced`]. It holds the file system's mount id, to detect a remount.
     Mount,
+    /// The last key whose value the scrubber has checked in an unfinished pass.
+    ScrubPosition,
     Lock,
 }
 
@@ -56,6 +58,7 @@ impl Name {
             Self::DamagedMarker => "damaged".into(),
             Self::Unsynced => "unsynced".into(),
             Self::Mount => "mount".into(),
+            Self::ScrubPosition => "scrub".into(),
             Self::Lock => "lock".into(),
         }
     }
@@ -68,7 +71,15 @@ impl Name {
         }
         let numbered = [Self::Log, Self::SavedCheckpoint, Self::Spare].map(|name| name(number));
         let narrow = [Self::Snapshot(StarId(number as u16)), Self::Values(number as u32)];
-        let plain = [Self::Checkpoint, Self::Incomplete, Self::DamagedMarker, Self::Unsynced, Self::Mount, Self::Lock];
+        let plain = [
+            Self::Checkpoint,
+            Self::Incomplete,
+            Self::DamagedMarker,
+            Self::Unsynced,
+            Self::Mount,
+            Self::ScrubPosition,
+            Self::Lock,
+        ];
         numbered.into_iter().chain(narrow).chain(plain).find(|name| name.text() == text)
     }
 

@@ -192,6 +192,16 @@ impl IoPool {
         std::mem::take(&mut self.work.verified.lock())
     }
 
+    /// Returns the last key that the scrubber has checked in an unfinished pass, also before a restart.
+    pub fn scrub_position(&self) -> Option<Key> {
+        self.work.journal.scrub_position.get()
+    }
+
+    /// Records the last key that the scrubber has checked, or `None` at the end of a pass.
+    pub fn set_scrub_position(&self, last_checked: Option<Key>) {
+        self.work.journal.scrub_position.set(last_checked);
+    }
+
     /// Searches the write-ahead log for values, and the value files for those [without a location](Stored::without_bytes). One search
     /// may be in flight at a time.
     pub fn search(&self, wanted: Vec<ValueRead>) {

@@ -35,6 +35,7 @@ mod inspect;
 mod io_pool;
 mod journal;
 mod retention;
+mod scrub_position;
 mod scrubber;
 mod shared;
 mod snapshot;
@@ -48,6 +49,8 @@ mod wal;
 mod wal_writer;
 
 use std::{path::PathBuf, time::Duration};
+
+use star_core::config::JournalConfig;
 
 #[doc(hidden)]
 pub use archive::has_recoverable_data as counts;
@@ -72,22 +75,75 @@ pub struct JournalOptions {
     pub slack_bytes: u64,
     /// How long an acknowledged write may stay unsynced. With `None`, writes are synced before they are acknowledged.
     pub sync_within: Option<Duration>,
-    /// How fast the scrubber reads. 0 turns it off.
+    /// How fast the scrubber reads. 0 turns it off. The default rises as far as `scrub_period` needs.
     pub scrub_bytes_per_second: u64,
     /// The shortest pause between two passes of the scrubber. Large journals get longer pauses.
     pub scrub_interval: Duration,
+    /// The time within which the scrubber checks every value. Zero for no limit.
+    pub scrub_period: Duration,
+    /// After this time without a change of the value files, compaction leaves less garbage.
+    pub idle_after: Duration,
 }
 
 impl JournalOptions {
     /// Returns the default settings for a journal in `directory`.
     pub fn new(directory: PathBuf) -> Self {
+        let defaults = JournalConfig::default();
         Self {
             directory,
             segment_bytes: 32 << 20,
             slack_bytes: 96 << 20,
             sync_within: None,
-            scrub_bytes_per_second: 8 << 20,
+            scrub_bytes_per_second: defaults.scrub_bytes_per_second,
             scrub_interval: Duration::from_secs(30),
+            scrub_period: Duration::from_millis(defaults.scrub_period_ms),
+            idle_after: Duration::from_mins(1),
         }
+    }
+
+    /// Returns the rate at which the scrubber reads a journal of this size.
+    pub fn scrub_rate(&self, bytes: u64) -> u64 {
+        let rate = self.scrub_bytes_per_second;
+        if self.scrub_period.is_zero() || rate != JournalConfig::default().scrub_bytes_per_second {
+            return rate;
+        }
+        // A quarter of the period is left for restarts, and for disks that are busy.
+        rate.max((bytes as f64 / (self.scrub_period.as_secs_f64() * 0.75)) as u64)
+    }
+
+    /// Returns the pause after a pass of the scrubber that has taken this long. It is 20 times as long, if the period allows that.
+    pub fn scrub_pause(&self, pass: Duration) -> Duration {
+        let left = if self.scrub_period.is_zero() {
+            Duration::MAX
+        } else {
+            self.scrub_period.mul_f64(0.75).saturating_sub(pass)
+        };
+        (pass * 20).min(left).max(self.scrub_interval)
+    }
+}
+
+#[cfg(test)]
+mod scrub_schedule_tests {
+    use super::*;
+
+    const DAY: Duration = Duration::from_hours(24);
+
+    /// Returns the time from the start of one pass to that of the next.
+    fn cycle(options: &JournalOptions, bytes: u64) -> Duration {
+        let pass = Duration::from_secs(bytes / options.scrub_rate(bytes));
+        pass + options.scrub_pause(pass)
+    }
+
+    #[test]
+    fn every_value_is_checked_within_the_period_unless_a_rate_is_configured() {
+        let default = JournalOptions::new(PathBuf::new());
+        for bytes in [1 << 30, 1 << 40, 16 << 40, 640 << 40] {
+            assert!(cycle(&default, bytes) < 30 * DAY, "{bytes}");
+        }
+        assert_eq!(default.scrub_rate(1 << 40), 8 << 20);
+        let configured = JournalOptions { scrub_bytes_per_second: 1 << 20, ..default.clone() };
+        assert_eq!(configured.scrub_rate(640 << 40), 1 << 20);
+        let unlimited = JournalOptions { scrub_period: Duration::ZERO, ..default };
+        assert!(cycle(&unlimited, 16 << 40) > 400 * DAY);
     }
 }

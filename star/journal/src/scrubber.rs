@@ -1,6 +1,6 @@
 //! The scrubber: a background thread that finds damaged or deleted journal files while the server runs.
 //!
-//! Each second it checks that every file is still in place, and maintains the disk space reserve. In between it verifies the checksums of
+//! Each second it checks that files are still in place, and maintains the disk space reserve. In between it verifies the checksums of
 //! the log and the snapshots at a bounded rate. A damaged file is then replaced by taking new snapshots.
 
 use std::{
@@ -35,35 +35,51 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time before the first pass.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 
-/// The pause after a pass is this many times as long as the pass.
-const PAUSE_FACTOR: u32 = 20;
+/// How often the position among the values is saved, and so how much of a pass a crash repeats.
+const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(crate) struct Scrubber {
     shared: Arc<Shared>,
     stop: Receiver<()>,
     next_check: Time,
+    next_save: Time,
     /// The time that the rate allows for the reads of this pass so far.
     pass_time: Duration,
 }
 
 impl Scrubber {
     pub(crate) fn new(shared: Arc<Shared>, stop: Receiver<()>) -> Self {
-        Self { shared, stop, next_check: Clock.now() + CHECK_INTERVAL, pass_time: Duration::ZERO }
+        let now = Clock.now();
+        Self {
+            shared,
+            stop,
+            next_check: now + CHECK_INTERVAL,
+            next_save: now + SAVE_INTERVAL,
+            pass_time: Duration::ZERO,
+        }
     }
 
     /// Runs until the engine closes or fails.
     pub(crate) fn run(mut self) {
         self.shared.keep_ballast();
         let rate = self.shared.options.scrub_bytes_per_second;
-        let interval = self.shared.options.scrub_interval;
-        let mut pause = interval.min(FIRST_PAUSE);
+        let mut pause = self.shared.options.scrub_interval.min(FIRST_PAUSE);
         while self.wait(pause).is_ok() {
             self.pass_time = Duration::ZERO;
             if rate > 0 && self.pass() {
                 self.shared.gauges.scrubbed_at.store(Clock.now().0, Ordering::Relaxed);
                 self.shared.gauges.scrub_passes.fetch_add(1, Ordering::Release);
             }
-            pause = interval.max(self.pass_time * PAUSE_FACTOR);
+            pause = self.shared.options.scrub_pause(self.pass_time);
+        }
+        self.save_position();
+    }
+
+    fn save_position(&mut self) {
+        self.next_save = Clock.now() + SAVE_INTERVAL;
+        if !self.shared.has_failed() && !self.shared.health.is_nearly_full() {
+            // If this fails, a restart repeats more of the pass.
+            let _ = self.shared.scrub_position.save(&self.shared.directory);
         }
     }
 
@@ -77,6 +93,9 @@ impl Scrubber {
                 self.shared.release_spares_for_neighbours();
                 self.shared.keep_ballast();
                 self.next_check = Clock.now() + CHECK_INTERVAL;
+            }
+            if Clock.now() >= self.next_save {
+                self.save_position();
             }
             let now = Clock.now();
             let until_check = self.next_check.since(Clock.now());

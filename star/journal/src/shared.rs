@@ -22,6 +22,7 @@ use crate::{
     disk_health::DiskHealth,
     fs::{File, if_found, is_out_of_descriptors},
     retention::Retention,
+    scrub_position::ScrubPosition,
     value_log::{Spot, ValueLog},
     wal::Log,
 };
@@ -128,6 +129,7 @@ pub(crate) struct Shared {
     pub(crate) has_work: Condvar,
     is_synced: Condvar,
     pub(crate) values: Arc<ValueLog>,
+    pub(crate) scrub_position: ScrubPosition,
     pub(crate) health: DiskHealth,
     pub(crate) gauges: Gauges,
     pub(crate) notify: Box<dyn Fn(Event) + Send + Sync>,
@@ -156,6 +158,7 @@ impl Shared {
         };
         let shared = Self {
             options,
+            scrub_position: ScrubPosition::load(&directory),
             directory,
             reclaiming: Mutex::default(),
             log: Mutex::new(log),

@@ -3,6 +3,7 @@
 //! Snapshots and the write-ahead log store the location of a value instead of repeating it. That also lets the store evict a value and
 //! read it back.
 
+mod file_list;
 mod lent;
 mod location;
 mod ranges;
@@ -23,6 +24,7 @@ use star_core::{
 };
 use tracing::warn;
 
+use self::file_list::FileList;
 pub(crate) use self::location::FILE_NUMBER_MAX;
 pub use self::{
     lent::LentRecord,
@@ -41,6 +43,9 @@ const READERS_MAX: usize = 8;
 
 /// The most files that stay open until their sync. Only a descriptor that stays open is sure to report a failed write-back.
 const UNSYNCED_MAX: usize = 4;
+
+/// How many closed files one call of [`ValueLog::check_files`] visits.
+const CHECKED_FILES: usize = 128;
 
 /// The value files of a journal, shared by all threads.
 #[derive(Debug)]
@@ -67,8 +72,7 @@ struct State {
     written_at_once: Option<Spot>,
     /// The highest number that a file has had, or that a snapshot or the log references.
     last: u32,
-    /// The existing files. `bytes` is the length that each must have.
-    files: BTreeMap<u32, Stat>,
+    files: FileList,
     /// The open files with unsynced records, and the number of the latest write to each.
     unsynced: BTreeMap<u32, (Arc<dyn File>, u64)>,
     writes: u64,
@@ -105,7 +109,7 @@ impl ValueLog {
     /// Takes over the files with these `numbers`. New files get higher numbers than these, and than `referenced`.
     pub(crate) fn open(directory: Directory, numbers: &[u32], referenced: u32) -> io::Result<Self> {
         let stat = |number: &u32| Ok((*number, directory.fs.stat(&directory.path_of(Name::Values(*number)))?));
-        let files = numbers.iter().map(stat).collect::<io::Result<_>>()?;
+        let files = FileList::new(numbers.iter().map(stat).collect::<io::Result<_>>()?);
         let last = numbers.iter().copied().fold(referenced, u32::max);
         let state = Mutex::new(State { written: Spot { file: last + 1, at: 0 }, last, files, ..State::default() });
         let is_in_memory = directory.fs.volume(&directory.path)?.is_memory;
@@ -135,12 +139,12 @@ impl ValueLog {
 
     /// Returns whether a record's file exists and is long enough.
     pub fn contains(&self, stored: Stored, key_bytes: usize) -> bool {
-        self.state.lock().files.get(&stored.spot.file).is_some_and(|stat| stored.end(key_bytes) <= stat.bytes)
+        self.state.lock().files.get(stored.spot.file).is_some_and(|stat| stored.end(key_bytes) <= stat.bytes)
     }
 
     /// Returns the bytes of all files.
     pub fn bytes(&self) -> u64 {
-        self.state.lock().files.values().map(|stat| stat.bytes).sum()
+        self.state.lock().files.bytes()
     }
 
     /// Returns the free bytes of the file system; `u64::MAX` if it has no limit or reports none. This makes a system call.
@@ -160,7 +164,12 @@ impl ValueLog {
 
     /// Returns the existing files with their lengths.
     pub fn lengths(&self) -> BTreeMap<u32, u64> {
-        self.state.lock().files.iter().map(|(number, stat)| (*number, stat.bytes)).collect()
+        self.state.lock().files.lengths()
+    }
+
+    /// Returns the files that were created, extended or removed since the last call, each with its length if it exists.
+    pub fn take_changed(&self) -> Vec<(u32, Option<u64>)> {
+        self.state.lock().files.take_changed()
     }
 
     /// Returns the files that were removed, replaced or truncated by another program since the last call.
@@ -187,7 +196,7 @@ impl ValueLog {
         let file =
             self.open_with(|| self.directory.fs.open(&self.directory.path_of(Name::Values(number)), Mode::Read))?;
         let mut state = self.state.lock();
-        if state.files.contains_key(&number) {
+        if state.files.get(number).is_some() {
             state.keep_open(number, Arc::clone(&file));
         }
         Ok(file)
@@ -210,7 +219,8 @@ impl ValueLog {
         state.writes += 1;
         let write = state.writes;
         state.unsynced.insert(number, (file, write));
-        state.files.entry(number).or_default().bytes = end;
+        let stat = Stat { bytes: end, ..state.files.get(number).unwrap_or_default() };
+        state.files.set(number, Some(stat));
         drop(state);
         self.has_written.notify_all();
         Ok(())
@@ -227,8 +237,8 @@ impl ValueLog {
         let mut state = self.state.lock();
         state.last = state.last.max(number);
         // A reused file is longer than its records.
-        let bytes = state.files.get(&number).map_or(0, |known| known.bytes.min(stat.bytes));
-        let before = state.files.insert(number, Stat { bytes, ..stat });
+        let bytes = state.files.get(number).map_or(0, |known| known.bytes.min(stat.bytes));
+        let before = state.files.set(number, Some(Stat { bytes, ..stat }));
         state.has_new_file |= before.is_none_or(|before| !before.is_same_file(&stat) || stat.bytes == 0);
         if before.is_some_and(|before| !before.is_same_file(&stat) || stat.bytes < before.bytes) {
             state.lost.push(number);
@@ -350,7 +360,7 @@ impl ValueLog {
     /// Logs the first damage of each file.
     fn damaged(&self, spot: Spot, cause: &dyn std::fmt::Display) -> ValueFault {
         let mut state = self.state.lock();
-        if state.files.contains_key(&spot.file) && state.reported.insert(spot.file) {
+        if state.files.get(spot.file).is_some() && state.reported.insert(spot.file) {
             drop(state);
             let file = self.directory.path_of(Name::Values(spot.file));
             warn!(file = %file.display(), offset = spot.at, %cause, "a value on disk is damaged; check the kernel's log for disk errors");
@@ -365,7 +375,7 @@ impl ValueLog {
         state.unsynced.remove(&number);
         state.readers.retain(|(open, _)| *open != number);
         state.reported.remove(&number);
-        if state.files.remove(&number).is_none() {
+        if state.files.set(number, None).is_none() {
             return Ok(());
         }
         // Freeing a file's blocks is slow, and acknowledgments wait for writes to other files.
@@ -377,14 +387,20 @@ impl ValueLog {
     }
 
     /// Finds files that were removed, replaced or truncated, and re-creates those that are still open. Returns how many it re-created.
+    ///
+    /// It visits all open files, because only those can be saved, and a bounded number of the others.
     pub(crate) fn check_files(&self) -> u64 {
         let is_lost = |number: u32| {
-            let Some(known) = self.state.lock().files.get(&number).copied() else { return false };
+            let Some(known) = self.state.lock().files.get(number) else { return false };
             let found = if_found(self.directory.fs.stat(&self.directory.path_of(Name::Values(number))));
             found.is_ok_and(|found| found.is_none_or(|found| !found.is_same_file(&known) || found.bytes < known.bytes))
         };
         let mut saved = 0;
-        for number in self.lengths().into_keys().filter(|number| is_lost(*number)) {
+        let mut state = self.state.lock();
+        let mut numbers = BTreeSet::from_iter(state.files.next_to_check(CHECKED_FILES));
+        numbers.extend(state.unsynced.keys().chain(state.readers.iter().map(|(number, _)| number)));
+        drop(state);
+        for number in numbers.into_iter().filter(|number| is_lost(*number)) {
             let _writing = self.writing.lock();
             if is_lost(number) {
                 saved += u64::from(self.restore(number));
@@ -397,7 +413,7 @@ impl ValueLog {
         let name = Name::Values(number);
         let mut state = self.state.lock();
         let open = state.open_file(number);
-        let bytes = state.files.get(&number).map_or(0, |known| known.bytes);
+        let bytes = state.files.get(number).map_or(0, |known| known.bytes);
         drop(state);
         let open = open.filter(|open| open.stat().is_ok_and(|stat| stat.bytes >= bytes));
         let is_saved = open.is_some_and(|open| self.directory.restore(name, &*open).is_ok());
@@ -407,14 +423,11 @@ impl ValueLog {
         state.readers.retain(|(open, _)| *open != number);
         // A file that was not replaced may hold unsynced records, so its descriptor stays until the sync.
         let is_same =
-            found.as_ref().is_ok_and(|found| state.files.get(&number).is_some_and(|known| known.is_same_file(found)));
+            found.as_ref().is_ok_and(|found| state.files.get(number).is_some_and(|known| known.is_same_file(found)));
         if !is_same {
             state.unsynced.remove(&number);
         }
-        match found {
-            Ok(found) => state.files.insert(number, found),
-            Err(_) => state.files.remove(&number),
-        };
+        state.files.set(number, found.ok());
         if !is_saved {
             state.lost.push(number);
         }

@@ -62,6 +62,8 @@ pub struct ServerOptions {
     pub syncs_soon: bool,
     /// How fast the scrubber reads the journal. 0 turns it off.
     pub scrub_bytes_per_second: u64,
+    /// The time within which the scrubber checks every value. Zero for no limit.
+    pub scrub_period: Duration,
     /// With journaling off, the directory to check for a journal of an earlier run. See [`StartError::UnusedJournal`].
     pub unused_journal: Option<PathBuf>,
     /// Whether the store file is kept for the next start when the server stops and no other server takes over.
@@ -143,6 +145,7 @@ impl ServerOptions {
             journal: journal.clone().filter(|_| matches!(config.journal.sync, SyncMode::Always | SyncMode::Soon)),
             syncs_soon: config.journal.sync == SyncMode::Soon,
             scrub_bytes_per_second: config.journal.scrub_bytes_per_second,
+            scrub_period: Duration::from_millis(config.journal.scrub_period_ms),
             unused_journal: journal.filter(|_| config.journal.sync == SyncMode::Off),
             keeps_store: config.store.keep,
             lose_objects: false,

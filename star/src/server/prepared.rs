@@ -53,6 +53,7 @@ impl PreparedServer {
             Some(directory) => {
                 let mut journal = journal::options(directory, options.syncs_soon);
                 journal.scrub_bytes_per_second = options.scrub_bytes_per_second;
+                journal.scrub_period = options.scrub_period;
                 journal::open_with_journal(&journal, node, &store_options, options.lose_objects, Arc::clone(&waker))?
             }
             None => {

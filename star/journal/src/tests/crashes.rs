@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use star_core::StarId;
+use star_core::{Key, StarId};
 
 use super::{
     DIRECTORY, TIMEOUT, open, options, path,
@@ -16,7 +16,7 @@ use super::{
     sim_fs::{Crash, SimFs, Site},
     summary, wait_until,
 };
-use crate::{Journal, JournalError, JournalOptions, directory::Directory};
+use crate::{Journal, JournalError, JournalOptions, directory::Directory, scrub_position::ScrubPosition};
 
 /// Values of `sync_within` with which a journal syncs almost at once, or only when it starts a new log file.
 const QUICKLY: Option<Duration> = Some(Duration::from_millis(1));
@@ -188,9 +188,26 @@ fn put_aside_on_a_mount_point(fs: &SimFs) {
     put_aside(fs);
 }
 
+fn scrub_position_is_saved(fs: &SimFs) {
+    drop(open(fs).unwrap());
+    let directory = Directory::open(Arc::new(fs.clone()), DIRECTORY.as_ref()).unwrap();
+    let keys = ["first", "second"];
+    fs.promise(move |fs| {
+        let saved = fs.files(DIRECTORY).remove("scrub");
+        require(saved.is_none_or(|saved| keys.iter().any(|key| key.as_bytes() == saved)), "the position is torn")
+    });
+    let position = ScrubPosition::load(&directory);
+    for key in keys {
+        position.set(Some(Key::new(key)));
+        position.save(&directory).unwrap();
+        assert_eq!(ScrubPosition::load(&directory).get(), Some(Key::new(key)));
+    }
+}
+
 const SERVERS: [(&str, Scenario); 4] =
     [("imported", imported), ("soon", soon), ("always", always), ("write once", write_once)];
-const OTHERS: [(&str, Scenario); 5] = [
+const OTHERS: [(&str, Scenario); 6] = [
+    ("scrub position", scrub_position_is_saved),
     ("damaged start", damaged_start),
     ("put aside", put_aside),
     ("put aside on a mount point", put_aside_on_a_mount_point),

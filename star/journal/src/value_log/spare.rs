@@ -45,7 +45,7 @@ impl ValueLog {
         let directory = &self.directory;
         let mut spares = self.spares.lock();
         if let Some((previous, file)) = &spares.in_use {
-            let known = self.state.lock().files.get(previous).copied();
+            let known = self.state.lock().files.get(*previous);
             if let Some(known) = known.filter(|known| file.stat().is_ok_and(|stat| stat.bytes > known.bytes)) {
                 file.set_len(known.bytes)?;
             }

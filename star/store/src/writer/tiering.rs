@@ -5,7 +5,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -35,6 +35,7 @@ mod damaged_values;
 mod eviction;
 mod fetch;
 mod fetch_cache;
+mod file_table;
 mod in_flight;
 mod loans;
 mod probation;
@@ -50,6 +51,7 @@ pub(super) use append::LOG_RESERVE_BYTES;
 use compaction::Compaction;
 use damaged_values::Faults;
 use fetch_cache::FetchCache;
+use file_table::FileTable;
 use in_flight::{InFlight, Purpose};
 use loans::Loan;
 use probation::Probation;
@@ -88,10 +90,7 @@ pub(super) struct Tiering {
     stored: Map<usize, Stored>,
     /// The blocks that the I/O thread writes from, oldest first.
     loans: VecDeque<Loan>,
-    /// The bytes of live records in each value file that has any.
-    live_bytes: BTreeMap<u32, u64>,
-    /// The garbage that the value log may hold, beside a share of its live values.
-    slack_bytes: u64,
+    file_table: FileTable,
     /// This journal's share of the disk's free space at the last review, less what was submitted since.
     pub(super) disk_free_bytes: u64,
     compaction: Compaction,
@@ -128,20 +127,16 @@ pub(super) struct Tiering {
 impl Tiering {
     /// Counts a record of the value log as live.
     fn add_live(&mut self, stored: Stored, key_bytes: usize) {
-        *self.live_bytes.entry(stored.spot.file).or_default() += stored.record_bytes(key_bytes) as u64;
+        self.file_table.add_live(stored.spot.file, stored.record_bytes(key_bytes) as u64);
     }
 
     /// Counts a record of the value log as garbage.
     fn remove_live(&mut self, stored: Stored, key_bytes: usize) {
-        let live = self.live_bytes.entry(stored.spot.file).or_default();
-        *live = live.saturating_sub(stored.record_bytes(key_bytes) as u64);
-        if *live == 0 {
-            self.live_bytes.remove(&stored.spot.file);
-        }
+        self.file_table.remove_live(stored.spot.file, stored.record_bytes(key_bytes) as u64);
     }
 
     fn live_bytes_of(&self, file: u32) -> u64 {
-        self.live_bytes.get(&file).copied().unwrap_or_default()
+        self.file_table.live_bytes_of(file)
     }
 
     /// Records the disk copy of a value in memory.
@@ -169,7 +164,7 @@ impl Tiering {
 
     /// Returns the bytes of all live records in the value log.
     pub(super) fn live_total_bytes(&self) -> u64 {
-        self.live_bytes.values().sum()
+        self.file_table.live_bytes()
     }
 
     /// Returns the bytes of blocks whose values a snapshot references instead of containing them.
@@ -257,11 +252,15 @@ impl MappedStore {
     pub(super) fn start_background_io(&mut self, io_pool: IoPool, options: &JournalOptions) {
         let tiering = &mut self.tiering;
         tiering.cursor = Cursor::after(io_pool.files().last()).with_file_bytes(options.segment_bytes);
-        tiering.slack_bytes = options.slack_bytes;
+        tiering.compaction.configure(options);
+        for (file, length) in io_pool.files().lengths() {
+            tiering.file_table.set_length(file, Some(length));
+        }
+        let position = io_pool.scrub_position().map(|key| Walk::after(&key, self.geometry.stars));
+        tiering.scrubber = Scrubber::new(Clock.now(), options, position.unwrap_or_default());
         tiering.disk = Disk::IoPool(io_pool);
         tiering.measure_disk();
         tiering.warming = tiering.has_evicted().then(Walk::default);
-        tiering.scrubber = Scrubber::new(Clock.now(), options);
     }
 
     /// Does the background work of one turn. Returns whether it was time for a review.

@@ -173,7 +173,7 @@ fn compaction_finds_damage_and_keeps_its_file() {
 
 #[test]
 fn the_scrubber_marks_evicted_values_and_repairs_those_in_memory() {
-    let mut server = filled_with(Settings { scrubs: true, ..Settings::default() });
+    let mut server = filled_with(Settings { scrub_rate: 1 << 30, ..Settings::default() });
     let evicted = Key::new("key-3");
     let resident = Key::new("key-799");
     let before = snapshot_of(&server, &resident);
@@ -185,6 +185,46 @@ fn the_scrubber_marks_evicted_values_and_repairs_those_in_memory() {
     assert_eq!(usage(&server).repairs, 1);
     await_snapshot(&mut server, &resident, &before);
     assert!(server.stop().start().read("key-799"), "it comes from its new place on disk");
+}
+
+#[test]
+fn the_scrubber_continues_its_pass_after_a_restart() {
+    let mut stopped = filled().stop();
+    let position = stopped.journal_path().join("scrub");
+    // At this rate a pass takes 13 minutes.
+    stopped.settings.scrub_rate = VALUE_BYTES as u64;
+    let mut positions = Vec::new();
+    while positions.len() < 3 {
+        let mut server = stopped.start();
+        let began = std::time::Instant::now();
+        server.idle_until("a check", |_| began.elapsed().as_millis() > 400);
+        stopped = server.stop();
+        let key = fs::read_to_string(&position).ok().map(|text| (Key::new(text.as_str()).star(STARS), text));
+        positions.extend(key);
+    }
+    assert!(positions.is_sorted() && positions[0] < positions[2], "{positions:?}");
+
+    stopped.settings.scrub_rate = 1 << 30;
+    fs::write(&position, [0xff; 100]).unwrap();
+    let mut server = stopped.start();
+    corrupt(&server, "key-3");
+    server.idle_until("the damage is found despite a damaged position", |server| usage(server).scrub_passes >= 2);
+    assert_eq!(usage(&server).damaged_values + usage(&server).repairs, 1);
+}
+
+#[test]
+fn garbage_that_a_busy_server_tolerates_is_collected_when_it_is_idle() {
+    let mut server = filled();
+    (0..OBJECTS).step_by(5).for_each(|number| server.delete(&format!("key-{number}")));
+    server.end_turn();
+    snapshot_all(&mut server);
+    let live_bytes = (OBJECTS * 4 / 5 * VALUE_BYTES) as u64;
+    assert!(usage(&server).value_bytes > live_bytes * 12 / 10);
+    let mut stopped = server.stop();
+    stopped.settings.idle_after = std::time::Duration::from_millis(300);
+    let mut server = stopped.start();
+    server.idle_until("compaction", |server| usage(server).value_bytes < live_bytes * 112 / 100);
+    server.read_all();
 }
 
 #[test]
@@ -241,7 +281,7 @@ fn a_value_that_arrives_as_damaged_is_found_in_the_files_of_a_lost_snapshot() {
 
 #[test]
 fn a_repair_does_not_end_the_suspension_of_its_star() {
-    let mut server = filled_with(Settings { scrubs: true, ..Settings::default() });
+    let mut server = filled_with(Settings { scrub_rate: 1 << 30, ..Settings::default() });
     let key = Key::new("key-3");
     let before = snapshot_of(&server, &key);
     server.store.suspend_snapshots(key.star(STARS));

@@ -8,8 +8,14 @@ use crate::{
     common::{STARS, mix},
 };
 
-const SMALL: Settings =
-    Settings { capacity_bytes: 1 << 20, entries_max: None, slack_bytes: 1 << 20, commit_lag: 0, scrubs: false };
+const SMALL: Settings = Settings {
+    capacity_bytes: 1 << 20,
+    entries_max: None,
+    slack_bytes: 1 << 20,
+    commit_lag: 0,
+    scrub_rate: 0,
+    idle_after: super::server::NEVER,
+};
 
 /// Writes new keys until the store has refused twenty.
 fn fill_up(server: &mut Server, next: &mut u64, bytes: usize) {

@@ -25,6 +25,7 @@ use crate::common::{self, STARS};
 pub(crate) const CAPACITY_BYTES: u64 = 8 << 20;
 pub(crate) const VALUE_BYTES: usize = 20_000;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const NEVER: Duration = Duration::MAX;
 
 /// The sizes of a server's store and journal.
 #[derive(Clone, Copy, Debug)]
@@ -34,12 +35,21 @@ pub(crate) struct Settings {
     pub(crate) slack_bytes: u64,
     /// A replay commits a write only after this many later ones, as if the log had recorded the commit late.
     pub(crate) commit_lag: usize,
-    pub(crate) scrubs: bool,
+    /// The scrubber's rate; 0 turns it off.
+    pub(crate) scrub_rate: u64,
+    pub(crate) idle_after: Duration,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { capacity_bytes: CAPACITY_BYTES, entries_max: None, slack_bytes: 2 << 20, commit_lag: 0, scrubs: false }
+        Self {
+            capacity_bytes: CAPACITY_BYTES,
+            entries_max: None,
+            slack_bytes: 2 << 20,
+            commit_lag: 0,
+            scrub_rate: 0,
+            idle_after: NEVER,
+        }
     }
 }
 
@@ -84,12 +94,13 @@ impl Stopped {
     }
 
     pub(crate) fn start(self) -> Server {
-        let Settings { capacity_bytes, entries_max, slack_bytes, commit_lag, scrubs } = self.settings;
+        let Settings { capacity_bytes, entries_max, slack_bytes, commit_lag, scrub_rate, idle_after } = self.settings;
         let options = Options { entries_max, ..common::options(&self.directory.path().join("store"), capacity_bytes) };
         let mut journal = JournalOptions::new(self.journal_path());
         journal.segment_bytes = slack_bytes / 2;
         journal.slack_bytes = slack_bytes;
-        journal.scrub_bytes_per_second = if scrubs { 1 << 30 } else { 0 };
+        journal.scrub_bytes_per_second = scrub_rate;
+        journal.idle_after = idle_after;
         journal.scrub_interval = Duration::from_millis(200);
         let journal = Journal::open(journal).expect("its own journal");
         let mut store = MappedStore::rebuild(&options, &journal, |store| replay(store, &journal, commit_lag))

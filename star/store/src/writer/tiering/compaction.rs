@@ -12,10 +12,17 @@ use std::{
 use star_core::Time;
 
 use super::{Disk, Purpose, append::LOG_RESERVE_BYTES, walk::Walk};
-use crate::{journal::Job, writer::MappedStore};
+use crate::{
+    journal::{Job, JournalOptions},
+    writer::MappedStore,
+};
 
-/// On a nearly full disk, a file is compacted once this fraction of it is garbage.
-const GARBAGE_DIVISOR: u64 = 16;
+/// The most files that one round empties, and the most unused files that one review tries to remove.
+const SOURCES_MAX: usize = 4096;
+const REMOVALS_MAX: usize = 1024;
+
+/// The pause between two selections, for each candidate. A selection may visit them all.
+const SELECTION_PAUSE: Duration = Duration::from_micros(100);
 
 /// The most keys that the walk visits in one turn.
 const KEYS_PER_TURN: usize = 512;
@@ -25,6 +32,12 @@ const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Compaction {
+    /// The garbage that the value log may hold, beside a share of its live values.
+    slack_bytes: u64,
+    idle_after: Duration,
+    /// When a value file or its live records last changed.
+    changed_at: Time,
+    next_selection: Time,
     /// The files that the current round empties.
     sources: BTreeSet<u32>,
     /// `None` once the round has visited all keys.
@@ -36,6 +49,11 @@ pub(super) struct Compaction {
 }
 
 impl Compaction {
+    pub(super) fn configure(&mut self, options: &JournalOptions) {
+        self.slack_bytes = options.slack_bytes;
+        self.idle_after = options.idle_after;
+    }
+
     /// Returns whether the current round moves values out of this file.
     pub(super) fn empties(&self, file: u32) -> bool {
         self.sources.contains(&file)
@@ -57,7 +75,7 @@ impl MappedStore {
     /// Moves some more values of the current round.
     pub(super) fn compact(&mut self) {
         let Some(mut walk) = self.tiering.compaction.walk.take() else { return };
-        if !self.tiering.compaction.sources.iter().any(|file| self.tiering.live_bytes.contains_key(file)) {
+        if !self.tiering.compaction.sources.iter().any(|file| self.tiering.live_bytes_of(*file) > 0) {
             return;
         }
         let mut visited = 0;
@@ -83,46 +101,59 @@ impl MappedStore {
     /// Removes files that nothing needs, ends a round that is complete, and begins the next one if there is too much garbage.
     pub(super) fn review_files(&mut self, now: Time) {
         let Disk::IoPool(io_pool) = &self.tiering.disk else { return };
-        let mut files = io_pool.files().lengths();
-        let current = self.tiering.cursor.file();
-        let current_bytes = files.remove(&current).unwrap_or_default();
-        let unneeded = files.keys().copied().filter(|file| !self.tiering.live_bytes.contains_key(file));
-        for file in self.unreferenced_value_files(unneeded) {
-            io_pool.submit(Job::Remove(file));
-            files.remove(&file);
+        for (file, length) in io_pool.files().take_changed() {
+            self.tiering.file_table.set_length(file, length);
         }
+        if self.tiering.file_table.update() {
+            self.tiering.compaction.changed_at = now;
+        }
+        self.remove_unused_files();
 
-        self.shrink_round(&files);
+        self.shrink_round();
+        let current = self.tiering.cursor.file();
         let is_moving = self.tiering.is_reading_from(&self.tiering.compaction.sources);
-        let Compaction { sources, walk, emptied, postponed } = &mut self.tiering.compaction;
-        emptied.retain(|file| files.contains_key(file));
+        let files = &self.tiering.file_table;
+        let Compaction { sources, walk, emptied, postponed, .. } = &mut self.tiering.compaction;
+        emptied.retain(|file| *file != current && files.length_of(*file).is_some());
         if walk.is_some() || is_moving {
             return;
         }
         for file in std::mem::take(sources) {
-            if self.tiering.live_bytes.contains_key(&file) {
+            if files.live_bytes_of(file) > 0 {
                 postponed.insert(file, now + RETRY_AFTER);
             } else {
                 emptied.insert(file);
             }
         }
         postponed.retain(|_, until| *until > now);
-        files.retain(|file, _| !emptied.contains(file) && !postponed.contains_key(file));
-        files.retain(|file, _| !self.holds_value_file(*file));
 
         let is_low = self.is_disk_low();
-        let current_garbage = current_bytes.saturating_sub(self.tiering.live_bytes_of(current));
-        if is_low && current_garbage > current_bytes / 2 {
+        let current_bytes = files.length_of(current).unwrap_or_default();
+        if is_low && current_bytes.saturating_sub(files.live_bytes_of(current)) > current_bytes / 2 {
             // A later round can then select this file.
             self.tiering.cursor.skip_past(current);
         }
-        if is_low && self.emptied_files().iter().any(|file| !self.holds_value_file(*file)) {
-            // The last round's space comes back first.
+        // On a low disk, the last round's space comes back first.
+        let awaits_space = is_low && self.emptied_files().iter().any(|file| !self.holds_value_file(*file));
+        if awaits_space || now < self.tiering.compaction.next_selection {
             return;
         }
-        let sources = self.select_sources(&files, is_low);
-        self.tiering.compaction.walk = (!sources.is_empty()).then(Walk::default);
-        self.tiering.compaction.sources = sources;
+        let sources = self.select_sources(current, if is_low { 0 } else { self.allowed_garbage(now) });
+        let compaction = &mut self.tiering.compaction;
+        compaction.next_selection = now + SELECTION_PAUSE * self.tiering.file_table.candidates().len() as u32;
+        compaction.walk = (!sources.is_empty()).then(Walk::default);
+        compaction.sources = sources;
+    }
+
+    /// Removes some of the files that have no live records, if no snapshot or log record references them.
+    fn remove_unused_files(&mut self) {
+        let current = self.tiering.cursor.file();
+        let unused = self.tiering.file_table.next_unused(REMOVALS_MAX).into_iter().filter(|file| *file != current);
+        for file in self.unreferenced_value_files(unused) {
+            self.tiering.submit(Job::Remove(file));
+            self.tiering.file_table.set_length(file, None);
+        }
+        self.tiering.file_table.update();
     }
 
     /// Returns whether a file must stay, so that compacting it would free nothing.
@@ -137,11 +168,13 @@ impl MappedStore {
     }
 
     /// Drops the fullest files from the current round while its remainder does not fit. A round that runs out of space frees nothing.
-    fn shrink_round(&mut self, files: &BTreeMap<u32, u64>) {
+    fn shrink_round(&mut self) {
         let mut sources: Vec<_> =
             self.tiering.compaction.sources.iter().map(|file| (self.tiering.live_bytes_of(*file), *file)).collect();
         // A missing file stays, because the round marks its values as damaged.
-        sources.retain(|(needed, file)| *needed > 0 && files.contains_key(file));
+        let exists =
+            |file: u32| file != self.tiering.cursor.file() && self.tiering.file_table.length_of(file).is_some();
+        sources.retain(|(needed, file)| *needed > 0 && exists(*file));
         sources.sort_unstable();
         let mut remainder: u64 = sources.iter().map(|(needed, _)| needed).sum();
         for (needed, file) in sources.into_iter().skip(1).rev() {
@@ -153,33 +186,47 @@ impl MappedStore {
         }
     }
 
-    /// Selects the emptiest of `files`, which maps numbers to lengths, as far as their live values fit on the disk.
-    fn select_sources(&self, files: &BTreeMap<u32, u64>, is_low: bool) -> BTreeSet<u32> {
-        let garbage_of = |file: &u32| files[file].saturating_sub(self.tiering.live_bytes_of(*file));
-        let mut candidates: Vec<u32> = files.keys().copied().collect();
-        candidates.retain(|file| garbage_of(file) > files[file] / GARBAGE_DIVISOR);
+    /// Returns the garbage above which a round begins, unless the disk is low.
+    fn allowed_garbage(&self, now: Time) -> u64 {
+        let Compaction { slack_bytes, idle_after, changed_at, .. } = self.tiering.compaction;
+        let live_bytes = self.tiering.live_total_bytes();
+        if now.since(changed_at) >= idle_after {
+            return slack_bytes / 4 + live_bytes / 20;
+        }
         // More garbage means less copying. With the log, these shares keep the journal below 1.5 times its objects.
-        let live_bytes: u64 = self.tiering.live_bytes.values().sum();
         let evicted_bytes = live_bytes.saturating_sub(self.allocator.used_bytes());
-        let allowed = if is_low { 0 } else { self.tiering.slack_bytes + live_bytes / 8 + evicted_bytes / 6 };
-        let mut garbage: u64 = candidates.iter().map(garbage_of).sum();
+        slack_bytes + live_bytes / 8 + evicted_bytes / 6
+    }
+
+    /// Selects the emptiest files but `current`, as far as their live values fit on the disk, if there is more garbage than `allowed`.
+    fn select_sources(&self, current: u32, allowed: u64) -> BTreeSet<u32> {
+        let files = &self.tiering.file_table;
+        let Compaction { emptied, postponed, .. } = &self.tiering.compaction;
+        let excluded: BTreeSet<u32> = emptied.iter().chain(postponed.keys()).copied().chain([current]).collect();
+        // If any file is held, then all older ones are.
+        let holds_any = self.holds_value_file(0);
+        let is_free = |file: &u32| !(excluded.contains(file) || holds_any && self.holds_value_file(*file));
+        let mut garbage = if holds_any {
+            files.candidates().filter(is_free).map(|file| files.garbage_of(file)).sum()
+        } else {
+            files.garbage_bytes() - excluded.iter().map(|file| files.garbage_of(*file)).sum::<u64>()
+        };
         let mut sources = BTreeSet::new();
         if garbage <= allowed {
             return sources;
         }
-        candidates.sort_by_key(|file| self.tiering.live_bytes_of(*file) * 1024 / files[file]);
         let space = self.space_for_round();
         let mut moved = 0;
-        for file in candidates {
+        for file in files.candidates().filter(is_free) {
             // Only a single file may take all of it, because writes continue meanwhile.
-            if moved + self.tiering.live_bytes_of(file) > if sources.is_empty() { space } else { space / 2 } {
+            if moved + files.live_bytes_of(file) > if sources.is_empty() { space } else { space / 2 } {
                 continue;
             }
-            moved += self.tiering.live_bytes_of(file);
+            moved += files.live_bytes_of(file);
             sources.insert(file);
-            garbage -= garbage_of(&file);
+            garbage -= files.garbage_of(file);
             // Each round costs a snapshot of every star, so it goes well below the limit.
-            if garbage <= allowed - allowed / 4 {
+            if garbage <= allowed - allowed / 4 || sources.len() == SOURCES_MAX {
                 break;
             }
         }

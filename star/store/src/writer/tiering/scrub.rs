@@ -6,7 +6,7 @@ use star_core::{Time, store::ValueFault};
 
 use super::{Disk, walk::Walk};
 use crate::{
-    journal::{JournalOptions, ValueRead},
+    journal::{JournalOptions, VALUE_BYTES_MIN, ValueRead},
     writer::MappedStore,
 };
 
@@ -23,14 +23,10 @@ const IN_FLIGHT_MAX: usize = 64;
 /// The longest time before the first pass.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 
-/// The pause after a pass is at least this many times as long as the rate allows for the pass.
-const PAUSE_FACTOR: u32 = 20;
-
 #[derive(Debug, Default)]
 pub(in crate::writer) struct Scrubber {
-    bytes_per_second: u64,
-    /// The shortest pause between two passes.
-    interval: Duration,
+    /// `None` until the journal runs.
+    options: Option<JournalOptions>,
     /// The scrubber has used its rate up to this time. `None` while it is off.
     busy_until: Option<Time>,
     pass: Pass,
@@ -51,16 +47,15 @@ struct Pass {
 }
 
 impl Scrubber {
-    pub(super) fn new(now: Time, options: &JournalOptions) -> Self {
-        let bytes_per_second = options.scrub_bytes_per_second;
-        let interval = options.scrub_interval;
-        let busy_until = (bytes_per_second > 0).then_some(now + interval.min(FIRST_PAUSE));
-        Self { bytes_per_second, interval, busy_until, ..Self::default() }
+    /// Creates a scrubber whose first pass continues at `walk`.
+    pub(super) fn new(now: Time, options: &JournalOptions, walk: Walk) -> Self {
+        let busy_until = (options.scrub_bytes_per_second > 0).then_some(now + options.scrub_interval.min(FIRST_PAUSE));
+        Self { options: Some(options.clone()), busy_until, pass: Pass { walk, ..Pass::default() }, ..Self::default() }
     }
 
     fn end_pass(&mut self, now: Time) {
         let Pass { cost, has_skipped, .. } = std::mem::take(&mut self.pass);
-        self.busy_until = Some(now + self.interval.max(cost * PAUSE_FACTOR));
+        self.busy_until = self.options.as_ref().map(|options| now + options.scrub_pause(cost));
         if !has_skipped {
             self.passes += 1;
             self.last_pass = Some(now);
@@ -74,16 +69,31 @@ impl MappedStore {
         if self.tiering.scrubber.in_flight > 0 {
             self.finish_checks();
         }
-        let Some(busy_until) = self.tiering.scrubber.busy_until.filter(|until| *until <= now) else { return };
-        let rate = self.tiering.scrubber.bytes_per_second as f64;
-        let credit = now.since(busy_until).min(BURST);
+        let Scrubber { options: Some(options), busy_until: Some(busy_until), .. } = &self.tiering.scrubber else {
+            return;
+        };
+        if now < *busy_until {
+            return;
+        }
+        let rate = options.scrub_rate(self.pass_cost_max()) as f64;
+        let credit = now.since(*busy_until).min(BURST);
         let cost = Duration::from_secs_f64(self.start_checks((credit.as_secs_f64() * rate) as u64) as f64 / rate);
         let scrubber = &mut self.tiering.scrubber;
         scrubber.pass.cost += cost;
         scrubber.busy_until = Some(now + cost.saturating_sub(credit));
         if scrubber.pass.is_finishing && scrubber.in_flight == 0 {
             scrubber.end_pass(now);
+            if let Disk::IoPool(io_pool) = &self.tiering.disk {
+                io_pool.set_scrub_position(None);
+            }
         }
+    }
+
+    /// Returns the most that a whole pass costs, in bytes of the rate limit.
+    fn pass_cost_max(&self) -> u64 {
+        let live_bytes = self.tiering.live_total_bytes();
+        let values_max = self.objects.min(live_bytes / VALUE_BYTES_MIN as u64);
+        live_bytes + values_max * READ_COST_MIN + self.objects * KEY_COST
     }
 
     /// Starts checks. Returns their cost, which exceeds `budget` by one value at most.
@@ -94,7 +104,7 @@ impl MappedStore {
             && !self.tiering.scrubber.pass.is_finishing
             && self.tiering.scrubber.in_flight < IN_FLIGHT_MAX
         {
-            let next = if self.tiering.live_bytes.is_empty() {
+            let next = if self.tiering.live_total_bytes() == 0 {
                 None
             } else {
                 self.tiering.scrubber.pass.walk.next(&self.keys)
@@ -116,7 +126,11 @@ impl MappedStore {
 
     fn finish_checks(&mut self) {
         let Disk::IoPool(io_pool) = &self.tiering.disk else { return };
-        for ValueRead { key, version, stored, value, .. } in io_pool.take_verified() {
+        let checks = io_pool.take_verified();
+        if let Some(last) = checks.last() {
+            io_pool.set_scrub_position(Some(last.key.clone()));
+        }
+        for ValueRead { key, version, stored, value, .. } in checks {
             self.tiering.scrubber.in_flight -= 1;
             let Some(block) = self.block_of_read(&key, version, stored) else { continue };
             match value {

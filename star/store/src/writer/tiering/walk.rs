@@ -13,6 +13,11 @@ pub(super) struct Walk {
 }
 
 impl Walk {
+    /// Returns the position behind a key, which need not exist.
+    pub(super) fn after(key: &Key, stars: u16) -> Self {
+        Self { star: key.star(stars).0.into(), after: Some(key.as_str().into()) }
+    }
+
     /// Returns the next key, or `None` at the end. A key that exists throughout the walk is returned exactly once.
     pub(super) fn next(&mut self, keys: &[BTreeSet<CompactString>]) -> Option<Key> {
         loop {
