@@ -234,7 +234,7 @@ fn run_batch(program: &str, namespace: Option<&str>, commands: &str) -> Result<(
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let failed = |cause: &dyn fmt::Display| {
         CliError::new(format!("cannot set up the network namespaces: {program}: {cause}"))
-            .hint("they need root and the package iproute2")
+            .hint("--apart needs root and the package iproute2, and so does --round-trips")
     };
     let mut child = command.spawn().map_err(|error| failed(&error))?;
     if let Some(mut stdin) = child.stdin.take() {
