@@ -77,8 +77,11 @@ pub fn signal(pid: u32, which: Signal) {
     }
 }
 
-/// Returns whether a process exists and is not a zombie.
+/// Returns whether a process has a thread that has not ended. Its first thread is a zombie before the others have.
 pub fn is_running(pid: impl Into<u64>) -> bool {
     let Ok(stat) = std::fs::read_to_string(format!("/proc/{}/stat", pid.into())) else { return false };
-    !stat.rsplit_once(')').is_some_and(|(_, rest)| rest.trim_start().starts_with('Z'))
+    let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
+    let is_zombie = matches!(fields.first(), Some(&("Z" | "X")));
+    let has_other_threads = !matches!(fields.get(17), Some(&("0" | "1")));
+    !is_zombie || has_other_threads
 }
