@@ -17,8 +17,6 @@ package_of() {
         redis-server) echo redis-tools ;;
         npx) echo npm ;;
         ip) echo iproute2 ;;
-        dpipe) echo vdeplug ;;
-        wirefilter) echo vde-wirefilter ;;
         mkfs.btrfs) echo btrfs-progs ;;
         mkfs.ext4) echo e2fsprogs ;;
         systemd-analyze) echo systemd ;;

@@ -37,7 +37,7 @@ simulate() {
 
 # chaos SECONDS OPTION...
 chaos() {
-    scripts/need.sh redis-server ip dpipe wirefilter && "$cargo" build --quiet --release || return
+    scripts/need.sh redis-server ip && "$cargo" build --quiet --release || return
     "$target/release/star" chaos --seconds "$(($1 * scale))" "${@:2}"
 }
 

@@ -65,7 +65,7 @@ install() {
     scripts/cargo-tool.sh cargo-nextest || return
     [ -z "$is_quick" ] || return 0
     local program
-    for program in redis-server python3 valgrind strace ip dpipe wirefilter mkfs.ext4 curl openssl chromium-headless-shell; do
+    for program in redis-server python3 valgrind strace ip mkfs.ext4 curl openssl chromium-headless-shell; do
         optional scripts/need.sh "$program" || return
     done
     # Only a machine for CI gets systemd for the sake of one check.

@@ -97,8 +97,7 @@ impl Network {
     /// Creates a namespace for each of `servers` servers.
     pub(crate) fn create(servers: usize, shaping: Option<Shaping>) -> Result<Self, CliError> {
         let pid = std::process::id();
-        // Concurrent runs usually get different subnets.
-        let subnet = format!("{NETWORK}.{}", pid % 256);
+        let subnet = unused_subnet(pid)?;
         let bridge = format!("star{pid}");
         ip(None, &format!("link add {bridge} type bridge"))?;
         let mut network = Self::default();
@@ -213,6 +212,16 @@ impl Drop for Network {
     }
 }
 
+/// Returns the first three numbers of a subnet without a route. Runs that start together begin their search at different subnets.
+fn unused_subnet(pid: u32) -> Result<String, CliError> {
+    let routes = run_batch("ip", None, "route show")?;
+    let mut subnets = (pid..pid + 256).map(|number| format!("{NETWORK}.{}", number % 256));
+    subnets.find(|subnet| !routes.contains(&format!("{subnet}.0/24"))).ok_or_else(|| {
+        CliError::new(format!("cannot set up the network namespaces: all subnets of {NETWORK}.0.0/16 are in use"))
+            .hint("remove the bridges of runs that were killed: `ip link show type bridge` lists them")
+    })
+}
+
 fn limit_egress(namespace: Option<&str>, device: &str, rate: Rate) -> Result<(), CliError> {
     // The bucket must also hold a millisecond of the rate, or timer resolution lowers the rate.
     let burst = BURST_BYTES.max(u64::from(rate.megabits) * 125);
@@ -221,17 +230,18 @@ fn limit_egress(namespace: Option<&str>, device: &str, rate: Rate) -> Result<(),
         namespace,
         &format!("qdisc add dev {device} root tbf rate {rate} burst {burst} limit {QUEUE_BYTES}"),
     )
+    .map(drop)
 }
 
 fn ip(namespace: Option<&str>, commands: &str) -> Result<(), CliError> {
-    run_batch("ip", namespace, commands)
+    run_batch("ip", namespace, commands).map(drop)
 }
 
-/// Runs `ip` or `tc` with one command per line.
-fn run_batch(program: &str, namespace: Option<&str>, commands: &str) -> Result<(), CliError> {
+/// Runs `ip` or `tc` with one command per line, and returns its output.
+fn run_batch(program: &str, namespace: Option<&str>, commands: &str) -> Result<String, CliError> {
     let mut command = Command::new(program);
     command.args(namespace.into_iter().flat_map(|namespace| ["-netns", namespace])).args(["-batch", "-"]);
-    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let failed = |cause: &dyn fmt::Display| {
         CliError::new(format!("cannot set up the network namespaces: {program}: {cause}"))
             .hint("--apart needs root and the package iproute2, and so does --round-trips")
@@ -242,7 +252,10 @@ fn run_batch(program: &str, namespace: Option<&str>, commands: &str) -> Result<(
         let _ = writeln!(stdin, "{commands}");
     }
     let output = child.wait_with_output().map_err(|error| failed(&error))?;
-    if output.status.success() { Ok(()) } else { Err(failed(&String::from_utf8_lossy(&output.stderr).trim())) }
+    if !output.status.success() {
+        return Err(failed(&String::from_utf8_lossy(&output.stderr).trim()));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[cfg(test)]

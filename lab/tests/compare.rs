@@ -148,7 +148,7 @@ fn each_cluster_size_removes_its_network_in_network_namespaces() {
 #[test]
 fn a_lone_write_takes_the_delays_of_its_protocol_in_network_namespaces() {
     let place = Place::new(1);
-    let has_taps = "command -v dpipe wirefilter && unshare --net ip tuntap add dev tap0 mode tap";
+    let has_taps = "unshare --net ip tuntap add dev tap0 mode tap";
     if !Command::new("bash").args(["-c", has_taps]).output().expect("bash runs").status.success() {
         let run = place.run(&["compare", "--apart", "--link-delay", "2ms"]).expect(1);
         return assert!(run.stderr.contains("--link-delay needs"), "{run:#?}");

@@ -121,7 +121,7 @@ pub(crate) struct ChaosArgs {
     #[arg(long, conflicts_with = "little_memory")]
     s3: bool,
     /// Round trips in milliseconds between the servers a-b, a-c, b-c, a-d and so on. The lease is twelve times the longest, unless you
-    /// set it. Needs root, and the packages iproute2, vdeplug and vde-wirefilter
+    /// set it. Needs root, /dev/net/tun and the package iproute2
     #[arg(long, value_name = "MS", value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=1000))]
     round_trips: Vec<u16>,
     /// How long the fault `busy` overloads a server

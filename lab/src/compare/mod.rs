@@ -91,8 +91,7 @@ pub(crate) struct CompareArgs {
     /// With --apart: limit each server's interface to this rate in each direction, for servers and clients together
     #[arg(long, value_name = "RATE", requires = "apart")]
     interface_rate: Option<Rate>,
-    /// With --apart: delay each packet between two servers by this time, such as 1ms. Clients are not delayed. Needs the packages
-    /// vdeplug and vde-wirefilter
+    /// With --apart: delay each packet between two servers by this time, such as 1ms. Clients are not delayed. Needs /dev/net/tun
     #[arg(long, value_name = "TIME", requires = "apart", conflicts_with_all = ["link_rate", "interface_rate"])]
     link_delay: Option<Delay>,
     /// The chain layouts in which CRAQ is measured. Each row shows the best of them
