@@ -8,6 +8,7 @@ mod check;
 mod cluster_section;
 mod discovery;
 mod home;
+mod journal;
 mod layers;
 mod level;
 mod paths;
@@ -25,13 +26,13 @@ use std::{
 pub use admin::AdminConfig;
 pub use discovery::{FILE_VARIABLE, chosen_file, system_file, system_key_folder};
 pub use home::expand_home;
+pub use journal::{JournalConfig, SyncMode};
 use layers::Layers;
 pub use paths::Located;
 use paths::Surroundings;
 pub use sections::{
-    Backend, ClientConfig, ClusterConfig, ControlConfig, DirtyReads, FaultsConfig, GroupAccess, JournalConfig,
-    LimitsConfig, LogConfig, LogFormat, ReaderIo, ReplicationConfig, Route, ServerConfig, ServiceConfig, StoreConfig,
-    SyncMode, TritonConfig,
+    Backend, ClientConfig, ClusterConfig, ControlConfig, DirtyReads, FaultsConfig, GroupAccess, LimitsConfig,
+    LogConfig, LogFormat, ReaderIo, ReplicationConfig, Route, ServerConfig, ServiceConfig, StoreConfig, TritonConfig,
 };
 use serde::{Deserialize, Serialize};
 

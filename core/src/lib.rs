@@ -38,6 +38,7 @@ pub mod session;
 #[cfg(feature = "server")]
 pub mod signals;
 pub mod status;
+pub mod storage;
 pub mod store;
 pub mod time;
 pub mod view;

@@ -227,6 +227,11 @@ pub trait Hosted: Protocol<Message: Send, Control: Send> + 'static {
         None
     }
 
+    /// The size of the disks that take its values; 0 if it has none. This may make system calls.
+    fn disk_capacity_bytes(&self) -> u64 {
+        0
+    }
+
     /// The stars that it tries to join without progress.
     fn stalled_joins(&self) -> Vec<StalledJoin> {
         Vec::new()

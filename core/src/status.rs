@@ -276,6 +276,18 @@ impl ServerStatus {
     }
 }
 
+/// Returns a status with a further field. [`ServerStatus`] is released, and cannot gain one. `None` unless it is an object with fields.
+pub fn with_field(status_json: &str, name: &str, value: &impl Serialize) -> Option<String> {
+    let fields = status_json.strip_suffix('}').filter(|fields| fields.contains(':'))?;
+    Some(format!(r#"{fields},"{name}":{}}}"#, serde_json::to_string(value).ok()?))
+}
+
+/// Returns a field that [`with_field`] has added.
+pub fn field<T: serde::de::DeserializeOwned>(status_json: &str, name: &str) -> Option<T> {
+    let mut fields: serde_json::Map<String, serde_json::Value> = serde_json::from_str(status_json).ok()?;
+    serde_json::from_value(fields.remove(name)?).ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -436,11 +436,50 @@ pub trait Store {
         Err(NoSpace { wanted_bytes: summary.value_bytes as u64, free_bytes: 0 })
     }
 
+    /// Returns whether the disk keeps up with [`Store::repair_value`]. Repairs that no client waits for pause otherwise.
+    fn accepts_repairs(&self) -> bool {
+        true
+    }
+
+    /// Describes the disks of the journal, if there is one. This makes system calls.
+    fn storage(&self) -> Option<crate::storage::StorageStatus> {
+        None
+    }
+
+    /// Returns whether each of a star's values on disk was read back since [`Store::forget_verification`]. If not, that begins or
+    /// continues, at up to `bytes_per_second` (0 for no limit). What it finds is listed in [`Store::damaged_keys`].
+    fn verify_star(&mut self, _star: StarId, _bytes_per_second: u64) -> bool {
+        true
+    }
+
+    /// Ends [`Store::verify_star`], and forgets its result.
+    fn forget_verification(&mut self, _star: StarId) {}
+
+    /// Removes up to `count` objects of a star that this server no longer holds, and returns how many. Watchers are not told.
+    fn drop_objects(&mut self, star: StarId, count: usize) -> usize {
+        let keys = first_keys(self, star, count);
+        keys.iter().for_each(|key| self.remove(key, false));
+        keys.len()
+    }
+
+    /// Frees nearly all disk space of removed objects, even while the server is busy.
+    fn reclaim_space(&mut self) {}
+
     /// Returns the header of a key's object, also if its bytes are not in memory.
     fn header_of(&self, key: &Key) -> Option<Header<'_>>;
 
     /// Returns the index of a star's expiry times and runs.
     fn catalog(&self, star: StarId) -> &Catalog;
+}
+
+/// Returns the first `count` keys of a star, and at least one if it has any.
+pub fn first_keys(store: &(impl Store + ?Sized), star: StarId, count: usize) -> Vec<Key> {
+    let mut keys = Vec::new();
+    store.list(star, "", None, &mut |key| {
+        keys.push(Key::new(key));
+        keys.len() < count
+    });
+    keys
 }
 
 /// Why a value that is only on disk cannot be read.

@@ -128,6 +128,10 @@ impl Config {
         if replication.copy_bytes_per_second > 0 {
             range("replication.copy_bytes_per_second", replication.copy_bytes_per_second, (64 << 10)..=(1 << 40))?;
         }
+        range("replication.replace_after_ms", replication.replace_after_ms, 0..=365 * 86_400_000)?;
+        if let Some(path) = self.journal.data_directories.iter().find(|path| !path.is_absolute()) {
+            return Err(("journal.data_directories", format!("{:?} is not an absolute path", path.display())));
+        }
         range("replication.sessions_max", replication.sessions_max, 1..=100_000_000)?;
         range("replication.session_age_ms_max", replication.session_age_ms_max, 1_000..=7 * 86_400_000)?;
         range("replication.repair_after_ms", replication.repair_after_ms, 20..=60_000)

@@ -203,6 +203,9 @@ pub struct ReplicationConfig {
     /// How many bytes of values a second a server takes over at most of stars that it comes into; 0 for no limit.
     #[serde(deserialize_with = "units::bytes")]
     pub copy_bytes_per_second: u64,
+    /// How long a member may be absent before its stars are copied to other servers, unless only one copy remains.
+    #[serde(deserialize_with = "units::milliseconds")]
+    pub replace_after_ms: u64,
     /// How long nothing must have moved before a server says again what may have been lost, in milliseconds.
     #[serde(deserialize_with = "units::milliseconds")]
     pub repair_after_ms: u64,
@@ -218,6 +221,7 @@ impl Default for ReplicationConfig {
             sessions_max: 65_536,
             session_age_ms_max: 300_000,
             copy_bytes_per_second: 128 << 20,
+            replace_after_ms: 600_000,
             repair_after_ms: 100,
         }
     }
@@ -276,48 +280,6 @@ impl Default for StoreConfig {
             keep: true,
         }
     }
-}
-
-/// `[journal]`: what of a server outlives its machine's memory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct JournalConfig {
-    /// When a write comes to the disk.
-    pub sync: SyncMode,
-    /// The journals are in `<directory>/<cluster>/<server>`. Empty: in `journal` in the directory of `[service]`.
-    pub directory: PathBuf,
-    /// How fast the scrubber reads the journal to find damage. 0 turns it off.
-    #[serde(deserialize_with = "units::bytes")]
-    pub scrub_bytes_per_second: u64,
-    /// The time within which the scrubber checks every value. The default rate rises as far as that needs. 0 for no limit.
-    #[serde(deserialize_with = "units::milliseconds")]
-    pub scrub_period_ms: u64,
-}
-
-impl Default for JournalConfig {
-    fn default() -> Self {
-        Self {
-            sync: SyncMode::default(),
-            directory: PathBuf::new(),
-            scrub_bytes_per_second: 8 << 20,
-            scrub_period_ms: 30 * 86_400_000,
-        }
-    }
-}
-
-/// When a write comes to the disks of the members.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum SyncMode {
-    /// [`Self::Always`] in the programs `star` and `service_manager` ([`super::Config::locate`]), [`Self::Off`] in others.
-    #[default]
-    Auto,
-    /// Never: there is no journal.
-    Off,
-    /// Within a tenth of a second after it is acknowledged. Until then it outlives all processes, but not a failure of all machines.
-    Soon,
-    /// Before it is acknowledged.
-    Always,
 }
 
 /// `[control]`: where views and leases are kept.

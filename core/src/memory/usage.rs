@@ -108,16 +108,11 @@ impl MemoryUsage {
 
     /// Returns the field `memory` of a status. Servers before 0.2.0 send none.
     pub fn of_status(status_json: &str) -> Option<Self> {
-        #[derive(Deserialize)]
-        struct Status {
-            memory: Option<MemoryUsage>,
-        }
-        serde_json::from_str::<Status>(status_json).ok()?.memory
+        crate::status::field(status_json, "memory")
     }
 
     /// Returns a status with this as its field `memory`. `None` unless the status is an object with fields.
     pub fn add_to_status(&self, status_json: &str) -> Option<String> {
-        let fields = status_json.strip_suffix('}').filter(|fields| fields.contains(':'))?;
-        Some(format!(r#"{fields},"memory":{}}}"#, serde_json::to_string(self).ok()?))
+        crate::status::with_field(status_json, "memory", self)
     }
 }

@@ -149,6 +149,7 @@ pub(crate) struct Io {
     pub(super) under_way: usize,
     backpressure: Backpressure,
     recorder: metrics::Recorder,
+    pub(super) placement: Option<tokio::sync::watch::Receiver<crate::storage::PlacementStatus>>,
 }
 
 impl Io {
@@ -173,6 +174,7 @@ impl Io {
             under_way: 0,
             backpressure: Backpressure::new(),
             recorder: metrics::Recorder::default(),
+            placement: None,
         }
     }
 

@@ -133,6 +133,7 @@ pub struct Server<P: Protocol> {
     observer: Option<Observer<P>>,
     local: Option<Box<dyn LocalService<P>>>,
     reporter: Option<watch::Sender<BTreeMap<ServerId, Time>>>,
+    placement: Option<watch::Receiver<crate::storage::PlacementStatus>>,
     allows_faults: bool,
     recalls_reads: bool,
     records_metrics: bool,
@@ -191,6 +192,7 @@ impl<P: Protocol + 'static> Server<P> {
             observer: None,
             local: None,
             reporter: None,
+            placement: None,
             allows_faults: false,
             recalls_reads: false,
             records_metrics: false,
@@ -240,6 +242,11 @@ impl<P: Protocol + 'static> Server<P> {
         self.records_metrics = true;
     }
 
+    /// Adds the latest value of this channel to each status.
+    pub fn show_placement(&mut self, placement: watch::Receiver<crate::storage::PlacementStatus>) {
+        self.placement = Some(placement);
+    }
+
     /// Has `observer` look at the protocol after every tick.
     pub fn observe(&mut self, observer: Observer<P>) {
         self.observer = Some(observer);
@@ -277,6 +284,7 @@ impl<P: Protocol + 'static> Server<P> {
     /// it has queued. When this returns, its sockets are closed and the protocol is dropped.
     pub async fn try_run(self, protocol: P) -> Result<P, FatalError> {
         let mut io = Io::new(self.limits);
+        io.placement = self.placement;
         if self.records_metrics {
             io.enable_metrics();
         }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    Journal,
+    DiskList, DiskRole, Journal,
     directory::{Directory, Listing, Name},
     fs::{Mode, Os, if_found},
 };
@@ -41,7 +41,7 @@ pub fn has_recoverable_data(directory: &Path) -> bool {
 pub fn has_files(directory: &Path) -> bool {
     let is_empty = |listing: Listing| {
         listing.leftovers.is_empty()
-            && listing.names.iter().all(|name| matches!(name, Name::Lock | Name::ScrubPosition))
+            && listing.names.iter().all(|name| matches!(name, Name::Lock | Name::ScrubPosition | Name::DiskList))
     };
     !list(directory).is_ok_and(is_empty)
 }
@@ -51,7 +51,28 @@ pub fn put_aside(directory: &Path) -> io::Result<PathBuf> {
     open(directory)?.put_aside()
 }
 
+/// Deletes a journal, with its value files on other disks. Only for one whose objects are all elsewhere.
+pub fn remove(directory: &Path) -> io::Result<()> {
+    for path in DiskList::read(directory).map_err(io::Error::other)?.data_directories() {
+        if_found(std::fs::remove_dir_all(path))?;
+    }
+    std::fs::remove_dir_all(directory)
+}
+
 impl Directory {
+    /// Copies the files to an archive. Snapshots and value files are hard links, because a restarted server never writes to them.
+    fn copy_to(&self, archive: &Self) -> io::Result<()> {
+        for name in self.list()?.names.into_iter().filter(|name| !matches!(name, Name::DiskList | Name::DiskListCopy)) {
+            let is_immutable = matches!(name, Name::Snapshot(_) | Name::Values(_));
+            if !(is_immutable && self.fs.link(&self.path_of(name), &archive.path_of(name)).is_ok()) {
+                let copy = self.fs.open(&archive.path_of(name), Mode::Write)?;
+                copy.write_all_at(&self.load(name)?, 0)?;
+                copy.sync_all()?;
+            }
+        }
+        archive.sync()
+    }
+
     pub(crate) fn give_up(&self, why: &str) -> io::Result<()> {
         self.write_marker(Name::DamagedMarker, why)?;
         self.sync()
@@ -115,23 +136,27 @@ impl Directory {
 impl Journal {
     /// Copies the journal's current files to `<directory>.damaged-N`, and returns that path. Later writes do not change them.
     ///
-    /// A mount point gets a folder `damaged-N` inside. Snapshots and value files are hard links, and the log is copied.
+    /// A mount point gets a folder `damaged-N` inside. Snapshots and value files are hard links, and the log is copied. Each data
+    /// directory gets such a copy too.
     pub fn preserve(&self) -> io::Result<PathBuf> {
         let from = &self.directory;
         let archive = match from.create_archive(from.is_pinned()?) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => from.create_archive(true),
             archive => archive,
         }?;
-        for name in from.list()?.names {
-            // A restarted server never writes to an existing snapshot or value file.
-            let is_immutable = matches!(name, Name::Snapshot(_) | Name::Values(_));
-            if !(is_immutable && from.fs.link(&from.path_of(name), &archive.path_of(name)).is_ok()) {
-                let copy = from.fs.open(&archive.path_of(name), Mode::Write)?;
-                copy.write_all_at(&from.load(name)?, 0)?;
-                copy.sync_all()?;
-            }
+        from.copy_to(&archive)?;
+        let mut disks = DiskList::load(from).map_err(io::Error::other)?;
+        let listed = disks.entries.iter_mut().filter(|entry| entry.role != DiskRole::Removed);
+        for path in listed.filter_map(|entry| entry.directory.as_mut()) {
+            // The copy shares a missing disk with the journal.
+            let Ok(disk) = Directory::open(Arc::clone(&from.fs), path) else { continue };
+            let links = disk.create_archive(false)?;
+            disk.copy_to(&links)?;
+            *path = links.path;
         }
-        archive.sync()?;
+        if !disks.entries.is_empty() {
+            disks.write_to(&archive)?;
+        }
         Ok(archive.path)
     }
 }

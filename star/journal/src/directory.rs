@@ -42,11 +42,17 @@ pub(crate) enum Name {
     Mount,
     /// The last key whose value the scrubber has checked in an unfinished pass.
     ScrubPosition,
+    /// The list of the disks that hold value files.
+    DiskList,
+    /// A second copy, which exists while the list has a data disk. Its name makes older releases refuse the journal.
+    DiskListCopy,
+    /// In a data directory: the file that is read to check the disk.
+    Probe,
     Lock,
 }
 
 impl Name {
-    fn text(self) -> String {
+    pub(crate) fn text(self) -> String {
         match self {
             Self::Log(number) => format!("log-{number}"),
             Self::Snapshot(star) => format!("star-{}", star.0),
@@ -59,6 +65,9 @@ impl Name {
             Self::Unsynced => "unsynced".into(),
             Self::Mount => "mount".into(),
             Self::ScrubPosition => "scrub".into(),
+            Self::DiskList => "disks".into(),
+            Self::DiskListCopy => "log-0".into(),
+            Self::Probe => "probe".into(),
             Self::Lock => "lock".into(),
         }
     }
@@ -78,9 +87,12 @@ impl Name {
             Self::Unsynced,
             Self::Mount,
             Self::ScrubPosition,
+            Self::DiskList,
+            Self::DiskListCopy,
+            Self::Probe,
             Self::Lock,
         ];
-        numbered.into_iter().chain(narrow).chain(plain).find(|name| name.text() == text)
+        plain.into_iter().chain(numbered).chain(narrow).find(|name| name.text() == text)
     }
 
     /// Returns whether a file of this name proves that a server has written to the journal.
@@ -100,7 +112,14 @@ pub(crate) struct Listing {
     pub(crate) leftovers: Vec<PathBuf>,
 }
 
-/// An open journal directory, on a real or simulated file system.
+impl Listing {
+    /// Returns the numbers of the value files.
+    pub(crate) fn value_files(&self) -> impl Iterator<Item = u32> {
+        self.names.iter().filter_map(|name| if let Name::Values(number) = name { Some(*number) } else { None })
+    }
+}
+
+/// An open journal directory or data directory, on a real or simulated file system.
 #[derive(Clone, Debug)]
 pub(crate) struct Directory {
     pub(crate) fs: Arc<dyn FileSystem>,
@@ -161,6 +180,16 @@ impl Directory {
             parent.sync_all()?;
         }
         Ok(())
+    }
+
+    /// Locks the directory until it is dropped.
+    pub(crate) fn try_lock(&self, is_shared: bool) -> Result<(), std::fs::TryLockError> {
+        self.handle.try_lock(is_shared)
+    }
+
+    /// Returns the number of its file system.
+    pub(crate) fn device(&self) -> io::Result<u64> {
+        Ok(self.handle.stat()?.device)
     }
 
     /// Returns whether the path is known to lead to another directory now, or to none.

@@ -60,6 +60,10 @@ impl FileSystem for DirectoryGuard {
         self.inner.remove(path)
     }
 
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        self.inner.remove_directory(path)
+    }
+
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
         self.inner.list(directory)
     }

@@ -11,11 +11,12 @@ use std::{
     time::Duration,
 };
 
-use star_core::{Clock, StarId, Time, store::JournalUsage};
+use star_core::{Clock, StarId, Time, storage::StorageStatus, store::JournalUsage};
 use tracing::{info, warn};
 
 use crate::{
     checkpoint::CheckpointFile,
+    disk_monitor::DiskMonitor,
     io_pool::IoPool,
     scrubber::Scrubber,
     shared::{Shared, WAITING_BYTES_MAX},
@@ -52,14 +53,14 @@ impl std::fmt::Debug for Engine {
 }
 
 impl Engine {
-    pub(crate) fn spawn(shared: Shared, checkpoint: CheckpointFile) -> io::Result<Self> {
+    pub(crate) fn spawn(shared: Shared, checkpoint: CheckpointFile, monitor: DiskMonitor) -> io::Result<Self> {
         let shared = Arc::new(shared);
         let (snapshots, commands) = mpsc::channel();
         let (scrubber, stop) = mpsc::channel();
         shared.count_neighbours();
         let wal_writer = WalWriter::new(Arc::clone(&shared), checkpoint);
         let snapshot_writer = SnapshotWriter::new(Arc::clone(&shared));
-        let scrubbing = Scrubber::new(Arc::clone(&shared), stop);
+        let scrubbing = Scrubber::new(Arc::clone(&shared), monitor, stop);
         let mut engine = Self { shared, snapshots: Some(snapshots), scrubber: Some(scrubber), running: Vec::new() };
         let thread = |name: &str| std::thread::Builder::new().name(name.into());
         engine.running.push(thread("journal").spawn(move || wal_writer.run())?);
@@ -186,6 +187,13 @@ impl Engine {
             scrub_age_s: if scrub_passes == 0 { 0 } else { scrub_age.as_secs() },
             ..JournalUsage::default()
         }
+    }
+
+    /// Describes the journal's disks. This makes a system call for each.
+    pub fn storage(&self) -> StorageStatus {
+        let mut storage = self.shared.values.storage();
+        storage.journals = self.shared.journals_on_disk();
+        storage
     }
 
     /// Returns the options with which the journal was opened.
@@ -362,5 +370,6 @@ impl Drop for Engine {
         }
         // An I/O pool may outlive the engine, and must not keep the journal locked.
         self.shared.lock.lock().take();
+        self.shared.values.unlock_disks();
     }
 }

@@ -44,6 +44,8 @@ impl Stat {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Volume {
     pub(crate) is_memory: bool,
+    /// 0 if the file system reports no size.
+    pub(crate) size_bytes: u64,
     /// `u64::MAX` if the file system reports no size.
     pub(crate) free_bytes: u64,
     /// `u64::MAX` if the file system has no fixed number of inodes.
@@ -58,6 +60,8 @@ pub(crate) trait FileSystem: Debug + Send + Sync {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn link(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove(&self, path: &Path) -> io::Result<()>;
+    /// Removes an empty directory.
+    fn remove_directory(&self, path: &Path) -> io::Result<()>;
     /// Creates a directory and its missing parents, for this user only.
     fn create_directory(&self, path: &Path) -> io::Result<()>;
     fn volume(&self, path: &Path) -> io::Result<Volume>;
@@ -83,6 +87,9 @@ pub(crate) trait File: Debug + Send + Sync {
     fn try_lock(&self, is_shared: bool) -> Result<(), TryLockError>;
     /// Maps the file with all pages read in. `None` if a page is unreadable, or the kernel cannot tell.
     fn map(&self) -> Option<Mmap>;
+
+    /// Asks the kernel to read no more than each call requests.
+    fn disable_readahead(&self) {}
 
     /// Takes disk space for the bytes from `start` to `end`, which hold nothing yet.
     fn allocate(&self, start: u64, end: u64) -> io::Result<()> {
@@ -125,6 +132,16 @@ pub(crate) fn is_damage(error: &io::Error) -> bool {
 pub(crate) fn is_out_of_descriptors(error: &io::Error) -> bool {
     use rustix::io::Errno;
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
+/// Returns whether a file system has no space or no inode left.
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Returns whether a call has failed for lack of a resource, which says nothing about the disk's health.
+pub(crate) fn is_shortage(error: &io::Error) -> bool {
+    is_full(error) || is_out_of_descriptors(error) || error.kind() == io::ErrorKind::OutOfMemory
 }
 
 /// Turns "no such file" into `None`.
@@ -176,6 +193,10 @@ impl FileSystem for Os {
         fs::remove_file(path)
     }
 
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        fs::remove_dir(path)
+    }
+
     fn create_directory(&self, path: &Path) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(path)
     }
@@ -187,7 +208,9 @@ impl FileSystem for Os {
         let unit = if found.f_frsize > 0 { found.f_frsize } else { found.f_bsize } as u64;
         let free_bytes = if found.f_blocks == 0 { u64::MAX } else { found.f_bavail.saturating_mul(unit) };
         let free_inodes = if found.f_files == 0 { u64::MAX } else { found.f_ffree };
-        Ok(Volume { is_memory: matches!(found.f_type as u32, TMPFS | RAMFS), free_bytes, free_inodes })
+        // Blocks that only root may use are not counted.
+        let size_bytes = (found.f_blocks + found.f_bavail).saturating_sub(found.f_bfree).saturating_mul(unit);
+        Ok(Volume { is_memory: matches!(found.f_type as u32, TMPFS | RAMFS), size_bytes, free_bytes, free_inodes })
     }
 
     fn boot_id(&self) -> io::Result<String> {
@@ -231,6 +254,11 @@ impl File for OsFile {
             at += written as u64;
         }
         Ok(())
+    }
+
+    fn disable_readahead(&self) {
+        // If this fails, short reads only cost more.
+        let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::Random);
     }
 
     fn allocate(&self, start: u64, end: u64) -> io::Result<()> {

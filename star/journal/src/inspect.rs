@@ -12,7 +12,7 @@ use crate::{
     Body, Entry, Journal, JournalError, JournalOptions,
     directory::{Directory, Name},
     fs::{Mode, Os},
-    journal::lock,
+    journal::{Access, lock},
 };
 
 impl Journal {
@@ -31,7 +31,7 @@ impl Journal {
         file.iter().try_for_each(|file| lock(&directory, &**file, true))?;
         let given_up = directory.read_text(Name::DamagedMarker).map_err(JournalError::io("read", path))?;
         let listing = list()?;
-        let journal = Self::load(JournalOptions::new(path.to_owned()), directory, file, listing)?;
+        let journal = Self::load(JournalOptions::new(path.to_owned()), directory, file, listing, Access::Read)?;
         let damage = journal.damage.iter().map(|damage| JournalError::Damaged {
             path: damage.path.clone(),
             what: format!("at byte {}, {}", damage.offset, damage.what),

@@ -2,6 +2,7 @@
 //! so that the server's thread does not wait for the disk.
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc, OnceLock,
         atomic::{
@@ -28,7 +29,7 @@ use crate::{
     wal,
 };
 
-/// The number of threads that read values.
+/// The number of threads that read values, for each disk.
 const READERS: usize = 4;
 
 /// The most queued jobs that the writing thread takes at once.
@@ -96,9 +97,11 @@ impl ValueRead {
 /// The threads for value files. Each kind starts with its first job.
 pub struct IoPool {
     work: Arc<Work>,
-    writer: OnceLock<Sender<Job>>,
+    /// The queues of each disk, by its position.
+    writers: Mutex<BTreeMap<usize, Sender<Job>>>,
+    readers: Mutex<BTreeMap<usize, Sender<ValueRead>>>,
+    has_read: AtomicBool,
     remover: OnceLock<Sender<Job>>,
-    reader: OnceLock<Sender<ValueRead>>,
     checker: OnceLock<Sender<ValueRead>>,
     searcher: OnceLock<Sender<Vec<ValueRead>>>,
     running: Mutex<Vec<JoinHandle<()>>>,
@@ -125,8 +128,8 @@ impl IoPool {
     pub(crate) fn new(journal: Arc<Shared>) -> Self {
         let (fetched, verified, located, waiting_bytes, background_bytes, is_over) = Default::default();
         let work = Arc::new(Work { journal, fetched, verified, located, waiting_bytes, background_bytes, is_over });
-        let (writer, remover, reader, checker, searcher, running) = Default::default();
-        Self { work, writer, remover, reader, checker, searcher, running }
+        let (writers, readers, has_read, remover, checker, searcher, running) = Default::default();
+        Self { work, writers, readers, has_read, remover, checker, searcher, running }
     }
 
     /// Returns the value files.
@@ -134,7 +137,8 @@ impl IoPool {
         &self.work.journal.values
     }
 
-    /// Queues a job. Jobs run in order, except that a completely written file is removed at once: a write may be waiting for its space.
+    /// Queues a job. The jobs of a disk run in order, except that a completely written file is removed at once: a write may be waiting
+    /// for its space.
     pub fn submit(&self, job: Job) {
         if let Job::WriteLent(record) = &job
             && self.work.waiting_bytes.load(Acquire) == 0
@@ -151,8 +155,14 @@ impl IoPool {
             // That thread also removes the spare file that this job may leave.
             remover();
         }
-        let writer = || self.writer.get_or_init(|| self.spawn_with(1, queued, Work::write_all));
-        let _ = if is_independent { remover() } else { writer() }.send(job);
+        let disk = match &job {
+            Job::Remove(_) if is_independent => return drop(remover().send(job)),
+            Job::Remove(file) => self.files().disk_index_of(*file),
+            Job::Write(spot, _) => self.files().record_queued(*spot),
+            Job::WriteLent(record) => self.files().record_queued(record.spot()),
+        };
+        let _ =
+            self.writers.lock().entry(disk).or_insert_with(|| self.spawn_with(1, queued, Work::write_all)).send(job);
     }
 
     /// Returns whether too much background work is queued for the disk. Clients' writes do not count, because they would starve it.
@@ -160,7 +170,7 @@ impl IoPool {
         self.work.background_bytes.load(Relaxed) > WAITING_BYTES_MAX
     }
 
-    /// Returns this journal's equal share of the disk's free space, less what queued jobs will write. This makes a system call.
+    /// Returns this journal's equal share of the free space for values, less what queued jobs will write. This makes system calls.
     ///
     /// It is 0 if no further file can be created.
     pub fn available_bytes(&self) -> u64 {
@@ -171,14 +181,24 @@ impl IoPool {
         share.saturating_sub(self.work.waiting_bytes.load(Relaxed))
     }
 
+    /// Returns this journal's equal share of the free space for the log and snapshots, if values go to other disks.
+    pub fn available_log_bytes(&self) -> Option<u64> {
+        let journal = &self.work.journal;
+        self.files()
+            .has_data_disks()
+            .then(|| if journal.can_create_file() { journal.log_free_bytes() / journal.journals_on_disk() } else { 0 })
+    }
+
     /// Queues the read of a value. [`IoPool::take_fetched`] returns the result.
     pub fn fetch(&self, read: ValueRead) {
-        let _ = self.reader.get_or_init(|| self.spawn(READERS, Work::read)).send(read);
+        self.has_read.store(true, Relaxed);
+        let disk = self.files().disk_index_of(read.stored.spot.file);
+        let _ = self.readers.lock().entry(disk).or_insert_with(|| self.spawn(READERS, Work::read)).send(read);
     }
 
     /// Returns the reads that have finished since the last call.
     pub fn take_fetched(&self) -> Vec<ValueRead> {
-        if self.reader.get().is_none() { Vec::new() } else { std::mem::take(&mut self.work.fetched.lock()) }
+        if self.has_read.load(Relaxed) { std::mem::take(&mut self.work.fetched.lock()) } else { Vec::new() }
     }
 
     /// Checks a value on the disk itself, bypassing the page cache. [`IoPool::take_verified`] returns the result.
@@ -369,7 +389,7 @@ impl Work {
 impl Drop for IoPool {
     fn drop(&mut self) {
         self.work.is_over.store(true, Relaxed);
-        (self.writer, self.remover, self.reader, self.checker, self.searcher) = Default::default();
+        (self.writers, self.readers, self.remover, self.checker, self.searcher) = Default::default();
         for thread in self.running.get_mut().drain(..) {
             if thread.join().is_err() {
                 warn!("an I/O thread for value files panicked");

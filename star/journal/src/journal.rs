@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, fs::TryLockError, path::PathBuf, sync::Arc};
 use star_core::StarId;
 
 use crate::{
-    JournalOptions,
+    DiskList, JournalOptions,
     checkpoint::{Checkpoint, Records},
     directory::{Directory, Listing, Name},
     error::{Damage, DamageKind, JournalError},
@@ -28,6 +28,8 @@ pub struct Journal {
     pub(crate) is_incomplete: bool,
     /// Files of an incomplete journal that were not read, and that are removed before anything is written.
     pub(crate) obsolete: Vec<PathBuf>,
+    /// The numbers of such files on data disks.
+    obsolete_values: Vec<u32>,
     pub(crate) is_on_disk: bool,
     pub(crate) lacks_end: bool,
     /// The snapshots, sorted by star, including those that parity cannot correct.
@@ -36,6 +38,13 @@ pub struct Journal {
     pub(crate) log: Recovered,
     pub(crate) checkpoint: Checkpoint,
     pub(crate) damage: Vec<Damage>,
+}
+
+/// Whether a journal is opened by its server, or by a tool that only reads it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    Write,
+    Read,
 }
 
 /// Locks an open lock file, or fails if another process holds the lock.
@@ -72,15 +81,18 @@ impl Journal {
             let is_obsolete = |name: &mut Name| name.holds_data() || *name == Name::Unsynced;
             obsolete.extend(listing.names.extract_if(.., is_obsolete).map(|name| directory.path_of(name)));
         }
-        Ok(Self { obsolete, ..Self::load(options, directory, Some(file), listing)? })
+        let journal = Self::load(options, directory, Some(file), listing, Access::Write)?;
+        let obsolete_values = if journal.is_incomplete { journal.values.files_on_data_disks() } else { Vec::new() };
+        Ok(Self { obsolete, obsolete_values, ..journal })
     }
 
-    /// Reads the listed files.
+    /// Reads the listed files, and lists those on the data disks.
     pub(crate) fn load(
         options: JournalOptions,
         directory: Directory,
         lock: Option<Arc<dyn File>>,
         listing: Listing,
+        access: Access,
     ) -> Result<Self, JournalError> {
         let mut logs = Vec::new();
         let mut snapshots = Vec::new();
@@ -102,41 +114,48 @@ impl Journal {
         checkpoints.extend(checkpoint.records.clone());
         checkpoints.sort_by_key(|records| records.batch);
         checkpoints.dedup();
-        let evidence = Evidence {
-            watermark: checkpoint.watermark,
-            checkpoints,
-            needed: snapshots.iter().filter_map(|snapshot| snapshot.needed_from).collect(),
-            has_other_files: !snapshots.is_empty() || !value_files.is_empty(),
-        };
         let failed = || JournalError::io("read", &directory.path);
-        let mut log = Recovered::load(&directory, &logs)?;
-        let lacks_end = listing.names.contains(&Name::Unsynced)
-            && directory.may_have_lost_tail(log.is_salted()).map_err(failed())?;
-        log.assemble(&directory, &evidence, lacks_end);
-
         let mut ends = BTreeMap::<u32, u64>::new();
         for (file, end) in snapshots.iter().flat_map(|snapshot| &snapshot.value_ends).filter(|(file, _)| **file > 0) {
             ends.entry(*file).and_modify(|known| *known = (*known).max(*end)).or_insert(*end);
         }
         let referenced = ends.keys().next_back().copied().unwrap_or_default();
         let values = ValueLog::open(directory.clone(), &value_files, referenced).map_err(failed())?;
+        let disk_damage = values.load_disks(&DiskList::load(&directory)?, access == Access::Read)?;
+        let is_incomplete = listing.names.contains(&Name::Incomplete);
+        let has_values = !value_files.is_empty() || (values.bytes() > 0 && !is_incomplete);
+        let evidence = Evidence {
+            watermark: checkpoint.watermark,
+            checkpoints,
+            needed: snapshots.iter().filter_map(|snapshot| snapshot.needed_from).collect(),
+            has_other_files: !snapshots.is_empty() || has_values,
+        };
+        let mut log = Recovered::load(&directory, &logs)?;
+        let lacks_end = listing.names.contains(&Name::Unsynced)
+            && directory.may_have_lost_tail(log.is_salted()).map_err(failed())?;
+        log.assemble(&directory, &evidence, lacks_end);
+
         let mut damage = std::mem::take(&mut log.damage);
         damage.extend(snapshots.iter().filter_map(|snapshot| snapshot.damage.clone()));
+        damage.extend(disk_damage);
         let lengths = values.lengths();
         damage.extend(ends.into_iter().filter_map(|(file, end)| {
             let (at, what) = match lengths.get(&file) {
+                // A missing disk is reported once, and not for each of its files.
+                None if values.lacks_disks() => return None,
                 None => (0, "the file is missing, and a snapshot needs it".to_owned()),
                 Some(bytes) if *bytes < end => {
                     (*bytes, format!("the file ends there, and a snapshot needs {end} bytes"))
                 }
                 Some(_) => return None,
             };
-            Some(Damage::new(DamageKind::Values, directory.path_of(Name::Values(file)), at as usize, what))
+            Some(Damage::new(DamageKind::Values, values.path_of(file), at as usize, what))
         }));
         Ok(Self {
             is_on_disk: !directory.fs.volume(&directory.path).map_err(failed())?.is_memory,
-            is_incomplete: listing.names.contains(&Name::Incomplete),
+            is_incomplete,
             obsolete: Vec::new(),
+            obsolete_values: Vec::new(),
             values: Arc::new(values),
             options,
             directory,
@@ -169,6 +188,12 @@ impl Journal {
     }
 
     pub(crate) fn remove_obsolete(&mut self) -> Result<(), JournalError> {
+        if !self.obsolete_values.is_empty() {
+            let removed =
+                std::mem::take(&mut self.obsolete_values).into_iter().try_for_each(|file| self.values.remove(file));
+            let synced = removed.and_then(|()| self.values.sync_data_directories());
+            synced.map_err(JournalError::io("empty a data disk of", &self.directory.path))?;
+        }
         if self.obsolete.is_empty() {
             return Ok(());
         }

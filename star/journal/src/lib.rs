@@ -1,6 +1,7 @@
 //! A server's persistent storage, the *journal*, from which a restart recovers every acknowledged write.
 //!
 //! A journal is a directory with a write-ahead log, the latest snapshot of each star (shard), and a log of large values.
+//! The values may be on further disks, which the [`DiskList`] names.
 //! [`Journal`] reads it and reports damage. [`Journal::start`] turns it into an [`Engine`], whose threads write it.
 //!
 //! ```
@@ -28,6 +29,8 @@ mod contents;
 mod directory;
 mod directory_guard;
 mod disk_health;
+mod disk_list;
+mod disk_monitor;
 mod engine;
 mod error;
 mod fs;
@@ -54,21 +57,26 @@ use star_core::config::JournalConfig;
 
 #[doc(hidden)]
 pub use archive::has_recoverable_data as counts;
-pub use archive::{give_up, has_files, has_recoverable_data, is_given_up, put_aside};
+pub use archive::{give_up, has_files, has_recoverable_data, is_given_up, put_aside, remove};
 pub use batch::{Batches, Chain, Damaged, Found, Scan, read, scan};
+pub use disk_list::{DiskEntry, DiskList, DiskRole};
 pub use engine::{Engine, Event};
 pub use error::{Damage, DamageKind, JournalError};
 pub use io_pool::{IoPool, Job, ValueRead};
 pub use journal::Journal;
 pub use snapshot::{Body, DamagedSnapshot, Entry, SnapshotItem};
 pub use snapshot_writer::Piece;
-pub use value_log::{Cursor, LentRecord, Spot, Stored, VALUE_BYTES_MIN, ValueLog, ValueRange};
+pub use value_log::{
+    Cursor, LentRecord, Spot, Stored, Stripes, VALUE_BYTES_MIN, ValueLog, ValueRange, WHOLE_READ_BYTES_MAX,
+};
 
 /// The settings of a journal.
 #[derive(Clone, Debug)]
 pub struct JournalOptions {
     /// The journal's directory, which only one server uses.
     pub directory: PathBuf,
+    /// Directories on further disks. A start adds those that the journal's [`DiskList`] has never had.
+    pub data_directories: Vec<PathBuf>,
     /// The approximate size of a log file.
     pub segment_bytes: u64,
     /// Snapshots shorten the log once it exceeds this size plus a third of the objects' bytes.
@@ -91,6 +99,7 @@ impl JournalOptions {
         let defaults = JournalConfig::default();
         Self {
             directory,
+            data_directories: Vec::new(),
             segment_bytes: 32 << 20,
             slack_bytes: 96 << 20,
             sync_within: None,

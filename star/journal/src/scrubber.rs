@@ -1,6 +1,6 @@
 //! The scrubber: a background thread that finds damaged or deleted journal files while the server runs.
 //!
-//! Each second it checks that files are still in place, and maintains the disk space reserve. In between it verifies the checksums of
+//! Each second it checks that files and disks are still in place, and maintains the disk space reserve. In between it verifies the checksums of
 //! the log and the snapshots at a bounded rate. A damaged file is then replaced by taking new snapshots.
 
 use std::{
@@ -21,6 +21,7 @@ use crate::{
     batch::{self, Chain},
     contents::Uncached,
     directory::Name,
+    disk_monitor::DiskMonitor,
     fs::{Mode, Stat, if_found, is_damage},
     shared::Shared,
     snapshot,
@@ -40,6 +41,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(crate) struct Scrubber {
     shared: Arc<Shared>,
+    monitor: DiskMonitor,
     stop: Receiver<()>,
     next_check: Time,
     next_save: Time,
@@ -48,10 +50,11 @@ pub(crate) struct Scrubber {
 }
 
 impl Scrubber {
-    pub(crate) fn new(shared: Arc<Shared>, stop: Receiver<()>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, monitor: DiskMonitor, stop: Receiver<()>) -> Self {
         let now = Clock.now();
         Self {
             shared,
+            monitor,
             stop,
             next_check: now + CHECK_INTERVAL,
             next_save: now + SAVE_INTERVAL,
@@ -88,6 +91,7 @@ impl Scrubber {
         let begun = Clock.now();
         loop {
             if Clock.now() >= self.next_check {
+                self.monitor.check(&self.shared.directory, &self.shared.values);
                 check_files(&self.shared);
                 self.shared.count_neighbours();
                 self.shared.release_spares_for_neighbours();

@@ -20,7 +20,7 @@ use crate::{
     ballast::Ballast,
     directory::{Directory, Name},
     disk_health::DiskHealth,
-    fs::{File, if_found, is_out_of_descriptors},
+    fs::{File, if_found, is_full, is_out_of_descriptors},
     retention::Retention,
     scrub_position::ScrubPosition,
     value_log::{Spot, ValueLog},
@@ -235,8 +235,6 @@ impl Shared {
         is_over: impl Fn() -> bool,
         mut attempt: impl FnMut() -> io::Result<T>,
     ) -> io::Result<T> {
-        let is_full =
-            |error: &io::Error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
         let mut has_waited = false;
         let directory = self.directory.path.display();
         loop {
@@ -302,6 +300,18 @@ impl Shared {
         let is_pending = |_: &mut Waiting| !is_synced() && !self.gauges.has_stopped.load(Ordering::Acquire);
         self.is_synced.wait_while_for(&mut self.waiting.lock(), is_pending, timeout);
         is_synced()
+    }
+
+    /// Waits until the values up to `last` are written, on all disks. Returns false if the engine closes before, or `is_late`.
+    pub(crate) fn wait_for_values(&self, last: Spot, is_late: impl Fn() -> bool) -> bool {
+        for spot in self.values.barrier(last) {
+            while !self.values.wait_for(spot, RETRY_PAUSE) {
+                if self.is_over() || is_late() {
+                    return false;
+                }
+            }
+        }
+        true
     }
 
     /// Frees the log files that no star needs, and marks the journal complete once every star has a snapshot.

@@ -11,14 +11,7 @@ use std::{
 use star_core::Clock;
 use tracing::warn;
 
-use crate::{
-    Event,
-    directory::Name,
-    retention::Ticket,
-    shared::{RETRY_PAUSE, Shared},
-    snapshot::NewSnapshot,
-    value_log::Spot,
-};
+use crate::{Event, directory::Name, retention::Ticket, shared::Shared, snapshot::NewSnapshot, value_log::Spot};
 
 /// How long a finished snapshot waits for its turn and its values to be written.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -127,13 +120,11 @@ impl SnapshotWriter {
                 "the log records that it depends on were not synced in time",
             ));
         }
-        while last.is_some_and(|last| !shared.values.wait_for(last, RETRY_PAUSE)) {
-            if shared.is_over() || Clock.now() > deadline {
-                return Err(io::Error::new(
-                    io::ErrorKind::TimedOut,
-                    "the values that it references were not written in time",
-                ));
-            }
+        if last.is_some_and(|last| !shared.wait_for_values(last, || Clock.now() > deadline)) {
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the values that it references were not written in time",
+            ));
         }
         shared.values.sync().inspect_err(|error| shared.fail("cannot be synced", error))?;
         let stat = file.finish(ticket.needed_from)?;

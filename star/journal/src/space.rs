@@ -24,7 +24,9 @@ impl Shared {
         let for_snapshots = self.gauges.largest_snapshot.load(Relaxed) + self.gauges.unstored_bytes.load(Relaxed);
         // Replicas on one disk get the same writes, so they all take snapshots and compact a value file at the same time.
         let for_compaction = self.values.bytes().min(self.options.segment_bytes) * (self.journals_on_disk() - 1);
-        KEPT_FREE_BYTES + for_snapshots * self.journals_on_disk() + for_compaction
+        let segment_bytes = self.options.segment_bytes;
+        let for_long_files = self.values.file_bytes(segment_bytes).saturating_sub(segment_bytes);
+        KEPT_FREE_BYTES + (for_snapshots + for_long_files) * self.journals_on_disk() + for_compaction
     }
 
     /// Returns the free space from which a nearly full disk counts as usable again. The margin keeps the state from flapping.
@@ -34,7 +36,7 @@ impl Shared {
 
     /// Removes the spare log files if another journal may be waiting for their space.
     pub(crate) fn release_spares_for_neighbours(&self) {
-        if self.journals_on_disk() > 1 && self.values.free_bytes() < self.recovered_bytes() {
+        if self.journals_on_disk() > 1 && self.log_free_bytes() < self.recovered_bytes() {
             // If this fails, they are removed at the next startup.
             let _ = self.remove_spare();
         }
@@ -57,9 +59,21 @@ impl Shared {
         self.directory.fs.volume(&self.directory.path).ok()
     }
 
+    pub(crate) fn log_free_bytes(&self) -> u64 {
+        self.volume().map_or(u64::MAX, |volume| volume.free_bytes)
+    }
+
+    /// Measures the log's disk. The free bytes are those of the data disks if they have fewer.
+    fn scarcest_volume(&self) -> Option<Volume> {
+        let log = self.volume()?;
+        let for_values = if self.values.has_data_disks() { self.values.free_bytes() } else { u64::MAX };
+        Some(Volume { free_bytes: log.free_bytes.min(for_values), ..log })
+    }
+
     /// Returns this journal's share of the free space, with its ballast.
     pub(crate) fn usable_bytes(&self) -> u64 {
-        self.values.free_share(self.journals_on_disk()).saturating_add(self.ballast.lock().bytes)
+        let free_bytes = self.scarcest_volume().map_or(u64::MAX, |volume| volume.free_bytes);
+        (free_bytes / self.journals_on_disk()).saturating_add(self.ballast.lock().bytes)
     }
 
     /// Returns whether the disk has a free inode, or the ballast has one.
@@ -79,9 +93,9 @@ impl Shared {
 
     /// Updates whether the disk is nearly full. The remaining space is then reserved for deletes, and for snapshots, which shorten the log.
     pub(crate) fn check_free_space(&self) {
-        let Some(mut volume) = self.volume() else { return };
+        let Some(mut volume) = self.scarcest_volume() else { return };
         if self.is_short(volume) && self.remove_spare().is_ok_and(|removed| removed) {
-            volume = self.volume().unwrap_or(volume);
+            volume = self.scarcest_volume().unwrap_or(volume);
         }
         if self.is_short(volume) {
             self.record_nearly_full(volume);
@@ -96,7 +110,7 @@ impl Shared {
         if self.health.is_nearly_full() {
             return;
         }
-        let Some(volume) = self.volume().filter(|volume| self.is_short(*volume)) else { return };
+        let Some(volume) = self.scarcest_volume().filter(|volume| self.is_short(*volume)) else { return };
         // Removing spare files may be enough, unless the disk has lost much space at once.
         if volume.free_bytes < KEPT_FREE_BYTES / 2 || volume.free_inodes < KEPT_FREE_INODES {
             self.record_nearly_full(volume);
@@ -112,7 +126,13 @@ impl Shared {
         }
         self.health.set_nearly_full(Some(Clock.now()));
         let directory = self.directory.path.display();
-        let lacks = if volume.free_inodes < KEPT_FREE_INODES * self.journals_on_disk() { "inodes" } else { "bytes" };
+        let lacks = if volume.free_inodes < KEPT_FREE_INODES * self.journals_on_disk() {
+            "inodes"
+        } else if self.values.has_data_disks() && self.log_free_bytes() >= self.reserved_bytes() {
+            "bytes on its data disks"
+        } else {
+            "bytes"
+        };
         warn!(%directory, lacks, free = volume.free_bytes, needed = self.reserved_bytes(), "the journal's disk is nearly full: free space on it. \
                The other servers continue without this one where they can; otherwise writes that need space are refused, but deletes still work");
     }

@@ -10,6 +10,7 @@ use crate::{
     ballast::Ballast,
     checkpoint::CheckpointFile,
     directory::{Directory, Name},
+    disk_monitor::DiskMonitor,
     fs::Mode,
     retention::Retention,
     shared::Shared,
@@ -29,9 +30,10 @@ impl Journal {
     ) -> Result<Engine, JournalError> {
         self.remove_obsolete()?;
         let path = self.directory.path.clone();
+        let monitor = DiskMonitor::start(&self.options, &self.directory, &self.values)?;
         let (shared, checkpoint) =
             self.prepare(stars, referenced, Box::new(notify)).map_err(JournalError::io("write to", &path))?;
-        Engine::spawn(shared, checkpoint).map_err(JournalError::io("start a thread for", &path))
+        Engine::spawn(shared, checkpoint, monitor).map_err(JournalError::io("start a thread for", &path))
     }
 
     fn prepare(

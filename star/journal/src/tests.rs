@@ -2,6 +2,7 @@
 
 mod crashes;
 mod damage;
+mod disks;
 mod formats;
 mod holes;
 mod running;

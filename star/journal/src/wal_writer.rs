@@ -16,7 +16,7 @@ use crate::{
     directory::Name,
     disk_health::PROBE_INTERVAL,
     fs::if_found,
-    shared::{RETRY_PAUSE, Shared},
+    shared::Shared,
     value_log::Spot,
     wal::Log,
 };
@@ -253,10 +253,8 @@ impl WalWriter {
 
     /// Makes the values up to `last` durable. That must precede the write of their batch: the kernel may store it at any time.
     fn sync_values(&self, last: Spot) -> io::Result<()> {
-        while !self.shared.values.wait_for(last, RETRY_PAUSE) {
-            if self.shared.is_over() {
-                return Err(io::Error::other("the values of its last batch were not written"));
-            }
+        if !self.shared.wait_for_values(last, || false) {
+            return Err(io::Error::other("the values of its last batch were not written"));
         }
         self.shared.values.sync()
     }

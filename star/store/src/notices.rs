@@ -22,6 +22,8 @@ pub(crate) struct Journal {
     notices: VecDeque<Notice>,
     key_bytes: usize,
     is_watched: bool,
+    /// While this is set, changes are not even counted.
+    pub(crate) is_muted: bool,
 }
 
 /// What came after a position.
@@ -37,7 +39,14 @@ pub struct Changes {
 
 impl Journal {
     pub(crate) fn new(incarnation: Incarnation) -> Self {
-        Self { life: incarnation.0, number: 0, notices: VecDeque::new(), key_bytes: 0, is_watched: false }
+        Self {
+            life: incarnation.0,
+            number: 0,
+            notices: VecDeque::new(),
+            key_bytes: 0,
+            is_watched: false,
+            is_muted: false,
+        }
     }
 
     /// From now on changes are remembered, or not any more.
@@ -49,8 +58,8 @@ impl Journal {
     }
 
     pub(crate) fn note(&mut self, key: &str, version: Version, value_bytes: Option<u64>) {
-        self.number += 1;
-        if !self.is_watched {
+        self.number += u64::from(!self.is_muted);
+        if !self.is_watched || self.is_muted {
             return;
         }
         self.key_bytes += key.len();

@@ -5,6 +5,7 @@ use std::{io::IoSlice, rc::Rc};
 
 use rustix::net::{Shutdown, shutdown};
 use tokio::net::tcp::OwnedWriteHalf;
+use tokio::sync::watch;
 use tracing::debug;
 
 use super::{Connection, ConnectionId, Io, JSON_REQUEST};
@@ -19,6 +20,8 @@ use crate::{
     outbox::Outbox,
     protocol::{Effects, Token},
     security::Session,
+    status::with_field,
+    storage::PlacementStatus,
 };
 
 /// Responses are batched only with this many other requests in flight. With fewer, one slow request would delay the responses of a client
@@ -196,12 +199,16 @@ impl Io {
     /// Adds what the protocol does not know to a status, and removes what the client may not see. `None` if nothing changes.
     #[cold]
     fn adjust_response(&mut self, token: Token, body: &ResponseBody) -> Option<ResponseBody> {
-        let with_memory = match body {
-            ResponseBody::Status(text) => MemoryUsage::measure().add_to_status(text).map(ResponseBody::Status),
-            _ => None,
-        };
+        let extended = if let ResponseBody::Status(text) = body { self.extend_status(text) } else { None };
         let connection = self.get(ConnectionId::from_token(token))?;
-        connection.access.adjust_response(with_memory.as_ref().unwrap_or(body)).or(with_memory)
+        connection.access.adjust_response(extended.as_ref().unwrap_or(body)).or(extended)
+    }
+
+    fn extend_status(&self, text: &str) -> Option<ResponseBody> {
+        let text = MemoryUsage::measure().add_to_status(text)?;
+        let placement = self.placement.as_ref().map(watch::Receiver::borrow);
+        let with_placement = placement.and_then(|placement| with_field(&text, PlacementStatus::FIELD, &*placement));
+        Some(ResponseBody::Status(with_placement.unwrap_or(text)))
     }
 
     /// Closes a link whose outbox exceeds its limit. Lost messages are retransmitted on the next connection.

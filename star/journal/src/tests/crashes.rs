@@ -11,7 +11,7 @@ use std::{
 use star_core::{Key, StarId};
 
 use super::{
-    DIRECTORY, TIMEOUT, open, options, path,
+    DIRECTORY, TIMEOUT, disks, open, options, path,
     server::{Logging, Machine, Server, Stopped},
     sim_fs::{Crash, SimFs, Site},
     summary, wait_until,
@@ -25,7 +25,7 @@ const LATE: Option<Duration> = Some(Duration::from_secs(3_600));
 type Scenario = fn(&SimFs);
 
 /// Runs a server. A failure ends its work, as it ends a real server.
-fn run(
+pub(super) fn run(
     server: Result<Server<'_>, Stopped>,
     is_killed: bool,
     work: impl FnOnce(&mut Server<'_>) -> Result<(), Stopped>,
@@ -34,7 +34,7 @@ fn run(
     if work(&mut server).is_ok() && is_killed { server.kill() } else { server.stop() }
 }
 
-fn churn(server: &mut Server<'_>, rounds: usize) -> Result<(), Stopped> {
+pub(super) fn churn(server: &mut Server<'_>, rounds: usize) -> Result<(), Stopped> {
     for _ in 0..rounds {
         server.snapshot(StarId(0))?;
         server.snapshot(StarId(1))?;
@@ -127,7 +127,7 @@ fn data_files(fs: &SimFs, directory: impl AsRef<Path>) -> BTreeMap<String, Vec<u
     files
 }
 
-fn require(holds: bool, what: &str) -> Result<(), String> {
+pub(super) fn require(holds: bool, what: &str) -> Result<(), String> {
     if holds { Ok(()) } else { Err(what.to_owned()) }
 }
 
@@ -206,7 +206,10 @@ fn scrub_position_is_saved(fs: &SimFs) {
 
 const SERVERS: [(&str, Scenario); 4] =
     [("imported", imported), ("soon", soon), ("always", always), ("write once", write_once)];
-const OTHERS: [(&str, Scenario); 6] = [
+const OTHERS: [(&str, Scenario); 9] = [
+    ("a disk is added", disks::added),
+    ("a disk is drained", disks::drained),
+    ("imported with a data disk", disks::imported),
     ("scrub position", scrub_position_is_saved),
     ("damaged start", damaged_start),
     ("put aside", put_aside),

@@ -303,20 +303,20 @@ fn lost_value_files_are_damage_and_files_that_cannot_be_opened_are_not() {
         journal.value_of(&entry).unwrap_err()
     };
     let losses: [&dyn Fn(&SimFs); 2] =
-        [&|fs| remove(fs, &["values-2"]), &|fs| fs.edit(&path("values-2"), |file| file.truncate(9))];
+        [&|fs| remove(fs, &["values-1"]), &|fs| fs.edit(&path("values-1"), |file| file.truncate(9))];
     for lose in losses {
         let fs = sound.crash(Crash::Kill);
         lose(&fs);
         let journal = open(&fs).unwrap();
         assert_eq!((journal.damage()[0].kind, fault(&journal)), (DamageKind::Values, ValueFault::Damaged));
-        assert_eq!(journal.values().last(), 2, "a new file must not get the number");
+        assert_eq!(journal.values().last(), 1, "a new file must not get the number");
     }
     for error in [Errno::ACCESS, Errno::PERM, Errno::MFILE, Errno::NFILE, Errno::NOMEM] {
         for name in ["log-1", "star-1", "checkpoint"] {
             sound.state().refused = Some((name, error));
             assert!(matches!(open(&sound), Err(JournalError::Io { .. })), "{name}: {error}");
         }
-        sound.state().refused = Some(("values-2", error));
+        sound.state().refused = Some(("values-1", error));
         assert!(matches!(fault(&open(&sound).unwrap()), ValueFault::Inaccessible(_)));
     }
 }

@@ -16,7 +16,7 @@ use star_core::{
 };
 
 use super::{TIMEOUT, open, options, sim_fs::SimFs, wait_until};
-use crate::{Body, Cursor, Engine, Entry, IoPool, Job, Journal, JournalOptions, Piece, Spot, Stored, batch::word};
+use crate::{Body, Engine, Entry, IoPool, Job, Journal, JournalOptions, Piece, Spot, Stored, Stripes, batch::word};
 
 pub(super) const STARS: u16 = 2;
 const KEYS: u64 = 14;
@@ -135,7 +135,7 @@ pub(super) struct Server<'m> {
     machine: &'m mut Machine,
     pub(super) pool: IoPool,
     pub(super) engine: Engine,
-    cursor: Cursor,
+    stripes: Stripes,
     /// The locations of values, by their writes.
     pub(super) stored: BTreeMap<u64, Stored>,
     turn: u64,
@@ -200,8 +200,8 @@ impl Machine {
         for (write, location) in references(&journal) {
             named[usize::from(star_of(write).0)].insert(location.spot.file);
         }
-        let cursor = Cursor::after(journal.values().last());
         let engine = journal.start(STARS, named, |_| {}).map_err(|_| Stopped)?;
+        let stripes = Stripes::new(&engine.shared.values, u64::MAX);
         // A server acts on everything that it has recovered.
         self.promise(|promise| {
             promise.written = last;
@@ -222,7 +222,7 @@ impl Machine {
             machine: self,
             pool: engine.io_pool(),
             engine,
-            cursor,
+            stripes,
             stored,
             turn: 0,
             is_soon,
@@ -258,6 +258,12 @@ impl Server<'_> {
         Ok(())
     }
 
+    /// Puts further values into new files.
+    fn end_value_files(&mut self) {
+        let files: Vec<u32> = self.stripes.files().collect();
+        files.into_iter().for_each(|file| self.stripes.skip_past(file));
+    }
+
     /// Writes a value into a file of its own, and adds its location to `records`. Returns what the batch must wait for.
     fn log_value(&mut self, write: u64, records: &mut Vec<u8>) -> Option<Spot> {
         if self.logging == Logging::Inline {
@@ -265,8 +271,8 @@ impl Server<'_> {
         }
         let value = Bytes::from(large_value(write));
         let digest = Object { value: &value, encoding: StoredEncoding::Raw, version: Version(write) }.digest();
-        self.cursor = Cursor::after(self.cursor.file());
-        let record = self.pool.files().lend(&mut self.cursor, key(write).as_str().as_bytes(), value.clone(), true);
+        self.end_value_files();
+        let record = self.stripes.lend(self.pool.files(), key(write).as_str().as_bytes(), (&value, digest), true);
         let stored = Stored { spot: record.spot(), value_bytes: value.len() as u32, digest };
         self.pool.submit(Job::WriteLent(record));
         if self.logging != Logging::FileNotRetained {
@@ -281,7 +287,7 @@ impl Server<'_> {
         let last = self.machine.promise.written + 1;
         self.engine.begin_snapshot(star, last.to_le_bytes().to_vec(), self.turn + 1);
         self.write(1)?;
-        self.cursor = Cursor::after(self.cursor.file());
+        self.end_value_files();
         let mut files = BTreeSet::new();
         let mut last_spot = None;
         let leaving = self.pool.files().lengths().into_keys().next();
@@ -293,14 +299,14 @@ impl Server<'_> {
             let mut body = Body::Here(&value);
             if value.len() > 1_000 {
                 let digest = Object { value: &value, encoding, version }.digest();
-                let record = [key.as_str().as_bytes(), &value].concat();
+                let mut record = [key.as_str().as_bytes(), &value].concat();
                 let known = self
                     .stored
                     .get(&write)
                     .copied()
                     .filter(|known| self.pool.files().lengths().contains_key(&known.spot.file));
                 let stored = known.filter(|known| Some(known.spot.file) != leaving).unwrap_or_else(|| {
-                    let spot = self.cursor.take(record.len());
+                    let spot = self.stripes.place(self.pool.files(), &mut record, key.len(), digest);
                     self.pool.submit(Job::Write(spot, record));
                     Stored { spot, value_bytes: value.len() as u32, digest }
                 });

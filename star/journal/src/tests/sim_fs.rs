@@ -322,6 +322,10 @@ impl FileSystem for SimFs {
         Ok(())
     }
 
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        if self.list(path)?.is_empty() { self.remove(path) } else { Err(Errno::NOTEMPTY.into()) }
+    }
+
     fn create_directory(&self, path: &Path) -> io::Result<()> {
         let image = &mut self.call(true, [Errno::NOSPC, Errno::ACCESS])?.image;
         for path in path.ancestors().collect::<Vec<_>>().into_iter().rev() {
@@ -333,6 +337,7 @@ impl FileSystem for SimFs {
     fn volume(&self, _: &Path) -> io::Result<Volume> {
         Ok(Volume {
             is_memory: self.call(false, [Errno::IO; 2])?.image.is_memory,
+            size_bytes: 0,
             free_bytes: u64::MAX,
             free_inodes: u64::MAX,
         })

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Cursor, Spot, ValueLog, spare::FREE_BYTES_MIN};
+use super::{Cursor, Disk, Spot, ValueLog, ranges};
 use crate::{
     directory::Name,
     fs::{BLOCK, Mode},
@@ -32,12 +32,14 @@ pub struct LentRecord {
     spot: Spot,
     key: Vec<u8>,
     value: Bytes,
+    /// The value's digest, if the checksums of its blocks follow it.
+    digest: Option<u64>,
     is_padded: bool,
     /// Whether a batch of the log waits for it.
     pub(crate) is_logged: bool,
 }
 
-/// The partial blocks at both ends of a padded record.
+/// The partial blocks at both ends of a padded record. The last include its checksums.
 struct Edges {
     buffer: Vec<u8>,
     /// The aligned parts of `buffer` that go before and after `middle`.
@@ -48,6 +50,31 @@ struct Edges {
 }
 
 impl LentRecord {
+    /// Reserves the next location of a cursor, whose file is on `disk`.
+    pub(super) fn reserve(
+        disk: &Disk,
+        cursor: &mut Cursor,
+        (key, value): (&[u8], Bytes),
+        digest: Option<u64>,
+        is_logged: bool,
+    ) -> Self {
+        let padded_from = if is_logged { BLOCK } else { REWRITE_PADDED_BYTES_MIN };
+        let is_padded = disk.is_direct.load(Relaxed) && value.len() >= padded_from;
+        let lead = value.as_ptr().addr().wrapping_sub(key.len()) % BLOCK;
+        let mut record = Self { spot: Spot::default(), key: key.to_vec(), value, digest, is_padded, is_logged };
+        let bytes = record.unpadded_bytes();
+        record.spot = if is_padded { cursor.take_blocks(lead, bytes) } else { cursor.take(bytes) };
+        record
+    }
+
+    fn unpadded_bytes(&self) -> usize {
+        self.key.len() + self.value.len() + self.digest.map_or(0, |_| ranges::checksum_bytes(self.value.len()))
+    }
+
+    fn checksums(&self) -> Vec<u8> {
+        self.digest.map(|digest| ranges::block_checksums(&self.value, digest)).unwrap_or_default()
+    }
+
     /// Returns its location.
     pub fn spot(&self) -> Spot {
         self.spot
@@ -57,7 +84,7 @@ impl LentRecord {
     fn extent(&self) -> Range<u64> {
         let start = u64::from(self.spot.at);
         let block = if self.is_padded { BLOCK as u64 } else { 1 };
-        start / block * block..(start + (self.key.len() + self.value.len()) as u64).next_multiple_of(block)
+        start / block * block..(start + self.unpadded_bytes() as u64).next_multiple_of(block)
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -70,19 +97,20 @@ impl LentRecord {
         group(self) == group(next) && self.extent().end == next.extent().start
     }
 
-    fn edges(&self) -> Edges {
+    fn edges(&self, checksums: &[u8]) -> Edges {
         let lead = self.spot.at as usize % BLOCK;
         let first = self.value.as_ptr().align_offset(BLOCK);
         let middle = first..first + (self.value.len() - first) / BLOCK * BLOCK;
         let before = &self.value[..middle.start];
         let after = &self.value[middle.end..];
         let head_bytes = lead + self.key.len() + before.len();
-        let mut buffer = vec![0; head_bytes + 2 * BLOCK];
+        let tail_bytes = (after.len() + checksums.len()).next_multiple_of(BLOCK);
+        let mut buffer = vec![0; head_bytes + tail_bytes + BLOCK];
         let start = buffer.as_ptr().align_offset(BLOCK);
         let head = start..start + head_bytes;
-        let tail = head.end..head.end + after.len().next_multiple_of(BLOCK);
+        let tail = head.end..head.end + tail_bytes;
         let mut at = start + lead;
-        for part in [&self.key[..], before, after] {
+        for part in [&self.key[..], before, after, checksums] {
             buffer[at..at + part.len()].copy_from_slice(part);
             at += part.len();
         }
@@ -93,24 +121,19 @@ impl LentRecord {
 impl ValueLog {
     /// Reserves the next location for a key and its value. `is_logged`: a batch of the log will wait for the record.
     pub fn lend(&self, cursor: &mut Cursor, key: &[u8], value: Bytes, is_logged: bool) -> LentRecord {
-        let padded_from = if is_logged { BLOCK } else { REWRITE_PADDED_BYTES_MIN };
-        let bytes = key.len() + value.len();
-        let is_padded = self.is_direct.load(Relaxed) && value.len() >= padded_from;
-        let lead = value.as_ptr().addr().wrapping_sub(key.len()) % BLOCK;
-        let spot = if is_padded { cursor.take_blocks(lead, bytes) } else { cursor.take(bytes) };
-        LentRecord { spot, key: key.to_vec(), value, is_padded, is_logged }
+        LentRecord::reserve(&self.journal_disk(), cursor, (key, value), None, is_logged)
     }
 
     /// Writes a record on the calling thread if the files are in memory, where its bytes are still in the cache and a handoff costs more.
     /// All earlier records must be written. Returns false if the I/O thread must write it.
     pub(crate) fn write_at_once(&self, record: &LentRecord) -> bool {
         let Range { start, end } = record.extent();
-        let is_written = self.is_in_memory
+        let is_written = self.is_in_memory.load(Relaxed)
             && record.is_logged
             && start > 0
             && start / HANDOFF_BYTES == end / HANDOFF_BYTES
-            && !self.writing.is_locked()
-            && self.free_bytes() >= FREE_BYTES_MIN
+            && !self.journal_disk().writing.is_locked()
+            && self.has_spare_space()
             && self.write_lent(&[record]).is_ok();
         if is_written {
             self.state.lock().written_at_once = Some(record.spot);
@@ -126,25 +149,31 @@ impl ValueLog {
     /// Writes one [group](LentRecord::is_grouped_with) of records. After a full disk the call can be repeated.
     pub(crate) fn write_lent(&self, records: &[&LentRecord]) -> io::Result<()> {
         let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
-        let edges: Vec<_> = records.iter().map(|record| record.is_padded.then(|| record.edges())).collect();
+        let ends = records.iter().map(|record| {
+            let checksums = record.checksums();
+            (record.is_padded.then(|| record.edges(&checksums)), checksums)
+        });
+        let ends: Vec<_> = ends.collect();
         let slices = || {
-            let parts = records.iter().zip(&edges).flat_map(|(LentRecord { key, value, .. }, edges)| match edges {
-                Some(Edges { buffer, head, tail, middle }) => {
-                    [&buffer[head.clone()], &value[middle.clone()], &buffer[tail.clone()]]
-                }
-                None => [&key[..], &value[..], &[]],
-            });
+            let parts =
+                records.iter().zip(&ends).flat_map(|(LentRecord { key, value, .. }, (edges, checksums))| match edges {
+                    Some(Edges { buffer, head, tail, middle }) => {
+                        [&buffer[head.clone()], &value[middle.clone()], &buffer[tail.clone()]]
+                    }
+                    None => [&key[..], &value[..], &checksums[..]],
+                });
             parts.filter(|part| !part.is_empty()).map(IoSlice::new).collect::<Vec<_>>()
         };
         let number = first.spot.file;
         let at = first.extent().start;
-        self.extend(number, last.extent().end, |file| {
-            if first.is_padded && self.is_direct.load(Relaxed) {
-                let direct = self.directory.fs.open(&self.directory.path_of(Name::Values(number)), Mode::WriteDirect);
+        self.extend(number, last.extent().end, |disk, file| {
+            if first.is_padded && disk.is_direct.load(Relaxed) {
+                let directory = disk.directory()?;
+                let direct = directory.fs.open(&directory.path_of(Name::Values(number)), Mode::WriteDirect);
                 match direct.map(|direct| direct.write_all_vectored_at(&mut slices(), at)) {
                     // Some file systems refuse `O_DIRECT` at the open, and others at the write.
                     Err(error) | Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {
-                        self.is_direct.store(false, Relaxed);
+                        disk.is_direct.store(false, Relaxed);
                     }
                     Ok(written) => return written,
                     // The open descriptor still works, for example when no other is free.
@@ -175,7 +204,7 @@ mod tests {
         {
             let directory = directory.unwrap();
             let files = ValueLog::open(Directory::open(Arc::new(Os), directory.path()).unwrap(), &[], 0).unwrap();
-            let is_expected = (is_in_memory || files.is_in_memory) && files.free_bytes() >= FREE_BYTES_MIN;
+            let is_expected = (is_in_memory || files.is_in_memory.load(Relaxed)) && files.has_spare_space();
             let mut cursor = Cursor::default();
             let value = Bytes::from(vec![7; 70_000]);
             // The first record creates the file.

@@ -103,6 +103,10 @@ impl Cursor {
         Self { next: Spot { file: last + 1, at: 0 }, file_bytes: FILE_BYTES }
     }
 
+    pub(super) fn with_limit(last: u32, file_bytes: u32) -> Self {
+        Self { file_bytes, ..Self::after(last) }
+    }
+
     /// Makes files shorter than the default. Compaction needs the free space of one file.
     #[must_use]
     pub fn with_file_bytes(self, bytes: u64) -> Self {

@@ -1,15 +1,21 @@
-//! Reads a range of a value. The file has one digest for the whole value, so the first read checks that, and computes one for each block.
-//! Later reads need only their blocks.
+//! Reads a range of a value, and checks only the blocks that contain it.
+//!
+//! A long value is followed by a checksum of each block, seeded with its digest and the block's number. Releases that do not know them
+//! take them for garbage. Without them, the first read checks the whole value, and computes them for later reads.
 
 use std::{ops::Range, sync::Arc};
 
 use star_core::store::ValueFault;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ValueLog;
 use crate::ValueRead;
 
 const BLOCK_BYTES: usize = 32 << 10;
+const CHECKSUM_BYTES: usize = 8;
+
+/// A value up to this length is always read whole.
+pub const WHOLE_READ_BYTES_MAX: usize = 3 * BLOCK_BYTES;
 
 /// The part of a value that a read returns.
 #[derive(Clone, Debug)]
@@ -17,7 +23,7 @@ const BLOCK_BYTES: usize = 32 << 10;
 pub struct ValueRange {
     /// Its offsets in the value: whole blocks.
     pub offsets: Range<usize>,
-    /// The digests of all blocks of the value. A read that succeeds sets them.
+    /// The checksums of all blocks of the value, or none if the file has them. A read that succeeds sets this.
     pub digests: Option<Arc<[u64]>>,
 }
 
@@ -29,26 +35,57 @@ impl ValueRange {
     }
 }
 
+/// Returns the checksums of consecutive blocks, the first of which has the number `first`.
+fn checksums_of(blocks: &[u8], digest: u64, first: usize) -> impl Iterator<Item = u64> {
+    blocks
+        .chunks(BLOCK_BYTES)
+        .zip(first as u64..)
+        .map(move |(block, number)| xxh3_64_with_seed(block, digest.wrapping_add(number)))
+}
+
+/// Returns the length of [`block_checksums`].
+pub(super) fn checksum_bytes(value_bytes: usize) -> usize {
+    if value_bytes > WHOLE_READ_BYTES_MAX { value_bytes.div_ceil(BLOCK_BYTES) * CHECKSUM_BYTES } else { 0 }
+}
+
+/// Returns the bytes that follow a value in its file.
+pub(super) fn block_checksums(value: &[u8], digest: u64) -> Vec<u8> {
+    let count = checksum_bytes(value.len()) / CHECKSUM_BYTES;
+    checksums_of(value, digest, 0).take(count).flat_map(u64::to_le_bytes).collect()
+}
+
 impl ValueLog {
     /// Performs a read, of its range if it has one.
     pub(crate) fn perform(&self, read: &mut ValueRead) -> Result<Vec<u8>, ValueFault> {
-        if let Some(bytes) = self.read_blocks(read) {
+        if let (Some(bytes), Some(range)) = (self.read_blocks(read), &mut read.range) {
+            range.digests.get_or_insert_default();
             return Ok(bytes);
         }
         // This also decides whether a wrong block is damage.
         let value = self.read(&read.key, read.version, read.encoding, read.stored)?;
         let Some(range) = &mut read.range else { return Ok(value) };
-        range.digests = Some(value.chunks(BLOCK_BYTES).map(xxh3_64).collect());
+        range.digests = Some(checksums_of(&value, read.stored.digest, 0).collect());
         Ok(value[range.offsets.clone()].to_vec())
     }
 
-    /// Returns the range of a read, if the digests of its blocks are known and match.
-    fn read_blocks(&self, read: &ValueRead) -> Option<Vec<u8>> {
-        let ValueRange { offsets, digests } = read.range.as_ref()?;
-        let digests = digests.as_ref()?.get(offsets.start / BLOCK_BYTES..offsets.end.div_ceil(BLOCK_BYTES))?;
-        let mut bytes = vec![0; offsets.len()];
-        self.read_record(read.stored.spot, (read.key.len() + offsets.start) as u64, &mut bytes).ok()?;
-        let is_intact = bytes.chunks(BLOCK_BYTES).map(xxh3_64).eq(digests.iter().copied());
+    /// Returns the range of a read, if the checksums of its blocks match.
+    fn read_blocks(&self, ValueRead { key, stored, range, .. }: &ValueRead) -> Option<Vec<u8>> {
+        let ValueRange { offsets, digests } = range.as_ref()?;
+        let file = self.reader(stored.spot.file).ok()?;
+        let read = |at: u64, length: usize| {
+            let mut bytes = vec![0; length];
+            file.read_exact_at(&mut bytes, at).ok().map(|()| bytes)
+        };
+        let blocks = offsets.start / BLOCK_BYTES..offsets.end.div_ceil(BLOCK_BYTES);
+        let expected = if let Some(known) = digests.as_ref().filter(|digests| !digests.is_empty()) {
+            known.get(blocks.clone())?.to_vec()
+        } else {
+            let bytes =
+                read(stored.end(key.len()) + (blocks.start * CHECKSUM_BYTES) as u64, blocks.len() * CHECKSUM_BYTES)?;
+            bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect()
+        };
+        let bytes = read(u64::from(stored.spot.at) + (key.len() + offsets.start) as u64, offsets.len())?;
+        let is_intact = checksums_of(&bytes, stored.digest, blocks.start).eq(expected);
         (is_intact || star_core::planted::is_planted("unchecked-value-range")).then_some(bytes)
     }
 }

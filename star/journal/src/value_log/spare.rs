@@ -2,7 +2,10 @@
 //!
 //! A spare file has a temporary name, so a start removes it. Its old bytes are harmless, because every read checks a digest.
 
-use std::{io, sync::Arc};
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 use super::ValueLog;
 use crate::{directory::Name, fs::File};
@@ -11,7 +14,7 @@ use crate::{directory::Name, fs::File};
 const SPARES_MAX: usize = 8;
 
 /// Files are kept, and records written at once, only while the file system has this much free space.
-pub(super) const FREE_BYTES_MIN: u64 = 1 << 30;
+const FREE_BYTES_MIN: u64 = 1 << 30;
 
 #[derive(Debug, Default)]
 pub(super) struct Spares {
@@ -22,15 +25,19 @@ pub(super) struct Spares {
 }
 
 impl ValueLog {
+    pub(super) fn has_spare_space(&self) -> bool {
+        self.directory.fs.volume(&self.directory.path).is_ok_and(|volume| volume.free_bytes >= FREE_BYTES_MIN)
+    }
+
     /// Keeps an unreferenced file as a spare if that is worthwhile, and returns whether it did.
     pub(super) fn keep_as_spare(&self, number: u32) -> bool {
         let directory = &self.directory;
         let name = Name::Values(number);
         let mut spares = self.spares.lock();
         spares.in_use.take_if(|(in_use, _)| *in_use == number);
-        let is_kept = self.is_in_memory
+        let is_kept = self.is_in_memory.load(Relaxed)
             && spares.numbers.len() < SPARES_MAX
-            && self.free_bytes() >= FREE_BYTES_MIN
+            && self.has_spare_space()
             && directory.fs.rename(&directory.path_of(name), &directory.new_path_of(name)).is_ok();
         spares.numbers.extend(is_kept.then_some(number));
         is_kept
@@ -56,7 +63,8 @@ impl ValueLog {
             let _ = directory.fs.rename(&directory.new_path_of(Name::Values(spare)), &path);
         }
         let file = open()?;
-        spares.in_use = (self.is_in_memory && file.stat()?.bytes > 0).then(|| (number, Arc::clone(&file)));
+        spares.in_use =
+            (self.journal_disk().is_in_memory && file.stat()?.bytes > 0).then(|| (number, Arc::clone(&file)));
         Ok(file)
     }
 
@@ -102,7 +110,7 @@ mod tests {
         cursor.skip_past(1);
         files.remove(1).unwrap();
         let new = [write(&mut cursor, &[2; 2_000]), write(&mut cursor, &[3; 2_000])];
-        assert_eq!(stat(2).is_same_file(&first), files.free_bytes() >= FREE_BYTES_MIN);
+        assert_eq!(stat(2).is_same_file(&first), files.has_spare_space());
         assert_eq!(read(old), Err(ValueFault::Damaged));
         assert_eq!((files.bytes(), files.check_files(), files.take_lost()), (4_002, 0, vec![]));
 

@@ -5,6 +5,8 @@
 //!
 //! Format 4 adds 32 bytes: alignment of batches, seed (salt) of the previous file, a flag for lost batches before this file, and another
 //! checksum. It stores a second copy of the header in the second 4 KiB block, in case the first is damaged.
+//!
+//! The list of disks uses format 5, so the next format of the log is 6.
 
 use xxhash_rust::xxh3::xxh3_64;
 

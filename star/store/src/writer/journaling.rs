@@ -237,7 +237,7 @@ impl MappedStore {
     pub(super) fn is_disk_low(&self) -> bool {
         self.journaling
             .as_ref()
-            .is_some_and(|journaling| journaling.engine.is_low(self.tiering.disk_free_bytes, LOW_MARGIN_BYTES))
+            .is_some_and(|journaling| journaling.engine.is_low(self.tiering.least_free_bytes(), LOW_MARGIN_BYTES))
     }
 
     /// Returns the journal's usage, with the state of the values.

@@ -65,7 +65,7 @@ impl MappedStore {
         self.journaling.as_ref()?;
         let now = Clock.now();
         if self.maintain_values(now) {
-            self.review_snapshots();
+            self.review_snapshots(now);
             self.review_disk_reserve();
         }
         let journaling = self.journaling.as_ref().filter(|journaling| !journaling.is_idle)?;
@@ -73,7 +73,7 @@ impl MappedStore {
             let wanted = journaling.engine.wants_snapshot(self.allocator.used_bytes(), self.emptied_files());
             let star = wanted.or_else(|| self.is_disk_low().then(|| journaling.engine.oldest_snapshot())?)?;
             let missing_bytes =
-                (self.snapshot_space() + 2 * self.snapshot_margin()).saturating_sub(self.tiering.disk_free_bytes);
+                (self.snapshot_space() + 2 * self.snapshot_margin()).saturating_sub(self.tiering.snapshot_free_bytes());
             // Only snapshots free space, and without writes nothing else would shrink the ballast.
             if missing_bytes > 0 && journaling.engine.shrink_ballast(missing_bytes) {
                 self.tiering.measure_disk();
@@ -87,14 +87,17 @@ impl MappedStore {
     }
 
     /// Tells the journal what snapshots need, and requests those that make repairs durable.
-    fn review_snapshots(&mut self) {
+    fn review_snapshots(&mut self, now: Time) {
         let margin = self.snapshot_margin();
         let Some(journaling) = self.journaling.as_mut().filter(|journaling| !journaling.is_idle) else { return };
         journaling.engine.reserve_for_values(self.tiering.unstored_bytes());
-        if self.tiering.disk_free_bytes < margin && journaling.snapshot.take().is_some() {
+        if self.tiering.snapshot_free_bytes() < margin && journaling.snapshot.take().is_some() {
             journaling.engine.add_to_snapshot(Piece::Abandoned);
         }
         self.requested.retain(|star| !journaling.engine.has_requested_snapshot(*star));
+        if !self.tiering.faults.are_snapshots_due(now) {
+            return;
+        }
         // A request would end a suspension, or prolong the wait for the server's own request.
         let is_free = |star: &StarId| !self.suspended.contains(star) && !self.requested.contains(star);
         for star in self.tiering.faults.outdated_snapshots.extract_if(.., is_free) {

@@ -7,6 +7,7 @@ use star_core::{
     ids::Seq,
     note::Note,
     object::Catalog,
+    storage::StorageStatus,
     store::{
         self, Entry, Hint, JournalUsage, Modified, NoSpace, Place, ReadersUsage, Store, StoredEncoding, Summary, Usage,
         ValueFault, ValueRef,
@@ -360,6 +361,35 @@ impl Store for MappedStore {
         trailer: &[u8],
     ) -> Result<(), NoSpace> {
         self.insert_damaged(key, encoding, summary, trailer)
+    }
+
+    fn accepts_repairs(&self) -> bool {
+        !self.tiering.is_behind()
+    }
+
+    fn storage(&self) -> Option<StorageStatus> {
+        Some(self.journaling.as_ref()?.engine.storage())
+    }
+
+    fn verify_star(&mut self, star: StarId, bytes_per_second: u64) -> bool {
+        self.request_verification(star, bytes_per_second)
+    }
+
+    fn forget_verification(&mut self, star: StarId) {
+        self.tiering.verification.forget(star);
+    }
+
+    fn drop_objects(&mut self, star: StarId, count: usize) -> usize {
+        let keys = store::first_keys(self, star, count);
+        // They were not deleted: other servers have them.
+        self.journal.is_muted = true;
+        keys.iter().for_each(|key| self.remove_object(key, false));
+        self.journal.is_muted = false;
+        keys.len()
+    }
+
+    fn reclaim_space(&mut self) {
+        self.compact_thoroughly();
     }
 
     fn header_of(&self, key: &Key) -> Option<store::Header<'_>> {

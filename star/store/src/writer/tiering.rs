@@ -25,7 +25,7 @@ use super::MappedStore;
 use crate::{
     block::Block,
     index::{Index, Position, Slot},
-    journal::{Cursor, IoPool, Job, JournalOptions, Stored, ValueLog},
+    journal::{IoPool, Job, JournalOptions, Stored, Stripes, ValueLog},
     notes::Notes,
 };
 
@@ -45,6 +45,7 @@ mod replaced;
 mod scrub;
 mod search;
 mod stubs;
+mod verification;
 mod walk;
 
 pub(super) use append::LOG_RESERVE_BYTES;
@@ -59,6 +60,7 @@ use ranges::Ranges;
 use replaced::ReplacedRun;
 use scrub::Scrubber;
 use search::Search;
+use verification::Verification;
 use walk::Walk;
 
 /// The time between two reviews of the disk's free space and of the value files.
@@ -81,20 +83,33 @@ enum Disk {
     IoPool(IoPool),
 }
 
+impl Disk {
+    fn files(&self) -> Option<&ValueLog> {
+        match self {
+            Self::None => None,
+            Self::Files(files) => Some(files),
+            Self::IoPool(io_pool) => Some(io_pool.files()),
+        }
+    }
+}
+
 /// The state of eviction and of the value log.
 #[derive(Default)]
 pub(super) struct Tiering {
     disk: Disk,
-    cursor: Cursor,
+    stripes: Stripes,
     /// The disk copies of values that are also in memory, by block offset.
     stored: Map<usize, Stored>,
     /// The blocks that the I/O thread writes from, oldest first.
     loans: VecDeque<Loan>,
     file_table: FileTable,
-    /// This journal's share of the disk's free space at the last review, less what was submitted since.
-    pub(super) disk_free_bytes: u64,
+    /// This journal's share of the free space for values at the last review, less what was submitted since.
+    disk_free_bytes: u64,
+    /// Its share of the log's disk at the last review, if values go to other disks.
+    log_free_bytes: Option<u64>,
     compaction: Compaction,
     pub(super) scrubber: Scrubber,
+    pub(super) verification: Verification,
     pub(super) faults: Faults,
     search: Search,
     /// Keys that became readable since the server last asked for fetched keys.
@@ -182,14 +197,24 @@ impl Tiering {
             Disk::Files(files) => files.available_bytes(),
             Disk::IoPool(io_pool) => io_pool.available_bytes(),
         };
+        if let Disk::IoPool(io_pool) = &self.disk {
+            self.log_free_bytes = io_pool.available_log_bytes();
+            self.stripes.measure(io_pool.files());
+        }
+    }
+
+    /// Returns this journal's share of the free space for snapshots.
+    pub(super) fn snapshot_free_bytes(&self) -> u64 {
+        self.log_free_bytes.unwrap_or(self.disk_free_bytes)
+    }
+
+    /// Returns the free space for values or for snapshots, whichever is less.
+    pub(super) fn least_free_bytes(&self) -> u64 {
+        self.disk_free_bytes.min(self.snapshot_free_bytes())
     }
 
     fn files(&self) -> Option<&ValueLog> {
-        match &self.disk {
-            Disk::None => None,
-            Disk::Files(files) => Some(files),
-            Disk::IoPool(io_pool) => Some(io_pool.files()),
-        }
+        self.disk.files()
     }
 
     /// Returns whether too many value writes are queued for the disk.
@@ -243,7 +268,7 @@ impl MappedStore {
 
     /// Uses the value log during a replay, on this thread.
     pub(super) fn attach_value_log(&mut self, files: &Arc<ValueLog>, options: &JournalOptions) {
-        self.tiering.cursor = Cursor::after(files.last()).with_file_bytes(options.segment_bytes);
+        self.tiering.stripes = Stripes::new(files, options.segment_bytes);
         self.tiering.disk = Disk::Files(Arc::clone(files));
         self.tiering.measure_disk();
     }
@@ -251,8 +276,10 @@ impl MappedStore {
     /// Hands reads and writes of the value log to the I/O threads, and starts the background work.
     pub(super) fn start_background_io(&mut self, io_pool: IoPool, options: &JournalOptions) {
         let tiering = &mut self.tiering;
-        tiering.cursor = Cursor::after(io_pool.files().last()).with_file_bytes(options.segment_bytes);
+        tiering.stripes = Stripes::new(io_pool.files(), options.segment_bytes);
         tiering.compaction.configure(options);
+        // The lengths include all changes so far.
+        io_pool.files().take_changed();
         for (file, length) in io_pool.files().lengths() {
             tiering.file_table.set_length(file, Some(length));
         }
@@ -266,6 +293,7 @@ impl MappedStore {
     /// Does the background work of one turn. Returns whether it was time for a review.
     pub(super) fn maintain_values(&mut self, now: Time) -> bool {
         self.end_loans();
+        self.handle_lost_files();
         if !self.tiering.replaced.is_empty() {
             self.evict_replaced();
         }
@@ -273,21 +301,25 @@ impl MappedStore {
         self.warm_up();
         self.compact();
         self.scrub(now);
+        self.continue_marking();
+        self.continue_verification(now);
         let is_due = now >= self.tiering.next_review;
         if is_due {
             self.tiering.next_review = now + REVIEW_EVERY;
             self.tiering.faults.expire(now);
             self.tiering.fetch_cache.review();
             self.tiering.measure_disk();
-            for file in self.tiering.files().map(ValueLog::take_lost).unwrap_or_default() {
-                self.found_lost(file);
-            }
             self.search_values();
             if !self.tiering.search.is_pending() {
                 self.review_files(now);
             }
         }
         is_due
+    }
+
+    /// Makes compaction leave little garbage, even if the server is busy.
+    pub(super) fn compact_thoroughly(&mut self) {
+        self.tiering.compaction.is_thorough = true;
     }
 
     /// Recounts the evictable bytes of a store that was reopened instead of rebuilt.

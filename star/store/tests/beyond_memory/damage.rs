@@ -20,7 +20,7 @@ use crate::{
 const OBJECTS: usize = 800;
 
 /// A server with twice as many objects as fit its memory, all of them in snapshots.
-fn filled() -> Server {
+pub(super) fn filled() -> Server {
     filled_with(Settings::default())
 }
 
@@ -31,12 +31,12 @@ fn filled_with(settings: Settings) -> Server {
     server
 }
 
-fn snapshot_all(server: &mut Server) {
+pub(super) fn snapshot_all(server: &mut Server) {
     (0..STARS).for_each(|star| server.store.request_snapshot(StarId(star)));
     server.idle_until("snapshots", |server| (0..STARS).all(|star| server.store.has_requested_snapshot(StarId(star))));
 }
 
-fn usage(server: &Server) -> JournalUsage {
+pub(super) fn usage(server: &Server) -> JournalUsage {
     server.store.journal_usage().expect("a journal")
 }
 
@@ -51,13 +51,13 @@ fn copies(server: &Server, key: &str) -> Vec<(PathBuf, usize)> {
 }
 
 /// Changes one byte in the only disk copy of a key's value, and returns its file.
-fn corrupt(server: &Server, key: &str) -> PathBuf {
+pub(super) fn corrupt(server: &Server, key: &str) -> PathBuf {
     let [(path, at)] = copies(server, key).try_into().expect("one copy");
     fs::OpenOptions::new().write(true).open(&path).unwrap().write_all_at(b"!", at as u64 + 100).unwrap();
     path
 }
 
-fn repair(server: &mut Server, key: &Key) -> bool {
+pub(super) fn repair(server: &mut Server, key: &Key) -> bool {
     server.store.repair_value(key, Version(1), &value(key.as_str(), 1, VALUE_BYTES))
 }
 

@@ -2,9 +2,11 @@
 #![allow(clippy::disallowed_methods, reason = "waits for the disk, on a thread of the test")]
 
 mod damage;
+mod disks;
 mod eviction;
 mod full_disk;
 mod references;
 mod restart;
 mod scans;
 mod server;
+mod verification;

@@ -115,3 +115,47 @@ fn the_chunks_of_a_replaced_object_leave_memory_unless_they_are_pinned_and_stay_
         assert!(read_range(&mut server, &chunks[1], 0..256 << 10).unwrap() == bytes[256 << 10..512 << 10]);
     }
 }
+
+/// Returns the bytes that this process has requested from files so far.
+fn bytes_read() -> usize {
+    let counters = std::fs::read_to_string("/proc/self/io").unwrap();
+    counters.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok()).unwrap()
+}
+
+#[test]
+fn the_first_range_after_a_restart_reads_only_its_blocks() {
+    let bytes = 2 << 20;
+    let (server, _) = with_evicted_value(bytes);
+    let mut server = server.stop().start();
+    let whole = value("large", 1, bytes);
+    // Other tests may share the process, and only ever add to the counter.
+    let mut least = usize::MAX;
+    for start in [(1 << 20) - 2_000, 0, bytes - 4_096].into_iter().cycle().take(30) {
+        let before = bytes_read();
+        assert!(read_range(&mut server, &Key::new("large"), start..start + 4_096).unwrap() == whole[start..][..4_096]);
+        least = least.min(bytes_read() - before);
+        if least <= 128 << 10 {
+            return;
+        }
+        server = server.stop().start();
+    }
+    panic!("a range of 4 KiB has read {least} bytes");
+}
+
+#[test]
+fn a_value_without_block_checksums_is_verified_whole_for_its_first_range() {
+    let bytes = 1 << 20;
+    let (server, _) = with_evicted_value(bytes);
+    let stopped = server.stop();
+    let start_of_value =
+        |path: &std::path::Path| std::fs::read(path).unwrap().windows(9).position(|bytes| bytes == b"<large 1>");
+    let (path, at) =
+        stopped.files("values-").into_iter().find_map(|path| Some((path.clone(), start_of_value(&path)?))).unwrap();
+    // Earlier releases wrote the next record there.
+    OpenOptions::new().write(true).open(path).unwrap().write_all_at(&[7; 256], (at + bytes) as u64).unwrap();
+    let mut server = stopped.start();
+    for start in [500_000, 0] {
+        let range = start..start + 100;
+        assert!(read_range(&mut server, &Key::new("large"), range.clone()).unwrap() == value("large", 1, bytes)[range]);
+    }
+}

@@ -72,9 +72,10 @@ impl MappedStore {
     }
 
     /// Appends a key with its value, and counts the record as live.
-    fn append_value(&mut self, record: Vec<u8>, key_bytes: usize, digest: u64) -> Option<Stored> {
+    fn append_value(&mut self, mut record: Vec<u8>, key_bytes: usize, digest: u64) -> Option<Stored> {
         let bytes = record.len();
-        let stored = Stored { spot: self.tiering.cursor.take(bytes), value_bytes: (bytes - key_bytes) as u32, digest };
+        let spot = self.tiering.stripes.place(self.tiering.disk.files()?, &mut record, key_bytes, digest);
+        let stored = Stored { spot, value_bytes: (bytes - key_bytes) as u32, digest };
         self.tiering.disk_free_bytes = self.tiering.disk_free_bytes.saturating_sub(bytes as u64);
         self.tiering.submit(Job::Write(stored.spot, record)).then(|| {
             self.tiering.add_live(stored, key_bytes);

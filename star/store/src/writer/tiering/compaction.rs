@@ -1,4 +1,4 @@
-//! Compaction of the value log: live values move out of the emptiest files, which are then removed.
+//! Compaction of the value log: live values move out of the emptiest files and those of draining disks, which are then removed.
 //!
 //! A round selects files and walks over all keys. It reads each evicted value of those files, which verifies its digest, and only then
 //! gives the value a new location. So an unreadable value keeps its location, and its file stays. An emptied file is removed once new
@@ -21,6 +21,10 @@ use crate::{
 const SOURCES_MAX: usize = 4096;
 const REMOVALS_MAX: usize = 1024;
 
+/// A round drains this fraction of all values, or this many bytes. Each costs a walk and snapshots, and only then frees the disk.
+const DRAIN_ROUNDS: u64 = 32;
+const DRAINED_BYTES_MIN: u64 = 256 << 20;
+
 /// The pause between two selections, for each candidate. A selection may visit them all.
 const SELECTION_PAUSE: Duration = Duration::from_micros(100);
 
@@ -37,6 +41,8 @@ pub(super) struct Compaction {
     idle_after: Duration,
     /// When a value file or its live records last changed.
     changed_at: Time,
+    /// Whether the lowest limit of garbage applies, until it is reached.
+    pub(super) is_thorough: bool,
     next_selection: Time,
     /// The files that the current round empties.
     sources: BTreeSet<u32>,
@@ -59,9 +65,9 @@ impl Compaction {
         self.sources.contains(&file)
     }
 
-    /// Adds a file to the current round, whose walk starts again.
-    pub(super) fn add_source(&mut self, file: u32) {
-        self.sources.insert(file);
+    /// Adds files to the current round, whose walk starts again.
+    pub(super) fn add_sources(&mut self, files: &BTreeSet<u32>) {
+        self.sources.extend(files);
         self.walk = Some(Walk::default());
     }
 }
@@ -110,11 +116,11 @@ impl MappedStore {
         self.remove_unused_files();
 
         self.shrink_round();
-        let current = self.tiering.cursor.file();
+        let current: Vec<u32> = self.tiering.stripes.files().collect();
         let is_moving = self.tiering.is_reading_from(&self.tiering.compaction.sources);
         let files = &self.tiering.file_table;
         let Compaction { sources, walk, emptied, postponed, .. } = &mut self.tiering.compaction;
-        emptied.retain(|file| *file != current && files.length_of(*file).is_some());
+        emptied.retain(|file| !current.contains(file) && files.length_of(*file).is_some());
         if walk.is_some() || is_moving {
             return;
         }
@@ -128,18 +134,24 @@ impl MappedStore {
         postponed.retain(|_, until| *until > now);
 
         let is_low = self.is_disk_low();
-        let current_bytes = files.length_of(current).unwrap_or_default();
-        if is_low && current_bytes.saturating_sub(files.live_bytes_of(current)) > current_bytes / 2 {
-            // A later round can then select this file.
-            self.tiering.cursor.skip_past(current);
+        for file in current.iter().copied().filter(|_| is_low || self.tiering.compaction.is_thorough) {
+            let bytes = files.length_of(file).unwrap_or_default();
+            if bytes.saturating_sub(files.live_bytes_of(file)) > bytes / 2 {
+                // A later round can then select this file.
+                self.tiering.stripes.skip_past(file);
+            }
         }
         // On a low disk, the last round's space comes back first.
         let awaits_space = is_low && self.emptied_files().iter().any(|file| !self.holds_value_file(*file));
         if awaits_space || now < self.tiering.compaction.next_selection {
             return;
         }
-        let sources = self.select_sources(current, if is_low { 0 } else { self.allowed_garbage(now) });
+        let mut sources = self.select_sources(&current, if is_low { 0 } else { self.allowed_garbage(now) });
+        let is_done =
+            sources.is_empty() && !self.holds_value_file(0) && self.tiering.stripes.files().eq(current.iter().copied());
+        self.add_draining_files(&mut sources, &current);
         let compaction = &mut self.tiering.compaction;
+        compaction.is_thorough &= !is_done;
         compaction.next_selection = now + SELECTION_PAUSE * self.tiering.file_table.candidates().len() as u32;
         compaction.walk = (!sources.is_empty()).then(Walk::default);
         compaction.sources = sources;
@@ -147,13 +159,16 @@ impl MappedStore {
 
     /// Removes some of the files that have no live records, if no snapshot or log record references them.
     fn remove_unused_files(&mut self) {
-        let current = self.tiering.cursor.file();
-        let unused = self.tiering.file_table.next_unused(REMOVALS_MAX).into_iter().filter(|file| *file != current);
-        for file in self.unreferenced_value_files(unused) {
+        let unused = self.tiering.file_table.next_unused(REMOVALS_MAX).into_iter();
+        for file in self.unreferenced_value_files(unused.filter(|file| !self.is_appended_to(*file))) {
             self.tiering.submit(Job::Remove(file));
             self.tiering.file_table.set_length(file, None);
         }
         self.tiering.file_table.update();
+    }
+
+    fn is_appended_to(&self, file: u32) -> bool {
+        self.tiering.stripes.files().any(|current| current == file)
     }
 
     /// Returns whether a file must stay, so that compacting it would free nothing.
@@ -172,8 +187,7 @@ impl MappedStore {
         let mut sources: Vec<_> =
             self.tiering.compaction.sources.iter().map(|file| (self.tiering.live_bytes_of(*file), *file)).collect();
         // A missing file stays, because the round marks its values as damaged.
-        let exists =
-            |file: u32| file != self.tiering.cursor.file() && self.tiering.file_table.length_of(file).is_some();
+        let exists = |file: u32| !self.is_appended_to(file) && self.tiering.file_table.length_of(file).is_some();
         sources.retain(|(needed, file)| *needed > 0 && exists(*file));
         sources.sort_unstable();
         let mut remainder: u64 = sources.iter().map(|(needed, _)| needed).sum();
@@ -188,8 +202,11 @@ impl MappedStore {
 
     /// Returns the garbage above which a round begins, unless the disk is low.
     fn allowed_garbage(&self, now: Time) -> u64 {
-        let Compaction { slack_bytes, idle_after, changed_at, .. } = self.tiering.compaction;
+        let Compaction { slack_bytes, idle_after, changed_at, is_thorough, .. } = self.tiering.compaction;
         let live_bytes = self.tiering.live_total_bytes();
+        if is_thorough {
+            return live_bytes / 50;
+        }
         if now.since(changed_at) >= idle_after {
             return slack_bytes / 4 + live_bytes / 20;
         }
@@ -198,11 +215,30 @@ impl MappedStore {
         slack_bytes + live_bytes / 8 + evicted_bytes / 6
     }
 
+    /// Adds files of draining disks to a round, as far as their live values fit on the other disks.
+    fn add_draining_files(&self, sources: &mut BTreeSet<u32>, current: &[u32]) {
+        let Some(files) = self.tiering.files().filter(|files| files.has_data_disks()) else { return };
+        let Compaction { emptied, postponed, .. } = &self.tiering.compaction;
+        let is_wanted =
+            |file: u32| !(emptied.contains(&file) || postponed.contains_key(&file) || current.contains(&file));
+        let space = self.space_for_round();
+        let mut moved: u64 = sources.iter().map(|file| self.tiering.live_bytes_of(*file)).sum();
+        for file in files.draining_files(SOURCES_MAX - sources.len(), is_wanted) {
+            let bytes = self.tiering.live_bytes_of(file);
+            if moved + bytes <= space / 2
+                && moved < DRAINED_BYTES_MIN.max(self.tiering.live_total_bytes() / DRAIN_ROUNDS)
+                && sources.insert(file)
+            {
+                moved += bytes;
+            }
+        }
+    }
+
     /// Selects the emptiest files but `current`, as far as their live values fit on the disk, if there is more garbage than `allowed`.
-    fn select_sources(&self, current: u32, allowed: u64) -> BTreeSet<u32> {
+    fn select_sources(&self, current: &[u32], allowed: u64) -> BTreeSet<u32> {
         let files = &self.tiering.file_table;
         let Compaction { emptied, postponed, .. } = &self.tiering.compaction;
-        let excluded: BTreeSet<u32> = emptied.iter().chain(postponed.keys()).copied().chain([current]).collect();
+        let excluded: BTreeSet<u32> = emptied.iter().chain(postponed.keys()).chain(current).copied().collect();
         // If any file is held, then all older ones are.
         let holds_any = self.holds_value_file(0);
         let is_free = |file: &u32| !(excluded.contains(file) || holds_any && self.holds_value_file(*file));

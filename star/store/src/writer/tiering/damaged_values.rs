@@ -13,6 +13,7 @@ use star_core::{
 };
 use tracing::info;
 
+use super::walk::Walk;
 use crate::{
     block::Block,
     journal::{Stored, VALUE_BYTES_MIN},
@@ -25,6 +26,13 @@ const INACCESSIBLE_FOR: Duration = Duration::from_secs(1);
 /// The shortest time between two log lines about one file.
 const WARN_EVERY: Duration = Duration::from_mins(1);
 
+/// The most keys that one turn visits to find the values of lost files.
+const KEYS_PER_TURN: usize = 2048;
+
+/// While more values than this are damaged, their repairs share one round of snapshots in each interval.
+const MANY_DAMAGED: usize = 1024;
+const SNAPSHOT_INTERVAL: Duration = Duration::from_mins(5);
+
 /// The marks of evicted values that cannot be read.
 #[derive(Debug, Default)]
 pub(in crate::writer) struct Faults {
@@ -35,6 +43,9 @@ pub(in crate::writer) struct Faults {
     warned: BTreeMap<u32, Time>,
     /// Stars whose snapshots may still reference the damaged copy of a repaired value.
     pub(in crate::writer) outdated_snapshots: BTreeSet<StarId>,
+    next_snapshots: Time,
+    /// The walk that marks the values of lost files.
+    marking: Option<Walk>,
     pub(in crate::writer) repairs: u64,
 }
 
@@ -50,8 +61,23 @@ impl Faults {
         self.damaged.contains(key.as_str())
     }
 
+    /// It is not 0 while some values of lost files may be unmarked.
     pub(in crate::writer) fn damaged_count(&self) -> u64 {
-        self.damaged.len() as u64
+        self.damaged.len().max(self.marking.is_some().into()) as u64
+    }
+
+    /// Returns whether all damage of a star is marked, and a snapshot is requested for all its repairs.
+    pub(super) fn is_current(&self, star: StarId) -> bool {
+        self.marking.is_none() && !self.outdated_snapshots.contains(&star)
+    }
+
+    /// Returns whether to request the outdated snapshots now.
+    pub(in crate::writer) fn are_snapshots_due(&mut self, now: Time) -> bool {
+        let is_due = self.damaged.len() <= MANY_DAMAGED || now >= self.next_snapshots;
+        if is_due && !self.outdated_snapshots.is_empty() {
+            self.next_snapshots = now + SNAPSHOT_INTERVAL;
+        }
+        is_due
     }
 
     pub(in crate::writer) fn damaged_keys(&self, after: Option<&Key>, count: usize) -> Vec<Key> {
@@ -116,18 +142,48 @@ impl MappedStore {
         self.tiering.faults.clear(key);
     }
 
-    /// Handles a value file that another program has removed, replaced or truncated.
-    pub(super) fn found_lost(&mut self, file: u32) {
-        self.tiering.cursor.skip_past(file);
-        let resident = self.tiering.stored.iter().filter(|(_, stored)| stored.spot.file == file);
+    /// Handles the value files that another program has removed, replaced or truncated, and those of a failed disk.
+    #[inline]
+    pub(super) fn handle_lost_files(&mut self) {
+        if let Some(files) = self.tiering.files().filter(|files| files.has_lost()) {
+            self.found_lost(&files.take_lost().into_iter().collect());
+        }
+    }
+
+    /// Marks some more evicted values whose files are gone. It reads nothing, so no other work delays it.
+    #[inline]
+    pub(super) fn continue_marking(&mut self) {
+        let Some(mut walk) = self.tiering.faults.marking.take() else { return };
+        for _ in 0..KEYS_PER_TURN {
+            let Some(key) = walk.next(&self.keys) else { return };
+            let Some((block, stored)) = self.disk_copy(&key).filter(|(block, _)| block.is_evicted()) else { continue };
+            if self
+                .tiering
+                .files()
+                .is_some_and(|files| files.is_written(stored.spot) && !files.contains(stored, key.len()))
+            {
+                self.found_damaged(&key, block);
+            }
+        }
+        self.tiering.faults.marking = Some(walk);
+        self.request_turn();
+    }
+
+    #[cold]
+    fn found_lost(&mut self, files: &BTreeSet<u32>) {
+        files.iter().for_each(|file| self.tiering.stripes.skip_past(*file));
+        let resident = self.tiering.stored.iter().filter(|(_, stored)| files.contains(&stored.spot.file));
         let blocks: Vec<Block> =
             resident.filter_map(|(at, _)| Block::read(&self.memory, &self.geometry, *at)).collect();
         // The next snapshots write these values again.
         self.tiering.faults.repairs += blocks.len() as u64;
         blocks.into_iter().for_each(|block| self.forget_copy(block));
         self.tiering.faults.outdated_snapshots.extend((0..self.geometry.stars).map(StarId));
-        // Compaction reads the evicted ones, and so marks those that are gone.
-        self.tiering.compaction.add_source(file);
+        self.tiering.faults.next_snapshots = Time::ZERO;
+        self.tiering.faults.marking = Some(Walk::default());
+        self.tiering.verification.forget_all();
+        // Compaction saves the evicted ones that are still readable.
+        self.tiering.compaction.add_sources(files);
     }
 
     /// Replaces a damaged value, if version, length and digest match. This implements [`star_core::store::Store::repair_value`].
@@ -149,7 +205,7 @@ impl MappedStore {
         self.tiering.repaired.push(key.clone());
         self.count_repair(key);
         self.request_turn();
-        if self.tiering.faults.damaged.is_empty() {
+        if self.tiering.faults.damaged_count() == 0 {
             info!(repairs = self.tiering.faults.repairs, "all damaged values are repaired");
         }
         true

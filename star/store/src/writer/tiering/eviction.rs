@@ -9,7 +9,7 @@ use crate::{
     alloc::Allocator,
     block::{Block, CHANGING, EVICTION_CANDIDATE, Shape},
     index::{Index, Position, Slot},
-    journal::{Spot, Stored, VALUE_BYTES_MIN},
+    journal::{Spot, Stored, VALUE_BYTES_MIN, ValueLog},
     layout::PAGE_BYTES,
     writer::MappedStore,
 };
@@ -52,6 +52,7 @@ impl MappedStore {
         (bytes, free_bytes): (usize, u64),
         allocate: impl Fn(&mut Allocator) -> Option<usize>,
     ) -> Option<usize> {
+        self.handle_lost_files();
         let bytes = bytes as u64;
         let area = self.allocator.area_bytes();
         if !self.can_evict() || self.tiering.large_bytes + self.allocator.free_bytes() < bytes {
@@ -170,6 +171,10 @@ impl MappedStore {
         let Some(stored) = self.store_value(block) else { return Ok(0) };
         if self.tiering.files().is_some_and(|files| !files.is_written(stored.spot)) {
             return Err(stored.spot);
+        }
+        if self.tiering.files().is_some_and(ValueLog::has_lost) {
+            // The record may have been discarded with its disk.
+            return Ok(0);
         }
         let Ok(name) = str::from_utf8(self.key_of(block)) else { return Ok(0) };
         let key = Key::new(name);

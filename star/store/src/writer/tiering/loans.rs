@@ -48,10 +48,9 @@ impl Tiering {
 
     fn release_loan(&mut self, block: Block) -> bool {
         let Disk::IoPool(io_pool) = &self.disk else { return false };
-        // Records are written in order, so the latest loan of a block ends last.
-        let Some(loan) = self.loans.iter_mut().rfind(|loan| loan.block.at == block.at) else { return false };
-        loan.is_released = !io_pool.files().is_written(loan.spot);
-        loan.is_released
+        // Loans end in order, so the latest one in flight frees the block.
+        let is_in_flight = |loan: &&mut Loan| loan.block.at == block.at && !io_pool.files().is_written(loan.spot);
+        self.loans.iter_mut().rfind(is_in_flight).map(|loan| loan.is_released = true).is_some()
     }
 
     /// Returns the offsets of the blocks that moving would not free.
@@ -74,7 +73,7 @@ impl MappedStore {
         }
         let key = self.key_of(block).to_vec();
         let value = Bytes::from_owner(LentValue { memory: Arc::clone(&self.memory), block });
-        let record = io_pool.files().lend(&mut self.tiering.cursor, &key, value, is_logged);
+        let record = self.tiering.stripes.lend(io_pool.files(), &key, (&value, digest), is_logged);
         let stored = Stored { spot: record.spot(), value_bytes: value_bytes as u32, digest };
         io_pool.submit(Job::WriteLent(record));
         let tiering = &mut self.tiering;

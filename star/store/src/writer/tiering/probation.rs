@@ -78,7 +78,7 @@ impl Probation {
 
 impl MappedStore {
     /// Returns whether a value fits without causing an eviction.
-    pub(super) fn has_spare_memory_for(&self, value_bytes: usize) -> bool {
+    fn has_spare_memory_for(&self, value_bytes: usize) -> bool {
         let spare_bytes = self.low_watermark() + self.allocator.limit_bytes() / PROBATION_DIVISOR;
         self.allocator.free_bytes() >= value_bytes as u64 + spare_bytes
     }

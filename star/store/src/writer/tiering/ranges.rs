@@ -7,12 +7,9 @@ use star_core::{Key, Version, collections::Map, store::Store};
 use super::Purpose;
 use crate::{
     block::Block,
-    journal::{Stored, ValueRange},
+    journal::{Stored, ValueRange, WHOLE_READ_BYTES_MAX},
     writer::MappedStore,
 };
-
-/// A shorter value is always loaded.
-const VALUE_BYTES_MIN: usize = 256 << 10;
 
 /// What an entry takes beside its digests.
 const ENTRY_BYTES: usize = 200;
@@ -38,6 +35,7 @@ struct Arrived {
 struct Known {
     /// The digest of the whole value.
     digest: u64,
+    /// Empty if the file has them.
     blocks: Arc<[u64]>,
     /// The bytes that clients have requested since the value was last loaded.
     requested_bytes: Cell<usize>,
@@ -70,7 +68,9 @@ impl Ranges {
     /// Records the result of a read.
     pub(super) fn add(&mut self, key: &Key, (version, stored): (Version, Stored), range: ValueRange, bytes: Vec<u8>) {
         self.arrived.insert(key.clone(), Arrived { version, offset: range.offsets.start, bytes });
-        let Some(blocks) = range.digests.filter(|_| self.known(key, stored).is_none()) else { return };
+        let is_new =
+            |blocks: &Arc<[u64]>| self.known(key, stored).is_none_or(|known| known.blocks.len() < blocks.len());
+        let Some(blocks) = range.digests.filter(is_new) else { return };
         let known = Known { digest: stored.digest, blocks, requested_bytes: Cell::new(0) };
         self.known_bytes += known.heap_bytes();
         match self.known.insert(key.clone(), known) {
@@ -112,18 +112,10 @@ impl MappedStore {
             if let Some(bytes) = self.tiering.ranges.get(key, block.version(&self.memory), &range) {
                 return Some(bytes);
             }
-            if !self.has_spare_memory_for(stored.value_bytes as usize) {
-                if !self.tiering.in_flight.borrow_mut().wait_for(key) {
-                    self.start_read(
-                        key,
-                        block,
-                        stored,
-                        Purpose::Client,
-                        self.tiering.ranges.request(key, stored, &range),
-                    );
-                }
-                return None;
+            if !self.tiering.in_flight.borrow_mut().wait_for(key) {
+                self.start_read(key, block, stored, Purpose::Client, self.tiering.ranges.request(key, stored, &range));
             }
+            return None;
         }
         let is_available = self.fetch_if_evicted(key, true) == 0;
         is_available.then(|| self.get(key).object.and_then(|object| object.data().get(range)).unwrap_or_default())
@@ -136,7 +128,7 @@ impl MappedStore {
         }
         let (block, stored) = self.disk_copy(key).filter(|(block, _)| block.is_evicted())?;
         let value_bytes = stored.value_bytes as usize;
-        let is_part = value_bytes >= VALUE_BYTES_MIN && range.len() <= value_bytes / 2 && range.end <= value_bytes;
+        let is_part = value_bytes > WHOLE_READ_BYTES_MAX && range.len() <= value_bytes / 2 && range.end <= value_bytes;
         (is_part && self.tiering.fetch_cache.get(key, block.version(&self.memory)).is_none()).then_some((block, stored))
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use star_core::{Time, store::ValueFault};
 
-use super::{Disk, walk::Walk};
+use super::{Disk, verification::Checker, walk::Walk};
 use crate::{
     journal::{JournalOptions, VALUE_BYTES_MIN, ValueRead},
     writer::MappedStore,
@@ -66,7 +66,7 @@ impl Scrubber {
 impl MappedStore {
     /// Handles the checks that have ended, and starts as many as the rate allows by now.
     pub(super) fn scrub(&mut self, now: Time) {
-        if self.tiering.scrubber.in_flight > 0 {
+        if !self.tiering.verification.checks.is_empty() {
             self.finish_checks();
         }
         let Scrubber { options: Some(options), busy_until: Some(busy_until), .. } = &self.tiering.scrubber else {
@@ -118,26 +118,38 @@ impl MappedStore {
             if let Some((block, stored)) = self.disk_copy(&key) {
                 io_pool.verify(ValueRead::new(key, block.version(&self.memory), block.told_encoding(), stored));
                 self.tiering.scrubber.in_flight += 1;
+                self.tiering.verification.checks.push_back(Checker::Scrubber);
                 spent += READ_COST_MIN.max(stored.value_bytes.into());
             }
         }
         spent
     }
 
+    /// Handles the checks that have ended, also those of a verification.
     fn finish_checks(&mut self) {
         let Disk::IoPool(io_pool) = &self.tiering.disk else { return };
-        let checks = io_pool.take_verified();
-        if let Some(last) = checks.last() {
-            io_pool.set_scrub_position(Some(last.key.clone()));
-        }
-        for ValueRead { key, version, stored, value, .. } in checks {
-            self.tiering.scrubber.in_flight -= 1;
-            let Some(block) = self.block_of_read(&key, version, stored) else { continue };
-            match value {
-                Ok(_) => self.found_intact(&key),
-                Err(ValueFault::Damaged) => self.found_damaged(&key, block),
-                Err(_) => self.tiering.scrubber.pass.has_skipped = true,
+        let mut position = None;
+        for ValueRead { key, version, stored, value, .. } in io_pool.take_verified() {
+            let is_skipped = match (self.block_of_read(&key, version, stored), value) {
+                (None, _) => false,
+                (Some(_), Ok(_)) => {
+                    self.found_intact(&key);
+                    false
+                }
+                (Some(block), Err(ValueFault::Damaged)) => {
+                    self.found_damaged(&key, block);
+                    false
+                }
+                (Some(_), Err(_)) => true,
+            };
+            if self.tiering.verification.end_check(is_skipped) == Some(Checker::Scrubber) {
+                self.tiering.scrubber.in_flight -= 1;
+                self.tiering.scrubber.pass.has_skipped |= is_skipped;
+                position = Some(key);
             }
+        }
+        if let (Disk::IoPool(io_pool), Some(_)) = (&self.tiering.disk, &position) {
+            io_pool.set_scrub_position(position);
         }
     }
 }

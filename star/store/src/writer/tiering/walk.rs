@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, ops::Bound};
 
 use compact_str::CompactString;
-use star_core::Key;
+use star_core::{Key, StarId};
 
 /// A position among the keys: star by star, and in order within a star.
 #[derive(Debug, Default)]
@@ -16,6 +16,11 @@ impl Walk {
     /// Returns the position behind a key, which need not exist.
     pub(super) fn after(key: &Key, stars: u16) -> Self {
         Self { star: key.star(stars).0.into(), after: Some(key.as_str().into()) }
+    }
+
+    /// Returns the position before the first key of a star.
+    pub(super) fn at(star: StarId) -> Self {
+        Self { star: star.0.into(), after: None }
     }
 
     /// Returns the next key, or `None` at the end. A key that exists throughout the walk is returned exactly once.

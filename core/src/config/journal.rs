@@ -1,0 +1,56 @@
+//! The section `[journal]`.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::units;
+
+/// `[journal]`: what of a server outlives its machine's memory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct JournalConfig {
+    /// When a write comes to the disk.
+    pub sync: SyncMode,
+    /// The journals are in `<directory>/<cluster>/<server>`. Empty: in `journal` in the directory of `[service]`.
+    pub directory: PathBuf,
+    /// Directories on further disks for large values. A start adds those that the journal has never had.
+    pub data_directories: Vec<PathBuf>,
+    /// The size by which the server gets its share of the stars. 0 is the size of the disks that take its values.
+    #[serde(deserialize_with = "units::bytes")]
+    pub capacity_bytes: u64,
+    /// How fast the scrubber reads the journal to find damage. 0 turns it off.
+    #[serde(deserialize_with = "units::bytes")]
+    pub scrub_bytes_per_second: u64,
+    /// The time within which the scrubber checks every value. The default rate rises as far as that needs. 0 for no limit.
+    #[serde(deserialize_with = "units::milliseconds")]
+    pub scrub_period_ms: u64,
+}
+
+impl Default for JournalConfig {
+    fn default() -> Self {
+        Self {
+            sync: SyncMode::default(),
+            directory: PathBuf::new(),
+            data_directories: Vec::new(),
+            capacity_bytes: 0,
+            scrub_bytes_per_second: 8 << 20,
+            scrub_period_ms: 30 * 86_400_000,
+        }
+    }
+}
+
+/// When a write comes to the disks of the members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SyncMode {
+    /// [`Self::Always`] in the programs `star` and `service_manager` ([`super::Config::locate`]), [`Self::Off`] in others.
+    #[default]
+    Auto,
+    /// Never: there is no journal.
+    Off,
+    /// Within a tenth of a second after it is acknowledged. Until then it outlives all processes, but not a failure of all machines.
+    Soon,
+    /// Before it is acknowledged.
+    Always,
+}

@@ -1,0 +1,139 @@
+//! A server's disks and its wait for absent servers: the fields `storage` and `placement` of its status.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::StarId;
+
+/// The disks of one write thread, and the copies that it still has of stars that have moved away.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StorageStatus {
+    /// The size of the file systems that take new values; 0 if it is unknown.
+    pub capacity_bytes: u64,
+    /// Their free space.
+    pub free_bytes: u64,
+    /// How many journals share the disk of the log, including this one.
+    pub journals: u64,
+    /// The journal's own directory, and then the data disks. Empty without a journal.
+    pub disks: Vec<DiskStatus>,
+    /// The copies that are to be dropped.
+    pub moved: Vec<MovedStar>,
+}
+
+impl StorageStatus {
+    /// The name of the field in a status.
+    pub const FIELD: &str = "storage";
+
+    /// Returns one sentence for each failed disk.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        self.disks.iter().filter(|disk| disk.state == DiskState::Failed).map(|DiskStatus { directory, cause, .. }| {
+            format!("the disk {directory} has failed ({cause}): repair it and restart the server, or run `star disk remove {directory}`")
+        })
+    }
+}
+
+/// One directory with value files.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct DiskStatus {
+    /// The path that the operator has named.
+    pub directory: String,
+    /// Whether the write-ahead log is there.
+    pub has_log: bool,
+    /// What it is used for.
+    pub state: DiskState,
+    /// Why it has failed.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cause: String,
+    /// The bytes of its value files.
+    pub value_bytes: u64,
+    /// The size of its file system; 0 if it is unknown.
+    pub size_bytes: u64,
+    /// The free space of its file system.
+    pub free_bytes: u64,
+}
+
+/// What a disk is used for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum DiskState {
+    /// It takes new values.
+    Active,
+    /// It has the write-ahead log and the snapshots, and new values go to other disks.
+    LogOnly,
+    /// Its values are being moved to other disks.
+    Draining,
+    /// It cannot be used, and its values are fetched from other servers.
+    Failed,
+    /// A state of a later release.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl DiskState {
+    /// Returns its name in tables.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::LogOnly => "log only",
+            Self::Draining => "draining",
+            Self::Failed => "failed",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// A star of which a server has objects, but is no longer a member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct MovedStar {
+    /// The star.
+    pub star: StarId,
+    /// Why the objects are still there.
+    pub reason: String,
+}
+
+impl MovedStar {
+    /// Combines both fields.
+    pub fn new(star: StarId, reason: String) -> Self {
+        Self { star, reason }
+    }
+}
+
+/// What a server's planner goes by, apart from the cluster's state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct PlacementStatus {
+    /// The members that each star is to have; 0 for all servers.
+    pub replicas: usize,
+    /// This write thread's share of `[journal] capacity_bytes`; 0 if that is not set.
+    pub configured_bytes: u64,
+    /// The absent servers that are not replaced yet, and those with announced maintenance.
+    pub waits: Vec<Wait>,
+}
+
+impl PlacementStatus {
+    /// The name of the field in a status.
+    pub const FIELD: &str = "placement";
+}
+
+/// The time that a server has to return before its stars are copied to others.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Wait {
+    /// The server's name.
+    pub server: String,
+    /// The stars that wait for it; none while it runs.
+    pub stars: Vec<StarId>,
+    /// The time that is left.
+    pub remaining_ms: u64,
+    /// Whether an operator has announced that time.
+    pub is_maintenance: bool,
+}

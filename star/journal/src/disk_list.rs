@@ -1,0 +1,263 @@
+//! The list of the disks that hold a journal's value files, which the server and `star disk` both change.
+//!
+//! The file has the header of a log file of format 5, and then three texts for each disk, each ended by a zero byte: its role, its root
+//! and its directory. There are two copies, and the intact one with the higher generation counts.
+
+use std::{
+    ffi::OsStr,
+    fs::TryLockError,
+    hash::{BuildHasher, RandomState},
+    io,
+    os::unix::ffi::OsStrExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::{
+    JournalError,
+    batch::{NUMBER_MAX, word},
+    contents::Contents,
+    directory::{Directory, Name},
+    fs::{FileSystem, Os, if_found},
+};
+
+const MAGIC: [u8; 7] = *b"STARLOG";
+const FORMAT: u8 = b'5';
+
+/// The magic and format, a zero, the generation, the checksum of the entries, and the checksum of these.
+const HEADER_BYTES: usize = 40;
+
+/// How long a change waits for another one.
+const LOCK_ATTEMPTS: u32 = 500;
+const LOCK_PAUSE: Duration = Duration::from_millis(10);
+
+/// What a disk is used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DiskRole {
+    /// It takes new values.
+    Active,
+    /// Its values are being moved to the other disks.
+    Draining,
+    /// It is no longer used. The entry keeps [`JournalOptions::data_directories`](crate::JournalOptions) from adding it again.
+    Removed,
+}
+
+impl DiskRole {
+    const NAMES: [(Self, &str); 3] =
+        [(Self::Active, "active"), (Self::Draining, "draining"), (Self::Removed, "removed")];
+}
+
+/// One disk of a journal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiskEntry {
+    /// The path that the operator has named.
+    pub root: PathBuf,
+    /// The directory of the value files; `None` for the journal's own. Its name is random, so that an empty mount point, or the disk of
+    /// an earlier journal, is never mistaken for it.
+    pub directory: Option<PathBuf>,
+    /// What it is used for.
+    pub role: DiskRole,
+}
+
+/// The disks of a journal. Without an active one, the journal's own directory takes the values.
+#[derive(Debug)]
+pub struct DiskList {
+    journal: Directory,
+    pub(crate) generation: u64,
+    pub(crate) entries: Vec<DiskEntry>,
+    /// Whether the files differ from this list, or from each other.
+    pub(crate) needs_saving: bool,
+    /// Whether there is a file, but no intact one.
+    pub(crate) is_unreadable: bool,
+}
+
+impl DiskList {
+    /// Reads the list of the journal in this directory.
+    pub fn read(journal: &Path) -> Result<Self, JournalError> {
+        Self::load(&Directory::open(Arc::new(Os), journal).map_err(JournalError::io("open", journal))?)
+    }
+
+    /// Reads the list for a change, and keeps others from changing it until it is dropped. The server may be running.
+    pub fn edit(journal: &Path) -> Result<Self, JournalError> {
+        Self::lock(Arc::new(Os), journal)
+    }
+
+    pub(crate) fn lock(fs: Arc<dyn FileSystem>, path: &Path) -> Result<Self, JournalError> {
+        let journal = Directory::open(fs, path).map_err(JournalError::io("open", path))?;
+        for _ in 0..LOCK_ATTEMPTS {
+            match journal.try_lock(false) {
+                Ok(()) => return Self::load(&journal),
+                Err(TryLockError::WouldBlock) => std::thread::park_timeout(LOCK_PAUSE),
+                Err(TryLockError::Error(error)) => return Err(JournalError::io("lock", path)(error)),
+            }
+        }
+        Err(JournalError::io("lock", path)(io::Error::other("another process is changing its disks")))
+    }
+
+    pub(crate) fn load(journal: &Directory) -> Result<Self, JournalError> {
+        let read = |name: Name| {
+            let path = journal.path_of(name);
+            let bytes = if_found(Contents::copy(&*journal.fs, &path)).map_err(JournalError::io("read", &path))?;
+            bytes.map(|bytes| decode(&bytes, &path)).transpose()
+        };
+        let [first, copy] = [read(Name::DiskList)?, read(Name::DiskListCopy)?];
+        let newest = [&first, &copy].into_iter().flatten().flatten().max_by_key(|(generation, _)| *generation).cloned();
+        let is_unreadable = newest.is_none() && (first.is_some() || copy.is_some());
+        let (generation, entries) = newest.clone().unwrap_or_default();
+        let mut list = Self { journal: journal.clone(), generation, entries, needs_saving: false, is_unreadable };
+        let is_copy_right = if list.data_directories().next().is_some() { copy == first } else { copy.is_none() };
+        list.needs_saving = is_unreadable || first.flatten() != newest || !is_copy_right;
+        Ok(list)
+    }
+
+    /// Returns all entries, also those of removed disks.
+    pub fn entries(&self) -> &[DiskEntry] {
+        &self.entries
+    }
+
+    /// Returns the directories outside the journal that may have its value files.
+    pub fn data_directories(&self) -> impl Iterator<Item = &Path> {
+        self.entries
+            .iter()
+            .filter(|entry| entry.role != DiskRole::Removed)
+            .filter_map(|entry| entry.directory.as_deref())
+    }
+
+    /// Returns the paths to add to a new journal of the same server: those in use and mounted, and those of `configured` that are new.
+    pub fn roots_for_new_journal(&self, configured: &[PathBuf]) -> Vec<PathBuf> {
+        let root_of = |entry: &DiskEntry| match &entry.directory {
+            Some(directory) => self.journal.fs.stat(directory).is_ok().then(|| entry.root.clone()),
+            None => Some(self.journal.path.parent()?.parent()?.to_owned()),
+        };
+        let active = self.entries.iter().filter(|entry| entry.role == DiskRole::Active).filter_map(root_of);
+        active.chain(configured.iter().filter(|root| self.find(root).is_none()).cloned()).collect()
+    }
+
+    /// Returns the entry for the path that an operator has named.
+    pub fn find(&self, root: &Path) -> Option<&DiskEntry> {
+        Some(&self.entries[self.position(root)?])
+    }
+
+    fn position(&self, root: &Path) -> Option<usize> {
+        let is_own = self.is_journal(root);
+        let root = std::path::absolute(root).ok()?;
+        self.entries.iter().position(|entry| if is_own { entry.directory.is_none() } else { entry.root == root })
+    }
+
+    /// Returns where the data directory under `root` goes: like the journal, into `<cluster>/<server>`.
+    pub fn parent_under(&self, root: &Path) -> PathBuf {
+        let names: Vec<&OsStr> = self.journal.path.iter().rev().take(2).filter(|name| *name != "/").collect();
+        names.into_iter().rev().fold(root.to_owned(), |path, name| path.join(name))
+    }
+
+    /// Returns whether `root` stands for the journal's own directory.
+    pub fn is_journal(&self, root: &Path) -> bool {
+        let stat = |path: &Path| self.journal.fs.stat(path).ok();
+        let paths = [root.to_owned(), self.parent_under(root)];
+        stat(&self.journal.path)
+            .is_some_and(|own| paths.iter().filter_map(|path| stat(path)).any(|found| found.is_same_file(&own)))
+    }
+
+    /// Makes a disk take values. Unless it is in use already, this creates a data directory under `root`, which must exist.
+    pub fn add(&mut self, root: &Path) -> io::Result<()> {
+        if self.find(root).is_none_or(|entry| entry.role == DiskRole::Removed) && !self.is_journal(root) {
+            let root = std::path::absolute(root)?;
+            let directory = Some(self.create_directory(&root)?);
+            self.entries.retain(|entry| entry.root != root);
+            self.entries.push(DiskEntry { root, directory, role: DiskRole::Active });
+        }
+        self.set_role(root, DiskRole::Active);
+        Ok(())
+    }
+
+    fn create_directory(&self, root: &Path) -> io::Result<PathBuf> {
+        let fs = &self.journal.fs;
+        fs.stat(root)?;
+        // The standard library seeds this key from the kernel's random source.
+        let path = self.parent_under(root).join(format!("{:016x}", RandomState::new().hash_one(0)));
+        fs.create_directory(&path)?;
+        Directory::open(Arc::clone(fs), &path)?.sync_parents()?;
+        Ok(path)
+    }
+
+    /// Changes the role of a listed disk, or of the journal's own directory. No file of the disk is touched. A removed data disk
+    /// stays removed.
+    pub fn set_role(&mut self, root: &Path, role: DiskRole) {
+        let has_left = |entry: &DiskEntry| entry.role == DiskRole::Removed && entry.directory.is_some();
+        match self.position(root) {
+            Some(position) if has_left(&self.entries[position]) => return,
+            Some(position) => self.entries[position].role = role,
+            None if self.is_journal(root) => {
+                self.entries.push(DiskEntry { root: self.journal.path.clone(), directory: None, role });
+            }
+            None => return,
+        }
+        self.needs_saving = true;
+    }
+
+    /// Makes the changes durable. A running server applies them within a second.
+    pub fn save(&mut self) -> io::Result<()> {
+        if self.needs_saving {
+            self.generation += 1;
+            self.write_to(&self.journal)?;
+            self.needs_saving = false;
+        }
+        Ok(())
+    }
+
+    /// After a crash, either the previous list counts, or this one. Older releases refuse the journal whenever it has a data disk.
+    pub(crate) fn write_to(&self, directory: &Directory) -> io::Result<()> {
+        let has_data_disks = self.data_directories().next().is_some();
+        let bytes = self.encode();
+        for name in has_data_disks.then_some(Name::DiskListCopy).into_iter().chain([Name::DiskList]) {
+            let file = directory.create_new(name)?;
+            file.write_all_at(&bytes, 0)?;
+            file.sync_all()?;
+            directory.publish(name)?;
+            directory.sync()?;
+        }
+        if has_data_disks { Ok(()) } else { directory.remove(&directory.path_of(Name::DiskListCopy)) }
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut texts = Vec::new();
+        for DiskEntry { root, directory, role } in &self.entries {
+            let role = DiskRole::NAMES.iter().find(|(known, _)| known == role).map_or("", |(_, name)| name);
+            for text in
+                [OsStr::new(role), root.as_os_str(), directory.as_deref().map(Path::as_os_str).unwrap_or_default()]
+            {
+                texts.extend(text.as_bytes());
+                texts.push(0);
+            }
+        }
+        let words = [0, self.generation, xxh3_64(&texts)].map(u64::to_le_bytes);
+        let header = [&MAGIC[..], &[FORMAT], words.as_flattened()].concat();
+        [&header[..], &xxh3_64(&header).to_le_bytes(), &texts].concat()
+    }
+}
+
+/// Returns the generation and the entries of a file, or `None` if it is damaged.
+fn decode(bytes: &[u8], path: &Path) -> Result<Option<(u64, Vec<DiskEntry>)>, JournalError> {
+    let Some((header, texts)) = bytes.split_at_checked(HEADER_BYTES) else { return Ok(None) };
+    if header[..7] != MAGIC || word(header, 4) != xxh3_64(&header[..32]) {
+        return Ok(None);
+    }
+    if header[7] > FORMAT {
+        return Err(JournalError::NewerFormat { path: path.to_owned() });
+    }
+    let generation = word(header, 2);
+    if header[7] != FORMAT || generation > NUMBER_MAX || word(header, 3) != xxh3_64(texts) {
+        return Ok(None);
+    }
+    let texts: Vec<&OsStr> = texts.split(|byte| *byte == 0).map(OsStr::from_bytes).collect();
+    let entries = texts.as_chunks().0.iter().map(|[role, root, directory]| {
+        let (role, _) = DiskRole::NAMES.into_iter().find(|(_, name)| name == role)?;
+        Some(DiskEntry { root: root.into(), directory: (!directory.is_empty()).then(|| directory.into()), role })
+    });
+    Ok(entries.collect::<Option<_>>().map(|entries| (generation, entries)))
+}
