@@ -7,6 +7,7 @@ use star_core::ids::{Incarnation, ServerId};
 
 use super::{
     journal::{JournalBug, MergeBug},
+    moved::{DropBug, DropPolicy},
     objects::ObjectBug,
     ring_route::{RingBug, RingPolicy},
 };
@@ -67,12 +68,16 @@ pub struct NodeConfig {
     pub hold_ttl: Duration,
     /// How long chunks without references stay for readers, unless space is short.
     pub garbage_delay: Duration,
+    /// When the objects of a star that has moved to other servers are dropped. `None` keeps them.
+    pub drop_policy: Option<DropPolicy>,
     /// Whether servers keep journals on disk, and acknowledge only what is in them.
     pub is_durable: bool,
     /// A journal bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
     pub journal_bug: Option<JournalBug>,
     /// A bug of the merge of snapshots to plant. It has an effect only with the cargo feature `planted-bugs`.
     pub merge_bug: Option<MergeBug>,
+    /// A bug of dropping moved stars to plant. It has an effect only with the cargo feature `planted-bugs`.
+    pub drop_bug: Option<DropBug>,
     /// A bug of chunks or expiry to plant. It has an effect only with the cargo feature `planted-bugs`.
     pub object_bug: Option<ObjectBug>,
     /// A bug of the ring route to plant. It has an effect only with the cargo feature `planted-bugs`.
@@ -111,7 +116,9 @@ impl NodeConfig {
             join_timeout: Duration::from_secs(30),
             hold_ttl: Duration::from_secs(45),
             garbage_delay: Duration::from_secs(10),
+            drop_policy: None,
             is_durable: false,
+            drop_bug: None,
             object_bug: None,
             journal_bug: None,
             merge_bug: None,
@@ -157,6 +164,12 @@ impl PlantedBug for Bug {
 impl PlantedBug for MergeBug {
     fn is_planted(self, config: &NodeConfig) -> bool {
         BUGS_ENABLED && config.merge_bug == Some(self)
+    }
+}
+
+impl PlantedBug for DropBug {
+    fn is_planted(self, config: &NodeConfig) -> bool {
+        BUGS_ENABLED && config.drop_bug == Some(self)
     }
 }
 

@@ -21,6 +21,7 @@ use super::{
     journal::Journal,
     linger::Linger,
     message::Message,
+    moved::Drops,
     objects::{Arrived, WallClock},
     pace::CopyPace,
     peer_batch::PeerBatches,
@@ -87,6 +88,7 @@ pub(crate) struct Shared {
     pub(crate) violation: Option<Box<Violation>>,
     /// Where the background repair of damaged values is.
     pub(crate) repair_pass: RepairPass,
+    pub(crate) drops: Drops,
     /// What was done so far, for people.
     pub(crate) counters: Counters,
 }

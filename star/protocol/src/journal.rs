@@ -26,7 +26,7 @@ pub(crate) use self::{
     position::Tally,
     references::{CopiedValues, publish_reference},
     salvaged_entries::{SalvagedEntries, SalvagedEntry},
-    snapshot_exchange::DamagedSnapshots,
+    snapshot_exchange::{DamagedSnapshots, SnapshotMessage},
     snapshot_merge::{Correction, Known, MergedSnapshots},
 };
 pub use self::{

@@ -16,6 +16,8 @@ use star_core::{
         lists::List,
         requests::{Asker, NewWrite, RequestLimits, Requests},
     },
+    status::with_field,
+    storage::StorageStatus,
     store::{Modified, Store},
     time::Time,
     view::{Claim, Offer},
@@ -315,7 +317,8 @@ impl<S: Store> Requests<Message> for StarNode<S> {
     }
 
     fn status(&self) -> String {
-        self.status().to_json()
+        let status = self.status().to_json();
+        self.storage().and_then(|storage| with_field(&status, StorageStatus::FIELD, &storage)).unwrap_or(status)
     }
 }
 
@@ -346,6 +349,7 @@ impl<S: Store> Protocol for StarNode<S> {
                 self.send_wall_clock(effects);
                 self.retry_awaiting_clocks(effects);
                 self.repair_values(effects);
+                self.drop_moved_stars(effects);
                 self.checkpoint_when_due();
                 self.record_referenced_commits();
                 self.shared.journal.may_record_committed = true;
@@ -435,6 +439,10 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
         // A member without memory for a stamped write blocks its star as a full disk does, and leaves in the same way.
         let stalled = || self.replicas.iter().filter_map(|replica| replica.stalled_since(self.shared.now)).min();
         self.store.disk_trouble().filter(|since| !retries(*since)).or_else(stalled)
+    }
+
+    fn disk_capacity_bytes(&self) -> u64 {
+        self.store.storage().map_or(0, |storage| storage.capacity_bytes)
     }
 
     fn stalled_joins(&self) -> Vec<StalledJoin> {

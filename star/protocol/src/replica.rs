@@ -25,6 +25,7 @@ use super::{
     journal::{Attachment, JournalProgress, Tally},
     log_repair::LogRepair,
     message::{Body, Message, Stamp, WriteHead, WriteId},
+    moved::Moved,
     objects::{Assembly, Collector, WriteClock},
     peer_batch::Section,
     read::Read,
@@ -132,6 +133,7 @@ pub struct Replica {
     /// The salvaged entries of damaged logs, until the star is served again.
     pub(crate) log_repair: Option<Box<LogRepair>>,
     pub(crate) value_repairs: ValueRepairs,
+    pub(crate) moved: Moved,
     /// It joins again, and what its journal has after what was committed may not be in the order.
     pub(crate) has_old_tail: bool,
     /// The progress record in this server's store.
@@ -242,6 +244,7 @@ impl Replica {
             attachment: Attachment::default(),
             log_repair: None,
             value_repairs: ValueRepairs::default(),
+            moved: Moved::default(),
             has_old_tail: false,
             recorded: RecordedProgress::default(),
             leaving: GracefulLeave::default(),
@@ -330,7 +333,7 @@ impl Replica {
             Body::Hello { installed, ready } => self.on_hello(cx, from, installed, ready),
             Body::Sounding { origin, number } => self.on_sounding(cx, from, origin, number),
             Body::SlowLinks { from: senders } => cx.shared.slow.on_told(cx.now, from, &senders),
-            Body::AskFragments { .. } if !message.tail.is_empty() => self.on_snapshot_message(cx, from, &message.tail),
+            Body::AskFragments { .. } if !message.tail.is_empty() => self.on_tunneled(cx, from, &message),
             Body::AskFragments { after } => self.on_ask_salvaged(cx, from, after),
             Body::Fragments(batch) => self.on_salvaged(cx, from, batch, &message.tail),
             Body::AskValue { key, version } => self.on_ask_value(cx, from, key, version),

@@ -8,6 +8,7 @@ use star_core::{
     ids::ServerId,
     protocol::StalledJoin,
     status::{self, ServerStatus, StarStatus},
+    storage::StorageStatus,
     store::Store,
 };
 
@@ -90,12 +91,21 @@ impl<S: Store> StarNode<S> {
         let mut plane = status::PlaneStatus::from(self.plane.as_ref()?);
         let mut notes: Vec<String> = plane.note.into_iter().collect();
         notes.extend(stall::describe(&self.timed_stalled_joins()));
+        notes.extend(self.store.storage().iter().flat_map(StorageStatus::warnings));
         // The members of an embedded control plane compare their clocks themselves.
         if plane.backend == "redis" {
             notes.extend(self.shared.wall_clock.skew_warning(self.shared.now));
         }
         plane.note = (!notes.is_empty()).then(|| notes.join("; "));
         Some(plane)
+    }
+
+    /// Returns the field `storage` of the status; `None` if there is neither a journal nor a moved star.
+    pub(crate) fn storage(&self) -> Option<StorageStatus> {
+        let moved = self.moved_stars();
+        let mut storage = self.store.storage().or_else(|| (!moved.is_empty()).then(StorageStatus::default))?;
+        storage.moved = moved;
+        Some(storage)
     }
 
     /// This server's status.

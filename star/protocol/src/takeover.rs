@@ -106,6 +106,7 @@ impl Replica {
         self.reset_ring(cx);
         self.restart_catch_up(me, cx.now);
         self.update_resumability(me);
+        self.restart_drop(cx);
         if cx.config.has_bug(Bug::SessionsLostAtTakeover) {
             self.sessions = Sessions::default();
         }
@@ -383,6 +384,11 @@ impl Replica {
         self.leave(cx);
         self.clear_progress_record(cx);
         self.forget_objects(cx);
+        self.reset(cx);
+    }
+
+    /// Clears all state that belongs to a copy of the star.
+    pub(crate) fn reset<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         cx.shared.promised_bytes -= self.promised_bytes;
         let (view, early, is_touched) = (self.view.clone(), std::mem::take(&mut self.early), self.is_touched);
         let (tally, attachment, log_repair) = (self.tally, self.attachment, self.log_repair.take());

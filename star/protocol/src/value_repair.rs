@@ -221,7 +221,7 @@ impl<S: Store> StarNode<S> {
     /// Begins repairs of the damaged values that no client reads.
     pub(crate) fn repair_values<E: Effects<Message>>(&mut self, effects: &mut E) {
         let pass = &mut self.shared.repair_pass;
-        if self.shared.now < pass.paused_until {
+        if self.shared.now < pass.paused_until || !self.store.accepts_repairs() {
             return;
         }
         let in_flight: usize = self.replicas.iter().map(|replica| replica.value_repairs.in_flight()).sum();

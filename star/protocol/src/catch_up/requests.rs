@@ -62,7 +62,11 @@ impl Transfer {
 impl Replica {
     /// Sends the next request, unless an answer is still to be expected.
     pub(crate) fn tend_catch_up<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        if self.lacks_objects(cx.me()) && !self.awaits_space(cx.me(), cx.store) && self.is_request_due(cx) {
+        if self.lacks_objects(cx.me())
+            && !self.awaits_drop(cx.config)
+            && !self.awaits_space(cx.me(), cx.store)
+            && self.is_request_due(cx)
+        {
             self.request_next(cx);
         }
     }

@@ -57,7 +57,7 @@ pub(crate) struct JoinProgress {
     restarted_at: Time,
     restarts: u32,
     /// Whether it has ever been reported. The leader is then a source too.
-    pub(super) has_stalled: bool,
+    pub(crate) has_stalled: bool,
 }
 
 impl JoinProgress {
@@ -91,7 +91,7 @@ impl JoinProgress {
 }
 
 impl Replica {
-    fn is_joining(&self, me: ServerId) -> bool {
+    pub(crate) fn is_joining(&self, me: ServerId) -> bool {
         self.view.learners.contains(&me) || (self.view.joining.contains(&me) && !self.view.leaving.contains(&me))
     }
 
@@ -105,8 +105,9 @@ impl Replica {
             }
             return;
         }
-        // The rate limit and the queue wait on purpose, and a full disk has its own report.
-        if self.is_ahead_of_pace(cx) || self.transfer.is_queued() || self.learns_without_space(me, cx.store) {
+        // The rate limit, the queue and a drop wait on purpose, and a full disk has its own report.
+        let is_waiting = self.is_ahead_of_pace(cx) || self.transfer.is_queued() || self.awaits_drop(cx.config);
+        if is_waiting || self.learns_without_space(me, cx.store) {
             self.join.progress_at = None;
         }
         let ready = (self.view.is_member(me) && self.installed).then(|| self.ready.min(self.base));

@@ -1,7 +1,6 @@
 //! Sends a server's damaged snapshot to all other servers while its star (shard) has no members, and collects theirs.
 //!
-//! The owner sends one piece at a time, and repeats it until it is acknowledged. The released enum [`Body`] cannot gain variants. So the
-//! messages travel in the tail of [`Body::AskFragments`], which is otherwise empty, and only to servers of level 4.
+//! The owner sends one piece at a time, and repeats it until it is acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use star_core::{
     ClusterState, View,
-    ids::{Epoch, Incarnation, Seq, ServerId},
-    message::{from_postcard, to_postcard},
+    ids::{Epoch, Incarnation, ServerId},
     protocol::Effects,
     replication::retransmit::retransmit_timeout,
     store::Store,
@@ -21,19 +19,17 @@ use star_core::{
 use super::damaged_snapshot::DamagedSnapshot;
 use crate::{
     context::Context,
-    message::{Body, Message},
+    message::Message,
     replica::Replica,
+    tunnel::{LEVEL, Tunneled},
 };
-
-/// The feature level of servers that merge snapshots.
-const LEVEL: u32 = 4;
 
 /// The least size of a piece, unless it is the last one.
 const PIECE_BYTES_MIN: usize = 256;
 
 /// Both messages name the incarnation of the snapshot's owner, because another one may read its file differently.
 #[derive(Debug, Serialize, Deserialize)]
-enum SnapshotMessage<'a> {
+pub(crate) enum SnapshotMessage<'a> {
     /// Bytes of an encoded [`DamagedSnapshot`].
     Piece { owner: Incarnation, offset: u64, is_last: bool, bytes: &'a [u8] },
     /// The sender has this many bytes.
@@ -110,32 +106,20 @@ impl Replica {
         sending.repeats += u32::from(sending.sent_at.replace(cx.now).is_some());
         let is_last = bytes.len() == rest.len();
         let piece = SnapshotMessage::Piece { owner: cx.config.incarnation, offset: offset as u64, is_last, bytes };
-        self.send_snapshot_message(cx, to, &piece);
-    }
-
-    fn send_snapshot_message<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &mut Context<'_, S, E>,
-        to: ServerId,
-        message: &SnapshotMessage<'_>,
-    ) {
-        let mut tail = Vec::new();
-        to_postcard(message, &mut tail);
-        let carrier = self.message(Body::AskFragments { after: (Seq(0), Epoch(0)) });
-        cx.effects.send(to, &Message { tail: tail.into(), ..carrier });
+        self.send_tunneled(cx, to, &Tunneled::Snapshot(piece));
     }
 
     pub(crate) fn on_snapshot_message<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         from: ServerId,
-        tail: &[u8],
+        message: &SnapshotMessage<'_>,
     ) {
         // Without a repair nothing is acknowledged, so the sender repeats its piece.
         let Some(repair) = self.log_repair.as_mut().filter(|_| self.view.is_lost()) else { return };
         let snapshots = &mut repair.snapshots;
-        match from_postcard(tail) {
-            Ok(SnapshotMessage::Piece { owner, offset, is_last, bytes }) => {
+        match *message {
+            SnapshotMessage::Piece { owner, offset, is_last, bytes } => {
                 if snapshots.received.get(&from).is_none_or(|received| received.owner < owner) {
                     snapshots.received.insert(from, Received { owner, bytes: Vec::new(), is_complete: false });
                 }
@@ -146,15 +130,15 @@ impl Replica {
                     snapshots.unreached.take_if(|_| is_last);
                 }
                 let reply = SnapshotMessage::Received { owner, bytes: received.bytes.len() as u64 };
-                self.send_snapshot_message(cx, from, &reply);
+                self.send_tunneled(cx, from, &Tunneled::Snapshot(reply));
             }
-            Ok(SnapshotMessage::Received { owner, bytes }) if owner == cx.config.incarnation => {
+            SnapshotMessage::Received { owner, bytes } if owner == cx.config.incarnation => {
                 let is_news = |sending: &&mut Sending| sending.acknowledged as u64 != bytes;
                 let Some(sending) = snapshots.sending.get_mut(&from).filter(is_news) else { return };
                 *sending = Sending { to: sending.to, acknowledged: bytes as usize, sent_at: None, repeats: 0 };
                 self.send_snapshot_piece(cx, from);
             }
-            _ => {}
+            SnapshotMessage::Received { .. } => {}
         }
     }
 }

@@ -49,15 +49,19 @@ impl Server {
 
     /// Runs a turn with these inputs, syncs what it wrote, and runs another turn.
     fn turn(&mut self, inputs: Vec<Input<Message, Control>>) {
+        self.turn_at(Time::ZERO, inputs);
+    }
+
+    fn turn_at(&mut self, now: Time, inputs: Vec<Input<Message, Control>>) {
         for input in inputs {
-            self.node.step(Time::ZERO, input, &mut self.effects);
+            self.node.step(now, input, &mut self.effects);
         }
-        self.node.end_turn(Time::ZERO, &mut self.effects);
+        self.node.end_turn(now, &mut self.effects);
         for (number, batch) in self.node.store_mut().take_written() {
             self.disk.push(batch);
             self.node.store_mut().now_synced(number);
         }
-        self.node.end_turn(Time::ZERO, &mut self.effects);
+        self.node.end_turn(now, &mut self.effects);
     }
 
     /// Simulates a power failure and a restart from the synced batches.

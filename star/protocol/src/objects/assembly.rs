@@ -118,7 +118,7 @@ impl Replica {
     fn assemble<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, mut assembly: Assembly) {
         while let Some(part) = assembly.left.peek() {
             let key = part.run.chunk_key(part.index, self.star, cx.config.stars);
-            if cx.store.missing_bytes(&key, true) > 0 {
+            let Some(bytes) = cx.store.fetch_range(&key, part.range.clone()) else {
                 match self.refuse_unreadable(cx, &key) {
                     None => return self.assemblies.push(assembly),
                     Some(refusal) if is_current(cx.store, &assembly.read, &assembly.info) => {
@@ -127,10 +127,10 @@ impl Replica {
                     // Other servers may have deleted their copies, so the failed repair says nothing of the key's object.
                     Some(_) => break,
                 }
-            }
-            let Some(bytes) = cx.store.get(&key).object.and_then(|chunk| chunk.value.get(part.range.clone())) else {
-                break;
             };
+            if bytes.len() < part.range.len() {
+                break;
+            }
             assembly.bytes.extend_from_slice(bytes);
             assembly.left.next();
         }

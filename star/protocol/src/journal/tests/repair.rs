@@ -1,6 +1,7 @@
 //! Tests, with scripted message sequences, of replicas whose write-ahead logs have gaps: replay, repair from other servers' entries,
 //! resuming and rejoining. Also tests rejoining with a full disk, or beside a slow one.
 
+mod moved;
 mod references;
 mod snapshots;
 mod values;
@@ -56,7 +57,10 @@ fn write(seq: u64) -> (WriteHead, Stamp) {
 
 /// Server c with a lease and three committed writes, each in a batch of its own. Returns the batch of the second.
 fn with_three_writes(bug: Option<JournalBug>) -> (Server, usize) {
-    let mut c = Server::start(1, Vec::new(), bug);
+    after_three_writes(Server::start(1, Vec::new(), bug))
+}
+
+fn after_three_writes(mut c: Server) -> (Server, usize) {
     let lease = Input::Control(Control::Lease { until: Time(u64::MAX) });
     c.turn(vec![
         state(1, 1, ALL, |_| {}),
