@@ -95,6 +95,7 @@ impl CraqServer {
             limits,
             plane,
             plan,
+            placement: star_host::PlacementOptions::default(),
             lease,
             allows_faults,
             company: Company::default(),

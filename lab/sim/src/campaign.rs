@@ -1,7 +1,7 @@
 //! Runs of the Star protocol: what a seed stands for, and how to run it again.
 
 use star_core::store::MemoryStore;
-use star_protocol::{Bug as StarBug, JournalBug, MergeBug, ObjectBug, RingBug, StarNode};
+use star_protocol::{Bug as StarBug, DropBug, DropPolicy, JournalBug, MergeBug, ObjectBug, RingBug, StarNode};
 
 use crate::{
     random::Random,
@@ -42,6 +42,8 @@ pub struct Campaign {
     pub late: bool,
     /// Whether joins have so short a timeout that they often start again.
     pub restart_joins: bool,
+    /// Whether a star has fewer replicas than there are servers, often moves, and is dropped by its former members.
+    pub moves: bool,
     /// Whether some servers and the control plane's majority are lost, and the others recover. No disk is damaged then.
     pub disaster: bool,
     /// Whether clients use objects with chunks and lifetimes, and servers have wall clocks.
@@ -103,6 +105,8 @@ pub enum Bug {
     Object(ObjectBug),
     /// In the ring route.
     Ring(RingBug),
+    /// In dropping a moved star.
+    Drop(DropBug),
 }
 
 impl Bug {
@@ -112,6 +116,7 @@ impl Bug {
         let protocol = protocol.chain(ObjectBug::ALL.into_iter().chain(ObjectBug::OF_TIMES).map(Self::Object));
         let protocol =
             protocol.chain(MergeBug::ALL.map(Self::Merge)).chain(RingBug::ALL.iter().copied().map(Self::Ring));
+        let protocol = protocol.chain(DropBug::ALL.map(Self::Drop));
         protocol.chain(ControlBug::ALL.into_iter().map(Self::Control)).chain(DiskBug::ALL.into_iter().map(Self::Disk))
     }
 
@@ -136,6 +141,7 @@ impl Bug {
             Self::Disk(bug) => format!("{bug:?}"),
             Self::Object(bug) => format!("{bug:?}"),
             Self::Ring(bug) => format!("{bug:?}"),
+            Self::Drop(bug) => format!("{bug:?}"),
         }
     }
 }
@@ -183,7 +189,14 @@ impl Campaign {
         if self.restart_joins {
             subject.join_timeout = std::time::Duration::from_millis(random.between(20, 200));
         }
+        if self.moves {
+            settings = settings.with_moves(&mut random);
+            let mut policy = DropPolicy::new(settings.replicas);
+            policy.grace = std::time::Duration::from_millis(random.between(100, 600));
+            subject.drop_policy = Some(policy);
+        }
         match self.bug {
+            Some(Bug::Drop(bug)) => subject.drop_bug = Some(bug),
             Some(Bug::Ring(bug)) => subject.ring_bug = Some(bug),
             Some(Bug::Star(bug)) => subject.bug = Some(bug),
             Some(Bug::Control(bug)) => {
@@ -236,6 +249,7 @@ impl Campaign {
             (self.ring, " --ring"),
             (self.late, " --late"),
             (self.restart_joins, " --restart-joins"),
+            (self.moves, " --moves"),
             (self.disaster, " --disaster"),
             (self.objects, " --objects"),
         ];

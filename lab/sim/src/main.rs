@@ -38,6 +38,7 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --ring          servers send their batches along a ring under the least load, and change the route often
   --late          some messages arrive out of order, as after a broken connection
   --restart-joins joins have so short a timeout that they often start again
+  --moves         a star has fewer replicas than there are servers, often moves, and is dropped by its former members
   --disaster      some servers and the control plane's majority are lost, and the others recover from an old cluster
                   document; the control plane's voters change too, and no disk is damaged
   --objects       clients upload objects in chunks, stall and die, and give objects lifetimes; wall clocks are wrong,
@@ -145,6 +146,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--ring" => options.campaign.ring = true,
             "--disaster" => options.campaign.disaster = true,
             "--objects" => options.campaign.objects = true,
+            "--moves" => options.campaign.moves = true,
             "--late" => options.campaign.late = true,
             "--restart-joins" => options.campaign.restart_joins = true,
             "--backups" => (options.campaign.journals, options.campaign.backups) = (true, true),

@@ -13,8 +13,8 @@ use star_core::{
     time::Time,
 };
 use star_protocol::{
-    Body, Bug, Control, DirtyReads, JournalBug, LinkWatch, MergeBug, NodeConfig, ObjectBug, Recovered, RingBug,
-    RingPolicy, Route, SnapshotObject, SnapshotPart, StarNode,
+    Body, Bug, Control, DirtyReads, DropBug, DropPolicy, JournalBug, LinkWatch, MergeBug, NodeConfig, ObjectBug,
+    Recovered, RingBug, RingPolicy, Route, SnapshotObject, SnapshotPart, StarNode,
 };
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -54,6 +54,10 @@ pub struct StarSettings {
     pub ring: Option<RingPolicy>,
     /// A planted bug of the ring route.
     pub ring_bug: Option<RingBug>,
+    /// When a former member drops its copy; `None`: never.
+    pub drop_policy: Option<DropPolicy>,
+    /// A planted bug of that.
+    pub drop_bug: Option<DropBug>,
     /// The most bytes of unfinished writes at an origin.
     pub buffer_bytes_max: u64,
     /// How long nothing must have moved before lost messages are said again.
@@ -94,6 +98,8 @@ impl StarSettings {
             link_watch: config.link_watch,
             ring: None,
             ring_bug: None,
+            drop_policy: None,
+            drop_bug: None,
             buffer_bytes_max: config.buffer_bytes_max,
             repair_after: config.repair_after,
             join_timeout: config.join_timeout,
@@ -121,6 +127,8 @@ impl StarSettings {
             link_watch: LinkWatch::default(),
             ring: None,
             ring_bug: None,
+            drop_policy: None,
+            drop_bug: None,
             buffer_bytes_max: *random.pick(&[600, 3_000, 1 << 20, 1 << 20]),
             repair_after: Duration::from_millis(random.between(40, 200)),
             join_timeout: Self::served().join_timeout,
@@ -189,6 +197,8 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         link_watch: settings.link_watch,
         ring: settings.ring.unwrap_or_default(),
         ring_bug: settings.ring_bug,
+        drop_policy: settings.drop_policy,
+        drop_bug: settings.drop_bug,
         buffer_bytes_max: settings.buffer_bytes_max,
         repair_after: settings.repair_after,
         join_timeout: settings.join_timeout,

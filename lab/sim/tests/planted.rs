@@ -1,7 +1,9 @@
 //! Every planted bug is found, by the check that is there for it, within the stated number of seeds: what the checks
 //! cannot find, they do not check. The same seed without the bug must pass, or the finding says nothing.
 
-use star_protocol::{Bug as Star, JournalBug as Journal, MergeBug as Merge, ObjectBug as Object, RingBug as Ring};
+use star_protocol::{
+    Bug as Star, DropBug, JournalBug as Journal, MergeBug as Merge, ObjectBug as Object, RingBug as Ring,
+};
 use star_sim::{
     campaign::{Bug, Campaign, Mode},
     world::settings::{ControlBug as Control, DiskBug as Disk},
@@ -127,6 +129,15 @@ const WITH_RING: [(Bug, Mode, &str, u64); 2] = [
     (Bug::Ring(Ring::ForwardedStampsAreAck), Mode::Churn, "committed on all members", 20),
 ];
 
+/// `star_protocol::journal` has a script for each.
+const DROP_SCRIPTS: [DropBug; 5] = [
+    DropBug::UnconfirmedMemberIgnored,
+    DropBug::DamageIgnored,
+    DropBug::MissingReplicaIgnored,
+    DropBug::OrderKept,
+    DropBug::CatchUpDuringDrop,
+];
+
 /// `star_protocol::ring_route` has a script for each.
 const RING_SCRIPTS: [Ring; 2] = [Ring::OldEpochForwarded, Ring::StampsNotRepeated];
 
@@ -220,6 +231,7 @@ fn every_bug_is_stated() {
         .chain(&WITH_RING)
         .map(|(stated, ..)| *stated)
         .chain(HISTORIES)
+        .chain(DROP_SCRIPTS.map(Bug::Drop))
         .chain(RING_SCRIPTS.map(Bug::Ring))
         .chain(OBJECT_SCRIPTS.map(Bug::Object))
         .collect();

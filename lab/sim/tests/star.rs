@@ -131,6 +131,14 @@ fn joins_start_again_at_any_step() {
     }
 }
 
+#[test]
+fn moved_stars_are_dropped_and_nothing_is_lost() {
+    for (mode, journals) in [(Mode::Turnover, false), (Mode::Churn, false), (Mode::Churn, true), (Mode::Kills, true)] {
+        let total = run_seeds(Campaign { mode, journals, damage: journals, moves: true, ..Campaign::default() }, 0..25);
+        assert!(total.dropped > 10, "{total:?}");
+    }
+}
+
 /// Runs seeds as users run Star, with journals and objects, and requires that they met every situation of objects.
 fn run_durable(like: Campaign, seeds: u64) -> Summary {
     let total = run_seeds(Campaign { journals: true, objects: true, ..like }, 0..seeds);

@@ -20,7 +20,7 @@ fn number(name: &str) -> usize {
 
 /// Waits until no star is changing its members, and `is_wanted` accepts the members of each.
 #[track_caller]
-fn wait_for_members(place: &Place, what: &str, is_wanted: impl Fn(&[usize]) -> bool) {
+pub(crate) fn wait_for_members(place: &Place, what: &str, is_wanted: impl Fn(&[usize]) -> bool) {
     wait_until(what, || {
         pause();
         let status = place.status();
@@ -40,7 +40,7 @@ fn is_spread(members: &[usize], count: usize, zone_size: usize) -> bool {
 
 #[test]
 fn replicas_are_spread_over_hosts_and_return_to_a_host_that_failed() {
-    let place = Place::new(6).with_cluster("replicas = 3\nstars = 4");
+    let place = Place::new(6).with_cluster("replicas = 3\nstars = 4").with("[replication]\nreplace_after_ms = 0");
     for (server, addr) in place.addrs.iter().enumerate() {
         place.edit_config(addr, &addr.replace("127.0.0.1", &format!("127.0.0.{}", 1 + server / 2)));
     }
@@ -98,8 +98,9 @@ impl Drop for SetOnDrop<'_> {
 #[test]
 fn twenty_four_servers_lose_one_of_three_zones_and_no_write() {
     const STARS: u16 = 16;
-    let place =
-        Place::new(24).with_cluster(&format!("replicas = 3\nstars = {STARS}")).with("[control]\nlease_ttl_ms = 3000");
+    let place = Place::new(24)
+        .with_cluster(&format!("replicas = 3\nstars = {STARS}"))
+        .with("[control]\nlease_ttl_ms = 3000\n[replication]\nreplace_after_ms = 0");
     // The first five servers, which found the control plane, span the zones.
     let zone = |server: usize| server % 3;
     let mut running = Cluster::serve_with(&place, |name, command| {

@@ -12,6 +12,7 @@ pub mod clock;
 pub mod embedded;
 pub mod lease;
 pub mod machine;
+pub mod placement;
 pub mod plan;
 pub mod plane;
 pub mod reach;

@@ -9,6 +9,7 @@ mod join;
 mod leave;
 mod left;
 mod moves;
+mod placement;
 mod reach;
 mod recovery;
 mod register;
@@ -22,6 +23,7 @@ pub use disaster::{RecoveryPlan, RecoveryRequest, plan_recovery};
 pub(crate) use join::restarted_joins;
 pub use leave::{advanced, stopped};
 pub use left::{Left, awaited, given_up, left};
+pub use placement::Placement;
 pub use recovery::{
     compare_logs::{diverged_stars, needs_comparison, publish_logs, servers_yet_to_publish},
     last_holders::{clear_last_holders, record_log_ends},
@@ -70,6 +72,19 @@ impl Default for PlanConfig {
     }
 }
 
+/// What decides which servers are members of a star.
+struct Goal<'p> {
+    replicas: Option<usize>,
+    zones: Zones,
+    placement: &'p Placement,
+}
+
+impl Goal<'_> {
+    fn awaited(&self, state: &ClusterState, view: &View, alive: &BTreeSet<ServerId>) -> Vec<ServerId> {
+        self.placement.awaited(state, view, self.replicas, alive)
+    }
+}
+
 /// The servers that hold the lease of their latest life.
 pub fn alive(state: &ClusterState, leases: &[Lease]) -> BTreeSet<ServerId> {
     let holds = |server: &&ServerRecord| {
@@ -95,6 +110,16 @@ pub fn alive(state: &ClusterState, leases: &[Lease]) -> BTreeSet<ServerId> {
 /// * A living server that a star lacks becomes its learner; how it goes on from there is up to itself, see [`advanced`].
 /// * The members of each star are spread evenly over the zones.
 pub fn plan(state: &ClusterState, wanted: &PlanConfig, alive: &BTreeSet<ServerId>) -> Option<ClusterState> {
+    plan_with(state, wanted, alive, &Placement::default())
+}
+
+/// Like [`plan`], but stars wait for the absent servers of `placement`, and larger servers get more of them.
+pub fn plan_with(
+    state: &ClusterState,
+    wanted: &PlanConfig,
+    alive: &BTreeSet<ServerId>,
+    placement: &Placement,
+) -> Option<ClusterState> {
     let mut next = state.clone();
     if next.stars.is_empty() {
         next.stars = ClusterState::new("", wanted.stars).stars;
@@ -124,12 +149,13 @@ pub fn plan(state: &ClusterState, wanted: &PlanConfig, alive: &BTreeSet<ServerId
         }
     }
     if wanted.follow_alive {
-        let zones = Zones::new(state, alive);
-        join::add_learners(&mut next, wanted.replicas, &zones, alive);
-        moves::let_go(&mut next, wanted.replicas, &zones, alive);
-        moves::spread_over_zones(&mut next, &zones, alive);
+        placement::record_former_members(state, &mut next);
+        let goal = Goal { replicas: wanted.replicas, zones: Zones::new(state, alive), placement };
+        join::add_learners(&mut next, &goal, alive);
+        moves::let_go(&mut next, &goal, alive);
+        moves::spread_over_zones(&mut next, &goal, alive);
         if next == *state {
-            moves::spread_members(&mut next, wanted.replicas, &zones, alive);
+            moves::spread_members(&mut next, &goal, alive);
         }
         if next == *state {
             join::spread_leaders(&mut next, alive);
@@ -309,6 +335,8 @@ fn named(view: &View) -> impl Iterator<Item = ServerId> + '_ {
 mod cases;
 #[cfg(test)]
 mod full_stops;
+#[cfg(test)]
+mod placement_tests;
 #[cfg(test)]
 mod settles;
 #[cfg(test)]

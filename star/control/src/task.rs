@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
 use star_core::{
     ids::{Epoch, ServerId, StarId},
+    storage::PlacementStatus,
     time::Time,
 };
 use tokio::{
@@ -16,8 +17,8 @@ use tokio::{
 
 use crate::{
     agent::{
-        Agent, AgentConfig, AgentError, Answer, Call, ControlEvent, Effect, Found, Input, JournalFacts, ServerReport,
-        StoreFacts,
+        Agent, AgentConfig, AgentError, Answer, Call, ControlEvent, Effect, Found, Input, JournalFacts,
+        PlacementPolicy, ServerReport, StoreFacts,
     },
     clock::PlaneClock,
     document::CLUSTER_KEY,
@@ -77,6 +78,8 @@ pub struct AgentTask<P> {
     events: UnboundedSender<ControlEvent>,
     report: ReportChannels,
     stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
+    policy: watch::Receiver<PlacementPolicy>,
+    placement: watch::Sender<PlacementStatus>,
 }
 
 impl<P: ControlPlane> AgentTask<P> {
@@ -91,7 +94,9 @@ impl<P: ControlPlane> AgentTask<P> {
         let name = me.name.as_str().into();
         let ttl = config.lease.ttl;
         let stalled_joins = watch::channel(Vec::new()).1;
-        Self { plane, name, ttl, agent: Agent::new(me, config), events, report, stalled_joins }
+        let policy = watch::channel(PlacementPolicy::default()).1;
+        let placement = watch::Sender::default();
+        Self { plane, name, ttl, agent: Agent::new(me, config), events, report, stalled_joins, policy, placement }
     }
 
     /// Describes the store of the server, if other servers may rely on it.
@@ -115,6 +120,19 @@ impl<P: ControlPlane> AgentTask<P> {
         self
     }
 
+    /// Adds the channel for [`Agent::set_placement`], and the one whose `waits` follow [`Agent::waits`].
+    #[must_use]
+    pub fn with_placement(
+        mut self,
+        mut policy: watch::Receiver<PlacementPolicy>,
+        status: watch::Sender<PlacementStatus>,
+    ) -> Self {
+        policy.mark_changed();
+        self.policy = policy;
+        self.placement = status;
+        self
+    }
+
     /// Runs the agent until `stop` completes, or until the server must stop.
     ///
     /// The server must have stopped answering reads and sending acks before `stop` completes: the lease is then released, and from that
@@ -130,6 +148,9 @@ impl<P: ControlPlane> AgentTask<P> {
         loop {
             let now = PlaneClock::now();
             self.agent.set_stalled_joins(&self.stalled_joins.borrow());
+            if let Some(policy) = Some(self.policy.borrow_and_update()).filter(watch::Ref::has_changed) {
+                self.agent.set_placement(policy.clone());
+            }
             for effect in self.agent.step(now, &self.report.latest(), input) {
                 match effect {
                     // A server that has closed the channel is stopping, and will stop its agent shortly.
@@ -140,6 +161,7 @@ impl<P: ControlPlane> AgentTask<P> {
                     Effect::End(outcome) => return outcome,
                 }
             }
+            self.placement.send_modify(|status| self.agent.waits().clone_into(&mut status.waits));
             let wait = self.agent.next_look().since(now);
             input = tokio::select! {
                 biased;

@@ -6,6 +6,7 @@
 
 mod cleanup;
 mod follow;
+mod placement;
 mod plane;
 mod run;
 #[cfg(test)]
@@ -20,6 +21,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+pub use placement::PlacementOptions;
 pub use plane::{ControlOptions, ControlPlane, PlaneAccess};
 use run::Run;
 #[cfg(doc)]
@@ -72,6 +74,8 @@ pub struct HostOptions {
     pub plane: ControlPlane,
     /// What the views should look like.
     pub plan: PlanConfig,
+    /// How long absent members are waited for, and how large this server is.
+    pub placement: PlacementOptions,
     /// How long leases run.
     pub lease: LeaseConfig,
     /// Whether clients may ask for faults.

@@ -1,12 +1,13 @@
 //! One run of a server: the protocol's thread and the agent's thread, from their start to the removal of files.
 
-use std::{collections::BTreeMap, rc::Rc, sync::Arc, thread::JoinHandle};
+use std::{collections::BTreeMap, rc::Rc, sync::Arc, thread::JoinHandle, time::Duration};
 
 use star_control::{AgentConfig, AgentError, AgentTask, ControlEvent, Plane, ReportChannels, ServerRecord, Standing};
 use star_core::{
-    Epoch, ServerId, StarId,
+    Clock, Epoch, ServerId, StarId,
     protocol::{Hosted, Protocol, StalledJoin},
     server::{Handle, Server},
+    storage::PlacementStatus,
 };
 use star_objstore::MappedStore;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -16,6 +17,7 @@ use crate::{
     Companions, HostOptions,
     cleanup::{FileId, remove_journal, remove_store},
     follow::{Ending, Follow},
+    placement::follow_document,
 };
 
 /// What the server's threads work with.
@@ -32,8 +34,13 @@ struct Agency {
     events: mpsc::UnboundedSender<ControlEvent>,
     word: ReportChannels,
     stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
+    disk_bytes: watch::Receiver<u64>,
+    placement: watch::Sender<PlacementStatus>,
     stops: oneshot::Receiver<()>,
 }
+
+/// How often the size of the disks is measured.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Run {
     pub(crate) async fn serve<P: Hosted<Store = MappedStore>>(
@@ -54,7 +61,11 @@ impl Run {
         let (offer, offers) = watch::channel(protocol.offers());
         let word = ReportChannels { ready, cut, disk_trouble, settled, leave: self.stops.clone(), offers };
         let (report_stalled, stalled_joins) = watch::channel(Vec::new());
-        let agent = self.start_agent(handle.clone(), Agency { events, word, stalled_joins, stops: agent_stops });
+        let (report_disk_bytes, disk_bytes) = watch::channel(protocol.disk_capacity_bytes());
+        let placement = self.show_placement(&mut server);
+        let agency = Agency { events, word, stalled_joins, disk_bytes, placement, stops: agent_stops };
+        let agent = self.start_agent(handle.clone(), agency);
+        let mut measured_at = Clock.now();
         server.report_cut(report);
         let mut slow = Vec::new();
         let mut stalled = Vec::new();
@@ -73,6 +84,10 @@ impl Run {
                 log_stalled_joins(&stalled, &joins);
                 report_stalled.send_replace(StalledJoin::restarts(&joins));
                 stalled = joins;
+            }
+            if Clock.now().since(measured_at) >= MEASURE_INTERVAL {
+                measured_at = Clock.now();
+                report_disk_bytes.send_replace(protocol.disk_capacity_bytes());
             }
             let trouble = protocol.disk_trouble();
             report_disk.send_if_modified(|known| std::mem::replace(known, trouble) != *known);
@@ -131,13 +146,25 @@ impl Run {
         info!("stopped");
     }
 
+    /// Returns the channel for the field `placement` of the status.
+    fn show_placement<P: Hosted<Store = MappedStore>>(&self, server: &mut Server<P>) -> watch::Sender<PlacementStatus> {
+        let mut status = PlacementStatus::default();
+        status.replicas = self.options.plan.replicas.unwrap_or_default();
+        status.configured_bytes = self.options.placement.share_of(0);
+        let (sender, receiver) = watch::channel(status);
+        if self.options.placement.write_threads > 0 {
+            server.show_placement(receiver);
+        }
+        sender
+    }
+
     /// The agent's thread: registration, lease, views.
     fn start_agent<P: Hosted<Store = MappedStore>>(
         &self,
         handle: Handle<P>,
         agency: Agency,
     ) -> std::io::Result<JoinHandle<()>> {
-        let Agency { events, word, stalled_joins, mut stops } = agency;
+        let Agency { events, word, stalled_joins, disk_bytes, placement, mut stops } = agency;
         let (options, mut leave) = (&self.options, word.leave.clone());
         let security = Arc::clone(&options.company.security);
         let me = ServerRecord {
@@ -158,9 +185,22 @@ impl Run {
             ..ServerRecord::default()
         };
         let config = AgentConfig { cluster: options.cluster.clone(), plan: options.plan.clone(), lease: options.lease };
+        // Where every server has every star, there is nothing to place.
+        let uses_document = options.placement.write_threads > 0 && options.plan.replicas.is_some();
+        let (set_policy, policy) = watch::channel(options.placement.first_policy(uses_document));
+        let document = uses_document.then(|| {
+            follow_document(
+                options.plane.client.clone(),
+                options.name.clone(),
+                options.placement,
+                disk_bytes,
+                set_policy,
+            )
+        });
         let mut agent = AgentTask::new(options.plane.client.clone(), me, config, events, word)
             .with_store(options.store)
-            .with_stalled_joins(stalled_joins);
+            .with_stalled_joins(stalled_joins)
+            .with_placement(policy, placement);
         if let Some(journal) = options.journal.clone() {
             agent = agent.with_journal(journal);
         }
@@ -176,6 +216,8 @@ impl Run {
                 _ = leave.wait_for(|leave| *leave) => return,
                 _ = &mut stops => return,
             }
+            // The task ends with the runtime.
+            drop(document.map(tokio::spawn));
             if let Err(error) = run_agent(agent, stops).await {
                 error!(%error, "the server must stop");
                 if let Some(directory) = journal.filter(|_| error.gives_journal_up())

@@ -139,6 +139,7 @@ fn start(directory: &Path, fault: Fault) -> (Host<Faulty>, ControlPlane) {
         store: StoreFacts { is_temporary: true, ..StoreFacts::default() },
         limits: Limits::default(),
         plane: plane.clone(),
+        placement: crate::PlacementOptions::default(),
         plan: PlanConfig { stars: 1, ..PlanConfig::default() },
         lease: LEASE,
         allows_faults: false,

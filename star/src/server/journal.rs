@@ -10,7 +10,7 @@ use star_control::agent::JournalFacts;
 use star_core::{Clock, server::Handle, store::Store};
 use star_objstore::{
     MappedStore, Options,
-    journal::{Event, Journal, JournalError, JournalOptions, has_recoverable_data, is_given_up, put_aside},
+    journal::{DiskList, Event, Journal, JournalError, JournalOptions, has_recoverable_data, is_given_up, put_aside},
 };
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -32,7 +32,7 @@ pub(super) fn warn_of_file_size_limit() {
     if let Some(bytes) = rustix::process::getrlimit(rustix::process::Resource::Fsize).current {
         warn!(
             "files may have at most {} MiB, and the server stops if its journal needs a longer one. Raise `ulimit -f` unless that is \
-             above 128 MiB, and above the size of a star's keys and small values",
+             above 128 MiB (512 MiB with over 256 GiB of objects), and above the size of a star's keys and small values",
             bytes >> 20
         );
     }
@@ -185,9 +185,13 @@ fn open_checked(options: &JournalOptions, stars: u16, lose_objects: bool) -> Res
     });
     match opened {
         Err(error) if is_given_up(directory) || (lose_objects && matches!(error, JournalError::Unusable { .. })) => {
+            let mut options = options.clone();
+            if let Ok(disks) = DiskList::read(directory) {
+                options.data_directories = disks.roots_for_new_journal(&options.data_directories);
+            }
             let kept = put_aside(directory).map_err(io_error("move", directory))?;
             warn!(%error, kept = %kept.display(), "the journal is set aside: this server starts without objects");
-            Journal::open(options.clone())
+            Journal::open(options)
         }
         opened => opened,
     }

@@ -58,6 +58,12 @@ pub struct ServerOptions {
     pub store_huge_pages: bool,
     /// The directory of the journal (write-ahead log); `None` turns journaling off.
     pub journal: Option<PathBuf>,
+    /// Directories on further disks for large values. A start adds those that the journal has never had.
+    pub data_directories: Vec<PathBuf>,
+    /// The size by which the server gets its share of the stars; 0 for that of its disks.
+    pub disk_capacity_bytes: u64,
+    /// How long a member may be absent before its stars are copied to other servers.
+    pub replace_after: Duration,
     /// Whether writes are acknowledged before they are on disk, and synced soon after.
     pub syncs_soon: bool,
     /// How fast the scrubber reads the journal. 0 turns it off.
@@ -143,6 +149,9 @@ impl ServerOptions {
             store_group: config.store.group,
             store_huge_pages: config.store.huge_pages,
             journal: journal.clone().filter(|_| matches!(config.journal.sync, SyncMode::Always | SyncMode::Soon)),
+            data_directories: config.journal.data_directories.clone(),
+            disk_capacity_bytes: config.journal.capacity_bytes,
+            replace_after: Duration::from_millis(replication.replace_after_ms),
             syncs_soon: config.journal.sync == SyncMode::Soon,
             scrub_bytes_per_second: config.journal.scrub_bytes_per_second,
             scrub_period: Duration::from_millis(config.journal.scrub_period_ms),

@@ -3,7 +3,12 @@
 use std::{net::SocketAddr, time::Duration};
 
 use star_control::Plane;
-use star_core::{cluster::ServerInfo, config::Config, protocol::Input, server::Handle};
+use star_core::{
+    cluster::ServerInfo,
+    config::{Config, ReplicationConfig},
+    protocol::Input,
+    server::Handle,
+};
 use star_host::{ControlOptions, ControlPlane, HostError, PlaneAccess};
 use star_raft::{Member, MemberState, Obstacle, RaftHost};
 use tokio::sync::watch;
@@ -91,6 +96,11 @@ pub(super) fn shared_settings(options: &ServerOptions) -> Vec<(String, u64)> {
         ("limits.outbox_bytes_max", limits.outbox_bytes_max as u64, automatic.outbox_bytes()),
         ("limits.partial_bytes_max", limits.partial_bytes_max as u64, automatic.partial_bytes()),
         ("store.capacity_bytes", options.store_capacity_bytes, 0),
+        (
+            "replication.replace_after_ms",
+            options.replace_after.as_millis() as u64,
+            ReplicationConfig::default().replace_after_ms,
+        ),
     ];
     let chosen =
         sizes.into_iter().filter(|(_, value, automatic)| value != automatic).map(|(key, value, _)| (key, value));

@@ -4,11 +4,12 @@ use std::{net::TcpListener, sync::Arc};
 
 use star_control::{Claim, StoreFacts};
 use star_core::server::{Server, make_room};
-use star_host::{Company, ControlPlane, Host, HostError, HostOptions, new_incarnation};
+use star_host::{Company, ControlPlane, Host, HostError, HostOptions, PlacementOptions, new_incarnation};
 use star_readers::Readers;
 use tracing::info;
 
 use super::{Node, StartError, companions, journal, readers, retirement::Retirement, writers::WriteThread};
+use crate::protocol::DropPolicy;
 
 /// A server whose resources are open, but that does not run yet.
 pub(super) struct PreparedServer {
@@ -38,6 +39,11 @@ impl PreparedServer {
         node.incarnation = incarnation;
         node.name.clone_from(&options.name);
         node.listens_at = Some(bound);
+        node.drop_policy.get_or_insert(DropPolicy::new(options.plan.replicas));
+        let mut placement = PlacementOptions::default();
+        placement.replace_after = options.replace_after;
+        placement.write_threads = options.writers.max(1) as u64;
+        placement.capacity_bytes = options.disk_capacity_bytes;
         let store_options = star_objstore::Options {
             path: options.store_path.clone(),
             capacity_bytes: options.store_capacity_bytes,
@@ -53,6 +59,7 @@ impl PreparedServer {
             Some(directory) => {
                 let mut journal = journal::options(directory, options.syncs_soon);
                 journal.scrub_bytes_per_second = options.scrub_bytes_per_second;
+                journal.data_directories = options.data_directories;
                 journal.scrub_period = options.scrub_period;
                 journal::open_with_journal(&journal, node, &store_options, options.lose_objects, Arc::clone(&waker))?
             }
@@ -104,6 +111,7 @@ impl PreparedServer {
             limits,
             plane,
             plan: options.plan,
+            placement,
             lease: options.lease,
             allows_faults: options.allows_faults,
             company,

@@ -11,7 +11,7 @@ use star_core::{
     server::make_room,
 };
 use star_host::HostError;
-use star_objstore::journal::has_recoverable_data;
+use star_objstore::journal::{DiskList, has_recoverable_data};
 
 use super::options::{ServerOptions, StartError};
 
@@ -82,6 +82,10 @@ impl ServerOptions {
     /// Changes the name and the paths to those of the write thread with this number.
     fn for_sibling(mut self, number: usize) -> Self {
         let name = write_thread_name(&self.name, number);
+        // A new thread uses the disks that the first one has by now. If its list is unreadable, the start reports that.
+        if let Some(disks) = self.journal.as_deref().and_then(|journal| DiskList::read(journal).ok()) {
+            self.data_directories = disks.roots_for_new_journal(&self.data_directories);
+        }
         for path in
             [Some(&mut self.store_path), self.journal.as_mut(), self.unused_journal.as_mut()].into_iter().flatten()
         {

@@ -5,13 +5,13 @@ use std::{sync::Arc, time::Duration};
 
 use star_control::{
     AgentConfig, AgentError, CasOutcome, ClusterState, ControlEvent, Revision, ServerRecord, StoreFacts, View,
-    agent::{Agent, Answer, Call, Effect, Found, Input, JournalFacts, ServerReport},
+    agent::{Agent, Answer, Call, Effect, Found, Input, JournalFacts, PlacementPolicy, ServerReport},
 };
 use star_core::{ids::ServerId, time::Time};
 
 use super::{
     Event, World,
-    plane::server_record,
+    plane::{server_name, server_record},
     server::{Arrival, Stop},
     settings::Settings,
     trace::{recovery_lines, view_line},
@@ -127,6 +127,9 @@ impl<S: Subject> World<S> {
 
     pub(super) fn step_agent(&mut self, id: ServerId, input: Input) -> Result<(), String> {
         let (now, life, word) = (self.server_clock(id), self.server(id).life, self.word(id));
+        if let Some(policy) = self.placement_policy() {
+            self.server(id).steward.agent.set_placement(policy);
+        }
         let server = self.server(id);
         let began = server.steward.began;
         server.steward.agent.set_stalled_joins(&server.node.as_ref().map(S::stalled_joins).unwrap_or_default());
@@ -154,6 +157,17 @@ impl<S: Subject> World<S> {
             self.occasion_in(id, wait, Occasion::Look(number));
         }
         Ok(())
+    }
+
+    /// With `--moves`, one server after another is the largest, until the faults end.
+    fn placement_policy(&self) -> Option<PlacementPolicy> {
+        let moves = self.settings.moves?;
+        let largest = self.now / moves.period % u64::from(self.settings.servers);
+        let size = |id: u16| (server_name(ServerId(id)), if u64::from(id) == largest { 100 } else { 1 });
+        let mut policy = PlacementPolicy::default();
+        policy.replace_after = Duration::from_nanos(moves.replace_after);
+        policy.capacities = (!self.healing).then(|| (0..self.settings.servers).map(size).collect());
+        Some(policy)
     }
 
     fn occasion_in(&mut self, id: ServerId, delay: u64, occasion: Occasion) {

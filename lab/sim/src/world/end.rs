@@ -68,6 +68,9 @@ pub struct Summary {
     /// How many logs were completed with records of other servers.
     #[serde(default)]
     pub logs_repaired: u64,
+    /// How many objects of moved stars the servers have dropped since their last start.
+    #[serde(default)]
+    pub dropped: u64,
     /// How often the cluster was recovered after a disaster.
     #[serde(default)]
     pub disasters: u64,
@@ -132,6 +135,7 @@ impl Summary {
         self.lingered += other.lingered;
         self.damaged += other.damaged;
         self.logs_repaired += other.logs_repaired;
+        self.dropped += other.dropped;
         self.disasters += other.disasters;
         self.lossy_disasters += other.lossy_disasters;
         self.refused += other.refused;
@@ -189,6 +193,7 @@ impl<S: Subject> World<S> {
             lingered: self.lingered,
             damaged: self.damaged,
             logs_repaired: self.logs_repaired + nodes().map(S::logs_repaired).sum::<u64>(),
+            dropped: nodes().filter_map(S::as_star).map(star_protocol::StarNode::moved_objects_dropped).sum(),
             went_around: nodes().map(S::went_around).sum(),
             ring_sections: self.ring_sections,
             disasters: self.disasters.count,

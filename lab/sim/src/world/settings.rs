@@ -76,6 +76,8 @@ pub struct Settings {
     pub hides_log_ends: bool,
     /// How often some servers and the control plane's majority are lost, and the others recover. The plane's voters then change too.
     pub disasters: u64,
+    /// The settings of the option `--moves`.
+    pub moves: Option<MoveSettings>,
     /// The clients of objects with chunks and lifetimes, if there are any. Servers have wall clocks only then.
     pub objects: Option<ObjectSettings>,
     /// A mistake of the disks' keepers, put in on purpose.
@@ -86,6 +88,15 @@ pub struct Settings {
     pub workload: Workload,
     /// What breaks.
     pub faults: Faults,
+}
+
+/// The settings of the option `--moves`.
+#[derive(Clone, Copy, Debug)]
+pub struct MoveSettings {
+    /// For how long a server counts as much larger than the others, before the next one does.
+    pub period: u64,
+    /// How long an absent member is waited for.
+    pub replace_after: u64,
 }
 
 /// The settings of the option `--objects`.
@@ -227,6 +238,7 @@ impl Settings {
             late: false,
             hides_log_ends: false,
             disasters: 0,
+            moves: None,
             objects: None,
             disk_bug: None,
             control_bug: None,
@@ -352,6 +364,22 @@ impl Settings {
         if self.servers > 2 && random.chance(300_000) {
             (self.stars, self.replicas) = (1, Some(2));
         }
+        self
+    }
+
+    /// Gives the only star fewer members than there are servers, and moves it by changing their sizes.
+    #[must_use]
+    pub fn with_moves(mut self, random: &mut Random) -> Self {
+        let lease = self.lease.ttl.as_nanos() as u64;
+        let replicas = random.between(2, 3) as u16;
+        self.stars = 1;
+        self.replicas = Some(replicas.into());
+        self.servers = self.servers.max(replicas + 1);
+        self.moves = Some(MoveSettings {
+            period: random.between(lease / 2, 2 * lease),
+            replace_after: *random.pick(&[0, lease]),
+        });
+        self.steps *= 2;
         self
     }
 

@@ -4,6 +4,7 @@
 //! Pure: time and what the server says are arguments, and what the control plane is asked comes out as effects. Servers run
 //! it by [`crate::AgentTask`], and the simulator in its own world.
 
+mod absences;
 mod blocked_stars;
 mod bug;
 mod error;
@@ -31,14 +32,16 @@ use star_core::{
 pub use self::{
     ServerReport as Word, handover::next_handover_step as handed_over, register::check_not_rolled_back as check_knows,
 };
+use self::{
+    absences::Absences, bug::Planted, handover::Handover, keep::Keeping, knowledge::Knowledge, register::Registration,
+    tend::Tending,
+};
 pub use self::{
+    absences::PlacementPolicy,
     bug::Bug,
     error::{AgentError, RollbackError},
     handover::next_handover_step,
     register::{check_not_rolled_back, check_rollback},
-};
-use self::{
-    bug::Planted, handover::Handover, keep::Keeping, knowledge::Knowledge, register::Registration, tend::Tending,
 };
 use crate::{
     lease::{LeaseConfig, LeaseRequest, LeaseState},
@@ -258,6 +261,7 @@ pub struct Agent {
     /// When it last began to wait for a change of the views.
     follows_since: Time,
     tending: Tending,
+    absences: Absences,
     handover: Handover,
 }
 
@@ -282,6 +286,7 @@ impl Agent {
             follow_at: Time::ZERO,
             follows_since: Time::ZERO,
             tending: Tending::new(lease),
+            absences: Absences::default(),
             handover: Handover::NotStarted,
         }
     }

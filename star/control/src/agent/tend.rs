@@ -18,7 +18,7 @@ use super::{
 use crate::{
     lease::LeaseConfig,
     plan::{
-        advanced, can_do_without, clear_last_holders, given_up, plan, record_offers, reported, restarted_joins,
+        advanced, can_do_without, clear_last_holders, given_up, plan_with, record_offers, reported, restarted_joins,
         restore_dropped_fields, withdraw_claims,
     },
     plane::{CasOutcome, Lease, Revision},
@@ -164,6 +164,7 @@ impl Agent {
         let has_journal = self.journal.is_some() || (self.me.journals && state.relies_on_journals());
         let may_withdraw = has_journal && now >= self.tending.knows_others_at;
         let newcomers = self.tending.newcomers(now, &state, self.config.lease.ttl);
+        let placement = self.absences.update(now, self.config.lease.ttl, (&state, self.config.plan.replicas), &alive);
         let steps = self.ready_stars(now, report);
         let Tending { reach, blocked, grace_until, stalled_joins, .. } = &mut self.tending;
         if blocked.update(now, self.config.lease.ttl, &state, &alive) {
@@ -191,7 +192,7 @@ impl Agent {
             .or_else(|| {
                 let spared = newcomers.iter().filter(|_| !self.planted.has_bug(Bug::NewcomerTakenOut));
                 let lives = alive.iter().chain(spared).copied().collect();
-                plan(&state, &self.config.plan, &lives).filter(|_| !is_patient)
+                plan_with(&state, &self.config.plan, &lives, &placement).filter(|_| !is_patient)
             });
         match next {
             Some(next) => {

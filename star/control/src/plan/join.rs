@@ -6,14 +6,12 @@ use std::collections::BTreeSet;
 use star_core::ids::{Epoch, ServerId, StarId};
 
 use super::{
-    ask_to_leave, chronicled, leaderships,
+    Goal, ask_to_leave, chronicled, leaderships,
     leave::stops,
     machines,
     moves::{is_moving, may_move},
-    named, places,
+    named,
     reach::reaches_all_that_stay,
-    wanted_members,
-    zones::Zones,
 };
 use crate::view::ClusterState;
 
@@ -24,19 +22,18 @@ pub(super) fn takes_replicas(state: &ClusterState, id: ServerId) -> bool {
 
 /// Makes learners of living servers, where a star has fewer members than it should. Where that is only because members
 /// are to be drained, few stars at a time: they have their copies meanwhile. One server of a machine is enough. Learners come from
-/// the zones with the fewest members.
-pub(super) fn add_learners(
-    state: &mut ClusterState,
-    replicas: Option<usize>,
-    zones: &Zones,
-    alive: &BTreeSet<ServerId>,
-) {
-    let wanted = wanted_members(state, replicas, alive);
+/// the zones with the fewest members. An absent server that is still expected counts as a member, and is preferred when it returns.
+pub(super) fn add_learners(state: &mut ClusterState, goal: &Goal<'_>, alive: &BTreeSet<ServerId>) {
+    let Goal { replicas, zones, placement } = goal;
+    let able: Vec<ServerId> = alive.iter().copied().filter(|id| state.is_active(*id)).collect();
     for star in 0..state.stars.len() {
         let view = &state.stars[star];
+        let awaited = goal.awaited(state, view, alive);
+        let wanted = machines(state, able.iter().chain(&awaited).copied()).min(replicas.unwrap_or(usize::MAX)).max(1);
         let stays = |id: &ServerId| !view.leaving.contains(id);
-        let has = machines(state, named(view).filter(|id| stays(id) && !stops(state, *id)));
-        let active: Vec<ServerId> = named(view).filter(|id| stays(id) && state.is_active(*id)).collect();
+        let has =
+            machines(state, named(view).filter(|id| stays(id) && !stops(state, *id)).chain(awaited.iter().copied()));
+        let active: Vec<ServerId> = named(view).filter(|id| stays(id) && state.is_active(*id)).chain(awaited).collect();
         // There is nothing to learn where nobody lives who has the objects.
         if machines(state, active.iter().copied()) >= wanted || !view.holders().any(|id| alive.contains(&id)) {
             continue;
@@ -46,7 +43,8 @@ pub(super) fn add_learners(
             _ if may_move(state, star, alive) => 1,
             _ => continue,
         };
-        let held = places(state);
+        let loads = placement.loads(state);
+        let former = placement.former_members(state, view, *replicas);
         let present: BTreeSet<ServerId> = named(view).collect();
         let is_alone = |id: ServerId| !active.iter().any(|other| state.share_machine(*other, id));
         let fits =
@@ -56,7 +54,7 @@ pub(super) fn add_learners(
         let mut learners: Vec<ServerId> = Vec::new();
         while learners.len() < room {
             let planned = [active.as_slice(), &learners].concat();
-            let rank = |id: &ServerId| (zones.count(&planned, *id), held.get(id).copied().unwrap_or(0), *id);
+            let rank = |id: &ServerId| (zones.count(&planned, *id), !former.contains(id), loads.of_taker(*id), *id);
             let Some(learner) = candidates.iter().copied().min_by_key(rank) else { break };
             learners.push(learner);
             candidates.retain(|id| state.reach(learner, *id) && !state.share_machine(learner, *id));

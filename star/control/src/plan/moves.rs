@@ -9,8 +9,7 @@ use std::{
 use star_core::ids::ServerId;
 
 use super::{
-    ask_to_leave, join::takes_replicas, leaderships, machines, places, reach::reaches_all_that_stay, wanted_members,
-    zones::Zones,
+    Goal, ask_to_leave, join::takes_replicas, leaderships, machines, reach::reaches_all_that_stay, wanted_members,
 };
 use crate::view::{ClusterState, Standing, View};
 
@@ -31,8 +30,8 @@ pub(super) fn may_move(state: &ClusterState, star: usize, alive: &BTreeSet<Serve
 
 /// Asks members to leave that a star can do without: one that is drained, or one too many, of the star or of a machine. Nobody
 /// leaves while somebody is on the way in, so a star never has fewer whole copies than it should for that.
-pub(super) fn let_go(state: &mut ClusterState, replicas: Option<usize>, zones: &Zones, alive: &BTreeSet<ServerId>) {
-    let wanted = wanted_members(state, replicas, alive);
+pub(super) fn let_go(state: &mut ClusterState, goal: &Goal<'_>, alive: &BTreeSet<ServerId>) {
+    let wanted = wanted_members(state, goal.replicas, alive);
     for star in 0..state.stars.len() {
         let view = &state.stars[star];
         if !view.is_settled() || view.members.is_empty() || !may_move(state, star, alive) {
@@ -45,8 +44,8 @@ pub(super) fn let_go(state: &mut ClusterState, replicas: Option<usize>, zones: &
         let has_neighbour = |id: &ServerId| staying.iter().any(|one| one != id && state.share_machine(*one, *id));
         let neighbours: Vec<ServerId> = staying.iter().copied().filter(has_neighbour).collect();
         let going = match machines(state, staying.iter().copied()).cmp(&wanted) {
-            _ if !neighbours.is_empty() => one_too_many(state, view, &neighbours, zones, &led),
-            Ordering::Greater => one_too_many(state, view, &view.members, zones, &led),
+            _ if !neighbours.is_empty() => one_too_many(state, view, &neighbours, goal, &led),
+            Ordering::Greater => one_too_many(state, view, &view.members, goal, &led),
             Ordering::Equal => view.members.iter().copied().find(drained),
             Ordering::Less => None,
         };
@@ -56,26 +55,34 @@ pub(super) fn let_go(state: &mut ClusterState, replicas: Option<usize>, zones: &
     }
 }
 
-/// Of these members one that is drained, else of the zones with the most members the one that is in the most views; rather not the
-/// leader.
+/// Of these members one that is drained, else of the zones with the most members the one that has the most stars for its size;
+/// rather not the leader.
 fn one_too_many(
     state: &ClusterState,
     view: &View,
     members: &[ServerId],
-    zones: &Zones,
+    goal: &Goal<'_>,
     led: &BTreeMap<ServerId, usize>,
 ) -> Option<ServerId> {
-    let held = places(state);
+    let loads = goal.placement.loads(state);
     let key = |id: &ServerId| {
-        let (held, led) = (held.get(id).copied().unwrap_or(0), led.get(id).copied().unwrap_or(0));
-        (state.is_active(*id), Reverse(zones.count(members, *id)), Reverse(held), *id == view.leader, led, Reverse(*id))
+        let led = led.get(id).copied().unwrap_or(0);
+        (
+            state.is_active(*id),
+            Reverse(goal.zones.count(members, *id)),
+            Reverse(loads.of_giver(*id)),
+            *id == view.leader,
+            led,
+            Reverse(*id),
+        )
     };
     members.iter().copied().min_by_key(key)
 }
 
 /// Repairs an uneven spread: adds a learner from a zone that has at least two members fewer than another. Once it serves, [`let_go`]
 /// takes a member from the zone with the most.
-pub(super) fn spread_over_zones(state: &mut ClusterState, zones: &Zones, alive: &BTreeSet<ServerId>) {
+pub(super) fn spread_over_zones(state: &mut ClusterState, goal: &Goal<'_>, alive: &BTreeSet<ServerId>) {
+    let zones = &goal.zones;
     for star in 0..state.stars.len() {
         let view = &state.stars[star];
         let members = view.members.as_slice();
@@ -87,11 +94,15 @@ pub(super) fn spread_over_zones(state: &mut ClusterState, zones: &Zones, alive: 
         };
         let candidates: Vec<ServerId> = alive.iter().copied().filter(improves).filter(fits).collect();
         let is_idle = view.is_settled() && members.iter().all(|id| alive.contains(id));
-        if candidates.is_empty() || !is_idle || !may_move(state, star, alive) {
+        if candidates.is_empty()
+            || !is_idle
+            || !may_move(state, star, alive)
+            || !goal.awaited(state, view, alive).is_empty()
+        {
             continue;
         }
-        let held = places(state);
-        let rank = |id: &ServerId| (zones.count(members, *id), held.get(id).copied().unwrap_or(0), *id);
+        let loads = goal.placement.loads(state);
+        let rank = |id: &ServerId| (zones.count(members, *id), loads.of_taker(*id), *id);
         let learner = candidates.into_iter().min_by_key(rank);
         let view = &mut state.stars[star];
         view.epoch = view.epoch.next();
@@ -99,47 +110,39 @@ pub(super) fn spread_over_zones(state: &mut ClusterState, zones: &Zones, alive: 
     }
 }
 
-/// Has a server that is in few views learn one of a server that is in at least two more, which then is one too many. In a view
-/// with a member of its own machine it can only take that one's place. One move at a time, and only while nobody is on the way.
-/// No move makes the spread over zones worse.
-pub(super) fn spread_members(
-    state: &mut ClusterState,
-    replicas: Option<usize>,
-    zones: &Zones,
-    alive: &BTreeSet<ServerId>,
-) {
-    if state.stars.iter().any(|view| is_moving(view, alive)) {
+/// Has a server with few stars for its size learn one of a server with many, which then is one too many. Equal servers must differ by
+/// at least two. In a view with a member of its own machine it can only take that one's place. One move at a time, and only while
+/// nobody is on the way. No move makes the spread over zones worse.
+pub(super) fn spread_members(state: &mut ClusterState, goal: &Goal<'_>, alive: &BTreeSet<ServerId>) {
+    if goal.placement.lacks_capacities || state.stars.iter().any(|view| is_moving(view, alive)) {
         return;
     }
-    let held = places(state);
-    let count = |id: ServerId| held.get(&id).copied().unwrap_or(0);
-    let able = || alive.iter().copied().filter(|id| takes_replicas(state, *id));
-    let mut few: Vec<ServerId> = able().collect();
-    few.sort_by_key(|id| (count(*id), *id));
-    for least in few {
-        // In how many views the one is whose place it could take.
-        let is_neighbour = |id: &&ServerId| state.is_active(**id) && state.share_machine(**id, least);
-        let rich = |view: &View| match view.members.iter().find(is_neighbour) {
-            Some(neighbour) => count(*neighbour),
-            // Else every machine has a member already.
-            None if replicas.is_some() => {
-                zones.replaceable(&view.members, least).into_iter().map(count).max().unwrap_or(0)
+    let loads = goal.placement.loads(state);
+    let mut takers: Vec<ServerId> = alive.iter().copied().filter(|id| takes_replicas(state, *id)).collect();
+    takers.sort_by_key(|id| (loads.of_taker(*id), *id));
+    for taker in takers {
+        let is_neighbour = |id: &ServerId| state.is_active(*id) && state.share_machine(*id, taker);
+        // The member whose place it could take.
+        let giver = |view: &View| match view.members.iter().copied().find(is_neighbour) {
+            // Without a number of replicas, every machine has a member already.
+            None if goal.replicas.is_some() => {
+                goal.zones.replaceable(&view.members, taker).into_iter().max_by_key(|id| loads.of_giver(*id))
             }
-            None => 0,
+            neighbour => neighbour,
         };
-        let fits = |view: &&View| {
-            let lives = view.members.iter().all(|id| alive.contains(id));
-            lives
-                && !view.is_member(least)
-                && rich(view) >= count(least) + 2
-                && reaches_all_that_stay(state, view, least)
+        let fits = |(view, giver): &(&View, ServerId)| {
+            loads.is_uneven(*giver, taker)
+                && !view.is_member(taker)
+                && view.members.iter().all(|id| alive.contains(id))
+                && reaches_all_that_stay(state, view, taker)
+                && goal.awaited(state, view, alive).is_empty()
         };
-        // The star of the richest one; of several stars the first.
-        let richest = |view: &&View| (Reverse(rich(view)), view.star);
-        if let Some(star) = state.stars.iter().filter(fits).min_by_key(richest).map(|view| usize::from(view.star.0)) {
+        let moves = state.stars.iter().filter_map(|view| Some((view, giver(view)?))).filter(fits);
+        if let Some((view, _)) = moves.min_by_key(|(view, giver)| (Reverse(loads.of_giver(*giver)), view.star)) {
+            let star = usize::from(view.star.0);
             let view = &mut state.stars[star];
             view.epoch = view.epoch.next();
-            view.learners.push(least);
+            view.learners.push(taker);
             return;
         }
     }

@@ -1,0 +1,71 @@
+//! Publishes a server's size in the control plane, and passes the others' sizes and announced maintenance to its agent.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use star_control::{Plane, agent::PlacementPolicy, clock::PlaneClock, placement::PlacementDocument};
+use star_core::Time;
+use tokio::sync::watch;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A size is published again once it has changed by more than this fraction. Some file systems report a size that varies.
+const CHANGE_DIVISOR: u64 = 20;
+
+/// How a server takes part in placement. The default replaces absent members at once, and treats all servers as equal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PlacementOptions {
+    /// How long a member may be absent before it is replaced.
+    pub replace_after: Duration,
+    /// How many write threads share the server's size. With 0, sizes and maintenance play no part.
+    pub write_threads: u64,
+    /// The server's size; 0 for that of its disks.
+    pub capacity_bytes: u64,
+}
+
+impl PlacementOptions {
+    /// Returns one write thread's share of the configured size, or else of `measured_bytes`.
+    pub(crate) fn share_of(&self, measured_bytes: u64) -> u64 {
+        let bytes = if self.capacity_bytes > 0 { self.capacity_bytes } else { measured_bytes };
+        bytes.div_ceil(self.write_threads.max(1))
+    }
+
+    /// Returns the policy before the document is read.
+    pub(crate) fn first_policy(&self, uses_document: bool) -> PlacementPolicy {
+        let mut policy = PlacementPolicy::default();
+        policy.replace_after = self.replace_after;
+        policy.capacities = uses_document.then(BTreeMap::new);
+        policy
+    }
+}
+
+/// Keeps `policy` and this server's entry current, until the task is dropped.
+pub(crate) async fn follow_document(
+    plane: Plane,
+    name: String,
+    options: PlacementOptions,
+    disk_bytes: watch::Receiver<u64>,
+    policy: watch::Sender<PlacementPolicy>,
+) {
+    let mut shrunk_at: Option<Time> = None;
+    loop {
+        let now = PlaneClock::now();
+        let bytes = options.share_of(*disk_bytes.borrow());
+        // A disk may be missing only briefly, like a server.
+        let may_shrink =
+            options.capacity_bytes > 0 || shrunk_at.is_some_and(|at| now.since(at) >= options.replace_after);
+        let publish = |document: &mut PlacementDocument| {
+            let known = document.capacities.entry(name.clone()).or_insert(bytes);
+            if known.abs_diff(bytes) > *known / CHANGE_DIVISOR && (bytes > *known || may_shrink) {
+                *known = bytes;
+            }
+        };
+        // The agent reports a control plane that fails.
+        if let Ok(document) = PlacementDocument::update(&plane, publish).await {
+            let is_smaller = document.capacities.get(&name).is_some_and(|known| bytes < known - known / CHANGE_DIVISOR);
+            shrunk_at = is_smaller.then(|| shrunk_at.unwrap_or(now));
+            policy.send_modify(|policy| document.apply(policy, PlaneClock::now()));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
