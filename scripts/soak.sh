@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the tests that take too long for every commit: soak.sh [PART...]
-# The parts are sim, chaos, damage, fuzz, sanitize, s3, network, python and dist; all by default. `sim/kills` names some steps of one part.
+# The parts are sim, chaos, damage, disks, fuzz, sanitize, s3, network, python and dist; all by default. `sim/kills` names some steps of one part.
 # A step that has passed is not repeated until the code changes, so the same command resumes an interrupted run.
 #   SCALE=10   multiplies the numbers of seeds and the durations
 #   AGAIN=1    repeats steps that have passed
@@ -55,13 +55,15 @@ s3_memory_tests() {
     scripts/python.sh test "$target/release/star" -m soak -k test_memory_budget --capture=no
 }
 
-# network_tests NAME: they print latencies too.
-network_tests() {
+# measured_tests NAME: they print measurements too.
+measured_tests() {
     "$cargo" build --quiet --release && scripts/python.sh test "$target/release/star" -m soak -k "$1" --capture=no
 }
 
+disk_tests() { scripts/need.sh mkfs.ext4 && measured_tests test_disks_at_size; }
+
 alert_tests() {
-    scripts/need.sh redis-server && scripts/prometheus.sh "$target/prometheus" && network_tests test_alerts
+    scripts/need.sh redis-server && scripts/prometheus.sh "$target/prometheus" && measured_tests test_alerts
 }
 
 simulate_control_plane() {
@@ -85,6 +87,8 @@ sim/churn/busy simulate 400 --mode churn --busy --objects
 sim/churn/late simulate 400 --mode churn --late --objects
 sim/churn/joins simulate 400 --mode churn --restart-joins --objects
 sim/kills/joins simulate 400 --mode kills --restart-joins
+sim/churn/moves simulate 400 --mode churn --moves --objects
+sim/kills/moves simulate 400 --mode kills --moves
 sim/churn/backups simulate 400 --mode churn --backups --no-damage
 sim/kills/holes simulate 400 --mode kills --holes
 sim/kills/disaster simulate 400 --mode kills --disaster
@@ -105,6 +109,7 @@ END
         done
     done
     cat << END
+disks disk_tests
 fuzz submake fuzz FUZZ_SECONDS=$((15 * scale))
 sanitize submake sanitize
 s3/model s3_tests -k agrees_with_the_model
@@ -113,9 +118,9 @@ s3/versions s3_tests -m soak -k behind_many_versions
 s3/memory s3_memory_tests
 network/chaos chaos 300 --servers 3 --round-trips 20,110,250 --tls
 network/alerts alert_tests
-network/restarts network_tests rolling_restarts
-network/overload network_tests beside_busy_processes
-network/resize network_tests growing_and_shrinking
+network/restarts measured_tests rolling_restarts
+network/overload measured_tests beside_busy_processes
+network/resize measured_tests growing_and_shrinking
 python python_libraries
 dist/build submake dist DIST_DIR=${DIST_DIR:-dist}
 dist/test submake test-dist DIST_DIR=${DIST_DIR:-dist}
@@ -137,7 +142,7 @@ for part in "$@"; do
         ! is_selected "${line%% *}" "$part" || continue 2
     done
     echo "error: there is no part $part" >&2
-    echo "hint: the parts are sim, chaos, damage, fuzz, sanitize, s3, network, python and dist; make soak LIST=1 shows their steps" >&2
+    echo "hint: the parts are sim, chaos, damage, disks, fuzz, sanitize, s3, network, python and dist; make soak LIST=1 shows their steps" >&2
     exit 2
 done
 

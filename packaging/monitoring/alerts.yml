@@ -130,6 +130,7 @@ groups:
       - alert: StarDiskNearlyFull
         expr: >-
           max by (cluster, server) (star_disk_available_bytes / star_disk_size_bytes) < 0.1
+          or sum by (cluster, server) (star_data_disk_available_bytes) / sum by (cluster, server) (star_data_disk_size_bytes) < 0.1
           or max by (cluster, server) (star_journal_disk_full) == 1
         for: 1m
         labels: { severity: warning }
@@ -168,12 +169,14 @@ groups:
           description: Keep all servers running, and run `star status`.
 
       - alert: StarDiskFailing
-        expr: max by (cluster, server) (increase(star_journal_repairs_total[1h])) > 0
+        expr: >-
+          max by (cluster, server) (increase(star_journal_repairs_total[1h])) > 0
+          or max by (cluster, server) (star_data_disk_failed) == 1
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Server {{ $labels.server }} of {{ $labels.cluster }} has repaired damaged data
-          description: Check its disk, and replace it if this repeats.
+          summary: Server {{ $labels.server }} of {{ $labels.cluster }} has repaired damaged data, or has lost a data disk
+          description: Run `star disk list`. Check the disk, and replace it if this repeats.
 
       # increase() extrapolates, so three losses give a little more than 3.
       - alert: StarLeasesLost

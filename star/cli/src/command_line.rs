@@ -14,6 +14,7 @@ use crate::{
         copy::{CpArgs, SyncArgs},
         del::DelArgs,
         demo::DemoArgs,
+        disk::DiskArgs,
         fault::FaultArgs,
         get::GetArgs,
         keys::KeysArgs,
@@ -88,6 +89,8 @@ pub(crate) enum Command {
     S3(S3Args),
     /// List, add, drain and remove servers, or recover a cluster
     Server(ServerArgs),
+    /// List, add, drain and remove the disks of a server
+    Disk(DiskArgs),
     /// Turn on TLS and client keys, and manage them
     Keys(KeysArgs),
     /// Store an object

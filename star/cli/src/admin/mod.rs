@@ -123,6 +123,7 @@ impl AdminPort {
                 options,
                 has_started,
                 cluster: Cache::default(),
+                storage: Cache::default(),
                 readiness: Cache::default(),
                 console: Console::default(),
             });
@@ -168,6 +169,7 @@ struct State {
     options: Options,
     has_started: Arc<AtomicBool>,
     cluster: Cache<ClusterStatus>,
+    storage: Cache<crate::status::storage::Storage>,
     readiness: Cache<anyhow::Result<()>>,
     console: Console,
 }

@@ -12,7 +12,7 @@ use star_core::{
 use tokio::sync::Mutex;
 
 use super::State;
-use crate::status::{self, ClusterStatus, ServerLine};
+use crate::status::{self, ClusterStatus, ServerLine, storage::Storage};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const CACHED_FOR: Duration = Duration::from_millis(250);
@@ -67,6 +67,12 @@ impl State {
             cluster
         };
         self.cluster.get(Box::pin(gather)).await
+    }
+
+    pub(super) async fn storage(&self, cluster: &ClusterStatus) -> Rc<Storage> {
+        let gather =
+            async { Storage::of(cluster, &status::status_texts(cluster, REQUEST_TIMEOUT, &self.credentials()).await) };
+        self.storage.get(Box::pin(gather)).await
     }
 
     /// Returns `None` if the server does not respond, or is too old to have metrics.

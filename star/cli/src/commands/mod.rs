@@ -7,6 +7,7 @@ pub(crate) mod config;
 pub(crate) mod copy;
 pub(crate) mod del;
 pub(crate) mod demo;
+pub(crate) mod disk;
 pub(crate) mod fault;
 pub(crate) mod get;
 pub(crate) mod keys;
@@ -43,6 +44,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Serve(args) => serve::run(&global, &args),
         Command::S3(args) => s3::run(&global, &args),
         Command::Server(args) => server::run(&global, &args),
+        Command::Disk(args) => disk::run(&global, &args),
         Command::Keys(args) => keys::run(&global, &args),
         Command::Set(args) => set::run(&global, &args),
         Command::Get(args) => get::run(&global, &args),

@@ -16,7 +16,7 @@ use crate::{
     connection,
     error::{CliError, CliResult, Exit},
     output, settings,
-    status::{self, ClusterStatus, Health, ServerLine, UP, memory::Memory, security::Summary},
+    status::{self, ClusterStatus, Health, ServerLine, UP, memory::Memory, security::Summary, storage::Storage},
 };
 
 const EXAMPLES: &str = "\
@@ -31,7 +31,8 @@ Server states:
   refused     it refused this command's key, or its certificate is not trusted
   down        not reachable
 `on disk` is the size of the journal (write-ahead log, snapshots and value files). `sync` is its recent sync latency.
-Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, why a star is not served, and where each server's memory is.
+Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, why a star is not served, the usable space,
+what waits for an absent server, and where each server's memory is.
 Exit code with --check: 0 all is well, 5 degraded, 1 some or all keys are unavailable.
 Exit code without it: 1 if no server answers or a star has lost all its members, and otherwise 0.";
 
@@ -58,6 +59,7 @@ struct Report<'a> {
     details: &'a Health,
     health: &'a Assessment,
     security: Summary<'a>,
+    storage: &'a Storage,
     memory: &'a Memory,
 }
 
@@ -77,14 +79,18 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let strangers = if global.connect.is_empty() { cluster.take_out_strangers() } else { Vec::new() };
     cluster.sort_by_name();
     let (health, details) = (cluster.assess(), Health::of(&cluster));
-    let memory = runtime.block_on(Memory::gather(&cluster, args.timeout, &credentials));
-    let print_all = || print(&cluster).and_then(|()| memory.lines().try_for_each(output::line));
+    let texts = runtime.block_on(status::status_texts(&cluster, args.timeout, &credentials));
+    let storage = Storage::of(&cluster, &texts);
+    let memory = Memory::of(&texts);
+    let print_all =
+        || print(&cluster).and_then(|()| storage.lines().into_iter().chain(memory.lines()).try_for_each(output::line));
     let printed = if global.json {
         output::json_line(&Report {
             cluster: &cluster,
             details: &details,
             health: &health,
             security: Summary::of(&cluster.servers),
+            storage: &storage,
             memory: &memory,
         })
     } else if strangers.is_empty() {

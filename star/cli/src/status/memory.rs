@@ -1,16 +1,10 @@
 //! Where each server's memory is, for `star status`.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
-use futures_util::future::join_all;
 use serde::Serialize;
-use star_core::{
-    memory::MemoryUsage,
-    message::{RequestBody, ResponseBody},
-    security::Credentials,
-};
+use star_core::memory::MemoryUsage;
 
-use super::{ClusterStatus, single_client};
 use crate::output;
 
 /// The memory of each server's process, by the server's name.
@@ -18,16 +12,11 @@ use crate::output;
 pub(crate) struct Memory(BTreeMap<String, MemoryUsage>);
 
 impl Memory {
-    /// Asks the servers that have responded. The released types of a status have no field for this.
-    pub(crate) async fn gather(cluster: &ClusterStatus, timeout: Duration, credentials: &Credentials) -> Self {
+    /// Reads the statuses, which are the result of [`super::status_texts`].
+    pub(crate) fn of(texts: &BTreeMap<String, String>) -> Self {
         // Further write threads, such as `a.1`, are in the process of their server.
-        let servers = cluster.servers.iter().filter(|server| server.version.is_some() && !server.name.contains('.'));
-        let answers = servers.map(async |server| {
-            let response = single_client(&server.addr, timeout, credentials).call(&RequestBody::Status.into()).await;
-            let ResponseBody::Status(text) = response.ok()?.body else { return None };
-            Some((server.name.clone(), MemoryUsage::of_status(&text)?))
-        });
-        Self(join_all(answers).await.into_iter().flatten().collect())
+        let servers = texts.iter().filter(|(name, _)| !name.contains('.'));
+        Self(servers.filter_map(|(name, text)| Some((name.clone(), MemoryUsage::of_status(text)?))).collect())
     }
 
     /// Returns one line for each server. It names the parts of the heap that take 1 MiB or more.

@@ -1,9 +1,12 @@
 //! What servers say of themselves, and the picture of the cluster that it gives.
 
 mod arrivals;
+mod capacity;
 mod health;
 pub(crate) mod memory;
+mod request;
 pub(crate) mod security;
+pub(crate) mod storage;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -13,15 +16,21 @@ use star_core::{
     ServerId,
     health::{Assessment, Probe, ProblemKind, assess, newest_state},
     machine,
-    message::{RequestBody, Response, ResponseBody},
-    network::{ClientOptions, DialError, NetworkError, TcpClient, is_name},
+    network::{DialError, NetworkError, is_name},
     security::Credentials,
-    status::{Readiness, ServerStatus, server_version},
+    status::{Readiness, ServerStatus},
 };
 use tokio::task::JoinSet;
 
-pub use self::arrivals::Arrival;
-pub(crate) use self::health::Health;
+use self::request::{client_with_timeouts, status_and_version};
+pub use self::{
+    arrivals::Arrival,
+    request::{ask, ask_through},
+};
+pub(crate) use self::{
+    health::Health,
+    request::{single_client, status_texts},
+};
 
 /// The cluster in the form of `star status --json`.
 #[derive(Clone, Debug, Serialize)]
@@ -177,47 +186,6 @@ fn state(own: &ServerStatus) -> &'static str {
         Readiness::NoLease => NO_LEASE,
         Readiness::Joining { .. } => JOINING,
         Readiness::Ready { .. } => UP,
-    }
-}
-
-/// Asks one server for its status.
-pub async fn ask(addr: &str, timeout: Duration) -> Result<ServerStatus, NetworkError> {
-    ask_through(&single_client(addr, timeout, &Credentials::none())).await
-}
-
-/// Returns a client with one connection, and one timeout for everything.
-pub(crate) fn single_client(addr: &str, timeout: Duration, credentials: &Credentials) -> TcpClient {
-    client_with_timeouts(addr, timeout, timeout, credentials)
-}
-
-fn client_with_timeouts(
-    addr: &str,
-    connect_timeout: Duration,
-    request_timeout: Duration,
-    credentials: &Credentials,
-) -> TcpClient {
-    let credentials = credentials.clone();
-    TcpClient::new(
-        addr.to_owned(),
-        ClientOptions { pool_size: 1, connect_timeout, request_timeout, credentials, ..ClientOptions::default() },
-    )
-}
-
-/// Asks the server of this client for its status.
-pub async fn ask_through(client: &TcpClient) -> Result<ServerStatus, NetworkError> {
-    Ok(status_and_version(client).await?.0)
-}
-
-/// Requests a server's status, and returns it with the server's version if it reports one.
-async fn status_and_version(client: &TcpClient) -> Result<(ServerStatus, Option<String>), NetworkError> {
-    let unexpected = |reason: String| NetworkError::Unexpected { addr: client.addr().to_owned(), reason };
-    match client.call(&RequestBody::Status.into()).await? {
-        Response { body: ResponseBody::Status(text), .. } => {
-            let status = serde_json::from_str(&text).map_err(|error| unexpected(error.to_string()))?;
-            Ok((status, server_version(&text)))
-        }
-        Response { body: ResponseBody::Error(failure), .. } => Err(unexpected(failure.message)),
-        other => Err(unexpected(format!("{:?}", other.body))),
     }
 }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from pathlib import Path
 import subprocess
 
 import boto3
@@ -49,9 +50,10 @@ def test_write_threads_are_a_label_and_request_metrics_can_be_off(star: Deployme
     assert "star_requests_total" not in checked_names(star.admin["a"])
 
 
-def test_s3_is_counted_and_every_name_is_documented(star: Deployment) -> None:
+def test_s3_is_counted_and_every_name_is_documented(star: Deployment, tmp_path: Path) -> None:
     addr = star.reserve()
-    ready = star.launch("s3", "--single", "--data=data", "--listen=127.0.0.1:0", f"--set=admin.listen={addr}")
+    settings = [f"--set=admin.listen={addr}", f"--set=journal.data_directories=['{tmp_path}']"]
+    ready = star.launch("s3", "--single", "--data=data", "--listen=127.0.0.1:0", *settings)
     s3 = boto3.Session(ready["access_key"], ready["secret_key"]).client("s3", endpoint_url=ready["endpoint"])
     s3.put_object(Bucket="star", Key="k", Body=bytes(20_000_000))
     s3.get_object(Bucket="star", Key="k")["Body"].read()

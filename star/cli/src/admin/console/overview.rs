@@ -10,6 +10,7 @@ pub(super) async fn get(state: &State) -> Value {
     let cluster = state.cluster().await;
     let charts = &state.console.charts;
     charts.update(state, &cluster).await;
+    let storage = state.storage(&cluster).await;
     let records = status::newest(&cluster.servers);
     let server = |line: &ServerLine| {
         let own = line.own.as_ref();
@@ -37,6 +38,7 @@ pub(super) async fn get(state: &State) -> Value {
         "stars": cluster.stars,
         "unserved": cluster.stars.iter().map(|star| star.id).filter(|id| !cluster.is_served(*id)).collect::<Value>(),
         "arriving": cluster.arriving.iter().map(ToString::to_string).collect::<Value>(),
+        "storage": storage.lines(),
         "traffic": charts.of_servers(),
         "s3_traffic": state.options.s3_metrics.as_ref().map(|metrics| charts.of_gateway(metrics)),
     })

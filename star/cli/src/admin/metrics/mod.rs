@@ -36,6 +36,7 @@ pub(super) async fn respond(state: &State) -> Response {
     if !own_servers.is_empty() {
         let cluster = state.cluster().await;
         add_cluster(&mut out, &cluster, config);
+        let storage = state.storage(&cluster).await;
         let own = cluster.servers.iter().filter(|line| own_servers.iter().any(|(name, _)| name == split(&line.name).0));
         for (line, requests) in
             join_all(own.map(async |line| (line, state.request_metrics(line, u64::MAX).await))).await
@@ -46,6 +47,7 @@ pub(super) async fn respond(state: &State) -> Response {
             out.common.push(("server", name.to_owned()));
             if name == line.name {
                 server::add_shared(&mut out, status, config);
+                server::add_data_disks(&mut out, storage.disks.get(name).map_or(&[], Vec::as_slice));
             }
             out.common.push(("writer", writer.to_owned()));
             server::add_write_thread(&mut out, status);

@@ -1,6 +1,12 @@
 //! The metrics that come from a server's status.
 
-use star_core::{config::Config, security::Refusal, status::ServerStatus, store::JournalUsage};
+use star_core::{
+    config::Config,
+    security::Refusal,
+    status::ServerStatus,
+    storage::{DiskState, DiskStatus},
+    store::JournalUsage,
+};
 
 use super::Exposition;
 
@@ -31,6 +37,17 @@ pub(super) fn add_shared(out: &mut Exposition, status: &ServerStatus, config: &C
     if security.certificate_expires_s > 0 {
         let help = "When the server's certificate expires.";
         out.add("star_certificate_expiry_timestamp_seconds", help, security.certificate_expires_s);
+    }
+}
+
+/// Adds the disks of a server apart from that of its log.
+pub(super) fn add_data_disks(out: &mut Exposition, disks: &[DiskStatus]) {
+    for disk in disks.iter().filter(|disk| !disk.has_log) {
+        let labels = [("disk", disk.directory.as_str())];
+        let has_failed = u8::from(disk.state == DiskState::Failed);
+        out.add_with("star_data_disk_failed", "Whether a data disk has failed.", &labels, has_failed);
+        out.add_with("star_data_disk_size_bytes", "The size of a data disk.", &labels, disk.size_bytes);
+        out.add_with("star_data_disk_available_bytes", "The free space of a data disk.", &labels, disk.free_bytes);
     }
 }
 

@@ -3,6 +3,7 @@
 mod add;
 pub(super) mod discovery;
 mod joined_settings;
+mod maintenance;
 mod recover;
 mod remove;
 
@@ -38,6 +39,7 @@ Examples:
                                          only write those settings, and then `systemctl enable --now star@f`
   star server drain b                    move its stars and its vote to other servers, and wait until that is done
   star server drain b --undo             cancel the drain
+  star server maintenance b --for 4h     do not copy its stars to other servers if it is absent in that time
   star server remove b                   remove a server that is drained and stopped
   star server remove b --lose-objects    remove a permanently dead server; data that only it had is lost
   star server recover --name a           continue with the stopped server a after most voters are permanently lost
@@ -77,6 +79,8 @@ enum What {
         #[arg(long, value_name = "TIME", default_value = "10min", value_parser = star_core::config::units::parse_duration)]
         timeout: Duration,
     },
+    /// Announce that a server will be absent, so that its stars are not copied meanwhile
+    Maintenance(maintenance::MaintenanceArgs),
     /// Remove a server that is drained and stopped, or lost
     Remove {
         /// Server name
@@ -108,6 +112,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServerArgs) -> CliResult {
             let wait = (!undo && !no_wait).then_some(*timeout);
             connection::runtime()?.block_on(drain(global, &config, name, standing, wait))
         }
+        What::Maintenance(args) => connection::runtime()?.block_on(maintenance::run(global, &config, args)),
         What::Recover(args) => recover::run(global, &config, args),
         What::Remove { name, lose_objects } => {
             connection::runtime()?.block_on(remove::run(global, &config, name, *lose_objects))

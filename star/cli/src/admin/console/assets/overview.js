@@ -13,7 +13,7 @@ import { bytes, count, duration, rate } from "./format.js";
  * }} Server
  * @typedef {{id: number, epoch: number, leader: string | null} & Record<"members" | "joining" | "leaving" | "learners", string[]>} Star
  * @typedef {{
- *   cluster: string, version: string, servers: Server[], stars: Star[], unserved: number[], arriving: string[],
+ *   cluster: string, version: string, servers: Server[], stars: Star[], unserved: number[], arriving: string[], storage: string[],
  *   health: {level: string, summary: string, voters: Record<string, boolean>, problems: {kind: string, cause: string, action: string}[]},
  *   plane: {backend: string, leader: string | null} | null,
  *   traffic: import("./chart.js").Point[], s3_traffic: import("./chart.js").Point[] | null,
@@ -108,6 +108,8 @@ function show(overview) {
   if (health.level !== "unavailable") document.dispatchEvent(new Event("served"));
   update(byId("plane"), plane && `Control plane: ${plane.backend}${plane.leader ? `, led by ${plane.leader}` : ""}`);
   update(byId("zones"), ...zones(overview));
+  const capitalized = overview.storage.map((line) => line.replace(/^usable/, "Usable"));
+  update(byId("storage"), ...capitalized.map((line) => html("p", { class: "muted" }, ...withCode(`${line}.`))));
   update(byId("stars"), ...overview.stars.map((star) => starCard(star, overview)));
 
   const source = inputById("source");

@@ -1,0 +1,354 @@
+//! `star disk`: lists, adds, drains and removes the disks that hold a server's large values.
+
+mod journals;
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+use star_core::{
+    Clock,
+    config::Config,
+    storage::{DiskState, DiskStatus},
+};
+use star_objstore::journal::DiskRole;
+
+use self::journals::Journals;
+use crate::{
+    args::GlobalArgs,
+    connection,
+    error::{CliError, CliResult, Exit},
+    output, settings,
+    status::{self, ClusterStatus, storage::Storage},
+};
+
+const EXAMPLES: &str = "\
+Examples:
+  star disk list                     show the disks of all servers
+  star disk add /mnt/disk2           put new values on this disk too
+  star disk drain /mnt/disk1         move its values to the other disks, and wait until it can be unmounted
+  star disk drain /mnt/disk1 --undo  cancel the drain
+  star disk remove /mnt/disk3        stop listing a failed disk, once its values are repaired
+
+Run add, drain and remove on the server's machine, as its user or as root. The server may be running, and remembers the change.
+The write-ahead log and the snapshots stay in [journal] directory. New values go there only while no data disk works, or if you add it too.";
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const SHOW_EVERY: Duration = Duration::from_secs(5);
+
+/// How long a running server may take to apply a change.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The space that a drain must leave on the other disks.
+const FREE_BYTES_MIN: u64 = 256 << 20;
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct DiskArgs {
+    #[command(subcommand)]
+    what: What,
+    /// The server. Needed only if several have their journals on this machine
+    #[arg(long, global = true)]
+    name: Option<String>,
+}
+
+#[derive(Debug, Subcommand)]
+enum What {
+    /// List the disks of the running servers
+    List,
+    /// Use a further disk for values
+    Add {
+        /// A directory on that disk, such as its mount point
+        directory: PathBuf,
+    },
+    /// Move a disk's values to the server's other disks, and then stop using it
+    Drain {
+        /// The directory that `star disk list` shows
+        directory: PathBuf,
+        /// Cancel the drain, so that the disk takes values again
+        #[arg(long)]
+        undo: bool,
+        /// Do not wait until the disk is empty
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Stop listing a failed disk. Its files are not deleted
+    Remove {
+        /// The directory that `star disk list` shows
+        directory: PathBuf,
+        /// Remove it even if it works, or if some values have no other copy yet
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+pub(crate) fn run(global: &GlobalArgs, args: &DiskArgs) -> CliResult {
+    let config = settings::load(global)?;
+    let command = Command { global, config: &config, runtime: connection::runtime()? };
+    let journals = || {
+        global.refuse_connect("disk", "changes only the servers of this machine")?;
+        Journals::find(&config, args.name.as_deref())
+    };
+    match &args.what {
+        What::List => command.list(args.name.as_deref()),
+        What::Add { directory } => command.add(&journals()?, directory),
+        What::Drain { directory, undo: true, .. } => {
+            let journals = journals()?;
+            journals.role_of(directory)?;
+            command.add(&journals, directory)
+        }
+        What::Drain { directory, no_wait, .. } => command.drain(&journals()?, directory, !no_wait),
+        What::Remove { directory, force } => command.remove(&journals()?, directory, *force),
+    }
+}
+
+struct Command<'a> {
+    global: &'a GlobalArgs,
+    config: &'a Config,
+    runtime: tokio::runtime::Runtime,
+}
+
+impl Command<'_> {
+    fn cluster(&self) -> (ClusterStatus, Storage) {
+        self.runtime.block_on(async {
+            let credentials = self.config.client_credentials();
+            let known = connection::servers(&self.global.connect, self.config);
+            let cluster = status::gather_with(&known, REQUEST_TIMEOUT, &credentials).await;
+            let storage = Storage::of(&cluster, &status::status_texts(&cluster, REQUEST_TIMEOUT, &credentials).await);
+            (cluster, storage)
+        })
+    }
+
+    /// Returns a server's disks, if it responds.
+    fn disks_of(&self, journals: &Journals) -> Option<Vec<DiskStatus>> {
+        self.cluster().1.disks.remove(&journals.server)
+    }
+
+    fn pause(&self) {
+        self.runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });
+    }
+
+    fn list(&self, only: Option<&str>) -> CliResult {
+        let mut disks = self.cluster().1.disks;
+        disks.retain(|name, _| only.is_none_or(|only| only == name));
+        if disks.is_empty() {
+            let who = only.map_or_else(
+                || "no server with a journal responds".to_owned(),
+                |name| format!("server {name} reports no disks"),
+            );
+            return Err(
+                CliError::new(who).hint("`star status` shows which servers run; releases before 0.2.0 report none")
+            );
+        }
+        if self.global.json {
+            output::json_line(&json!({ "disks": disks }))?;
+            return Ok(Exit::Done);
+        }
+        let mut table = output::table(&["server", "directory", "state", "values", "free", "size"], &[3, 4, 5]);
+        let all = || disks.iter().flat_map(|(name, disks)| disks.iter().map(move |disk| (name, disk)));
+        for (name, disk) in all() {
+            let size = |bytes| if disk.size_bytes == 0 { "-".to_owned() } else { output::bytes(bytes) };
+            let state = disk.state.name().to_owned()
+                + if disk.has_log && disk.state != DiskState::LogOnly { ", with the log" } else { "" };
+            table.add_row([
+                name.clone(),
+                disk.directory.clone(),
+                state,
+                output::bytes(disk.value_bytes),
+                size(disk.free_bytes),
+                size(disk.size_bytes),
+            ]);
+        }
+        output::line(table.to_string())?;
+        let mut failed = all().filter(|(_, disk)| disk.state == DiskState::Failed);
+        failed.try_for_each(|(name, disk)| {
+            output::line(format!("{name}: {} has failed: {}", disk.directory, disk.cause))
+        })?;
+        Ok(Exit::Done)
+    }
+
+    fn add(&self, journals: &Journals, directory: &Path) -> CliResult {
+        let server = &journals.server;
+        let before = self.disks_of(journals).unwrap_or_default();
+        if let Some(failed) = journals.pick(&before, directory).filter(|disk| disk.state == DiskState::Failed) {
+            return Err(has_failed(failed));
+        }
+        journals.add(directory)?;
+        let deadline = Clock.now() + APPLY_TIMEOUT;
+        while let Some(disks) = self.disks_of(journals) {
+            match journals.pick(&disks, directory) {
+                Some(disk) if disk.state == DiskState::Failed => return Err(has_failed(disk)),
+                Some(disk) if disk.state == DiskState::Active => {
+                    warn_of_layout(journals, directory, &before, &disks);
+                    return self.done(journals, directory, "active", &format!("now takes values of server {server}"));
+                }
+                _ if Clock.now() >= deadline => {
+                    let error = CliError::new(format!(
+                        "{} is listed, but server {server} does not use it yet",
+                        directory.display()
+                    ));
+                    return Err(error.hint("check the server's log, and that it runs with this configuration"));
+                }
+                _ => self.pause(),
+            }
+        }
+        self.done(
+            journals,
+            directory,
+            "active",
+            &format!("is added; server {server} does not respond, and uses it once it runs"),
+        )
+    }
+
+    fn drain(&self, journals: &Journals, directory: &Path, waits: bool) -> CliResult {
+        if journals.role_of(directory)? == DiskRole::Removed && !journals.is_own(directory) {
+            return self.done(journals, directory, "removed", "is no longer in use");
+        }
+        let storage = self.cluster().1;
+        check_not_failed(journals, directory, &storage)?;
+        check_space(journals, directory, storage.disks.get(&journals.server).map_or(&[], Vec::as_slice))?;
+        journals.set_role(directory, DiskRole::Draining)?;
+        let mut shown_at = None;
+        while waits && journals.role_of(directory)? == DiskRole::Draining {
+            if shown_at.is_none_or(|at| Clock.now().since(at) >= SHOW_EVERY) {
+                self.show_progress(journals, directory)?;
+                shown_at = Some(Clock.now());
+            }
+            self.pause();
+        }
+        match journals.role_of(directory)? {
+            DiskRole::Draining => {
+                self.done(journals, directory, "draining", "is draining; `star disk list` shows the progress")
+            }
+            DiskRole::Removed => {
+                self.done(journals, directory, "removed", "is drained, and has no values of this server")
+            }
+            _ => Err(CliError::new(format!("the drain of {} was cancelled", directory.display()))),
+        }
+    }
+
+    fn show_progress(&self, journals: &Journals, directory: &Path) -> Result<(), CliError> {
+        let storage = self.cluster().1;
+        check_not_failed(journals, directory, &storage)?;
+        let disk = storage.disks.get(&journals.server).map(|disks| journals.pick(disks, directory));
+        let progress = match disk {
+            None => format!("waiting for server {}, which does not respond", journals.server),
+            Some(disk) => format!("{} left", output::bytes(disk.map_or(0, |disk| disk.value_bytes))),
+        };
+        if !self.global.json {
+            output::note(format!("{progress}; the drain continues if you stop this command"));
+        }
+        Ok(())
+    }
+
+    /// Fails if the disk may have the last copy of a value.
+    fn check_removable(&self, journals: &Journals, directory: &Path) -> Result<(), CliError> {
+        let (cluster, storage) = self.cluster();
+        let threads = cluster.servers.iter().filter(|line| journals.threads().any(|name| name == line.name));
+        let damaged: u64 =
+            threads.filter_map(|line| line.own.as_ref()?.journal).map(|journal| journal.damaged_values).sum();
+        let is_missing = |name: &&str| !storage.disks_of_threads.contains_key(*name);
+        let (why, hint) = if let Some(name) = journals.threads().find(is_missing) {
+            (format!("server {name} does not respond"), "start it, or use --force")
+        } else if let Some(name) = working_thread(journals, directory, &storage) {
+            (format!("it works for server {name}"), "`star disk drain` moves its values, and then removes it")
+        } else if damaged > 0 {
+            let why =
+                format!("{} values are not repaired yet, and it may have their last copy", output::count(damaged));
+            (why, "wait until `star status` shows no damaged values, or use --force")
+        } else {
+            return Ok(());
+        };
+        Err(CliError::new(format!("cannot remove {}: {why}", directory.display())).hint(hint))
+    }
+
+    fn remove(&self, journals: &Journals, directory: &Path, is_forced: bool) -> CliResult {
+        if journals.is_own(directory) {
+            return Err(CliError::usage("the journal's own directory cannot be removed")
+                .hint("`star disk drain` moves its values"));
+        }
+        if journals.role_of(directory)? != DiskRole::Removed && !is_forced {
+            self.check_removable(journals, directory)?;
+        }
+        journals.set_role(directory, DiskRole::Removed)?;
+        let deadline = Clock.now() + APPLY_TIMEOUT;
+        while Clock.now() < deadline
+            && self.disks_of(journals).is_some_and(|disks| journals.pick(&disks, directory).is_some())
+        {
+            self.pause();
+        }
+        self.done(journals, directory, "removed", "is removed; no file on it was deleted")
+    }
+
+    fn done(&self, journals: &Journals, directory: &Path, state: &str, predicate: &str) -> CliResult {
+        let directory = directory.display().to_string();
+        if self.global.json {
+            output::json_line(
+                &json!({ "status": "OK", "server": journals.server, "directory": directory, "state": state }),
+            )?;
+        } else {
+            output::line(format!("{directory} {predicate}"))?;
+        }
+        Ok(Exit::Done)
+    }
+}
+
+fn has_failed(DiskStatus { directory, cause, .. }: &DiskStatus) -> CliError {
+    CliError::new(format!("the disk {directory} has failed: {cause}"))
+        .hint(format!("repair it and restart the server, or run `star disk remove {directory}`. Under systemd, it must be in ReadWritePaths"))
+}
+
+/// Returns a write thread that has the disk, and for which it has not failed.
+fn working_thread<'j>(journals: &'j Journals, directory: &Path, storage: &Storage) -> Option<&'j str> {
+    let state_at = |name: &str| Some(journals.pick(storage.disks_of_threads.get(name)?, directory)?.state);
+    journals.threads().find(|name| state_at(name).is_some_and(|state| state != DiskState::Failed))
+}
+
+/// Fails if the disk has failed for every write thread that has it.
+fn check_not_failed(journals: &Journals, directory: &Path, storage: &Storage) -> Result<(), CliError> {
+    let disk = storage.disks.get(&journals.server).and_then(|disks| journals.pick(disks, directory));
+    let failed = disk.filter(|disk| disk.state == DiskState::Failed);
+    failed
+        .filter(|_| working_thread(journals, directory, storage).is_none())
+        .map_or(Ok(()), |disk| Err(has_failed(disk)))
+}
+
+/// Fails if the disks that would take the values are known to be too small.
+fn check_space(journals: &Journals, directory: &Path, disks: &[DiskStatus]) -> Result<(), CliError> {
+    let Some(drained) = journals.pick(disks, directory) else { return Ok(()) };
+    let others = || disks.iter().filter(|disk| *disk != drained);
+    let mut targets: Vec<&DiskStatus> = others().filter(|disk| disk.state == DiskState::Active).collect();
+    if targets.is_empty() {
+        targets.extend(others().filter(|disk| disk.has_log));
+    }
+    let free_bytes: u64 = targets.iter().map(|disk| disk.free_bytes).sum();
+    let needed: u64 =
+        others().filter(|disk| disk.state == DiskState::Draining).chain([drained]).map(|disk| disk.value_bytes).sum();
+    let why = if targets.is_empty() {
+        "the server has no other disk".to_owned()
+    } else if needed > 0 && free_bytes < needed + FREE_BYTES_MIN {
+        format!("{} must move, and the other disks have {} free", output::bytes(needed), output::bytes(free_bytes))
+    } else {
+        return Ok(());
+    };
+    Err(CliError::new(format!("cannot drain {}: {why}", directory.display()))
+        .hint("add a disk first, with `star disk add`"))
+}
+
+/// Explains what may surprise after a disk was added.
+fn warn_of_layout(journals: &Journals, directory: &Path, before: &[DiskStatus], after: &[DiskStatus]) {
+    let takes_values = |disks: &[DiskStatus]| disks.iter().any(|disk| disk.has_log && disk.state == DiskState::Active);
+    if journals.shares_file_system(directory) && !journals.is_own(directory) {
+        output::note(format!(
+            "warning: {} is on the file system of the journal; is the disk mounted?",
+            directory.display()
+        ));
+    } else if takes_values(before) && !takes_values(after) {
+        let own = journals.first().display();
+        output::note(format!("the journal's own disk takes no further values; `star disk add {own}` changes that"));
+    }
+}

@@ -1,0 +1,163 @@
+//! The journals of one server on this machine, one for each write thread, and the changes of their lists of disks.
+
+use std::{
+    fs, io,
+    os::unix::fs::{MetadataExt, chown},
+    path::{self, Path, PathBuf},
+};
+
+use rustix::{
+    process::{Gid, Uid, geteuid},
+    thread::{set_thread_gid, set_thread_groups, set_thread_uid},
+};
+use star_core::{cluster::write_thread_paths, config::Config, storage::DiskStatus};
+use star_objstore::journal::{DiskList, DiskRole, has_recoverable_data};
+
+use crate::error::CliError;
+
+pub(super) struct Journals {
+    pub(super) server: String,
+    /// That of the first write thread comes first.
+    paths: Vec<PathBuf>,
+}
+
+impl Journals {
+    /// Finds the journals of the server `name`, or of the only server on this machine.
+    pub(super) fn find(config: &Config, name: Option<&str>) -> Result<Self, CliError> {
+        let parent = config.journal_directory().join(&config.cluster.name);
+        let entries = match fs::read_dir(&parent) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(CliError::new(format!("cannot read {}: {error}", parent.display()))
+                    .hint("run this as the server's user, or as root"));
+            }
+            entries => entries.into_iter().flatten().flatten(),
+        };
+        let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+        names.retain(|name| !name.contains('.') && has_recoverable_data(&parent.join(name)));
+        names.sort();
+        let server = match (name, &names[..]) {
+            (Some(name), _) if names.iter().any(|known| known == name) => name.to_owned(),
+            (None, [only]) => only.clone(),
+            (None, [_, ..]) => {
+                let error = CliError::usage(format!(
+                    "several servers have their journals on this machine: {}",
+                    names.join(", ")
+                ));
+                return Err(error.hint("choose one with --name"));
+            }
+            _ => {
+                let whose = name.map_or_else(|| "a server".to_owned(), |name| format!("server {name}"));
+                return Err(CliError::new(format!("there is no journal of {whose} in {}", parent.display())).hint(
+                    "run this on the server's machine, with its configuration. Before its first start, set [journal] data_directories",
+                ));
+            }
+        };
+        let first = parent.join(&server);
+        let threads = write_thread_paths(&first)?.into_values().filter(|path| has_recoverable_data(path));
+        Ok(Self { server, paths: std::iter::once(first.clone()).chain(threads).collect() })
+    }
+
+    pub(super) fn first(&self) -> &Path {
+        &self.paths[0]
+    }
+
+    /// Returns the names of the server's write threads.
+    pub(super) fn threads(&self) -> impl Iterator<Item = &str> {
+        self.paths.iter().filter_map(|path| path.file_name()?.to_str())
+    }
+
+    /// Returns whether a path stands for the journal's own directory.
+    pub(super) fn is_own(&self, directory: &Path) -> bool {
+        DiskList::read(self.first()).is_ok_and(|list| list.is_journal(directory))
+    }
+
+    pub(super) fn shares_file_system(&self, directory: &Path) -> bool {
+        let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
+        device(directory) == device(self.first())
+    }
+
+    /// Returns the disk with this directory among those that the server reports.
+    pub(super) fn pick<'d>(&self, disks: &'d [DiskStatus], directory: &Path) -> Option<&'d DiskStatus> {
+        let is_own = self.is_own(directory);
+        let directory = path::absolute(directory).ok()?;
+        disks.iter().find(|disk| if is_own { disk.has_log } else { Path::new(&disk.directory) == directory })
+    }
+
+    /// Returns the role of a disk in the write thread that is least far with draining it. Fails if it was never added.
+    pub(super) fn role_of(&self, directory: &Path) -> Result<DiskRole, CliError> {
+        let mut roles = Vec::new();
+        for journal in &self.paths {
+            roles.extend(DiskList::read(journal)?.find(self.root_for(journal, directory)).map(|entry| entry.role));
+        }
+        if roles.is_empty() && !self.is_own(directory) {
+            let error = CliError::usage(format!("{} is not a disk of server {}", directory.display(), self.server));
+            return Err(error.hint("`star disk list` shows the disks"));
+        }
+        Ok([DiskRole::Draining, DiskRole::Active]
+            .into_iter()
+            .find(|role| roles.contains(role))
+            .unwrap_or(DiskRole::Removed))
+    }
+
+    fn root_for<'p>(&self, journal: &'p Path, directory: &'p Path) -> &'p Path {
+        if self.is_own(directory) { journal } else { directory }
+    }
+
+    pub(super) fn add(&self, directory: &Path) -> Result<(), CliError> {
+        if !directory.is_dir() {
+            return Err(CliError::usage(format!("{} is not a directory", directory.display()))
+                .hint("mount the disk there first"));
+        }
+        let failed = |error: io::Error| {
+            CliError::new(format!("cannot add {}: {error}", directory.display()))
+                .hint("the server's user must be able to write there")
+        };
+        if let Some(owner) = self.other_owner()?.filter(|_| !self.is_own(directory)) {
+            // The root of a new file system belongs to root.
+            let cluster = DiskList::read(self.first())?.parent_under(directory).with_file_name("");
+            if !cluster.exists() {
+                fs::create_dir(&cluster)
+                    .and_then(|()| chown(&cluster, Some(owner.uid()), Some(owner.gid())))
+                    .map_err(failed)?;
+            }
+        }
+        self.change(directory, |list, root| list.add(root).map_err(failed))
+    }
+
+    pub(super) fn set_role(&self, directory: &Path, role: DiskRole) -> Result<(), CliError> {
+        self.change(directory, |list, root| {
+            list.set_role(root, role);
+            Ok(())
+        })
+    }
+
+    /// Returns the journal's metadata if root runs this command for another user's server.
+    fn other_owner(&self) -> io::Result<Option<fs::Metadata>> {
+        Ok(Some(fs::metadata(self.first())?).filter(|found| geteuid().is_root() && found.uid() != 0))
+    }
+
+    /// Changes each list. Root does that in a thread that runs as the journal's owner, so that the server can use the new files.
+    fn change(
+        &self,
+        directory: &Path,
+        change: impl Fn(&mut DiskList, &Path) -> Result<(), CliError> + Sync,
+    ) -> Result<(), CliError> {
+        let work = || {
+            if let Some(owner) = self.other_owner()? {
+                set_thread_groups(&[])
+                    .and_then(|()| set_thread_gid(Gid::from_raw(owner.gid())))
+                    .and_then(|()| set_thread_uid(Uid::from_raw(owner.uid())))
+                    .map_err(io::Error::from)?;
+            }
+            for journal in &self.paths {
+                let mut list = DiskList::edit(journal)?;
+                change(&mut list, self.root_for(journal, directory))?;
+                list.save().map_err(|error| {
+                    CliError::new(format!("cannot write the list of disks in {}: {error}", journal.display()))
+                })?;
+            }
+            Ok(())
+        };
+        std::thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+}

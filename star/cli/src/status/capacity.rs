@@ -1,0 +1,115 @@
+//! How many bytes of objects a cluster can hold, and whether a further server would add to that.
+
+use serde::Serialize;
+
+use crate::output;
+
+/// The disks of one machine, and the stars that it holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Machine {
+    pub(super) capacity_bytes: u64,
+    pub(super) free_bytes: u64,
+    pub(super) stars: u64,
+}
+
+/// Sizes of objects, each counted once. Keys spread evenly over the stars, so the machine that fills up first sets the limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Capacity {
+    usable_bytes: u64,
+    free_bytes: u64,
+    /// What a further server of the largest size would add at most. Zones may allow less.
+    added_by_server_bytes: u64,
+    #[serde(skip)]
+    largest_bytes: u64,
+    #[serde(skip)]
+    limit: Option<Limit>,
+}
+
+/// Why a further server adds nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Limit {
+    AllHoldEverything,
+    FewServers,
+    FewStars,
+}
+
+impl Capacity {
+    /// `replicas` is 0 if every machine holds every star. Returns `None` if no machine holds one.
+    pub(super) fn of(machines: &[Machine], stars: u64, replicas: usize) -> Option<Self> {
+        let least = |bytes: fn(&Machine) -> u64| {
+            machines
+                .iter()
+                .filter_map(|machine| bytes(machine).checked_div(machine.stars))
+                .min()
+                .map(|bytes| bytes.saturating_mul(stars))
+        };
+        let mut sizes: Vec<u64> = machines.iter().map(|machine| machine.capacity_bytes).collect();
+        let largest_bytes = sizes.iter().copied().max()?;
+        let before = best_star_bytes(&sizes, stars, replicas);
+        sizes.push(largest_bytes);
+        let added_by_server_bytes =
+            best_star_bytes(&sizes, stars, replicas).saturating_sub(before).saturating_mul(stars);
+        let limit = match replicas {
+            _ if added_by_server_bytes > 0 => None,
+            0 => Some(Limit::AllHoldEverything),
+            _ if machines.len() < replicas => Some(Limit::FewServers),
+            _ => Some(Limit::FewStars),
+        };
+        Some(Self {
+            usable_bytes: least(|machine| machine.capacity_bytes)?,
+            free_bytes: least(|machine| machine.free_bytes)?,
+            added_by_server_bytes,
+            largest_bytes,
+            limit,
+        })
+    }
+
+    pub(crate) fn sentence(&self) -> String {
+        let [usable, free, added, largest] =
+            [self.usable_bytes, self.free_bytes, self.added_by_server_bytes, self.largest_bytes].map(output::bytes);
+        let growth = match self.limit {
+            None => format!("Another server with {largest} would add up to {added}"),
+            Some(Limit::AllHoldEverything) => {
+                "Another server would add none, because every server holds every object: set [cluster] replicas"
+                    .to_owned()
+            }
+            Some(Limit::FewServers) => "Another server would add a replica, and no space".to_owned(),
+            Some(Limit::FewStars) => {
+                "One more server would add none, because the stars do not divide evenly; disks would".to_owned()
+            }
+        };
+        format!("usable space: {usable}, of which {free} is free. {growth}")
+    }
+}
+
+/// Returns how large each star can get if the stars are placed as well as possible.
+fn best_star_bytes(sizes: &[u64], stars: u64, replicas: usize) -> u64 {
+    let replicas = if replicas == 0 { sizes.len() } else { replicas.min(sizes.len()) };
+    let mut shares: Vec<u64> = sizes.iter().flat_map(|bytes| (1..=stars).map(move |count| bytes / count)).collect();
+    shares.sort_unstable();
+    shares.into_iter().rev().take(stars as usize * replicas).next_back().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn capacity(machines: &[(u64, u64)], stars: u64, replicas: usize) -> (u64, u64, Option<Limit>) {
+        let machine = |(capacity_bytes, stars): &(u64, u64)| Machine {
+            capacity_bytes: *capacity_bytes,
+            free_bytes: 0,
+            stars: *stars,
+        };
+        let capacity = Capacity::of(&machines.iter().map(machine).collect::<Vec<_>>(), stars, replicas).unwrap();
+        (capacity.usable_bytes, capacity.added_by_server_bytes, capacity.limit)
+    }
+
+    #[test]
+    fn the_machine_that_fills_first_sets_the_limit() {
+        assert_eq!(capacity(&[(2400, 8), (4800, 8), (4800, 8)], 8, 0), (2400, 0, Some(Limit::AllHoldEverything)));
+        assert_eq!(capacity(&[(2400, 8); 2], 8, 3), (2400, 0, Some(Limit::FewServers)));
+        assert_eq!(capacity(&[(2400, 8); 3], 8, 3), (2400, 800, None));
+        assert_eq!(capacity(&[(2400, 4); 6], 8, 3), (4800, 0, Some(Limit::FewStars)));
+        assert_eq!(capacity(&[(2400, 4), (2400, 4), (4800, 8), (4800, 8)], 8, 3), (4800, 1600, None));
+    }
+}

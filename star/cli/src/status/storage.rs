@@ -1,0 +1,178 @@
+//! The servers' disks, the cluster's usable space, and what waits to be copied or dropped.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use serde::Serialize;
+use star_control::placement::unix_time;
+use star_core::{
+    StarId,
+    status::field,
+    storage::{DiskState, DiskStatus, MovedStar, PlacementStatus, StorageStatus, Wait},
+};
+
+use super::{
+    ClusterStatus,
+    capacity::{Capacity, Machine},
+    newest,
+};
+use crate::output;
+
+/// A longer list of stars is given as a count.
+const LISTED_STARS_MAX: usize = 8;
+
+/// The field `storage` of `star status --json`.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Storage {
+    /// `None` unless every server that holds a star has reported its disks.
+    capacity: Option<Capacity>,
+    /// By the names of the servers, with their further write threads.
+    pub(crate) disks: BTreeMap<String, Vec<DiskStatus>>,
+    /// By the names of the write threads. A disk may have failed for only some of them.
+    #[serde(skip)]
+    pub(crate) disks_of_threads: BTreeMap<String, Vec<DiskStatus>>,
+    waits: Vec<Wait>,
+    /// By the names of the write threads.
+    moved: BTreeMap<String, Vec<MovedStar>>,
+}
+
+impl Storage {
+    /// Combines the statuses, which are the result of [`super::status_texts`].
+    pub(crate) fn of(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Self {
+        let mut storage = Self::default();
+        let mut machines = BTreeMap::<&str, Machine>::new();
+        let mut waits = BTreeMap::<String, Wait>::new();
+        let mut replicas = 0;
+        for (name, text) in texts {
+            let own: StorageStatus = field(text, StorageStatus::FIELD).unwrap_or_default();
+            let placement: PlacementStatus = field(text, PlacementStatus::FIELD).unwrap_or_default();
+            replicas = replicas.max(placement.replicas);
+            add_space(machines.entry(machine_of(name)).or_default(), &own, &placement);
+            storage.disks_of_threads.insert(name.clone(), own.disks.clone());
+            storage.add_disks(machine_of(name), own.disks);
+            if !own.moved.is_empty() {
+                storage.moved.insert(name.clone(), own.moved);
+            }
+            // The server whose time ends first starts the copy.
+            for wait in placement.waits {
+                if waits.get(&wait.server).is_none_or(|known| rank(known) > rank(&wait)) {
+                    waits.insert(wait.server.clone(), wait);
+                }
+            }
+        }
+        storage.waits = waits.into_values().collect();
+        for star in &cluster.stars {
+            let staying = star.members.iter().filter(|name| !star.leaving.contains(name));
+            for machine in staying.map(|name| machine_of(name)).collect::<BTreeSet<_>>() {
+                machines.entry(machine).or_default().stars += 1;
+            }
+        }
+        let is_active = |name: &str| {
+            newest(&cluster.servers)
+                .and_then(|state| state.server_named(name))
+                .is_some_and(|one| one.standing.is_active())
+        };
+        machines.retain(|name, machine| machine.stars > 0 || is_active(name));
+        let machines: Vec<Machine> = machines.into_values().collect();
+        if machines.iter().all(|machine| machine.capacity_bytes > 0)
+            && storage.waits.iter().all(|wait| wait.stars.is_empty())
+        {
+            storage.capacity = Capacity::of(&machines, cluster.stars.len() as u64, replicas);
+        }
+        storage
+    }
+
+    /// Adds the disks of a write thread. The threads of a server have the same data disks, and journals beside each other.
+    fn add_disks(&mut self, server: &str, disks: Vec<DiskStatus>) {
+        for disk in disks {
+            let known = self.disks.entry(server.to_owned()).or_default();
+            match known.iter_mut().find(|known| known.directory == disk.directory || (known.has_log && disk.has_log)) {
+                Some(known)
+                    if matches!(disk.state, DiskState::Failed | DiskState::Draining)
+                        && known.state != DiskState::Failed =>
+                {
+                    known.value_bytes += disk.value_bytes;
+                    known.state = disk.state;
+                    known.cause = disk.cause;
+                }
+                Some(known) => known.value_bytes += disk.value_bytes,
+                None => known.push(disk),
+            }
+        }
+    }
+
+    /// Returns the sentences for `star status` and the console.
+    pub(crate) fn lines(&self) -> Vec<String> {
+        let mut lines: Vec<String> = self.capacity.iter().map(Capacity::sentence).collect();
+        lines.extend(self.waits.iter().map(wait_line));
+        for (name, disks) in &self.disks {
+            let draining = disks.iter().filter(|disk| disk.state == DiskState::Draining);
+            lines.extend(draining.map(|disk| {
+                format!(
+                    "{name}: the disk {} is draining, with {} left",
+                    disk.directory,
+                    output::bytes(disk.value_bytes)
+                )
+            }));
+        }
+        for (name, moved) in &self.moved {
+            let mut by_reason = BTreeMap::<&str, Vec<StarId>>::new();
+            moved.iter().for_each(|one| by_reason.entry(&one.reason).or_default().push(one.star));
+            lines.extend(by_reason.iter().map(|(reason, stars)| {
+                format!("{name} still has objects of {} that it has left: {reason}", star_list(stars))
+            }));
+        }
+        lines
+    }
+}
+
+/// Returns the server of a write thread: `a` for `a.1`.
+fn machine_of(name: &str) -> &str {
+    name.split_once('.').map_or(name, |(machine, _)| machine)
+}
+
+/// Prefers the report of a server that has noticed the absence.
+fn rank(wait: &Wait) -> (bool, u64) {
+    (wait.stars.is_empty(), wait.remaining_ms)
+}
+
+/// Adds a write thread's share of its disks.
+fn add_space(machine: &mut Machine, own: &StorageStatus, placement: &PlacementStatus) {
+    let [capacity_bytes, free_bytes] = [own.capacity_bytes, own.free_bytes].map(|bytes| bytes / own.journals.max(1));
+    if placement.configured_bytes == 0 {
+        machine.capacity_bytes += capacity_bytes;
+        machine.free_bytes += free_bytes;
+    } else {
+        let value_bytes = own.disks.iter().map(|disk| disk.value_bytes).sum();
+        machine.capacity_bytes += placement.configured_bytes;
+        machine.free_bytes += free_bytes.min(placement.configured_bytes.saturating_sub(value_bytes));
+    }
+}
+
+/// Returns a time that is `remaining` from now, such as `2030-01-02T03:04:05Z (in 9m 30s)`.
+pub(crate) fn deadline(remaining: Duration) -> String {
+    let end = humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + unix_time() + remaining);
+    format!("{end} (in {})", output::uptime(remaining))
+}
+
+fn wait_line(Wait { server, stars, remaining_ms, is_maintenance, .. }: &Wait) -> String {
+    let until = deadline(Duration::from_millis(*remaining_ms));
+    if stars.is_empty() {
+        return format!("{server} is in maintenance until {until}");
+    }
+    let state = if *is_maintenance { "in maintenance" } else { "absent" };
+    format!(
+        "{server} is {state}: copying {} to other servers waits until {until}. `star server drain {server}` starts it now",
+        star_list(stars)
+    )
+}
+
+fn star_list(stars: &[StarId]) -> String {
+    match stars {
+        [star] => format!("star {star}"),
+        _ if stars.len() > LISTED_STARS_MAX => format!("{} stars", stars.len()),
+        _ => format!("stars {}", stars.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")),
+    }
+}
