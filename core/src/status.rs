@@ -272,7 +272,17 @@ impl ServerStatus {
         // A server that is drained, that cannot reach a member, or that is on the machine of one, stays out.
         let fits = |member: &ServerId| cluster.reach(*member, self.id) && !cluster.share_machine(*member, self.id);
         let may_come = cluster.is_active(self.id) && view.members.iter().all(fits);
-        may_come && cluster.stars.iter().any(|other| places(other) > places(view))
+        // A star that is moving has one place too many.
+        let wanted = cluster.stars.iter().filter(|other| other.is_settled()).map(places).max().unwrap_or_default();
+        let lacking = wanted.saturating_sub(places(view));
+        // The star may be waiting for the members that have left it last.
+        let mut former = Vec::new();
+        for id in view.past.iter().rev().flat_map(|past| &past.members) {
+            if former.len() < lacking && !view.is_member(*id) && !view.learners.contains(id) && !former.contains(id) {
+                former.push(*id);
+            }
+        }
+        may_come && (former.len() < lacking || former.contains(&self.id))
     }
 }
 
@@ -345,6 +355,20 @@ mod tests {
         let mut gone = status(500, &[false], vec![view(0, &[0, 2], 0)]);
         gone.cluster.as_mut().expect("a cluster").servers[1].standing = crate::view::Standing::Draining;
         assert_eq!(gone.readiness(), Readiness::Ready { serving: 0, leading: 0 });
+    }
+
+    #[test]
+    fn a_server_stays_ready_while_other_stars_move_or_wait_for_a_member() {
+        let left_by = |id| {
+            let past = vec![crate::view::Past { epoch: Epoch(0), members: vec![ServerId(0), ServerId(id)] }];
+            View { past, ..view(1, &[0], 0) }
+        };
+        let readiness = |views| status(500, &[true, false], views).readiness();
+        let ready = Readiness::Ready { serving: 1, leading: 0 };
+        assert_eq!(readiness(vec![view(0, &[0, 1], 0), left_by(2)]), ready);
+        assert_eq!(readiness(vec![view(0, &[0, 1], 0), left_by(1)]), Readiness::Joining { serving: 1, wanted: 2 });
+        let moving = View { learners: vec![ServerId(2)], ..view(0, &[0, 1], 0) };
+        assert_eq!(readiness(vec![moving, view(1, &[0, 2], 0)]), ready);
     }
 
     #[test]

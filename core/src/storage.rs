@@ -9,7 +9,7 @@ use crate::ids::StarId;
 #[serde(default)]
 #[non_exhaustive]
 pub struct StorageStatus {
-    /// The size of the file systems that take new values; 0 if it is unknown.
+    /// The size of the file systems that take new values; 0 if it is unknown, or if all data disks have failed.
     pub capacity_bytes: u64,
     /// Their free space.
     pub free_bytes: u64,

@@ -81,6 +81,8 @@ fn a_disk_is_added_and_another_is_drained_while_the_server_runs() {
     assert!(place.run(&["disk", "add", "three"]).expect(2).stderr.contains("mount the disk"));
     fs::create_dir(&three).unwrap();
     assert!(place.run(&["disk", "add", "three"]).expect(0).stderr.contains("is the disk mounted?"));
+    std::os::unix::fs::symlink("one", place.path().join("link")).unwrap();
+    assert!(place.run(&["disk", "add", "link"]).expect(2).stderr.contains("another name"));
     assert!(place.run(&["disk", "remove", "one"]).expect(1).stderr.contains("star disk drain"));
     assert!(place.run(&["disk", "drain", "one"]).expect(0).stdout.contains("is drained"));
     fs::remove_dir_all(place.path().join("one")).unwrap();

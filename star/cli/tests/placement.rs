@@ -42,6 +42,7 @@ fn a_short_absence_copies_nothing_and_a_drain_ends_the_wait() {
     running.kill("d");
     wait_for_status(&place, "d is absent: copying");
     assert!(["a", "b", "c"].iter().all(|name| stars_of(&place, name) == 3));
+    wait_until("the others are ready", || !place.run(&["status"]).stdout.contains("still joining"));
     running.start("d", &[]);
     wait_until("d is back", has_three_each);
     assert_eq!(members(), before);
@@ -62,6 +63,7 @@ fn maintenance_extends_the_wait_until_it_is_ended() {
     wait_for_status(&place, "d is in maintenance until");
     running.stop("d", Signal::TERM);
     wait_for_status(&place, "d is in maintenance: copying");
+    wait_for_status(&place, "that is planned maintenance");
     place.run(&["server", "maintenance", "d", "--end"]).expect(0);
     wait_for_members(&place, "d is replaced", |members| members.len() == 3 && !members.contains(&3));
 }

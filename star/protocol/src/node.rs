@@ -442,7 +442,8 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
     }
 
     fn disk_capacity_bytes(&self) -> u64 {
-        self.store.storage().map_or(0, |storage| storage.capacity_bytes)
+        // A server whose disks have all failed is the smallest. 0 would mean that it has no size.
+        self.store.storage().map_or(0, |storage| storage.capacity_bytes.max(storage.warnings().count() as u64))
     }
 
     fn stalled_joins(&self) -> Vec<StalledJoin> {

@@ -133,7 +133,8 @@ impl Command<'_> {
     }
 
     fn list(&self, only: Option<&str>) -> CliResult {
-        let mut disks = self.cluster().1.disks;
+        let (cluster, storage) = self.cluster();
+        let mut disks = storage.disks;
         disks.retain(|name, _| only.is_none_or(|only| only == name));
         if disks.is_empty() {
             let who = only.map_or_else(
@@ -164,6 +165,8 @@ impl Command<'_> {
             ]);
         }
         output::line(table.to_string())?;
+        let mut missing = cluster.servers.iter().filter(|line| line.own.is_none() && only.is_none());
+        missing.try_for_each(|line| output::line(format!("{}: no response", line.name)))?;
         let mut failed = all().filter(|(_, disk)| disk.state == DiskState::Failed);
         failed.try_for_each(|(name, disk)| {
             output::line(format!("{name}: {} has failed: {}", disk.directory, disk.cause))
@@ -184,7 +187,7 @@ impl Command<'_> {
                 Some(disk) if disk.state == DiskState::Failed => return Err(has_failed(disk)),
                 Some(disk) if disk.state == DiskState::Active => {
                     warn_of_layout(journals, directory, &before, &disks);
-                    return self.done(journals, directory, "active", &format!("now takes values of server {server}"));
+                    return self.done(journals, directory, "active", &format!("takes values of server {server}"));
                 }
                 _ if Clock.now() >= deadline => {
                     let error = CliError::new(format!(
@@ -225,6 +228,12 @@ impl Command<'_> {
                 self.done(journals, directory, "draining", "is draining; `star disk list` shows the progress")
             }
             DiskRole::Removed => {
+                if let Some(other) = journals.sharing_file_system(directory) {
+                    output::note(format!(
+                        "warning: do not unmount it, because {} is on the same file system",
+                        other.display()
+                    ));
+                }
                 self.done(journals, directory, "removed", "is drained, and has no values of this server")
             }
             _ => Err(CliError::new(format!("the drain of {} was cancelled", directory.display()))),
@@ -324,6 +333,9 @@ fn check_space(journals: &Journals, directory: &Path, disks: &[DiskStatus]) -> R
     let mut targets: Vec<&DiskStatus> = others().filter(|disk| disk.state == DiskState::Active).collect();
     if targets.is_empty() {
         targets.extend(others().filter(|disk| disk.has_log));
+        targets.iter().for_each(|log| {
+            output::note(format!("no other data disk takes values, so they move to {}", log.directory))
+        });
     }
     let free_bytes: u64 = targets.iter().map(|disk| disk.free_bytes).sum();
     let needed: u64 =
@@ -331,7 +343,8 @@ fn check_space(journals: &Journals, directory: &Path, disks: &[DiskStatus]) -> R
     let why = if targets.is_empty() {
         "the server has no other disk".to_owned()
     } else if needed > 0 && free_bytes < needed + FREE_BYTES_MIN {
-        format!("{} must move, and the other disks have {} free", output::bytes(needed), output::bytes(free_bytes))
+        let [needed, reserve, free] = [needed, FREE_BYTES_MIN, free_bytes].map(output::bytes);
+        format!("{needed} must move and {reserve} must stay free, but the other disks have {free}")
     } else {
         return Ok(());
     };
@@ -342,11 +355,9 @@ fn check_space(journals: &Journals, directory: &Path, disks: &[DiskStatus]) -> R
 /// Explains what may surprise after a disk was added.
 fn warn_of_layout(journals: &Journals, directory: &Path, before: &[DiskStatus], after: &[DiskStatus]) {
     let takes_values = |disks: &[DiskStatus]| disks.iter().any(|disk| disk.has_log && disk.state == DiskState::Active);
-    if journals.shares_file_system(directory) && !journals.is_own(directory) {
-        output::note(format!(
-            "warning: {} is on the file system of the journal; is the disk mounted?",
-            directory.display()
-        ));
+    if let Some(other) = journals.sharing_file_system(directory) {
+        let [directory, other] = [directory, &other].map(Path::display);
+        output::note(format!("warning: {directory} is on the file system of {other}; is the disk mounted?"));
     } else if takes_values(before) && !takes_values(after) {
         let own = journals.first().display();
         output::note(format!("the journal's own disk takes no further values; `star disk add {own}` changes that"));

@@ -78,12 +78,15 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     // Those that were asked for by address are shown in any case.
     let strangers = if global.connect.is_empty() { cluster.take_out_strangers() } else { Vec::new() };
     cluster.sort_by_name();
-    let (health, details) = (cluster.assess(), Health::of(&cluster));
+    let (mut health, details) = (cluster.assess(), Health::of(&cluster));
     let texts = runtime.block_on(status::status_texts(&cluster, args.timeout, &credentials));
     let storage = Storage::of(&cluster, &texts);
+    storage.explain_maintenance(&mut health);
     let memory = Memory::of(&texts);
-    let print_all =
-        || print(&cluster).and_then(|()| storage.lines().into_iter().chain(memory.lines()).try_for_each(output::line));
+    let print_all = || {
+        print_with(&cluster, &health)
+            .and_then(|()| storage.lines().into_iter().chain(memory.lines()).try_for_each(output::line))
+    };
     let printed = if global.json {
         output::json_line(&Report {
             cluster: &cluster,
@@ -126,7 +129,10 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
 
 /// Prints the judgement, both tables, and the details of the control plane and of each server.
 pub(super) fn print(cluster: &ClusterStatus) -> io::Result<()> {
-    let health = cluster.assess();
+    print_with(cluster, &cluster.assess())
+}
+
+fn print_with(cluster: &ClusterStatus, health: &Assessment) -> io::Result<()> {
     let style = if health.level == Level::Ok { output::GOOD } else { output::BAD };
     output::line(format!("{style}{}{style:#}", health.summary))?;
     health.problems.iter().skip(1).try_for_each(|problem| output::line(format!("Also: {problem}.")))?;
@@ -138,7 +144,7 @@ pub(super) fn print(cluster: &ClusterStatus) -> io::Result<()> {
     cluster.arriving.iter().try_for_each(|one| output::line(one.to_string()))?;
     if let Some(plane) = &cluster.plane {
         let led = plane.leader.as_ref().map(|leader| format!(", led by {leader}")).unwrap_or_default();
-        output::line(format!("control plane: {}{led}{}", plane.backend, voters(&health)))?;
+        output::line(format!("control plane: {}{led}{}", plane.backend, voters(health)))?;
     }
     if let Some(readers) = readers(cluster) {
         output::line(readers)?;

@@ -9,6 +9,7 @@ use serde::Serialize;
 use star_control::placement::unix_time;
 use star_core::{
     StarId,
+    health::{Assessment, Level, ProblemKind},
     status::field,
     storage::{DiskState, DiskStatus, MovedStar, PlacementStatus, StorageStatus, Wait},
 };
@@ -103,11 +104,24 @@ impl Storage {
         }
     }
 
+    /// Replaces the advice for servers that are down during their maintenance.
+    pub(crate) fn explain_maintenance(&self, health: &mut Assessment) {
+        let is_announced = |name: &String| self.waits.iter().any(|wait| wait.is_maintenance && wait.server == *name);
+        for problem in health.problems.iter_mut().filter(|problem| problem.kind == ProblemKind::Down) {
+            if health.level == Level::Degraded && problem.servers.iter().all(is_announced) {
+                let action = "that is planned maintenance";
+                health.summary = health.summary.replace(&problem.action, action);
+                action.clone_into(&mut problem.action);
+            }
+        }
+    }
+
     /// Returns the sentences for `star status` and the console.
     pub(crate) fn lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = self.capacity.iter().map(Capacity::sentence).collect();
         lines.extend(self.waits.iter().map(wait_line));
         for (name, disks) in &self.disks {
+            lines.extend(space_line(name, disks));
             let draining = disks.iter().filter(|disk| disk.state == DiskState::Draining);
             lines.extend(draining.map(|disk| {
                 format!(
@@ -126,6 +140,21 @@ impl Storage {
         }
         lines
     }
+}
+
+/// Says if a server's data disks are nearly full, or if values are left beside its log.
+fn space_line(name: &str, disks: &[DiskStatus]) -> Option<String> {
+    let data_disks = || disks.iter().filter(|disk| !disk.has_log && disk.state == DiskState::Active);
+    let free_bytes: u64 = data_disks().map(|disk| disk.free_bytes).sum();
+    if free_bytes < data_disks().map(|disk| disk.size_bytes).sum::<u64>() / 10 {
+        let free = output::bytes(free_bytes);
+        return Some(format!(
+            "{name}: its data disks have only {free} free: delete objects, or run `star disk add` there"
+        ));
+    }
+    let log = disks.iter().find(|disk| disk.state == DiskState::LogOnly && disk.value_bytes > 0)?;
+    let bytes = output::bytes(log.value_bytes);
+    Some(format!("{name}: {bytes} of values lie beside the log; `star disk drain {}` moves them", log.directory))
 }
 
 /// Returns the server of a write thread: `a` for `a.1`.

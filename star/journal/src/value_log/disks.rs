@@ -97,6 +97,9 @@ impl ValueLog {
     fn adopt(&self, disk: Disk, files: Vec<(u32, Stat)>) {
         self.is_in_memory.store(false, Relaxed);
         let mut state = self.state.lock();
+        if disk.is_in_memory && !state.disks[JOURNAL_DISK].is_in_memory {
+            warn!(disk = %disk.root.display(), "a data disk is a memory file system, so a reboot loses its values: drain it");
+        }
         for (number, stat) in files {
             state.last = state.last.max(number);
             let other = state.files.get(number);
@@ -292,7 +295,9 @@ impl ValueLog {
             } else {
                 DiskState::LogOnly
             };
-            if status.state == DiskState::Active && !devices.contains(&disk.device) {
+            // The log's disk stands in for failed ones only until they are replaced, so it must attract no stars.
+            let is_substitute = !disk.has_role(DiskRole::Active) && self.has_failed_disks();
+            if status.state == DiskState::Active && !is_substitute && !devices.contains(&disk.device) {
                 devices.push(disk.device);
                 storage.capacity_bytes += status.size_bytes;
                 storage.free_bytes += status.free_bytes;

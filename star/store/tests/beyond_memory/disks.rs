@@ -120,3 +120,15 @@ fn a_lost_disk_costs_only_its_own_evicted_values() {
         server.stop().start().read_all();
     }
 }
+
+#[test]
+fn a_store_without_its_only_data_disk_writes_beside_the_log_but_has_no_size() {
+    let mut server = Server::new();
+    let root = add(&mut server, "one");
+    assert!(server.store.storage().unwrap().capacity_bytes > 0);
+    fs::remove_dir_all(&root).unwrap();
+    server.idle_until("the disk has failed", |server| disk(server, &root).unwrap().state == DiskState::Failed);
+    assert_eq!(server.store.storage().unwrap().capacity_bytes, 0);
+    server.fill(OBJECTS, 1);
+    server.stop().start().read_all();
+}

@@ -7,6 +7,7 @@ use std::{
 };
 
 use rustix::{
+    fs::{FsWord, statfs},
     process::{Gid, Uid, geteuid},
     thread::{set_thread_gid, set_thread_groups, set_thread_uid},
 };
@@ -14,6 +15,8 @@ use star_core::{cluster::write_thread_paths, config::Config, storage::DiskStatus
 use star_objstore::journal::{DiskList, DiskRole, has_recoverable_data};
 
 use crate::error::CliError;
+
+const TMPFS_MAGIC: FsWord = 0x0102_1994;
 
 pub(super) struct Journals {
     pub(super) server: String,
@@ -71,9 +74,38 @@ impl Journals {
         DiskList::read(self.first()).is_ok_and(|list| list.is_journal(directory))
     }
 
-    pub(super) fn shares_file_system(&self, directory: &Path) -> bool {
+    /// Returns the paths of the data disks in use, but for `directory`.
+    fn other_disks(&self, directory: &Path) -> Vec<PathBuf> {
+        let Ok(list) = DiskList::read(self.first()) else { return Vec::new() };
+        let listed = list.entries().iter().filter(|entry| entry.role != DiskRole::Removed && entry.directory.is_some());
+        listed.filter(|entry| list.find(directory) != Some(entry)).map(|entry| entry.root.clone()).collect()
+    }
+
+    /// Returns the journal's directory or another data disk, if that is on the file system of this data disk.
+    pub(super) fn sharing_file_system(&self, directory: &Path) -> Option<PathBuf> {
         let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
-        device(directory) == device(self.first())
+        let own = device(directory).filter(|_| !self.is_own(directory))?;
+        std::iter::once(self.first().to_owned())
+            .chain(self.other_disks(directory))
+            .find(|other| device(other) == Some(own))
+    }
+
+    fn check_new_disk(&self, directory: &Path) -> Result<(), CliError> {
+        let refuse = |why: String| CliError::usage(format!("{} {why}", directory.display()));
+        let Some(real) = fs::canonicalize(directory).ok().filter(|path| path.is_dir()) else {
+            return Err(refuse("is not a directory".to_owned()).hint("mount the disk there first"));
+        };
+        let is_in_memory = |path: &Path| statfs(path).is_ok_and(|found| found.f_type == TMPFS_MAGIC);
+        if is_in_memory(directory) && !is_in_memory(self.first()) {
+            return Err(
+                refuse("is in memory, so a reboot would lose its values".to_owned()).hint("mount the disk there first")
+            );
+        }
+        let is_same = |other: &PathBuf| fs::canonicalize(other).is_ok_and(|other| other == real);
+        self.other_disks(directory)
+            .into_iter()
+            .find(is_same)
+            .map_or(Ok(()), |other| Err(refuse(format!("is another name of the disk {}", other.display()))))
     }
 
     /// Returns the disk with this directory among those that the server reports.
@@ -104,10 +136,7 @@ impl Journals {
     }
 
     pub(super) fn add(&self, directory: &Path) -> Result<(), CliError> {
-        if !directory.is_dir() {
-            return Err(CliError::usage(format!("{} is not a directory", directory.display()))
-                .hint("mount the disk there first"));
-        }
+        self.check_new_disk(directory)?;
         let failed = |error: io::Error| {
             CliError::new(format!("cannot add {}: {error}", directory.display()))
                 .hint("the server's user must be able to write there")
