@@ -37,7 +37,7 @@ def mount_disk(star: Deployment, name: str, size: int) -> Path:
     star.callback(image.unlink)
     subprocess.run([program("mkfs.ext4"), "-q", "-m0", "-N", "8192", "-J", "size=16", image], check=True)
     subprocess.run(["mount", "-o", "loop,noinit_itable", image, path], check=True)
-    star.callback(subprocess.run, ["umount", "--lazy", "--quiet", path])
+    star.callback(lambda: subprocess.run(["umount", "--lazy", "--quiet", path]))
     return path
 
 
@@ -93,7 +93,7 @@ def test_disks_are_lost_added_and_drained_under_load(star: Deployment) -> None:
     is_done = threading.Event()
 
     def load(worker: int) -> list[float]:
-        """Each worker has its own keys, so it knows their values. It writes through one server and reads through the next."""
+        """Each worker has its own keys, so it knows their values. It reads through any server."""
         stores = [starstore.connect(addr, transport="tcp") for addr in star.addrs.values()]
         latencies = []
         while not is_done.wait(0.02):
@@ -149,7 +149,9 @@ def test_growing_from_three_to_six_servers_frees_space(star: Deployment) -> None
     began = time.monotonic()
     for name in "def":
         star.addrs[name], star.admin[name] = star.reserve(), star.reserve()
-    listed = ", ".join(f'{{ name = "{name}", addr = "{addr}" }}' for name, addr in star.addrs.items())
+    listed = ", ".join(
+        f'{{ name = "{name}", addr = "{addr}", zone = "rack-{name}" }}' for name, addr in star.addrs.items()
+    )
     star.start("def", f"--set=cluster.servers=[{listed}]")
     await_placement(star, dict.fromkeys("abcdef", 32))
 

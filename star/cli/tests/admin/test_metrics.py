@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from pathlib import Path
 import subprocess
+from pathlib import Path
 
 import boto3
 import pytest
