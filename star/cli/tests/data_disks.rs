@@ -126,6 +126,7 @@ fn the_only_copy_is_back_when_its_disk_is_mounted_again() {
         (0..20).map(|number| place.run(&["get", &format!("key-{number}"), "--output", "/dev/null"])).collect();
     assert!(codes.iter().any(|run| run.code == Some(0)), "the other disk is served");
     assert!(codes.iter().any(|run| run.stderr.contains("damaged")), "{codes:#?}");
+    assert!(place.run(&["status"]).stdout.lines().next().unwrap().contains("mount it and restart"));
     assert!(place.run(&["disk", "remove", "one"]).expect(1).stderr.contains("last copy"));
     running.stop_all(Signal::TERM);
     fs::rename(&unmounted, &one).unwrap();

@@ -178,6 +178,9 @@ impl DiskList {
     fn create_directory(&self, root: &Path) -> io::Result<PathBuf> {
         let fs = &self.journal.fs;
         fs.stat(root)?;
+        if fs.volume(root)?.is_memory && !fs.volume(&self.journal.path)?.is_memory {
+            return Err(io::Error::other("it is in memory, so a reboot would lose its values"));
+        }
         // The standard library seeds this key from the kernel's random source.
         let path = self.parent_under(root).join(format!("{:016x}", RandomState::new().hash_one(0)));
         fs.create_directory(&path)?;

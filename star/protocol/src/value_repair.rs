@@ -112,7 +112,8 @@ impl Replica {
             let advice = "Retry when they are running, or overwrite the object";
             (ErrorCode::NotServing, format!("these servers have not supplied their copy: {unanswered}. {advice}"))
         } else {
-            let advice = "Write the object again, for example from a backup, or delete it";
+            let advice = "If `star status` shows a failed disk, try to mount it first. Otherwise write the object again, for \
+                example from a backup, or delete it";
             (ErrorCode::Damaged, format!("no other server has a readable copy. {advice}"))
         };
         let what =

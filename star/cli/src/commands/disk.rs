@@ -80,7 +80,8 @@ enum What {
     Remove {
         /// The directory that `star disk list` shows
         directory: PathBuf,
-        /// Remove it even if it works, or if some values have no other copy yet
+        /// Remove it even if it works, or if some values have no other copy yet. Those are lost: adding the disk again does not
+        /// bring them back
         #[arg(long)]
         force: bool,
     },
@@ -268,7 +269,10 @@ impl Command<'_> {
         } else if damaged > 0 {
             let why =
                 format!("{} values are not repaired yet, and it may have their last copy", output::count(damaged));
-            (why, "wait until `star status` shows no damaged values, or use --force")
+            (
+                why,
+                "mount it and restart the server, or wait until `star status` shows no damaged values. --force gives them up for good",
+            )
         } else {
             return Ok(());
         };
@@ -290,7 +294,7 @@ impl Command<'_> {
         {
             self.pause();
         }
-        self.done(journals, directory, "removed", "is removed; no file on it was deleted")
+        self.done(journals, directory, "removed", "is removed; its files were not deleted, and are never read again")
     }
 
     fn done(&self, journals: &Journals, directory: &Path, state: &str, predicate: &str) -> CliResult {
@@ -334,7 +338,7 @@ fn check_space(journals: &Journals, directory: &Path, disks: &[DiskStatus]) -> R
     if targets.is_empty() {
         targets.extend(others().filter(|disk| disk.has_log));
         targets.iter().for_each(|log| {
-            output::note(format!("no other data disk takes values, so they move to {}", log.directory))
+            output::note(format!("no other data disk takes values, so they move to {}", log.directory));
         });
     }
     let free_bytes: u64 = targets.iter().map(|disk| disk.free_bytes).sum();

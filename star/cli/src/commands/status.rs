@@ -81,7 +81,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let (mut health, details) = (cluster.assess(), Health::of(&cluster));
     let texts = runtime.block_on(status::status_texts(&cluster, args.timeout, &credentials));
     let storage = Storage::of(&cluster, &texts);
-    storage.explain_maintenance(&mut health);
+    storage.improve_advice(&mut health);
     let memory = Memory::of(&texts);
     let print_all = || {
         print_with(&cluster, &health)

@@ -46,8 +46,10 @@ impl Storage {
         let mut machines = BTreeMap::<&str, Machine>::new();
         let mut waits = BTreeMap::<String, Wait>::new();
         let mut replicas = 0;
-        for (name, text) in texts {
-            let own: StorageStatus = field(text, StorageStatus::FIELD).unwrap_or_default();
+        let all: Vec<StorageStatus> =
+            texts.values().map(|text| field(text, StorageStatus::FIELD).unwrap_or_default()).collect();
+        for ((name, text), mut own) in texts.iter().zip(all.iter().cloned()) {
+            own.journals = sharing_journals(&own, &all);
             let placement: PlacementStatus = field(text, PlacementStatus::FIELD).unwrap_or_default();
             replicas = replicas.max(placement.replicas);
             add_space(machines.entry(machine_of(name)).or_default(), &own, &placement);
@@ -104,15 +106,25 @@ impl Storage {
         }
     }
 
-    /// Replaces the advice for servers that are down during their maintenance.
-    pub(crate) fn explain_maintenance(&self, health: &mut Assessment) {
+    /// Replaces the advice for problems whose cause is a data disk, or announced maintenance.
+    pub(crate) fn improve_advice(&self, health: &mut Assessment) {
         let is_announced = |name: &String| self.waits.iter().any(|wait| wait.is_maintenance && wait.server == *name);
-        for problem in health.problems.iter_mut().filter(|problem| problem.kind == ProblemKind::Down) {
-            if health.level == Level::Degraded && problem.servers.iter().all(is_announced) {
-                let action = "that is planned maintenance";
-                health.summary = health.summary.replace(&problem.action, action);
-                action.clone_into(&mut problem.action);
+        for problem in &mut health.problems {
+            let action = match problem.kind {
+                ProblemKind::Down if health.level == Level::Degraded && problem.servers.iter().all(is_announced) => {
+                    Some("that is planned maintenance".to_owned())
+                }
+                ProblemKind::Disk => problem
+                    .servers
+                    .first()
+                    .and_then(|name| disk_advice(self.disks.get(machine_of(name))?, &problem.cause)),
+                _ => None,
+            };
+            let Some(action) = action else { continue };
+            if health.summary.contains(&problem.cause) {
+                health.summary = health.summary.replace(&problem.action, &action);
             }
+            problem.action = action;
         }
     }
 
@@ -142,6 +154,29 @@ impl Storage {
     }
 }
 
+/// Returns what to do about a problem of a server's disks, if its data disks are the cause.
+fn disk_advice(disks: &[DiskStatus], cause: &str) -> Option<String> {
+    if let Some(DiskStatus { directory, .. }) = disks.iter().find(|disk| disk.state == DiskState::Failed) {
+        return Some(format!("its disk {directory} has failed: if that is intact, mount it and restart the server"));
+    }
+    let log = disks.iter().find(|disk| disk.state == DiskState::LogOnly)?;
+    let free_bytes: u64 = disks.iter().filter(|disk| disk.state == DiskState::Active).map(|disk| disk.free_bytes).sum();
+    (cause.ends_with("nearly full") && free_bytes < log.free_bytes).then(|| {
+        format!(
+            "its data disks have only {} free: delete objects, or run `star disk add` there",
+            output::bytes(free_bytes)
+        )
+    })
+}
+
+/// Returns among how many journals a write thread's space is divided. Servers on one machine may have data disks of their own.
+fn sharing_journals(own: &StorageStatus, all: &[StorageStatus]) -> u64 {
+    let data_disk = own.disks.iter().find(|disk| !disk.has_log && disk.state == DiskState::Active);
+    let users = data_disk
+        .map(|disk| all.iter().filter(|other| other.disks.iter().any(|one| one.directory == disk.directory)).count());
+    own.journals.min(users.map_or(u64::MAX, |count| count as u64)).max(1)
+}
+
 /// Says if a server's data disks are nearly full, or if values are left beside its log.
 fn space_line(name: &str, disks: &[DiskStatus]) -> Option<String> {
     let data_disks = || disks.iter().filter(|disk| !disk.has_log && disk.state == DiskState::Active);
@@ -169,7 +204,7 @@ fn rank(wait: &Wait) -> (bool, u64) {
 
 /// Adds a write thread's share of its disks.
 fn add_space(machine: &mut Machine, own: &StorageStatus, placement: &PlacementStatus) {
-    let [capacity_bytes, free_bytes] = [own.capacity_bytes, own.free_bytes].map(|bytes| bytes / own.journals.max(1));
+    let [capacity_bytes, free_bytes] = [own.capacity_bytes, own.free_bytes].map(|bytes| bytes / own.journals);
     if placement.configured_bytes == 0 {
         machine.capacity_bytes += capacity_bytes;
         machine.free_bytes += free_bytes;

@@ -64,13 +64,8 @@ impl ValueLog {
                 }
                 Err(error) if is_shortage(&error) => return Err(JournalError::io("read", path)(error)),
                 Err(error) => {
-                    let cause = format!("its directory cannot be read: {error}");
-                    damage.push(Damage::new(
-                        DamageKind::Values,
-                        path.clone(),
-                        0,
-                        format!("{cause}. Is the disk mounted?"),
-                    ));
+                    let cause = format!("its directory cannot be read, so it may not be mounted: {error}");
+                    damage.push(Damage::new(DamageKind::Values, path.clone(), 0, cause.clone()));
                     (Disk::closed(index, root, path, cause), Vec::new())
                 }
             };
@@ -97,9 +92,6 @@ impl ValueLog {
     fn adopt(&self, disk: Disk, files: Vec<(u32, Stat)>) {
         self.is_in_memory.store(false, Relaxed);
         let mut state = self.state.lock();
-        if disk.is_in_memory && !state.disks[JOURNAL_DISK].is_in_memory {
-            warn!(disk = %disk.root.display(), "a data disk is a memory file system, so a reboot loses its values: drain it");
-        }
         for (number, stat) in files {
             state.last = state.last.max(number);
             let other = state.files.get(number);

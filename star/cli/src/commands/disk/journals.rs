@@ -7,7 +7,6 @@ use std::{
 };
 
 use rustix::{
-    fs::{FsWord, statfs},
     process::{Gid, Uid, geteuid},
     thread::{set_thread_gid, set_thread_groups, set_thread_uid},
 };
@@ -15,8 +14,6 @@ use star_core::{cluster::write_thread_paths, config::Config, storage::DiskStatus
 use star_objstore::journal::{DiskList, DiskRole, has_recoverable_data};
 
 use crate::error::CliError;
-
-const TMPFS_MAGIC: FsWord = 0x0102_1994;
 
 pub(super) struct Journals {
     pub(super) server: String,
@@ -95,12 +92,6 @@ impl Journals {
         let Some(real) = fs::canonicalize(directory).ok().filter(|path| path.is_dir()) else {
             return Err(refuse("is not a directory".to_owned()).hint("mount the disk there first"));
         };
-        let is_in_memory = |path: &Path| statfs(path).is_ok_and(|found| found.f_type == TMPFS_MAGIC);
-        if is_in_memory(directory) && !is_in_memory(self.first()) {
-            return Err(
-                refuse("is in memory, so a reboot would lose its values".to_owned()).hint("mount the disk there first")
-            );
-        }
         let is_same = |other: &PathBuf| fs::canonicalize(other).is_ok_and(|other| other == real);
         self.other_disks(directory)
             .into_iter()
@@ -139,7 +130,7 @@ impl Journals {
         self.check_new_disk(directory)?;
         let failed = |error: io::Error| {
             CliError::new(format!("cannot add {}: {error}", directory.display()))
-                .hint("the server's user must be able to write there")
+                .hint("the disk must be mounted there, and the server's user must be able to write to it")
         };
         if let Some(owner) = self.other_owner()?.filter(|_| !self.is_own(directory)) {
             // The root of a new file system belongs to root.
