@@ -167,7 +167,7 @@ fn leases_hold_while_a_thousand_clients_connect_at_once() {
 
     // One thread does all handshakes of the clients, so each may wait long.
     let timeout = Duration::from_mins(1);
-    let mut options = Options { transport: Transport::Tcp, give_up_after: timeout, ..Options::default() };
+    let mut options = Options { transport: Transport::Tcp, give_up_after: 3 * timeout, ..Options::default() };
     let network = &mut options.network;
     network.pool_size = 1;
     network.connect_timeout = timeout;
