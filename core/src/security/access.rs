@@ -1,13 +1,19 @@
 //! Who is at the other end of a connection, and the one check that all its frames pass.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use rustls::pki_types::CertificateDer;
 
-use super::{KeyRecord, Refusal, Rights, Security, Session, login::Login, rules, tls};
+use super::{
+    DenyRule, KeyRecord, Refusal, Rights, Security, Session, Verb,
+    login::Login,
+    rules::{self, Caller},
+    tls,
+};
 use crate::{
     error::{CERTIFICATE_REFUSED, ErrorCode, Failure, KEY_REQUIRED},
     message::{Local, Request, RequestBody, ResponseBody},
+    planted::is_planted,
     time::Clock,
 };
 
@@ -55,6 +61,10 @@ pub struct Access {
     /// Why everything is refused.
     refusal: Option<Refusal>,
     principal: Principal,
+    /// The rules that bind its key.
+    deny_rules: Vec<Arc<DenyRule>>,
+    /// The frames of the writes in flight that had no condition, and were limited to absent keys.
+    limited_writes: BTreeSet<u64>,
     is_tls: bool,
     from: Option<IpAddr>,
     /// Whether the connection counts among the anonymous clients.
@@ -77,6 +87,8 @@ impl Access {
             is_unrestricted: false,
             refusal: None,
             principal: Principal::Anonymous,
+            deny_rules: Vec::new(),
+            limited_writes: BTreeSet::new(),
             is_tls: false,
             from: from.map(|ip| ip.to_canonical()),
             is_listed: false,
@@ -165,11 +177,29 @@ impl Access {
         if !is_status && !self.security.are_keys_current() {
             return Err(stale());
         }
-        rules::apply(key, action).map_err(|what| {
+        rules::apply(&Caller { key, deny_rules: &self.deny_rules }, action).map_err(|what| {
             self.count(Refusal::Forbidden);
             let text = format!("the key {:?} may not {what}. `star keys list` shows its rights", key.name);
             Denial { failure: Failure::new(ErrorCode::Forbidden, text), ends_connection: false }
         })
+    }
+
+    /// Like [`Self::authorize`], and remembers a write that got a condition because the key may not overwrite.
+    pub(crate) fn authorize_request(&mut self, frame_id: u64, request: &mut Request) -> Result<(), Denial> {
+        let was_unconditional = rules::is_unconditional_write(&request.body);
+        self.authorize(Action::Request(request))?;
+        if was_unconditional && !rules::is_unconditional_write(&request.body) {
+            self.limited_writes.insert(frame_id);
+        }
+        Ok(())
+    }
+
+    /// Records that a request has its response.
+    #[inline]
+    pub(crate) fn end_request(&mut self, frame_id: u64) {
+        if !self.limited_writes.is_empty() {
+            self.limited_writes.remove(&frame_id);
+        }
     }
 
     /// For a thread that serves only reads: returns whether any may be served now, and within which rights. It must leave all others
@@ -184,14 +214,19 @@ impl Access {
             self.list();
         }
         match &self.principal {
+            _ if self.deny_rules.iter().any(|rule| rule.verbs.contains(&Verb::Read)) => None,
             Principal::Key(key) => self.security.are_keys_current().then_some(Some(&key.rights)),
             _ => Some(None),
         }
     }
 
-    /// Returns what to send instead of a response: notices without unreadable keys, or a status with its part `security`.
+    /// Returns what to send instead of a response: notices without unreadable keys, a status with its part `security`, or the
+    /// refusal of an overwrite.
     #[cold]
-    pub(crate) fn adjust_response(&mut self, body: &ResponseBody) -> Option<ResponseBody> {
+    pub(crate) fn adjust_response(&mut self, frame_id: u64, body: &ResponseBody) -> Option<ResponseBody> {
+        if matches!(body, ResponseBody::Conflict { .. }) {
+            return self.limited_writes.contains(&frame_id).then(|| self.refuse_overwrite());
+        }
         if let Some(refusal) = self.refusal() {
             return Some(ResponseBody::Error(self.deny(refusal).failure));
         }
@@ -201,14 +236,16 @@ impl Access {
                 Some(ResponseBody::Error(stale().failure))
             }
             ResponseBody::Notices { notices, missed, next } => {
-                let rights = rights?;
+                let Principal::Key(key) = &self.principal else { return None };
+                let caller = Caller { key, deny_rules: &self.deny_rules };
                 // Notices without a key say which stars the server serves.
-                let visible = notices.iter().filter(|notice| notice.key.is_empty() || rights.may_read(&notice.key));
+                let visible = notices.iter().filter(|notice| notice.key.is_empty() || caller.may_see(&notice.key));
                 Some(ResponseBody::Notices { notices: visible.cloned().collect(), missed: *missed, next: *next })
             }
             ResponseBody::Status(text) => {
                 let mut status = self.security.status()?;
-                status.is_caller_restricted = rights.is_some_and(|rights| !rights.may_read(""));
+                status.is_caller_restricted =
+                    rights.is_some_and(|rights| !rights.may_read("")) || !self.deny_rules.is_empty();
                 if rights.is_some_and(|rights| !rights.admin) {
                     status.anonymous.clear();
                 }
@@ -217,6 +254,14 @@ impl Access {
             }
             _ => None,
         }
+    }
+
+    fn refuse_overwrite(&self) -> ResponseBody {
+        self.count(Refusal::Forbidden);
+        ResponseBody::error(
+            ErrorCode::Forbidden,
+            "the object exists, and this client key may only add new objects there",
+        )
     }
 
     /// Counts a refusal that ends the connection, and returns the response.
@@ -267,6 +312,13 @@ impl Access {
                 Some(certificates) => certificates.verify_server(chain).err().map(|error| tls::refusal_of(&error)),
                 None => Some(Refusal::UnknownCertificate),
             },
+        };
+        self.deny_rules = match &self.principal {
+            Principal::Key(key) if !key.rights.admin && !is_planted("native-ignores-deny") => {
+                let binds = |rule: &&Arc<DenyRule>| rule.key_ids.selects(|id| *id == key.id);
+                policy.deny_rules.iter().filter(binds).cloned().collect()
+            }
+            _ => Vec::new(),
         };
         self.is_unrestricted =
             self.refusal.is_none() && (!self.is_tls || matches!(self.principal, Principal::Server(_)));

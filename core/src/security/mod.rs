@@ -12,12 +12,14 @@ mod authority;
 #[cfg(feature = "server")]
 mod certificates;
 mod credentials;
+mod deny_rule;
 #[cfg(feature = "server")]
 mod folder;
 mod key_file;
 #[cfg(feature = "server")]
 mod keyring;
 pub(crate) mod login;
+mod pattern;
 mod rights;
 #[cfg(feature = "server")]
 mod rules;
@@ -39,7 +41,9 @@ pub use self::{
 };
 pub use self::{
     credentials::{Credentials, KEY_FILE_VARIABLE},
+    deny_rule::{DenyRule, Selection, Verb},
     key_file::{KeyFile, Secret},
+    pattern::Pattern,
     rights::Rights,
     session::Session,
     status::{AnonymousClient, Refusal, SecurityStatus},

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Verb;
+
 /// The rights of a client key. The empty prefix stands for all objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -13,6 +15,15 @@ pub struct Rights {
     pub write: Vec<String>,
     /// Whether it may read and write everything, restore backups, and inject faults.
     pub admin: bool,
+    /// The prefixes under which it may create objects, but not replace them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub add: Vec<String>,
+    /// The prefixes under which it may create and replace objects.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub put: Vec<String>,
+    /// The prefixes under which it may delete objects.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub delete: Vec<String>,
 }
 
 impl Rights {
@@ -26,6 +37,34 @@ impl Rights {
     #[inline]
     pub fn may_write(&self, key: &str) -> bool {
         self.admin || self.write.iter().any(|prefix| key.starts_with(prefix))
+    }
+
+    /// Returns whether a verb is allowed on this key. For a prefix: whether it is on all keys under it.
+    #[inline]
+    pub fn allows(&self, verb: Verb, key: &str) -> bool {
+        let covers = |prefixes: &[String]| prefixes.iter().any(|prefix| key.starts_with(prefix));
+        self.may_write(key)
+            || match verb {
+                Verb::Read | Verb::List => covers(&self.read),
+                Verb::Add => covers(&self.add) || covers(&self.put),
+                Verb::Overwrite => covers(&self.put),
+                Verb::Delete => covers(&self.delete),
+            }
+    }
+
+    /// Returns whether anything is allowed on some key under `prefix`.
+    pub fn has_any_under(&self, prefix: &str) -> bool {
+        self.admin || self.prefixes().any(|own| own.starts_with(prefix) || prefix.starts_with(own))
+    }
+
+    /// Returns whether it has rights that releases before 0.2.0 do not know.
+    pub fn has_single_actions(&self) -> bool {
+        !(self.add.is_empty() && self.put.is_empty() && self.delete.is_empty())
+    }
+
+    /// Returns the prefixes of all its rights.
+    pub fn prefixes(&self) -> impl Iterator<Item = &String> {
+        [&self.read, &self.write, &self.add, &self.put, &self.delete].into_iter().flatten()
     }
 
     /// Returns the readable parts of `prefix`: prefixes in ascending order, of which none contains another.
@@ -54,7 +93,7 @@ mod tests {
         fn a_key_is_under_one_readable_part_exactly_if_it_may_be_read(
             read in vec("[ab]{1,3}", 0..4), write in vec("[ab]{1,3}", 0..3), prefix in "[ab]{0,2}", key in "[ab]{1,4}",
         ) {
-            let rights = Rights { read, write, admin: false };
+            let rights = Rights { read, write, ..Rights::default() };
             let parts = rights.readable_under(&prefix);
             let is_visible = key.starts_with(&prefix) && rights.may_read(&key);
             prop_assert!(parts.is_sorted());

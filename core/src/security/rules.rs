@@ -1,13 +1,15 @@
 //! Which right each request needs. The matches name every variant, so a new request does not compile until it has a rule.
 
+use std::sync::Arc;
+
 use compact_str::CompactString;
 
-use super::{Action, KeyRecord, Rights, certificates::hex};
+use super::{Action, DenyRule, KeyRecord, Verb, certificates::hex};
 use crate::{
     admission::refuse_request_id,
-    ids::RequestId,
+    ids::{RequestId, Version},
     message::{Condition, Local, ObjectRequest, RequestBody},
-    object::{Attributes, is_system},
+    object::{Attributes, Expiry, is_system},
     planted::is_planted,
 };
 
@@ -20,6 +22,12 @@ pub(super) enum Forbidden {
     ReadUnder(String),
     #[error("write {0:?}")]
     Write(String),
+    #[error("overwrite {0:?}. It may add objects one at a time, without a version as the condition")]
+    Overwrite(String),
+    #[error("delete {0:?}, or make an existing object expire")]
+    Delete(String),
+    #[error("do this with {name:?}, because the policy of the bucket {bucket} denies it")]
+    ByPolicy { name: String, bucket: String },
     #[error("change the records of the S3 gateway, which needs an admin key")]
     WriteSystemKey,
     #[error("write to shared memory, which needs the right to write everything")]
@@ -34,15 +42,21 @@ pub(super) enum Forbidden {
 
 type Decision = Result<(), Forbidden>;
 
-/// Checks an action of a client with this key, and narrows it where it asks for more than the key may see.
-pub(super) fn apply(key: &KeyRecord, action: Action<'_>) -> Decision {
-    let rights = &key.rights;
+/// A client key, with the deny rules that bind it.
+pub(super) struct Caller<'a> {
+    pub(super) key: &'a KeyRecord,
+    pub(super) deny_rules: &'a [Arc<DenyRule>],
+}
+
+/// Checks an action of a client, and narrows it where it asks for more than the client may see or change.
+pub(super) fn apply(caller: &Caller<'_>, action: Action<'_>) -> Decision {
+    let rights = &caller.key.rights;
     match action {
         Action::Any | Action::Local(Local::Capacity | Local::Metrics { .. }) => Ok(()),
-        Action::Request(request) => check_request(key, &mut request.body),
+        Action::Request(request) => check_request(caller, &mut request.body),
         Action::Local(Local::Watch { prefix, .. }) => {
             // The response is filtered too.
-            if let [only] = &readable(rights, prefix)?[..] {
+            if let [only] = &caller.readable(prefix)?[..] {
                 prefix.clone_from(only);
             }
             Ok(())
@@ -50,36 +64,52 @@ pub(super) fn apply(key: &KeyRecord, action: Action<'_>) -> Decision {
         Action::Local(Local::Create { key, .. }) if is_system(key.as_str()) && !rights.admin => {
             Err(Forbidden::WriteSystemKey)
         }
-        // A room is named by a number that can be guessed, and its producer can write the whole mapped file anyway.
         Action::Local(
             Local::Create { .. } | Local::Abort { .. } | Local::CreateChunk { .. } | Local::SealChunk { .. },
-        ) => ensure(rights.may_write(""), || Forbidden::WriteSharedMemory),
-        Action::Local(Local::Seal { condition, request_id, .. }) => check_write(key, "", *condition, request_id),
+        ) => caller.check_shared_memory(),
+        Action::Local(Local::Seal { condition, request_id, .. }) => {
+            caller.check_put("", condition, request_id).and_then(|()| caller.check_shared_memory())
+        }
         Action::Fault => ensure(rights.admin, || Forbidden::InjectFault),
         Action::ServerFrame => Err(Forbidden::ActAsServer),
     }
 }
 
-fn check_request(record: &KeyRecord, body: &mut RequestBody) -> Decision {
-    let rights = &record.rights;
+/// Returns whether a request writes one object, whatever the key has.
+pub(super) fn is_unconditional_write(body: &RequestBody) -> bool {
+    match body {
+        RequestBody::Set { condition, .. } => *condition == Condition::Always,
+        RequestBody::Object(request) => matches!(
+            **request,
+            ObjectRequest::Put { condition: Condition::Always, .. }
+                | ObjectRequest::PutFromReserve { condition: Condition::Always, .. }
+        ),
+        _ => false,
+    }
+}
+
+fn check_request(caller: &Caller<'_>, body: &mut RequestBody) -> Decision {
     match body {
         RequestBody::Status => Ok(()),
         // Clients probe a slow server with this, and get the error for an invalid key.
         RequestBody::Get { key } if key.as_str().is_empty() => Ok(()),
-        RequestBody::Get { key } => check_read(rights, key.as_str()),
-        RequestBody::GetMany { keys } => keys.iter().try_for_each(|key| check_read(rights, key.as_str())),
-        RequestBody::Set { key, condition, request_id, .. } | RequestBody::Delete { key, condition, request_id } => {
-            check_write(record, key.as_str(), *condition, request_id)
+        RequestBody::Get { key } => caller.check(Verb::Read, key.as_str()),
+        RequestBody::GetMany { keys } => keys.iter().try_for_each(|key| caller.check(Verb::Read, key.as_str())),
+        RequestBody::Set { key, condition, request_id, .. } => caller.check_put(key.as_str(), condition, request_id),
+        RequestBody::Delete { key, condition, request_id } => {
+            caller.check(Verb::Delete, key.as_str())?;
+            caller.check_change(key.as_str(), *condition, request_id)
         }
         RequestBody::SetMany { entries, request_id } => {
-            scope(record, request_id);
-            entries.iter().try_for_each(|entry| {
-                check_write(record, entry.key.as_str(), Condition::Always, &mut RequestId::Unnamed)
+            caller.scope(request_id);
+            entries.iter().map(|entry| entry.key.as_str()).try_for_each(|key| {
+                caller.check(Verb::Add, key)?;
+                caller.check(Verb::Overwrite, key)?;
+                caller.check_change(key, Condition::Always, &mut RequestId::Unnamed)
             })
         }
-        RequestBody::List { prefix, .. } if rights.may_read(prefix) => Ok(()),
         RequestBody::List { prefix, after, limit, stars } => {
-            let within = readable(rights, prefix)?;
+            let Some(within) = caller.listable(prefix, &[Verb::List])? else { return Ok(()) };
             let prefix = prefix.clone();
             let after = after.take();
             let limit = *limit;
@@ -94,12 +124,14 @@ fn check_request(record: &KeyRecord, body: &mut RequestBody) -> Decision {
             }));
             Ok(())
         }
-        RequestBody::Object(request) => check_object_request(record, request),
+        RequestBody::Object(request) => check_object_request(caller, request),
     }
 }
 
-fn check_object_request(record: &KeyRecord, request: &mut ObjectRequest) -> Decision {
-    let rights = &record.rights;
+fn check_object_request(caller: &Caller<'_>, request: &mut ObjectRequest) -> Decision {
+    /// A scan returns attributes.
+    const SCAN: [Verb; 2] = [Verb::List, Verb::Read];
+    let rights = &caller.key.rights;
     if request.uses_reserve() && !rights.admin {
         *request = request.clone().using_reserve(false);
     }
@@ -110,22 +142,26 @@ fn check_object_request(record: &KeyRecord, request: &mut ObjectRequest) -> Deci
             if !rights.admin && !is_planted("forge-attribute") {
                 options.attributes.metadata.remove(Attributes::S3_ENTRY);
             }
-            check_write(record, key.as_str(), *condition, request_id)
+            caller.check_put(key.as_str(), condition, request_id)?;
+            let may_expire_existing = options.expiry != Expiry::Never && !is_creation(*condition);
+            if may_expire_existing { caller.check(Verb::Delete, key.as_str()) } else { Ok(()) }
         }
+        // A chunk is never replaced.
         ObjectRequest::PutChunk { key, request_id, .. } => {
-            check_write(record, key.as_str(), Condition::Always, request_id)
+            caller.check(Verb::Add, key.as_str())?;
+            caller.check_change(key.as_str(), Condition::Always, request_id)
         }
-        // A slow reader takes a hold. Only who could read an object knows the random ids of its runs.
+        // A slow reader takes a hold, and so does an upload. Only these know the random ids of the runs.
         ObjectRequest::Hold { key, request_id, .. } | ObjectRequest::HoldFromReserve { key, request_id, .. } => {
-            scope(record, request_id);
-            check_read(rights, key.as_str())
+            caller.scope(request_id);
+            caller.check_read_or_add(key.as_str())
         }
-        ObjectRequest::Read { key, .. }
-        | ObjectRequest::ReadChunk { key, .. }
-        | ObjectRequest::CheckSpace { key, .. } => check_read(rights, key.as_str()),
-        ObjectRequest::Scan { prefix, .. } if rights.may_read(prefix) => Ok(()),
+        ObjectRequest::CheckSpace { key, .. } => caller.check_read_or_add(key.as_str()),
+        ObjectRequest::Read { key, .. } | ObjectRequest::ReadChunk { key, .. } => {
+            caller.check(Verb::Read, key.as_str())
+        }
         ObjectRequest::Scan { prefix, after, delimiter, limit, stars } => {
-            let within = readable(rights, prefix)?;
+            let Some(within) = caller.listable(prefix, &SCAN)? else { return Ok(()) };
             let prefix = prefix.clone();
             let delimiter = Some(delimiter.clone());
             let after = after.take();
@@ -134,44 +170,120 @@ fn check_object_request(record: &KeyRecord, request: &mut ObjectRequest) -> Deci
             *request = ObjectRequest::ListWithin { within, prefix, after, delimiter, limit, stars };
             Ok(())
         }
-        ObjectRequest::ListWithin { prefix, .. } => check_read(rights, prefix),
+        ObjectRequest::ListWithin { prefix, .. } => {
+            ensure(rights.may_read(prefix), || Forbidden::Read(truncated(prefix)))?;
+            caller.check_rules_under(&SCAN, prefix)
+        }
         ObjectRequest::DeletePrefix { prefix, .. } => {
-            check_write(record, prefix, Condition::Always, &mut RequestId::Unnamed)
+            caller.check(Verb::Delete, prefix)?;
+            caller.check_rules_under(&[Verb::Delete], prefix)?;
+            caller.check_change(prefix, Condition::Always, &mut RequestId::Unnamed)
         }
     }
 }
 
-#[inline]
-fn check_read(rights: &Rights, key: &str) -> Decision {
-    ensure(rights.may_read(key), || Forbidden::Read(truncated(key)))
-}
-
-#[inline]
-fn check_write(record: &KeyRecord, key: &str, condition: Condition, request_id: &mut RequestId) -> Decision {
-    ensure(record.rights.may_write(key), || Forbidden::Write(truncated(key)))?;
-    ensure(record.rights.admin || !is_system(key), || Forbidden::WriteSystemKey)?;
-    scope(record, request_id);
-    // It changes the versions of all objects of its star.
-    let is_restore = matches!(condition, Condition::Restore { .. });
-    ensure(record.rights.admin || !is_restore, || Forbidden::Restore)
-}
-
-fn readable(rights: &Rights, prefix: &str) -> Result<Vec<CompactString>, Forbidden> {
-    let parts = rights.readable_under(prefix);
-    ensure(!parts.is_empty(), || Forbidden::ReadUnder(truncated(prefix)))?;
-    Ok(parts.into_iter().map(CompactString::from).collect())
-}
-
-/// Makes a text id specific to the key. Writes with equal ids count as one, so another client's would otherwise suppress this one.
-#[inline]
-fn scope(record: &KeyRecord, request_id: &mut RequestId) {
-    // An invalid id stays, and is refused later.
-    if let RequestId::Text(text) = &*request_id
-        && refuse_request_id(request_id).is_none()
-    {
-        let digest = ring::digest::digest(&ring::digest::SHA256, format!("{}:{text}", record.id).as_bytes());
-        *request_id = RequestId::Text(hex(&digest.as_ref()[..16]).into());
+impl Caller<'_> {
+    /// Returns whether a watch may report changes of this key.
+    pub(super) fn may_see(&self, key: &str) -> bool {
+        self.key.rights.may_read(key)
+            && !self.deny_rules.iter().any(|rule| rule.forbids(Verb::List, key) || rule.forbids(Verb::Read, key))
     }
+
+    #[inline]
+    fn check(&self, verb: Verb, key: &str) -> Decision {
+        let rights = &self.key.rights;
+        ensure(rights.allows(verb, key), || match verb {
+            Verb::Read | Verb::List => Forbidden::Read(truncated(key)),
+            Verb::Overwrite => Forbidden::Overwrite(truncated(key)),
+            Verb::Delete if rights.allows(Verb::Add, key) => Forbidden::Delete(truncated(key)),
+            Verb::Add | Verb::Delete => Forbidden::Write(truncated(key)),
+        })?;
+        self.check_rules(key, |rule| rule.forbids(verb, key))
+    }
+
+    #[inline]
+    fn check_rules(&self, name: &str, forbids: impl Fn(&DenyRule) -> bool) -> Decision {
+        match self.deny_rules.iter().find(|rule| forbids(rule)) {
+            Some(rule) => Err(Forbidden::ByPolicy { name: truncated(name), bucket: rule.bucket.clone() }),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses a request about a prefix as a whole, if a rule may cover one of its objects.
+    fn check_rules_under(&self, verbs: &[Verb], prefix: &str) -> Decision {
+        // A request for other keys omits system keys.
+        let is_reached = |rule: &DenyRule| is_system(prefix) || !is_system(&rule.prefix);
+        self.check_rules(prefix, |rule| {
+            is_reached(rule) && verbs.iter().any(|verb| rule.may_forbid_under(*verb, prefix))
+        })
+    }
+
+    fn check_read_or_add(&self, key: &str) -> Decision {
+        self.check(Verb::Read, key).or_else(|refusal| self.check(Verb::Add, key).or(Err(refusal)))
+    }
+
+    /// Checks the write of one object. If the key may not overwrite, an unconditional write gets the condition `IfAbsent`.
+    #[inline]
+    fn check_put(&self, key: &str, condition: &mut Condition, request_id: &mut RequestId) -> Decision {
+        self.check(Verb::Add, key)?;
+        if !is_creation(*condition)
+            && let Err(refusal) = self.check(Verb::Overwrite, key)
+            && !is_planted("native-add-overwrites")
+        {
+            ensure(*condition == Condition::Always, || refusal)?;
+            *condition = Condition::IfAbsent;
+        }
+        self.check_change(key, *condition, request_id)
+    }
+
+    /// Checks what all changes have in common.
+    #[inline]
+    fn check_change(&self, key: &str, condition: Condition, request_id: &mut RequestId) -> Decision {
+        let is_admin = self.key.rights.admin;
+        ensure(is_admin || !is_system(key), || Forbidden::WriteSystemKey)?;
+        self.scope(request_id);
+        // It changes the versions of all objects of its star.
+        let is_restore = matches!(condition, Condition::Restore { .. });
+        ensure(is_admin || !is_restore, || Forbidden::Restore)
+    }
+
+    /// A room is named by a number that can be guessed, and its producer can write the whole mapped file anyway.
+    fn check_shared_memory(&self) -> Decision {
+        ensure(self.key.rights.may_write("") && self.deny_rules.is_empty(), || Forbidden::WriteSharedMemory)
+    }
+
+    fn readable(&self, prefix: &str) -> Result<Vec<CompactString>, Forbidden> {
+        let parts = self.key.rights.readable_under(prefix);
+        ensure(!parts.is_empty(), || Forbidden::ReadUnder(truncated(prefix)))?;
+        Ok(parts.into_iter().map(CompactString::from).collect())
+    }
+
+    /// Returns the parts of `prefix` to which a listing must be narrowed; `None` if it may show all of it.
+    fn listable(&self, prefix: &str, verbs: &[Verb]) -> Result<Option<Vec<CompactString>>, Forbidden> {
+        if self.key.rights.may_read(prefix) {
+            return self.check_rules_under(verbs, prefix).map(|()| None);
+        }
+        let parts = self.readable(prefix)?;
+        parts.iter().try_for_each(|part| self.check_rules_under(verbs, part))?;
+        Ok(Some(parts))
+    }
+
+    /// Makes a text id specific to the key. Writes with equal ids count as one, so another client's would otherwise suppress this one.
+    #[inline]
+    fn scope(&self, request_id: &mut RequestId) {
+        // An invalid id stays, and is refused later.
+        if let RequestId::Text(text) = &*request_id
+            && refuse_request_id(request_id).is_none()
+        {
+            let digest = ring::digest::digest(&ring::digest::SHA256, format!("{}:{text}", self.key.id).as_bytes());
+            *request_id = RequestId::Text(hex(&digest.as_ref()[..16]).into());
+        }
+    }
+}
+
+/// Returns whether a write on this condition can only create an object.
+fn is_creation(condition: Condition) -> bool {
+    matches!(condition, Condition::IfAbsent | Condition::IfVersion(Version(0)))
 }
 
 #[inline]

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::{
-    Certificates, KeyError, KeyRecord, Purpose, Refusal, SecurityStatus,
+    Certificates, DenyRule, KeyError, KeyRecord, Purpose, Refusal, SecurityStatus,
     anonymous::AnonymousClients,
     credentials::TlsSetup,
     folder::{sync_parent, write_private},
@@ -109,6 +109,7 @@ pub(super) struct Policy {
     pub(super) certificates: Option<Arc<Certificates>>,
     /// By id.
     pub(super) keys: std::collections::BTreeMap<String, Arc<KeyRecord>>,
+    pub(super) deny_rules: Vec<Arc<DenyRule>>,
     revision: u64,
     note: Option<String>,
 }
@@ -150,6 +151,14 @@ impl Security {
         self.change(|policy| {
             policy.keys = keys.into_iter().map(|key| (key.id.clone(), Arc::new(key))).collect();
             policy.revision = revision;
+            false
+        });
+    }
+
+    /// Replaces the deny rules. Call it before [`Self::set_keys`], so that no new key is served without its rules.
+    pub fn set_deny_rules(&self, rules: Vec<DenyRule>) {
+        self.change(|policy| {
+            policy.deny_rules = rules.into_iter().map(Arc::new).collect();
             false
         });
     }

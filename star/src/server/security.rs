@@ -260,6 +260,7 @@ impl ServerKeys {
         let saved =
             self.set_mode(if keyring.is_required == Some(true) { ServerMode::Required } else { ServerMode::Open });
         self.report(1, saved.err().map(|error| error.to_string()));
+        self.security.set_deny_rules(keyring.deny_rules);
         self.security.set_keys(keyring.keys, revision.0);
         self.state.borrow_mut().document = Some(document.unwrap_or_default());
         Ok(true)

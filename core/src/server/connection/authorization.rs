@@ -3,7 +3,7 @@
 use super::{Connection, Next};
 use crate::{
     message::{
-        ResponseBody,
+        Request, ResponseBody,
         frame::{self, Decoder, Frame, FrameKind},
     },
     protocol::Protocol,
@@ -67,13 +67,23 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     /// Checks an action, and may narrow it.
     #[inline]
     pub(super) fn authorize(&self, action: Action<'_>) -> Result<(), Box<Denial>> {
-        if self.is_restricted { self.authorize_restricted(action) } else { Ok(()) }
+        if self.is_restricted { self.authorize_restricted(|access| access.authorize(action)) } else { Ok(()) }
+    }
+
+    /// Checks a request, and may narrow it.
+    #[inline]
+    pub(super) fn authorize_request(&self, frame_id: u64, request: &mut Request) -> Result<(), Box<Denial>> {
+        if self.is_restricted {
+            self.authorize_restricted(|access| access.authorize_request(frame_id, request))
+        } else {
+            Ok(())
+        }
     }
 
     #[inline(never)]
-    fn authorize_restricted(&self, action: Action<'_>) -> Result<(), Box<Denial>> {
+    fn authorize_restricted(&self, check: impl FnOnce(&mut Access) -> Result<(), Denial>) -> Result<(), Box<Denial>> {
         let gone = || Err(Access::default().deny(Refusal::NoKey));
-        self.with_access(|access| access.authorize(action)).unwrap_or_else(gone).map_err(Box::new)
+        self.with_access(check).unwrap_or_else(gone).map_err(Box::new)
     }
 
     /// Responds to a request that has begun.

@@ -77,7 +77,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         self.begin_request();
         self.with(|connection| connection.speaks_json = true);
         match asked {
-            Ok(Asked::Request(mut request)) => match self.authorize(Action::Request(&mut request)) {
+            Ok(Asked::Request(mut request)) => match self.authorize_request(JSON_REQUEST, &mut request) {
                 Ok(()) => self.shared.step(Input::Request { token: self.id.token(JSON_REQUEST), request }),
                 Err(denial) => return self.deny_operation(JSON_REQUEST, Operation::of(&request.body), denial),
             },
@@ -94,7 +94,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         }
         self.begin_request();
         match Request::decode(header, tail) {
-            Ok(mut request) => match self.authorize(Action::Request(&mut request)) {
+            Ok(mut request) => match self.authorize_request(frame_id, &mut request) {
                 Ok(()) => self.inputs.push(Input::Request { token: self.id.token(frame_id), request }),
                 Err(denial) => return self.deny_operation(frame_id, Operation::of(&request.body), denial),
             },

@@ -201,7 +201,7 @@ impl Io {
     fn adjust_response(&mut self, token: Token, body: &ResponseBody) -> Option<ResponseBody> {
         let extended = if let ResponseBody::Status(text) = body { self.extend_status(text) } else { None };
         let connection = self.get(ConnectionId::from_token(token))?;
-        connection.access.adjust_response(extended.as_ref().unwrap_or(body)).or(extended)
+        connection.access.adjust_response(token.request, extended.as_ref().unwrap_or(body)).or(extended)
     }
 
     fn extend_status(&self, text: &str) -> Option<ResponseBody> {
@@ -238,7 +238,7 @@ impl<M: Wire> Effects<M> for Io {
     }
 
     fn reply(&mut self, token: Token, body: &ResponseBody, value: &[u8]) {
-        if matches!(body, ResponseBody::Status(_) | ResponseBody::Notices { .. })
+        if matches!(body, ResponseBody::Status(_) | ResponseBody::Notices { .. } | ResponseBody::Conflict { .. })
             && let Some(adjusted) = self.adjust_response(token, body)
         {
             return self.respond(token, &adjusted, &[]);
@@ -257,6 +257,7 @@ impl Io {
         self.record_response(token, body, value.len());
         let may_wait = self.batches_responses && matches!(body, ResponseBody::Written { .. });
         let Some(connection) = self.get(id) else { return };
+        connection.access.end_request(token.request);
         let under_way = connection.under_way.min(1);
         connection.under_way -= under_way;
         let out = connection.outbox.open();
