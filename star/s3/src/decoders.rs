@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use star_client::ObjectInfo;
-use star_core::security::{Rights, Secret};
+use star_core::security::{Rights, Secret, Verb};
 
 use crate::{
     AccessKey, Keys,
@@ -15,6 +15,7 @@ use crate::{
         xml::Element,
     },
     lifecycle::rules,
+    policy::{Action, Attempt, Policy, Subject},
     store::Object,
 };
 
@@ -76,7 +77,7 @@ pub fn form(input: &[u8]) -> bool {
     let whole = decode(usize::MAX);
     assert_eq!(decode(3), whole);
     let Some((mut fields, ..)) = whole else { return false };
-    assert!(post_policy::verify(&fields, &Keys::fixed(vec![key()]), NOW_MS).is_err());
+    assert!(post_policy::verify(&fields, &Keys::fixed(vec![key()]), NOW_MS).ok().and_then(|(it, _)| it.key).is_none());
     fields.remove("json").is_some_and(|policy| post_policy::check(policy.as_bytes(), &fields, NOW_MS).is_ok())
 }
 
@@ -89,7 +90,7 @@ pub fn request(input: &[u8]) -> bool {
     let Ok(Ok(mut request)) = head.map(|head| Request::new(head.into_parts().0, &["localhost".to_owned()])) else {
         return false;
     };
-    assert!(auth::authenticate(&mut request, &Keys::fixed(vec![key()]), NOW_MS).is_err());
+    assert!(auth::authenticate(&mut request, &Keys::fixed(vec![key()]), NOW_MS).ok().and_then(|it| it.key).is_none());
     assert!(request.header("range").and_then(parse_range).is_none_or(|range| range.within(10).end <= 10));
     is_modified(&request, "", "etag", Some(NOW_MS)).ok();
     Digests::of_request(&request, false, None).and_then(|digests| digests.finish(&[])).ok();
@@ -104,4 +105,30 @@ pub fn attribute(input: &[u8]) -> bool {
     assert!(object.parts().iter().all(|part| part.start <= part.end));
     assert_eq!(object.options().attributes.metadata.len(), 1);
     !object.meta.is_native
+}
+
+/// A policy of the bucket `b`, or of a session. What it denies a plain S3 request, its native rules must forbid too.
+pub fn policy(input: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(input);
+    let is_of_session = Policy::parse(&text, Subject::Session).is_ok();
+    let Ok(policy) = Policy::parse(&text, Subject::Bucket("b")) else { return is_of_session };
+    assert_eq!(policy.describe_public("b").is_empty(), !policy.is_public());
+    let head = hyper::Request::get("/b").header("x-forwarded-proto", "https").body(()).expect("a valid request");
+    let request = Request::new(head.into_parts().0, &[]).expect("a valid request");
+    let rules = policy.deny_rules("b");
+    for resource in ["b/k", "b/private/k", "b/*"] {
+        for (action, verb) in [
+            (Action::GetObject, Verb::Read),
+            (Action::PutObject, Verb::Add),
+            (Action::DeleteObject, Verb::Delete),
+            (Action::ListBucket, Verb::List),
+        ] {
+            let name = if action.is_on_object() { resource } else { "b" };
+            let attempt = Attempt { key_id: Some("id"), action, resource: name, request: &request };
+            let mut binding = rules.iter().filter(|rule| rule.key_ids.selects(|id| id == "id"));
+            assert!(!policy.denies(attempt) || binding.any(|rule| rule.forbids(verb, resource)));
+            assert!(policy.is_public() || !policy.allows(Attempt { key_id: None, ..attempt }, false));
+        }
+    }
+    true
 }

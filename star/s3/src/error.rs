@@ -18,6 +18,7 @@ pub(crate) enum Code {
     BucketNotEmpty,
     EntityTooLarge,
     EntityTooSmall,
+    ExpiredToken,
     IncompleteBody,
     InternalError,
     InvalidAccessKeyId,
@@ -32,9 +33,11 @@ pub(crate) enum Code {
     InvalidRequest,
     InvalidRetentionPeriod,
     InvalidTag,
+    InvalidToken,
     InvalidURI,
     KeyTooLongError,
     MalformedPOSTRequest,
+    MalformedPolicy,
     MalformedXML,
     MaxMessageLengthExceeded,
     MaxPostPreDataLengthExceededError,
@@ -47,13 +50,16 @@ pub(crate) enum Code {
     NoSuchKey,
     NoSuchLifecycleConfiguration,
     NoSuchObjectLockConfiguration,
+    NoSuchPublicAccessBlockConfiguration,
     NoSuchTagSet,
     NoSuchUpload,
     NoSuchVersion,
     NotImplemented,
     ObjectLockConfigurationNotFoundError,
     OperationAborted,
+    OwnershipControlsNotFoundError,
     PreconditionFailed,
+    QuotaExceeded,
     RequestHeaderSectionTooLarge,
     RequestTimeTooSkewed,
     RequestTimeout,
@@ -68,6 +74,7 @@ impl Code {
         match self {
             Self::AccessDenied
             | Self::InvalidAccessKeyId
+            | Self::QuotaExceeded
             | Self::RequestTimeTooSkewed
             | Self::SignatureDoesNotMatch => StatusCode::FORBIDDEN,
             Self::NoSuchBucket
@@ -76,10 +83,12 @@ impl Code {
             | Self::NoSuchKey
             | Self::NoSuchLifecycleConfiguration
             | Self::NoSuchObjectLockConfiguration
+            | Self::NoSuchPublicAccessBlockConfiguration
             | Self::NoSuchTagSet
             | Self::NoSuchUpload
             | Self::NoSuchVersion
             | Self::ObjectLockConfigurationNotFoundError
+            | Self::OwnershipControlsNotFoundError
             | Self::ServerSideEncryptionConfigurationNotFoundError => StatusCode::NOT_FOUND,
             Self::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             Self::BucketAlreadyOwnedByYou
@@ -150,7 +159,11 @@ impl S3Error {
 
     /// Names the key that it is about.
     pub(crate) fn about(self, key: &str) -> Self {
-        Self { message: format!("{key:?}: {}", self.message), ..self }
+        self.map_message(|why| format!("{key:?}: {why}"))
+    }
+
+    pub(crate) fn map_message(self, change: impl FnOnce(&str) -> String) -> Self {
+        Self { message: change(&self.message), ..self }
     }
 
     /// If a value is damaged, names it as the object `bucket/key`, or as a version of it.

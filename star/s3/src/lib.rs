@@ -18,13 +18,16 @@
 mod api;
 mod auth;
 mod body;
+pub mod buckets;
 #[doc(hidden)]
 pub mod decoders;
+pub mod embedded;
 mod error;
 mod http;
 #[doc(hidden)]
 pub mod http_server;
 mod lifecycle;
+mod policy;
 pub mod restore;
 mod server;
 mod store;
@@ -65,6 +68,12 @@ pub struct Settings {
     pub spool_directory: Option<PathBuf>,
     /// Where requests are counted and timed, if at all.
     pub metrics: Option<Arc<Metrics>>,
+    /// The origins whose web pages may use buckets that have no CORS rules. Each may have one `*`.
+    pub cors_origins: Vec<String>,
+    /// Whether the buckets that are created through this gateway have ACLs enabled.
+    pub enables_acls: bool,
+    /// What makes the servers enforce denies. Without it, a policy that has one is refused.
+    pub deny_store: Option<Arc<dyn buckets::DenyStore>>,
 }
 
 impl Default for Settings {
@@ -79,6 +88,9 @@ impl Default for Settings {
             lifecycle_day: Duration::from_millis(http::text::DAY_MS),
             spool_directory: None,
             metrics: None,
+            cors_origins: Vec::new(),
+            enables_acls: false,
+            deny_store: None,
         }
     }
 }

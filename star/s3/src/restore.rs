@@ -67,7 +67,7 @@ pub fn classify(key: &str) -> KeyInfo {
         Records::Parts | Records::Uploads => Role::Data,
         Records::Versions => Role::Content,
         Records::Histories | Records::Index => Role::Versions,
-        Records::Aliases | Records::Expiry | Records::FirstSeen => Role::Transient,
+        Records::Aliases | Records::Expiry | Records::FirstSeen | Records::Usage => Role::Transient,
     };
     let object = record.name.map(|name| name.as_str().to_owned());
     KeyInfo { role, bucket: Some(record.bucket.to_owned()), object }

@@ -2,22 +2,31 @@
 
 mod admin_key;
 mod args;
+mod buckets;
 mod cluster;
 mod cluster_keys;
+pub(crate) mod deny_rules;
 mod listen;
 mod report;
 mod single;
 
 use std::{net::TcpListener, sync::Arc};
 
-use star::{Options, StarClient};
-use star_core::config::{Config, Located};
+use star::{Options, StarClient, Transport};
+use star_core::{
+    config::{Config, Located},
+    security::DenyRule,
+};
 use star_s3::{Gateway, Keys, Metrics};
-use tokio::{runtime::Runtime, task::spawn_blocking};
+use tokio::{
+    runtime::Runtime,
+    sync::watch,
+    task::{LocalSet, spawn_blocking, spawn_local},
+};
 use tracing::{info, warn};
 
 pub(crate) use self::args::S3Args;
-use self::{admin_key::AdminKey, report::Report};
+use self::{admin_key::AdminKey, args::S3Command, deny_rules::DenyRules, report::Report};
 use super::serve::stdin_closes;
 use crate::{
     admin::{self, AdminPort, DefaultPort},
@@ -28,8 +37,14 @@ use crate::{
 };
 
 pub(crate) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
-    args.check(global)?;
-    if args.single { single::run(global, args) } else { cluster::run(global, args) }
+    match &args.command {
+        Some(S3Command::Buckets(args)) => buckets::list(global, args),
+        Some(S3Command::Quota(args)) => buckets::quota(global, args),
+        None => {
+            args.check(global)?;
+            if args.single { single::run(global, args) } else { cluster::run(global, args) }
+        }
+    }
 }
 
 fn admin_options(global: &GlobalArgs, args: &S3Args, config: &Config, key: Option<&AdminKey>) -> admin::Options {
@@ -76,7 +91,7 @@ impl Process {
         start: impl Future<Output = Result<(Gateway, Report), CliError>>,
         failure: impl Future<Output = CliError>,
     ) -> CliResult {
-        let result = self.runtime.block_on(async {
+        let result = LocalSet::new().block_on(&self.runtime, async {
             let mut running = None;
             let work = async {
                 let (gateway, report) = start.await?;
@@ -114,6 +129,9 @@ struct Backend {
     options: Options,
     keys: Keys,
     metrics: Option<Arc<Metrics>>,
+    deny_rules: DenyRules,
+    /// The deny rules in the keys' document. It changes with every change of the document.
+    stored_rules: watch::Receiver<Vec<DenyRule>>,
 }
 
 impl Backend {
@@ -124,18 +142,22 @@ impl Backend {
         args: &S3Args,
         buckets: &[String],
     ) -> Result<Gateway, CliError> {
-        let Self { addrs, options, keys, metrics } = self;
+        let Self { addrs, options, keys, metrics, deny_rules, stored_rules } = self;
         let options = connection::without_frame_limit(options);
         let mut settings = args.settings();
         settings.metrics = metrics;
         settings.spool_directory.clone_from(&args.data);
-        if !buckets.is_empty() {
-            let client = StarClient::connect(&addrs, options.clone()).await?;
-            for name in buckets {
-                let created = star_s3::create_bucket(&client, name).await;
-                created.map_err(|error| CliError::new(format!("cannot create the bucket {name}: {error}")))?;
+        settings.deny_store = Some(Arc::new(deny_rules.clone()));
+        // It reads only the buckets' records, so it needs no mapped store.
+        let client = StarClient::connect(&addrs, Options { transport: Transport::Tcp, ..options.clone() }).await?;
+        for name in buckets {
+            let failed = |what, error| CliError::new(format!("cannot {what} the bucket {name}: {error}"));
+            star_s3::create_bucket(&client, name).await.map_err(|error| failed("create", error))?;
+            if args.acls {
+                star_s3::buckets::enable_acls(&client, name).await.map_err(|error| failed("enable ACLs in", error))?;
             }
         }
+        spawn_local(async move { Box::pin(deny_rules.keep_current(&client, stored_rules)).await });
         Ok(spawn_blocking(move || Gateway::start(listener, &addrs, &options, keys, settings)).await??)
     }
 }

@@ -1,32 +1,120 @@
-//! The one access control list that exists: everything is private, and belongs to the cluster.
+//! Canned access control lists. They are always accepted, and take effect where an admin has enabled them.
 
+use std::collections::BTreeSet;
+
+use super::{Call, call::Target, headers::VERSION_ID};
 use crate::{
-    error::{Result, S3Error},
-    http::{Response, xml::Element},
+    body::Source,
+    error::{Code, Result, S3Error, ensure},
+    http::{Request, Response, xml::Element},
+    store::{Acl, Bucket, Labels},
 };
 
+const HEADER: &str = "x-amz-acl";
+/// Everything belongs to the cluster.
 const OWNER: &str = "star";
+const EVERYBODY: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
+const ALL_KEYS: &str = "http://acs.amazonaws.com/groups/global/AuthenticatedUsers";
 
 pub(super) fn owner(element: &'static str) -> Element {
     Element::new(element).field("ID", OWNER).field("DisplayName", OWNER)
 }
 
-pub(super) fn get() -> Response {
-    let grant = Element::new("Grant").with(owner("Grantee")).field("Permission", "FULL_CONTROL");
-    Response::xml(
-        &Element::new("AccessControlPolicy").with(owner("Owner")).with(Element::new("AccessControlList").with(grant)),
-    )
+/// Returns the groups and their permissions.
+fn group_grants(acl: Acl) -> &'static [(&'static str, &'static str)] {
+    match acl {
+        Acl::Private => &[],
+        Acl::AuthenticatedRead => &[(ALL_KEYS, "READ")],
+        Acl::PublicRead => &[(EVERYBODY, "READ")],
+        Acl::PublicReadWrite => &[(EVERYBODY, "READ"), (EVERYBODY, "WRITE")],
+    }
 }
 
-/// Accepts the list that [`get`] returns, which tools copy along with an object.
-pub(super) fn set(policy: &Element) -> Result<Response> {
-    let is_own = |grant: &Element| {
-        grant.child("Grantee").and_then(|grantee| grantee.text_of("ID")) == Some(OWNER)
-            && grant.text_of("Permission") == Some("FULL_CONTROL")
+/// Responds with what a stored ACL amounts to in this bucket.
+pub(super) fn describe(bucket: &Bucket, acl: Acl) -> Response {
+    let grant = |grantee, permission| Element::new("Grant").with(grantee).field("Permission", permission);
+    let of_groups = group_grants(bucket.access.effective(acl)).iter();
+    let list = Element::new("AccessControlList")
+        .with_all(of_groups.map(|(uri, permission)| grant(Element::new("Grantee").field("URI", uri), *permission)))
+        .with(grant(owner("Grantee"), "FULL_CONTROL"));
+    Response::xml(&Element::new("AccessControlPolicy").with(owner("Owner")).with(list))
+}
+
+pub(super) fn parse_header(request: &Request) -> Result<Acl> {
+    match request.header(HEADER).unwrap_or_default() {
+        "" | "private" | "bucket-owner-full-control" | "bucket-owner-read" => Ok(Acl::Private),
+        "authenticated-read" => Ok(Acl::AuthenticatedRead),
+        "public-read" => Ok(Acl::PublicRead),
+        "public-read-write" => Ok(Acl::PublicReadWrite),
+        name @ ("aws-exec-read" | "log-delivery-write") => Err(S3Error::unsupported(format_args!("the ACL {name}"))),
+        name => Err(Code::InvalidArgument.because(format!("{name:?} is no canned ACL"))),
+    }
+}
+
+/// Accepts the lists that [`describe`] returns, which tools copy along with an object.
+fn parse_xml(policy: &Element) -> Result<Acl> {
+    let unsupported =
+        || S3Error::unsupported("ACL grants other than canned ones. Use a bucket policy, or `star keys add`");
+    let mut of_groups = BTreeSet::new();
+    for list in policy.all("AccessControlList") {
+        list.children.first().ok_or_else(unsupported)?;
+        for grant in &list.children {
+            let field = |name| grant.child("Grantee").and_then(|grantee| grantee.text_of(name));
+            match (field("ID"), field("URI"), grant.text_of("Permission")) {
+                (Some(OWNER), None, Some("FULL_CONTROL")) => {}
+                (None, Some(uri), Some(permission)) => of_groups.extend([(uri, permission)]),
+                _ => return Err(unsupported()),
+            }
+        }
+    }
+    let canned = [Acl::Private, Acl::AuthenticatedRead, Acl::PublicRead, Acl::PublicReadWrite];
+    canned.into_iter().find(|acl| of_groups.iter().eq(group_grants(*acl))).ok_or_else(unsupported)
+}
+
+/// Returns the ACL to store for the one that a request asks for.
+fn accept(bucket: &Bucket, acl: Acl) -> Result<Acl> {
+    let is_blocked = acl != Acl::Private && bucket.access.blocks().block_public_acls;
+    ensure!(!is_blocked, AccessDenied, "the bucket's public access block refuses public ACLs");
+    // A gateway of 0.1.2 would drop it from some records, and keep it in others.
+    Ok(if bucket.is_finalized() { acl } else { Acl::Private })
+}
+
+/// Returns the ACL of a new object.
+pub(super) fn from_header(request: &Request, bucket: &Bucket) -> Result<Acl> {
+    accept(bucket, parse_header(request)?)
+}
+
+async fn read(call: &Call, bucket: &Bucket, source: &mut Source) -> Result<Acl> {
+    let listed = parse_xml(&call.read_xml(source).await?)?;
+    match call.request.header(HEADER) {
+        Some(_) if listed != Acl::Private => Err(Code::InvalidRequest.because("the request has two ACLs")),
+        Some(_) => from_header(&call.request, bucket),
+        None => accept(bucket, listed),
+    }
+}
+
+pub(super) async fn set_on_bucket(call: &Call, bucket: &Bucket, source: &mut Source) -> Result<Response> {
+    let acl = read(call, bucket, source).await?;
+    if acl != bucket.access.acl {
+        call.configure(|bucket| bucket.access.acl = acl).await?;
+    }
+    Ok(Response::default())
+}
+
+pub(super) async fn of_object(call: &Call, target: &Target) -> Result<Response> {
+    let meta = call.find(target).await?.object.meta;
+    Ok(describe(&target.bucket, meta.labels.acl).with_optional(VERSION_ID, meta.version_id))
+}
+
+pub(super) async fn set_on_object(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
+    let acl = read(call, &target.bucket, source).await?;
+    let change = |labels: &mut Labels| {
+        labels.acl = acl;
+        Ok(())
     };
-    let is_private =
-        policy.all("AccessControlList").all(|list| !list.children.is_empty() && list.children.iter().all(is_own));
-    is_private
-        .then(Response::default)
-        .ok_or_else(|| S3Error::unsupported("ACL grants. Give a key its rights with `star keys add`"))
+    // A change rewrites the object.
+    if call.find(target).await?.object.meta.labels.acl != acl {
+        call.store().change_labels(&target.bucket, &target.name, call.request.version_id()?, change).await?;
+    }
+    Ok(Response::default())
 }

@@ -5,6 +5,7 @@ use crate::{
     body::checksum::Checksum,
     error::{Code, Result},
     http::{Request, Response, xml::Element},
+    policy::Action,
     store::Object,
 };
 
@@ -13,6 +14,8 @@ pub(super) fn with_checksum(element: Element, checksum: Option<&Checksum>) -> El
 }
 
 pub(super) async fn get(call: &Call, target: &Target) -> Result<Response> {
+    let action = Action::GetObjectAttributes.on_version(call.request.version_id()?);
+    call.check_not_denied(Some(&target.bucket), action, target.name.as_str())?;
     let object = call.find(target).await?.object;
     let mut root = Element::new("GetObjectAttributesResponse");
     let wanted = call.request.joined("x-amz-object-attributes");

@@ -1,15 +1,25 @@
 //! Creates, lists and describes buckets.
 
-use super::{Call, acl, call::Right};
+use super::{Call, acl, policy};
 use crate::{
     body::Source,
     error::{Code, Result, S3Error, ensure},
     http::{Response, text::iso_time, xml::Element},
-    store::{Bucket, Versioning},
+    policy::{Action, Right},
+    store::{Acl, Bucket, Ownership, Versioning},
 };
 
-pub(super) async fn create(call: &Call, source: &mut Source) -> Result<Response> {
+pub(super) async fn create(call: &Call, found: Option<&Bucket>, source: &mut Source) -> Result<Response> {
     let name = &call.request.bucket;
+    let exists = || Code::BucketAlreadyOwnedByYou.because(format!("the bucket {name} exists"));
+    if let Err(denied) = call.authorize(found, Action::CreateBucket, name) {
+        // Tools create a bucket before they write into it, and accept this error.
+        return Err(if found.is_some() && call.has_right(Right::Any, name) { exists() } else { denied });
+    }
+    let acl = acl::parse_header(&call.request)?;
+    let asked = call.request.header("x-amz-object-ownership").and_then(Ownership::parse);
+    let ownership = asked.filter(|ownership| call.is_admin() || !ownership.enables_acls());
+    let ownership = ownership.or(call.settings().enables_acls.then_some(Ownership::BucketOwnerPreferred));
     let has_object_lock = call.request.is_true("x-amz-bucket-object-lock-enabled");
     let configuration = call.read_xml(source).await?;
     let region = configuration.text_of("LocationConstraint").filter(|region| !region.is_empty());
@@ -17,20 +27,32 @@ pub(super) async fn create(call: &Call, source: &mut Source) -> Result<Response>
     if configuration.child("Tags").is_some_and(|tags| !tags.children.is_empty()) {
         return Err(S3Error::unsupported("tags in CreateBucket. Use PutBucketTagging"));
     }
-    let exists = || Code::BucketAlreadyOwnedByYou.because(format!("the bucket {name} exists"));
-    if let Err(denied) = call.require(Right::Write, &format!("{name}/")) {
-        // Tools create a bucket before they write into it, and accept this error.
-        return Err(call.store().find_bucket(name).await?.map_or(denied, |_| exists()));
-    }
     // As in Amazon's first region, creating a bucket again is no error, unless that would drop a setting.
     let is_new = call.store().create_bucket(name, region.map(str::to_owned), has_object_lock).await?;
-    if !is_new && (has_object_lock || region.is_some()) {
+    if !is_new && (has_object_lock || region.is_some() || acl != Acl::Private) {
         return Err(exists());
+    }
+    if is_new && (acl != Acl::Private || ownership.is_some()) && call.store().bucket(name).await?.is_finalized() {
+        let set = |bucket: &mut Bucket| {
+            bucket.access.acl = acl;
+            bucket.access.ownership = ownership;
+        };
+        call.configure(set).await?;
     }
     Ok(Response::default().with("location", format!("/{name}")))
 }
 
+pub(super) async fn delete(call: &Call, bucket: &Bucket) -> Result<Response> {
+    call.store().delete_bucket(&bucket.name).await?;
+    if policy::may_have_deny(bucket) {
+        policy::publish_denies(call).await?;
+    }
+    Ok(Response::no_content())
+}
+
 pub(super) async fn list(call: &Call) -> Result<Response> {
+    ensure!(call.key_id().is_some(), AccessDenied, "the request is not signed, and the list of buckets is not public");
+    call.check_limits(None, Action::ListAllMyBuckets, "*")?;
     let request = &call.request;
     let prefix = request.parameter("prefix");
     let after = request.parameter("continuation-token").unwrap_or_default();
@@ -40,7 +62,7 @@ pub(super) async fn list(call: &Call) -> Result<Response> {
     for name in call.store().bucket_names().await? {
         let is_wanted = name.as_str() > after && name.starts_with(prefix.unwrap_or_default());
         if is_wanted
-            && call.require(Right::List, &format!("{name}/")).is_ok()
+            && call.has_right(Right::Any, &name)
             && let Some(bucket) = call.store().find_bucket(&name).await?
             && request.parameter("bucket-region").is_none_or(|wanted| wanted == region(call, &bucket))
         {

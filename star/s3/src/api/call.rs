@@ -1,15 +1,13 @@
-//! An authenticated request, with what every operation needs.
+//! A request whose caller is known, with what every operation needs.
 
 use std::{cell::Cell, rc::Rc};
-
-use star_core::security::Rights;
 
 use crate::{
     Settings,
     auth::Identity,
     body::{Digests, Payload, Source},
     error::{Result, ensure},
-    http::{Request, xml::Element},
+    http::{Request, conditions::Preconditions, xml::Element},
     server::{Reservation, Worker},
     store::{Bucket, Found, Name, Store},
 };
@@ -35,14 +33,17 @@ pub(super) struct Call {
 pub(super) struct Target {
     pub(super) bucket: Rc<Bucket>,
     pub(super) name: Name,
+    /// Whether only the object's own ACL can allow the read. [`Call::open`] checks that.
+    pub(super) needs_acl: bool,
+    /// Whether the request may write the object only if there is none.
+    pub(super) is_add_only: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Right {
-    /// To read at least one key under a prefix.
-    List,
-    Read,
-    Write,
+impl Target {
+    /// Returns the conditions of a request that writes it.
+    pub(super) fn preconditions<'a>(&self, request: &'a Request) -> Preconditions<'a> {
+        Preconditions::of(request, self.is_add_only)
+    }
 }
 
 impl Call {
@@ -58,39 +59,9 @@ impl Call {
         &self.worker.shared.settings
     }
 
-    pub(super) fn rights(&self) -> &Rights {
-        &self.identity.key.rights
-    }
-
-    /// Checks a right on `bucket/key`, or on a prefix of that form.
-    pub(super) fn require(&self, right: Right, name: &str) -> Result<()> {
-        let (is_allowed, verb) = match right {
-            Right::List => (!self.rights().readable_under(name).is_empty(), "read anything under"),
-            Right::Read => (self.rights().may_read(name), "read"),
-            Right::Write => (self.rights().may_write(name), "write"),
-        };
-        ensure!(
-            is_allowed,
-            AccessDenied,
-            "the key {} may not {verb} {name:?}. `star keys list` shows its rights",
-            self.identity.key.id
-        );
-        Ok(())
-    }
-
-    pub(super) fn bypasses_governance(&self) -> bool {
-        self.rights().admin && self.request.is_true("x-amz-bypass-governance-retention")
-    }
-
-    pub(super) async fn target(&self, right: Right, bucket: &str, key: &str) -> Result<Target> {
-        let name = Name::new(bucket, key)?;
-        self.require(right, name.as_str())?;
-        Ok(Target { bucket: self.store().bucket(bucket).await?, name })
-    }
-
     /// Describes the version that the request names.
-    pub(super) async fn find(&self, Target { bucket, name }: &Target) -> Result<Found> {
-        self.store().find(bucket, name, self.request.version_id()?, None).await
+    pub(super) async fn find(&self, target: &Target) -> Result<Found> {
+        self.open(target, self.request.version_id()?, None).await
     }
 
     /// Changes the settings of the request's bucket.
@@ -104,6 +75,11 @@ impl Call {
 
     /// Reads the body as XML. An empty body is an empty element.
     pub(super) async fn read_xml(&self, source: &mut Source) -> Result<Element> {
+        let document = self.read_document(source).await?;
+        if document.is_empty() { Ok(Element::new("the body")) } else { Element::parse(&document) }
+    }
+
+    pub(super) async fn read_document(&self, source: &mut Source) -> Result<Vec<u8>> {
         // The checksum of a completion is that of the object.
         let mut digests = match self.request.parameter("uploadId") {
             Some(_) => Digests::new(false, None).expect_md5(&self.request)?,
@@ -118,12 +94,12 @@ impl Call {
         self.document_memory.set(Some(self.worker.shared.documents.reserve(memory).await?));
         loop {
             let bytes = payload.length.unwrap_or(document.len() as u64);
-            ensure!(bytes <= XML_BYTES_MAX, MaxMessageLengthExceeded, "the XML exceeds {XML_BYTES_MAX} bytes");
+            ensure!(bytes <= XML_BYTES_MAX, MaxMessageLengthExceeded, "the body exceeds {XML_BYTES_MAX} bytes");
             let Some(bytes) = payload.next().await? else { break };
             document.extend_from_slice(&bytes);
         }
         digests.update(&document);
         digests.finish(&payload.finish()?)?;
-        if document.is_empty() { Ok(Element::new("the body")) } else { Element::parse(&document) }
+        Ok(document)
     }
 }

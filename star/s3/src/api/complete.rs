@@ -11,8 +11,8 @@ use crate::{
         checksum::{Algorithm, Checksum},
     },
     error::{Code, Result, ensure},
-    http::{Request, Response, conditions::Preconditions, text::hex, xml::Element},
-    store::{Completed, EqualParts, Name, Object, Part, Upload, UploadState},
+    http::{Request, Response, text::hex, xml::Element},
+    store::{Completed, EqualParts, Object, Part, Upload, UploadState},
 };
 
 /// The least size of every part but the last.
@@ -54,18 +54,19 @@ pub(super) async fn upload(call: &Rc<Call>, target: &Target, source: &mut Source
     let named = parse(list)?;
     let early = put::announce(target, &mut upload.object);
     let call = Rc::clone(call);
-    let name = target.name.clone();
+    let target = target.clone();
     let work = async move {
-        let Completed { etag, checksum, version_id } = match Box::pin(complete(&call, &name, upload, &named)).await {
+        let name = &target.name;
+        let Completed { etag, checksum, version_id } = match Box::pin(complete(&call, &target, upload, &named)).await {
             Ok(completed) => completed,
             // Another attempt of the client may have succeeded.
-            Err(error) => match call.store().upload(&name, upload_id(&call)).await?.state {
+            Err(error) => match call.store().upload(name, upload_id(&call)).await?.state {
                 UploadState::Completed(completed) if completed.etag == object_etag(&named) => completed,
                 _ => return Err(error),
             },
         };
         let result = Element::new("CompleteMultipartUploadResult")
-            .field("Location", call.worker.url(&call.request))
+            .field("Location", call.request.url())
             .field("Bucket", name.bucket())
             .field("Key", name.key())
             .field("ETag", format!("\"{etag}\""))
@@ -75,7 +76,8 @@ pub(super) async fn upload(call: &Rc<Call>, target: &Target, source: &mut Source
     early.keep_alive_during(work).await
 }
 
-async fn complete(call: &Call, name: &Name, mut upload: Upload, named: &Named) -> Result<Completed> {
+async fn complete(call: &Call, target: &Target, mut upload: Upload, named: &Named) -> Result<Completed> {
+    let name = &target.name;
     if let UploadState::Completed(_) = upload.state {
         return Err(Upload::missing());
     }
@@ -94,7 +96,7 @@ async fn complete(call: &Call, name: &Name, mut upload: Upload, named: &Named) -
     let is_marked =
         store.set_upload_state(name, &mut upload, UploadState::Completing { since_ms: Clock.unix_ms() }).await?;
     ensure!(is_marked, SlowDown, "another request completes or aborts the upload");
-    if let Err(error) = store.put(name, &staged, &mut object, Preconditions::of(&call.request)).await {
+    if let Err(error) = store.put(name, &staged, &mut object, target.preconditions(&call.request)).await {
         if error.is_refusal() || error.is_no_space {
             store.set_upload_state(name, &mut upload, UploadState::Open).await?;
         }

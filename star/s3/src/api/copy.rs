@@ -7,7 +7,7 @@ use star_client::{ByteRange, Staged};
 use super::{
     Call,
     attributes::with_checksum,
-    call::{Right, Target},
+    call::Target,
     headers, multipart,
     put::{self, Sink},
 };
@@ -16,29 +16,35 @@ use crate::{
     error::{Code, Result, ensure},
     http::{
         Response,
-        conditions::{Preconditions, is_modified, parse_closed_range},
+        conditions::{is_modified, parse_closed_range},
         text::{decode, iso_time},
         xml::Element,
     },
+    policy::Action,
     store::{Found, Name, Object},
 };
 
 pub(super) const SOURCE: &str = "x-amz-copy-source";
 
-/// Opens the source. Also returns its name, unless the request names a version of it.
-async fn open(call: &Call, range: ByteRange) -> Result<(Found, Option<Name>)> {
+/// Where a copy comes from.
+struct Origin<'a> {
+    target: Target,
+    version_id: Option<&'a str>,
+}
+
+async fn open(call: &Call, range: ByteRange) -> Result<(Found, Origin<'_>)> {
     let text = call.request.header(SOURCE).unwrap_or_default();
     let (path, version_id) = text.rsplit_once("?versionId=").map_or((text, None), |(path, id)| (path, Some(id)));
     let path = decode(path)?;
     let parts = path.strip_prefix('/').unwrap_or(&path).split_once('/');
     let (bucket, key) = parts.ok_or_else(|| Code::InvalidArgument.because(format!("{SOURCE} must be BUCKET/KEY")))?;
-    let Target { bucket, name } = call.target(Right::Read, bucket, key).await?;
-    let mut found = call.store().find(&bucket, &name, version_id, Some(range)).await?;
+    let target = call.target(Action::GetObject.on_version(version_id), bucket, key).await?;
+    let mut found = call.open(&target, version_id, Some(range)).await?;
     found.reader.iter_mut().for_each(|reader| reader.unpin());
     let holds =
         is_modified(&call.request, "x-amz-copy-source-", &found.object.meta.etag, found.object.info.modified_ms)?;
     ensure!(holds, PreconditionFailed, "the source does not meet the request's conditions");
-    Ok((found, version_id.is_none().then_some(name)))
+    Ok((found, Origin { target, version_id }))
 }
 
 async fn transfer(
@@ -76,10 +82,11 @@ pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response>
     };
     let algorithm = request.header("x-amz-checksum-algorithm").map(Algorithm::parse).transpose()?;
     let mut copy = headers::new_object(request, &target.bucket)?;
-    let (mut source, source_name) = open(call, (..).into()).await?;
+    let (mut source, origin) = open(call, (..).into()).await?;
     let Object { info, meta } = source.object.clone();
     if !replaces("x-amz-metadata-directive")? {
-        let changes = source_name.as_ref() != Some(&target.name)
+        let changes = origin.target.name != target.name
+            || origin.version_id.is_some()
             || algorithm.is_some()
             || request.header("x-amz-storage-class").is_some();
         ensure!(changes, InvalidRequest, "a copy of an object to itself must replace its metadata");
@@ -87,17 +94,23 @@ pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response>
         copy.meta.headers = meta.headers;
     }
     if !replaces("x-amz-tagging-directive")? {
+        if !meta.labels.tags.is_empty() {
+            let action = Action::GetObjectTagging.on_version(origin.version_id);
+            call.check_not_denied(Some(&origin.target.bucket), action, origin.target.name.as_str())?;
+        }
         copy.meta.labels.tags = meta.labels.tags;
     }
+    call.authorize_labels(target, &copy.meta.labels)?;
+    call.store().reserve_object(&target.bucket, &target.name, info.size).await?;
     copy.info.encoding = info.encoding;
     copy.check_size()?;
     let algorithm = algorithm.or(meta.checksum.map(|checksum| checksum.algorithm));
     let early = put::announce(target, &mut copy);
     let call = Rc::clone(call);
-    let name = target.name.clone();
+    let target = target.clone();
     let work = async move {
-        let staged = transfer(&call, &mut source, &name, algorithm, &mut copy).await?;
-        call.store().put(&name, &staged, &mut copy, Preconditions::of(&call.request)).await?;
+        let staged = transfer(&call, &mut source, &target.name, algorithm, &mut copy).await?;
+        call.store().put(&target.name, &staged, &mut copy, target.preconditions(&call.request)).await?;
         Ok(result("CopyObjectResult", &source, &copy))
     };
     early.keep_alive_during(work).await

@@ -6,10 +6,38 @@ use super::Call;
 use crate::{
     error::{Code, Result, ensure},
     http::{Request, Response, xml::Element},
-    store::{Bucket, Store},
+    server::Worker,
+    store::Bucket,
 };
 
 const RULES_MAX: usize = 100;
+const METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
+/// The headers that scripts may read under the default rule. With credentials, browsers ignore a wildcard here.
+const EXPOSED_BY_DEFAULT: [&str; 9] = [
+    "ETag",
+    "Accept-Ranges",
+    "Content-Disposition",
+    "Content-Encoding",
+    "Content-Range",
+    "Location",
+    "x-amz-request-id",
+    "x-amz-version-id",
+    "*",
+];
+
+/// Returns the configuration of buckets that have none: these origins may send any request.
+pub(crate) fn default_configuration(origins: &[String]) -> Option<Element> {
+    let rule = Element::new("CORSRule").field("AllowedHeader", "*").field("MaxAgeSeconds", 600);
+    let rule = origins.iter().fold(rule, |rule, origin| rule.field("AllowedOrigin", origin));
+    let rule = METHODS.into_iter().fold(rule, |rule, method| rule.field("AllowedMethod", method));
+    let rule = EXPOSED_BY_DEFAULT.into_iter().fold(rule, |rule, header| rule.field("ExposeHeader", header));
+    (!origins.is_empty()).then(|| Element::new("CORSConfiguration").with(rule))
+}
+
+/// Returns the rules that apply to a bucket, which may not exist.
+pub(super) fn configuration<'a>(worker: &'a Worker, bucket: Option<&'a Bucket>) -> Option<&'a Element> {
+    bucket.and_then(|bucket| bucket.cors.as_ref()).or(worker.shared.default_cors.as_ref())
+}
 
 fn texts<'a>(rule: &'a Element, name: &'static str) -> impl Iterator<Item = &'a str> {
     rule.all(name).map(|child| child.text.trim())
@@ -29,11 +57,7 @@ pub(crate) fn validate(configuration: &Element) -> Result<()> {
         )?;
         rule.required("AllowedOrigin").and(rule.required("AllowedMethod")).and(rule.parsed::<u32>("MaxAgeSeconds"))?;
         for method in texts(rule, "AllowedMethod") {
-            ensure!(
-                ["GET", "HEAD", "PUT", "POST", "DELETE"].contains(&method),
-                InvalidRequest,
-                "a rule cannot allow the method {method:?}"
-            );
+            ensure!(METHODS.contains(&method), InvalidRequest, "a rule cannot allow the method {method:?}");
         }
         for pattern in texts(rule, "AllowedOrigin").chain(texts(rule, "AllowedHeader")) {
             ensure!(pattern.matches('*').count() <= 1, InvalidRequest, "{pattern:?} has more than one wildcard");
@@ -65,8 +89,8 @@ fn matches(pattern: &str, text: &str) -> bool {
 }
 
 /// Returns the headers of the first rule that allows a request.
-fn allow(bucket: &Bucket, origin: &str, method: &str, headers: &str) -> Option<Response> {
-    let rule = bucket.cors.as_ref()?.children.iter().find(|rule| {
+fn allow(configuration: Option<&Element>, origin: &str, method: &str, headers: &str) -> Option<Response> {
+    let rule = configuration?.children.iter().find(|rule| {
         let allows = |name, text: &str| texts(rule, name).any(|pattern| matches(pattern, text));
         let mut headers = headers.split(',').map(str::trim).filter(|header| !header.is_empty());
         allows("AllowedOrigin", origin)
@@ -85,22 +109,26 @@ fn allow(bucket: &Bucket, origin: &str, method: &str, headers: &str) -> Option<R
     Some(response.with("vary", "Origin, Access-Control-Request-Headers, Access-Control-Request-Method"))
 }
 
-pub(super) async fn preflight(store: &Store, request: &Request) -> Result<Response> {
+pub(super) async fn preflight(worker: &Worker, request: &Request) -> Result<Response> {
     let asked = request.header("origin").zip(request.header("access-control-request-method"));
     let (origin, method) =
         asked.ok_or_else(|| Code::InvalidRequest.because("OPTIONS needs Origin and Access-Control-Request-Method"))?;
     let headers = request.joined("access-control-request-headers");
     // The request is not signed, so the error does not say whether the bucket exists.
-    let response =
-        store.find_bucket(&request.bucket).await?.and_then(|bucket| allow(&bucket, origin, method, &headers));
+    let bucket = if request.bucket.is_empty() { None } else { worker.store.find_bucket(&request.bucket).await? };
+    let response = allow(configuration(worker, bucket.as_deref()), origin, method, &headers);
     response.ok_or_else(|| Code::AccessDenied.because("no CORS rule of the bucket allows this request"))
 }
 
 /// Returns the headers to add to any other response.
-pub(super) async fn headers(store: &Store, request: &Request) -> HeaderMap {
-    let bucket = store.find_bucket(&request.bucket).await.ok().flatten();
-    let response = bucket
-        .zip(request.header("origin"))
-        .and_then(|(bucket, origin)| allow(&bucket, origin, request.method.as_str(), ""));
+pub(super) async fn headers(worker: &Worker, request: &Request) -> HeaderMap {
+    let bucket = match worker.store.find_bucket(&request.bucket).await {
+        // The bucket's own rules may allow less than the default.
+        Err(error) if !error.is_refusal() => return HeaderMap::new(),
+        found => found.ok().flatten(),
+    };
+    let configuration = configuration(worker, bucket.as_deref());
+    let response =
+        request.header("origin").and_then(|origin| allow(configuration, origin, request.method.as_str(), ""));
     response.unwrap_or_default().headers
 }

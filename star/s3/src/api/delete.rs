@@ -4,11 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, stream};
 
-use super::{
-    Call,
-    call::{Right, Target},
-    headers::VERSION_ID,
-};
+use super::{Call, call::Target, headers::VERSION_ID};
 use crate::{
     error::{Code, Result, ensure},
     http::{
@@ -16,7 +12,8 @@ use crate::{
         text::{parse_http_time, parse_iso_time},
         xml::Element,
     },
-    store::{Delete, Deleted},
+    policy::{Action, Right},
+    store::{Acl, Bucket, Delete, Deleted},
 };
 
 const KEYS_MAX: usize = 1000;
@@ -28,11 +25,12 @@ fn time(text: Option<&str>) -> Result<Option<u64>> {
         .transpose()
 }
 
-pub(super) async fn object(call: &Call, Target { bucket, name }: &Target) -> Result<Response> {
+pub(super) async fn object(call: &Call, target: &Target) -> Result<Response> {
+    let Target { bucket, name, .. } = target;
     let request = &call.request;
     let delete = Delete {
         version_id: request.version_id()?,
-        bypasses_governance: call.bypasses_governance(),
+        bypasses_governance: call.bypasses_governance(target),
         etag: request.header("if-match"),
         size: request.number_header("x-amz-if-match-size")?,
         modified_ms: time(request.header("x-amz-if-match-last-modified-time"))?,
@@ -41,6 +39,22 @@ pub(super) async fn object(call: &Call, Target { bucket, name }: &Target) -> Res
     Ok(Response::no_content()
         .with_optional(VERSION_ID, version_id)
         .with_optional("x-amz-delete-marker", is_marker.then_some("true")))
+}
+
+/// Refuses a `DeleteObjects` of a stranger before its body is read. Each of its keys is checked later.
+pub(super) fn check_any_allowed(call: &Call, bucket: Option<&Bucket>) -> Result<()> {
+    let name = &call.request.bucket;
+    let may_be_granted = |bucket: &Bucket| {
+        let policy = bucket.policy().ok().flatten();
+        let by_policy = |action| policy.is_some_and(|policy| policy.may_allow(call.key_id(), action));
+        by_policy(Action::DeleteObject)
+            || by_policy(Action::DeleteObjectVersion)
+            || bucket.access.effective(bucket.access.acl) == Acl::PublicReadWrite
+    };
+    if call.has_right(Right::Any, name) || bucket.is_some_and(may_be_granted) {
+        return Ok(());
+    }
+    Err(call.refusal(Action::DeleteObject, name))
 }
 
 pub(super) async fn many(call: &Call, list: &Element) -> Result<Response> {
@@ -54,7 +68,7 @@ pub(super) async fn many(call: &Call, list: &Element) -> Result<Response> {
     for (index, object) in list.all("Object").enumerate() {
         let delete = Delete {
             version_id: object.text_of("VersionId").filter(|id| !id.is_empty()),
-            bypasses_governance: call.bypasses_governance(),
+            bypasses_governance: false,
             etag: object.text_of("ETag"),
             size: object.parsed("Size")?,
             modified_ms: time(object.text_of("LastModifiedTime"))?,
@@ -75,12 +89,24 @@ pub(super) async fn many(call: &Call, list: &Element) -> Result<Response> {
 
 /// Returns the results of one key's deletes, with their indexes in the request.
 async fn delete_of_key(call: &Call, key: &str, indexed: Vec<(usize, Delete<'_>)>) -> Vec<(usize, Element)> {
-    let deletes: Vec<_> = indexed.iter().map(|(_, delete)| *delete).collect();
-    let results = match call.target(Right::Write, &call.request.bucket, key).await {
-        Ok(Target { bucket, name }) => call.store().delete_each(&bucket, &name, &deletes).await,
-        Err(error) => deletes.iter().map(|_| Err(error.clone())).collect(),
-    };
-    indexed.into_iter().zip(results).map(|((index, delete), result)| (index, describe(key, delete, result))).collect()
+    let mut described = Vec::new();
+    let mut allowed = Vec::new();
+    let mut found = None;
+    for (index, delete) in indexed {
+        match call.target(Action::DeleteObject.on_version(delete.version_id), &call.request.bucket, key).await {
+            Ok(target) => {
+                allowed.push((index, Delete { bypasses_governance: call.bypasses_governance(&target), ..delete }));
+                found = Some(target);
+            }
+            Err(error) => described.push((index, describe(key, delete, Err(error)))),
+        }
+    }
+    if let Some(Target { bucket, name, .. }) = found {
+        let deletes: Vec<_> = allowed.iter().map(|(_, delete)| *delete).collect();
+        let results = allowed.into_iter().zip(call.store().delete_each(&bucket, &name, &deletes).await);
+        described.extend(results.map(|((index, delete), result)| (index, describe(key, delete, result))));
+    }
+    described
 }
 
 fn describe(key: &str, delete: Delete<'_>, deleted: Result<Deleted>) -> Element {

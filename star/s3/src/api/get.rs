@@ -9,7 +9,7 @@ use star_client::{ByteRange, ClientError, ObjectReader};
 use star_core::{Clock, Time};
 use tracing::warn;
 
-use super::{Call, call::Target, headers, lifecycle};
+use super::{Call, call::Target, cors, headers, lifecycle};
 use crate::{
     error::{Code, Result, ensure},
     http::{
@@ -25,7 +25,11 @@ const SLOW_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) async fn object(call: &Call, target: &Target) -> Result<Response> {
     let request = &call.request;
-    let Target { bucket, name } = target;
+    let Target { bucket, name, .. } = target;
+    let is_anonymous = call.key_id().is_none();
+    // A link could otherwise turn any public object into a web page.
+    let has_overrides = || request.query.iter().any(|(name, _)| name.starts_with("response-"));
+    ensure!(!(is_anonymous && has_overrides()), InvalidRequest, "response- parameters need a signed request");
     let part = request.number_parameter("partNumber")?;
     let asked = request.header("range").and_then(parse_range);
     ensure!(part.and(asked).is_none(), InvalidRequest, "a request has a Range or a partNumber, not both");
@@ -36,13 +40,16 @@ pub(super) async fn object(call: &Call, target: &Target) -> Result<Response> {
     let Found { object, reader, .. } = loop {
         backoff.wait().await?;
         let read = (request.method == Method::GET).then(|| range.unwrap_or((..).into()));
-        let found = call.store().find(bucket, name, request.version_id()?, read).await?;
+        let found = call.open(target, request.version_id()?, read).await?;
         if std::mem::replace(&mut range, select_range(request, &found.object, part, asked)?) == range {
             break found;
         }
     };
     let mut response = headers::describe(headers::identify(bucket, &object), request, &object);
-    response = response.with_optional("vary", bucket.cors.as_ref().map(|_| "Origin"));
+    response = response.with_optional("vary", cors::configuration(&call.worker, Some(bucket)).map(|_| "Origin"));
+    if is_anonymous {
+        response = headers::isolate(response, &object);
+    }
     if !is_modified(request, "", &object.meta.etag, object.info.modified_ms)? {
         return Ok(Response { status: StatusCode::NOT_MODIFIED, ..response });
     }

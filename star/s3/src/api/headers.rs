@@ -2,11 +2,14 @@
 
 use hyper::header::HeaderName;
 
-use super::{lock, tagging};
+use super::{acl, lock, tagging};
 use crate::{
     body::checksum::Checksum,
     error::{Result, ensure},
-    http::{Request, Response, text::http_time},
+    http::{
+        Request, Response,
+        text::{encoded_word, http_time},
+    },
     store::{Bucket, Object},
 };
 
@@ -42,6 +45,7 @@ pub(super) fn new_object(request: &Request, bucket: &Bucket) -> Result<Object> {
     }
     object.meta.labels = lock::from_headers(request, bucket)?;
     object.meta.labels.tags = tagging::from_header(request)?;
+    object.meta.labels.acl = acl::from_header(request, bucket)?;
     object.check_size().map(|()| object)
 }
 
@@ -66,7 +70,8 @@ pub(super) fn describe(mut response: Response, request: &Request, Object { info,
     let mut missing = 0;
     for (name, value) in &info.attributes.metadata {
         match HeaderName::try_from([METADATA_PREFIX, name].concat()) {
-            Ok(header) => response.set(header, value),
+            Ok(header) if value.is_ascii() => response.set(header, value),
+            Ok(header) => response.set(header, encoded_word(value)),
             Err(_) => missing += 1,
         }
     }
@@ -75,6 +80,18 @@ pub(super) fn describe(mut response: Response, request: &Request, Object { info,
         .with("accept-ranges", "bytes")
         .with_optional("x-amz-missing-meta", count(missing))
         .with_optional("x-amz-tagging-count", count(meta.labels.tags.len()))
+}
+
+/// Gives a public object an origin of its own, so that its script cannot reach a console that a proxy serves under the same one.
+pub(super) fn isolate(response: Response, object: &Object) -> Response {
+    const SANDBOX: &str = "sandbox allow-scripts allow-forms allow-modals allow-popups allow-downloads";
+    // Browsers do not show these inside a sandbox. They use the last type of a list.
+    let is_media = |kind: &str| {
+        let is_stream = kind.starts_with("video/") || kind.starts_with("audio/");
+        kind == "application/pdf" || is_stream && !kind.contains([',', '+'])
+    };
+    let needs_sandbox = !object.info.attributes.content_type.as_deref().is_some_and(is_media);
+    response.with_optional("content-security-policy", needs_sandbox.then_some(SANDBOX))
 }
 
 pub(super) fn add_checksum(response: Response, checksum: Option<&Checksum>) -> Response {

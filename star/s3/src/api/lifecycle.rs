@@ -35,7 +35,7 @@ pub(super) async fn set(call: &Call, body: Element) -> Result<Response> {
 pub(super) fn add_header(
     response: Response,
     call: &Call,
-    Target { bucket, name }: &Target,
+    Target { bucket, name, .. }: &Target,
     object: &Object,
 ) -> Response {
     let day_ms = (call.settings().lifecycle_day.as_millis() as u64).max(1);

@@ -1,10 +1,11 @@
 //! Listings of objects, versions and uploads.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, sync::LazyLock};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use star_core::security::Rights;
 
-use super::{Call, acl::owner, call::Right};
+use super::{Call, acl::owner};
 use crate::{
     error::{Code, Result, ensure},
     http::{
@@ -12,10 +13,18 @@ use crate::{
         text::{encode_path, iso_time},
         xml::Element,
     },
+    policy::{Action, Right},
     store::{Bucket, Listed, Object, Query, VersionRow},
 };
 
 const ROWS_MAX: u64 = 1000;
+
+/// The rights of a listing that a policy or an ACL allows.
+static READ_ALL: LazyLock<Rights> = LazyLock::new(|| {
+    let mut rights = Rights::default();
+    rights.read.push(String::new());
+    rights
+});
 
 /// What all listings share.
 struct Page<'a> {
@@ -27,14 +36,18 @@ struct Page<'a> {
 }
 
 impl<'a> Page<'a> {
-    fn new(call: &'a Call, bucket: &'a Bucket, limit: &str, after: Option<&'a str>) -> Result<Self> {
+    fn new(call: &'a Call, bucket: &'a Bucket, action: Action, after: Option<&'a str>) -> Result<Self> {
         let request = &call.request;
         let [prefix, delimiter, encoding] =
             ["prefix", "delimiter", "encoding-type"].map(|name| request.parameter(name).unwrap_or_default());
         ensure!(["", "url"].contains(&encoding), InvalidArgument, "encoding-type must be url");
-        call.require(Right::List, &format!("{}/{prefix}", bucket.name))?;
+        let wanted = format!("{}/{prefix}", bucket.name);
+        let own = || call.rights().filter(|rights| Right::List.is_held(rights, &wanted));
+        let granted = call.is_granted(bucket, action, &bucket.name).then_some(&*READ_ALL);
+        let rights = granted.or_else(own).ok_or_else(|| call.refusal(action, &wanted))?;
+        let limit = if action == Action::ListBucketMultipartUploads { "max-uploads" } else { "max-keys" };
         let limit = request.number_parameter(limit)?.unwrap_or(ROWS_MAX).min(ROWS_MAX) as usize + 1;
-        let query = Query { bucket, rights: call.rights(), prefix, delimiter, after: after.unwrap_or_default(), limit };
+        let query = Query { bucket, rights, prefix, delimiter, after: after.unwrap_or_default(), limit };
         Ok(Self { query, is_encoded: !encoding.is_empty(), has_plain_prefix: false })
     }
 
@@ -77,7 +90,7 @@ pub(super) async fn objects(call: &Call, bucket: &Bucket) -> Result<Response> {
     let decode = |token| String::from_utf8(URL_SAFE_NO_PAD.decode(token).ok()?).ok();
     let invalid = || Code::InvalidArgument.because("the continuation token is not valid");
     let resumed = token.filter(|token| !token.is_empty()).map(|token| decode(token).ok_or_else(invalid)).transpose()?;
-    let mut page = Page::new(call, bucket, "max-keys", resumed.as_deref().or(start))?;
+    let mut page = Page::new(call, bucket, Action::ListBucket, resumed.as_deref().or(start))?;
     // Some SDKs decode the prefix of version 1, and boto3 does not. A prefix that decoding would not change suits both.
     page.has_plain_prefix = !is_v2
         && !page.query.prefix.contains(|found: char| "%+".contains(found) || found.is_control() && found != '\n');
@@ -106,7 +119,7 @@ pub(super) async fn objects(call: &Call, bucket: &Bucket) -> Result<Response> {
 }
 
 pub(super) async fn versions(call: &Call, bucket: &Bucket) -> Result<Response> {
-    let page = Page::new(call, bucket, "max-keys", call.request.parameter("key-marker"))?;
+    let page = Page::new(call, bucket, Action::ListBucketVersions, call.request.parameter("key-marker"))?;
     let after_id = call.request.parameter("version-id-marker").filter(|id| !id.is_empty());
     ensure!(
         after_id.is_none() || !page.query.after.is_empty(),
@@ -135,7 +148,7 @@ pub(super) async fn versions(call: &Call, bucket: &Bucket) -> Result<Response> {
 }
 
 pub(super) async fn uploads(call: &Call, bucket: &Bucket) -> Result<Response> {
-    let page = Page::new(call, bucket, "max-uploads", call.request.parameter("key-marker"))?;
+    let page = Page::new(call, bucket, Action::ListBucketMultipartUploads, call.request.parameter("key-marker"))?;
     let after_id = call.request.parameter("upload-id-marker").filter(|id| !id.is_empty());
     let rows = call.store().list_uploads(page.query, after_id).await?;
     let root = Element::new("ListMultipartUploadsResult")

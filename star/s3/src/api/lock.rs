@@ -122,7 +122,7 @@ async fn read<T>(call: &Call, target: &Target, part: impl Fn(Labels) -> Option<T
 
 async fn write(
     call: &Call,
-    Target { bucket, name }: &Target,
+    Target { bucket, name, .. }: &Target,
     change: impl Fn(&mut Labels) -> Result<()>,
 ) -> Result<Response> {
     check_enabled(bucket)?;
@@ -141,7 +141,7 @@ pub(super) async fn set_retention(call: &Call, target: &Target, source: &mut Sou
     let new = parse_retention(body.text_of("Mode"), body.text_of("RetainUntilDate"), Code::MalformedXML)?;
     let change = |labels: &mut Labels| {
         let old = std::mem::replace(&mut labels.retention, new);
-        old.map_or(Ok(()), |old| old.check_change(new, call.bypasses_governance(), Clock.unix_ms()))
+        old.map_or(Ok(()), |old| old.check_change(new, call.bypasses_governance(target), Clock.unix_ms()))
     };
     write(call, target, change).await
 }
@@ -156,7 +156,7 @@ pub(super) async fn set_legal_hold(call: &Call, target: &Target, source: &mut So
     let change = |labels: &mut Labels| {
         // Otherwise every key that may delete could lift the hold first.
         let is_lifted = labels.legal_hold.replace(is_on) == Some(true) && !is_on;
-        ensure!(!is_lifted || call.rights().admin, AccessDenied, "only an admin key may lift a legal hold");
+        ensure!(!is_lifted || call.is_admin(), AccessDenied, "only an admin key may lift a legal hold");
         Ok(())
     };
     write(call, target, change).await

@@ -1,5 +1,6 @@
-//! S3's operations. [`respond`] authenticates a request, `routes` authorizes it, and one module for each subject carries it out.
+//! S3's operations. [`respond`] authenticates a request, `routes` and `access` authorize it, and one module for each subject carries it out.
 
+mod access;
 mod acl;
 mod attributes;
 mod buckets;
@@ -15,24 +16,28 @@ mod lifecycle;
 mod list;
 mod lock;
 mod multipart;
+mod policy;
 mod post;
+mod public_access;
 mod put;
+mod quota;
 mod routes;
+mod sts;
 mod tagging;
 mod unsupported;
 
 use std::rc::Rc;
 
 use futures_util::{StreamExt, TryStreamExt};
-use hyper::{Method, body::Incoming};
+use hyper::Method;
 use star_core::{Clock, session::random_number};
 use tracing::{debug, warn};
 
 use self::call::Call;
 pub(crate) use self::routes::SUBRESOURCES;
 use crate::{
-    auth,
-    body::Source,
+    auth::{self, Identity},
+    body::{RequestBody, Source},
     error::{Code, Result},
     http::{Request, Response},
     server::{Worker, metrics},
@@ -42,7 +47,12 @@ use crate::{
 const LISTED_ENTRIES_MAX: u64 = 1000;
 const LISTED_ENTRY_BYTES: u64 = 8 << 10;
 
-pub(crate) async fn respond(worker: Rc<Worker>, request: hyper::Request<Incoming>) -> Response {
+/// Responds to a request. With a `caller`, it needs no signature.
+pub(crate) async fn respond(
+    worker: Rc<Worker>,
+    request: hyper::Request<RequestBody>,
+    caller: Option<Identity>,
+) -> Response {
     let (head, incoming) = request.into_parts();
     let settings = &worker.shared.settings;
     let mut source = Source::new(incoming, &head.headers, settings.idle_timeout);
@@ -53,19 +63,25 @@ pub(crate) async fn respond(worker: Rc<Worker>, request: hyper::Request<Incoming
     let start = Clock.now();
     let mut operation = metrics::OTHER;
     let mut code = None;
+    let mut is_for_sts = false;
     let handle = async {
-        let request = Request::new(head, &settings.domains)?;
+        let mut request = Request::new(head, &settings.domains)?;
+        request.is_secure |= settings.tls.is_some() || caller.is_some();
         if request.method == Method::OPTIONS {
-            return Box::pin(cors::preflight(&worker.store, &request)).await;
+            return Box::pin(cors::preflight(&worker, &request)).await;
         }
-        if let Some(probe) = health::Probe::of(&request) {
+        if let Some(probe) = health::Probe::of(&request).filter(|_| caller.is_none()) {
             return Box::pin(probe.respond(&worker.store, &worker.shared.keys)).await;
         }
         operation = metrics::operation(&request);
         if request.header("origin").is_some() {
-            cors_headers = Box::pin(cors::headers(&worker.store, &request)).await;
+            cors_headers = Box::pin(cors::headers(&worker, &request)).await;
         }
-        authenticate_and_route(&worker, request, &mut source).await
+        is_for_sts = request.is_for_sts();
+        if is_for_sts {
+            return Box::pin(sts::respond(&worker, request, &mut source)).await;
+        }
+        authenticate_and_route(&worker, request, caller, &mut source).await
     };
     // The query is never logged, because it may contain a signature.
     let mut response = handle.await.unwrap_or_else(|error| {
@@ -73,7 +89,7 @@ pub(crate) async fn respond(worker: Rc<Worker>, request: hyper::Request<Incoming
             warn!(id, %method, path = uri.path(), %error, "a request failed");
         }
         code = Some(error.code);
-        Response::error(&error, &id)
+        if is_for_sts { sts::error(&error, &id) } else { Response::error(&error, &id) }
     });
     worker.record(|metrics| {
         let totals = metrics.operations.entry(operation).or_default();
@@ -94,7 +110,12 @@ pub(crate) async fn respond(worker: Rc<Worker>, request: hyper::Request<Incoming
     response.with("x-amz-request-id", id).with_optional("connection", (!source.finish()).then_some("close"))
 }
 
-async fn authenticate_and_route(worker: &Rc<Worker>, mut request: Request, source: &mut Source) -> Result<Response> {
+async fn authenticate_and_route(
+    worker: &Rc<Worker>,
+    mut request: Request,
+    caller: Option<Identity>,
+    source: &mut Source,
+) -> Result<Response> {
     if request.method == Method::POST
         && !request.bucket.is_empty()
         && request.key.is_empty()
@@ -102,8 +123,10 @@ async fn authenticate_and_route(worker: &Rc<Worker>, mut request: Request, sourc
     {
         return Box::pin(post::upload(worker, request, source)).await;
     }
-    let identity =
-        worker.shared.keys.with_current(|keys| auth::authenticate(&mut request, keys, Clock.unix_ms())).await?;
+    let identity = match caller {
+        Some(identity) => identity,
+        None => worker.shared.keys.with_current(|keys| auth::authenticate(&mut request, keys, Clock.unix_ms())).await?,
+    };
     let memory = match listed_entries(&request) {
         Some(entries) => Some(Box::pin(worker.shared.buffers.reserve(entries * LISTED_ENTRY_BYTES)).await?),
         None => None,

@@ -17,7 +17,8 @@ pub(super) fn upload_id(call: &Call) -> &str {
     call.request.parameter("uploadId").unwrap_or_default()
 }
 
-pub(super) async fn create(call: &Call, Target { bucket, name }: &Target) -> Result<Response> {
+pub(super) async fn create(call: &Call, target: &Target) -> Result<Response> {
+    let Target { bucket, name, .. } = target;
     let algorithm = call.request.header("x-amz-checksum-algorithm").map(Algorithm::parse).transpose()?;
     let checksum = match (algorithm, call.request.header("x-amz-checksum-type")) {
         (None, None) => None,
@@ -30,7 +31,10 @@ pub(super) async fn create(call: &Call, Target { bucket, name }: &Target) -> Res
         }
         _ => return Err(Code::InvalidRequest.because("the checksum's type does not suit its algorithm")),
     };
-    let id = call.store().create_upload(name, headers::new_object(&call.request, bucket)?, checksum).await?;
+    let object = headers::new_object(&call.request, bucket)?;
+    call.authorize_labels(target, &object.meta.labels)?;
+    call.store().reserve_object(bucket, name, 0).await?;
+    let id = call.store().create_upload(name, object, checksum).await?;
     let result = Element::new("InitiateMultipartUploadResult").field("Bucket", name.bucket()).field("Key", name.key());
     Ok(Response::xml(&result.field("UploadId", id))
         .with_optional("x-amz-checksum-algorithm", algorithm.map(Algorithm::name))
@@ -56,7 +60,7 @@ pub(super) async fn abort(call: &Call, target: &Target) -> Result<Response> {
     call.store().abort_upload(&target.name, upload_id(call)).await.map(|()| Response::no_content())
 }
 
-pub(super) async fn list_parts(call: &Call, Target { bucket, name }: &Target) -> Result<Response> {
+pub(super) async fn list_parts(call: &Call, Target { bucket, name, .. }: &Target) -> Result<Response> {
     let after = call.request.number_parameter("part-number-marker")?.unwrap_or(0);
     let limit = call.request.number_parameter("max-parts")?.unwrap_or(PARTS_PER_PAGE).min(PARTS_PER_PAGE) as usize;
     let upload = call.store().unfinished_upload(name, upload_id(call)).await?;

@@ -6,9 +6,7 @@ use hyper::StatusCode;
 use star_core::Clock;
 
 use super::{
-    Call,
-    call::Right,
-    headers,
+    Call, headers,
     put::{self, BODY_BYTES_MAX, Sink},
     tagging, unsupported,
 };
@@ -25,6 +23,7 @@ use crate::{
         text::{encode, encode_path},
         xml::Element,
     },
+    policy::Action,
     server::Worker,
     store::{Name, Object},
 };
@@ -49,9 +48,13 @@ pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &m
     let (identity, sizes) =
         worker.shared.keys.with_current(|keys| post_policy::verify(&fields, keys, Clock.unix_ms())).await?;
 
-    let location = format!("{}/{}", worker.url(&request).trim_end_matches('/'), encode_path(&key));
-    // Only the fields are signed.
+    let location = format!("{}/{}", request.url().trim_end_matches('/'), encode_path(&key));
+    // Only the fields are signed. A bucket's policy may compare these two headers.
+    let kept = ["referer", "user-agent"].map(|name| Some((name, request.headers.remove(name)?)));
     request.headers.clear();
+    for (name, value) in kept.into_iter().flatten() {
+        request.headers.insert(name, value);
+    }
     for (name, value) in &fields {
         if name == "acl" {
             request.set_header("x-amz-acl", value)?;
@@ -62,12 +65,13 @@ pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &m
     }
     unsupported::check(&request)?;
     let call = Call::new(worker, request, identity);
-    let target = call.target(Right::Write, &call.request.bucket, &key).await?;
+    let target = call.target(Action::PutObject, &call.request.bucket, &key).await?;
     let mut object = headers::new_object(&call.request, &target.bucket)?;
     if let Some(document) = fields.get("tagging") {
         object.meta.labels.tags = tagging::from_xml(&Element::parse(document.as_bytes())?, tagging::ON_OBJECT_MAX)?;
         object.check_size()?;
     }
+    call.authorize_labels(&target, &object.meta.labels)?;
 
     let digests = Digests::of_request(&call.request, !call.settings().fast_etags, None)?;
     // The length includes the fields.
@@ -89,7 +93,8 @@ pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &m
         form.push(&source.next().await?.ok_or_else(|| malformed("it ends inside its file"))?);
     }
     let staged = sink.finish(&[], &mut object).await?;
-    call.store().put(&target.name, &staged, &mut object, Preconditions::default()).await?;
+    let conditions = Preconditions { is_add_only: target.is_add_only, ..Preconditions::default() };
+    call.store().put(&target.name, &staged, &mut object, conditions).await?;
     Ok(success(&fields, &target.name, &object, &location))
 }
 

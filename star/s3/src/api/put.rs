@@ -6,7 +6,7 @@ use super::{Call, call::Target, headers, lifecycle};
 use crate::{
     body::{Digests, Payload, Source, checksum::Algorithm},
     error::{Result, ensure},
-    http::{Response, conditions::Preconditions},
+    http::Response,
     store::{Name, Object},
 };
 
@@ -76,8 +76,14 @@ pub(super) async fn receive(
 pub(super) async fn object(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
     ensure!(call.request.version_id()?.is_none(), InvalidArgument, "a write cannot name a version");
     let mut object = headers::new_object(&call.request, &target.bucket)?;
+    call.authorize_labels(target, &object.meta.labels)?;
+    if target.bucket.quota.is_some() {
+        // A write beyond the quota fails before its body is sent.
+        let length = Payload::new(&call.request, &call.identity, source)?.length;
+        call.store().reserve_object(&target.bucket, &target.name, length.unwrap_or(0)).await?;
+    }
     let staged = receive(call, &target.name, source, None, &mut object).await?;
-    call.store().put(&target.name, &staged, &mut object, Preconditions::of(&call.request)).await?;
+    call.store().put(&target.name, &staged, &mut object, target.preconditions(&call.request)).await?;
     Ok(lifecycle::add_header(written(&object), call, target, &object))
 }
 

@@ -1,22 +1,23 @@
-//! Finds a request's operation, and checks the right that it needs.
+//! Finds a request's operation, and checks the action that it needs.
 
 use std::rc::Rc;
 
 use futures_util::{FutureExt, future::LocalBoxFuture};
 
 use super::{
-    Call, acl, attributes, buckets, call::Right, complete, copy, cors, delete, get, lifecycle, list, lock, multipart,
-    put, tagging, unsupported,
+    Call, acl, attributes, buckets, complete, copy, cors, delete, get, lifecycle, list, lock, multipart, policy,
+    public_access, put, quota, tagging, unsupported,
 };
 use crate::{
     body::Source,
     error::{Code, Result, S3Error, ensure},
     http::Response,
-    store::check_bucket_name,
+    policy::{Action, Right},
+    store::Bucket,
 };
 
 /// The query parameters that select an operation.
-pub(crate) const SUBRESOURCES: [&str; 16] = [
+pub(crate) const SUBRESOURCES: [&str; 21] = [
     "acl",
     "attributes",
     "cors",
@@ -26,16 +27,22 @@ pub(crate) const SUBRESOURCES: [&str; 16] = [
     "lifecycle",
     "location",
     "object-lock",
+    "ownershipControls",
     "policy",
+    "policyStatus",
+    "publicAccessBlock",
+    "quota",
     "retention",
     "tagging",
     "uploadId",
     "uploads",
+    "usage",
     "versioning",
     "versions",
 ];
 
-type Operation<'a> = LocalBoxFuture<'a, Result<Response>>;
+/// A method, and a subresource or the empty text.
+type Operation<'a> = (&'a str, &'a str);
 
 pub(super) async fn route(call: &Rc<Call>, source: &mut Source) -> Result<Response> {
     let request = &call.request;
@@ -45,36 +52,72 @@ pub(super) async fn route(call: &Rc<Call>, source: &mut Source) -> Result<Respon
     ensure!(named.next().is_none(), InvalidArgument, "the query names more than one operation");
     match (request.bucket.as_str(), request.key.as_str()) {
         ("", _) if operation == ("GET", "") => buckets::list(call).boxed_local().await,
-        ("", _) => Err(not_allowed(operation)),
+        ("", _) => Err(not_allowed(call, operation)),
         (_, "") => on_bucket(call, operation, source).boxed_local().await,
         _ => on_object(call, operation, source).await,
     }
 }
 
-fn not_allowed((method, subresource): (&str, &str)) -> S3Error {
+fn not_allowed(call: &Call, (method, subresource): Operation<'_>) -> S3Error {
+    if call.key_id().is_none() {
+        return Code::AccessDenied.because("the request is not signed, and this operation is not public");
+    }
     Code::MethodNotAllowed.because(format!("this resource has no operation {method} {subresource}").trim_end())
 }
 
-async fn on_bucket(call: &Call, operation: (&str, &str), source: &mut Source) -> Result<Response> {
+fn bucket_action(operation: Operation<'_>) -> Option<Action> {
+    Some(match operation {
+        ("GET" | "HEAD", "") => Action::ListBucket,
+        ("DELETE", "") => Action::DeleteBucket,
+        ("GET", "acl") => Action::GetBucketAcl,
+        ("PUT", "acl") => Action::PutBucketAcl,
+        ("GET", "cors") => Action::GetBucketCORS,
+        ("PUT" | "DELETE", "cors") => Action::PutBucketCORS,
+        ("GET", "encryption") => Action::GetEncryptionConfiguration,
+        ("PUT" | "DELETE", "encryption") => Action::PutEncryptionConfiguration,
+        ("GET", "lifecycle") => Action::GetLifecycleConfiguration,
+        ("PUT" | "DELETE", "lifecycle") => Action::PutLifecycleConfiguration,
+        ("GET", "location") => Action::GetBucketLocation,
+        ("GET", "object-lock") => Action::GetBucketObjectLockConfiguration,
+        ("PUT", "object-lock") => Action::PutBucketObjectLockConfiguration,
+        ("GET", "ownershipControls") => Action::GetBucketOwnershipControls,
+        ("PUT" | "DELETE", "ownershipControls") => Action::PutBucketOwnershipControls,
+        ("GET", "policy") => Action::GetBucketPolicy,
+        ("PUT", "policy") => Action::PutBucketPolicy,
+        ("DELETE", "policy") => Action::DeleteBucketPolicy,
+        ("GET", "policyStatus") => Action::GetBucketPolicyStatus,
+        ("GET", "publicAccessBlock") => Action::GetBucketPublicAccessBlock,
+        ("PUT" | "DELETE", "publicAccessBlock") => Action::PutBucketPublicAccessBlock,
+        ("GET", "quota" | "usage") => Action::GetBucketQuota,
+        ("PUT" | "DELETE", "quota") => Action::PutBucketQuota,
+        ("GET", "tagging") => Action::GetBucketTagging,
+        ("PUT" | "DELETE", "tagging") => Action::PutBucketTagging,
+        ("GET", "uploads") => Action::ListBucketMultipartUploads,
+        ("GET", "versioning") => Action::GetBucketVersioning,
+        ("PUT", "versioning") => Action::PutBucketVersioning,
+        ("GET", "versions") => Action::ListBucketVersions,
+        _ => return None,
+    })
+}
+
+async fn on_bucket(call: &Call, operation: Operation<'_>, source: &mut Source) -> Result<Response> {
     let name = &call.request.bucket;
-    check_bucket_name(name)?;
-    let right = match operation {
-        // These check each key, or reveal no key.
-        ("GET" | "HEAD" | "PUT", "")
-        | ("POST", "delete")
-        | ("GET", "location" | "object-lock" | "uploads" | "versioning" | "versions") => Right::List,
-        ("GET", _) => Right::Read,
-        _ => Right::Write,
-    };
-    call.require(right, &format!("{name}/"))?;
-    if operation == ("PUT", "") {
-        return buckets::create(call, source).await;
+    let found = call.store().find_bucket(name).await?;
+    match operation {
+        ("PUT", "") => return buckets::create(call, found.as_deref(), source).await,
+        ("POST", "delete") => delete::check_any_allowed(call, found.as_deref())?,
+        // Tools check that a bucket exists before they write into it.
+        ("HEAD", "") => call.authorize_by(Right::Any, found.as_deref(), Action::ListBucket, name)?,
+        _ => {
+            let action = bucket_action(operation).ok_or_else(|| not_allowed(call, operation))?;
+            call.authorize(found.as_deref(), action, name)?;
+        }
     }
-    let bucket = &call.store().bucket(name).await?;
+    let bucket = &*found.ok_or_else(|| Bucket::missing(name))?;
     let deleted = |()| Response::no_content();
     match operation {
         ("HEAD", "") => Ok(buckets::head(call, bucket)),
-        ("DELETE", "") => call.store().delete_bucket(name).await.map(deleted),
+        ("DELETE", "") => buckets::delete(call, bucket).await,
         ("GET", "") => list::objects(call, bucket).await,
         ("GET", "versions") => list::versions(call, bucket).await,
         ("GET", "uploads") => list::uploads(call, bucket).await,
@@ -93,27 +136,59 @@ async fn on_bucket(call: &Call, operation: (&str, &str), source: &mut Source) ->
         ("DELETE", "lifecycle") => call.configure(|bucket| bucket.lifecycle = None).await.map(deleted),
         ("GET", "object-lock") => lock::configuration(bucket),
         ("PUT", "object-lock") => lock::configure(call, &call.read_xml(source).await?).await,
-        ("GET", "acl") => Ok(acl::get()),
-        ("PUT", "acl") => acl::set(&call.read_xml(source).await?),
-        ("GET", "policy") => Err(Code::NoSuchBucketPolicy.because("Star has no bucket policies")),
-        ("PUT", "policy") => Err(S3Error::unsupported("bucket policies. Give a key its rights with `star keys add`")),
+        ("GET", "acl") => Ok(acl::describe(bucket, bucket.access.acl)),
+        ("PUT", "acl") => acl::set_on_bucket(call, bucket, source).await,
+        ("GET", "policy") => policy::get(bucket),
+        ("PUT", "policy") => policy::set(call, source).await,
+        ("DELETE", "policy") => policy::delete(call).await.map(deleted),
+        ("GET", "policyStatus") => policy::status(bucket),
+        ("GET", "publicAccessBlock") => public_access::block(bucket),
+        ("PUT", "publicAccessBlock") => public_access::set_block(call, Some(source)).await,
+        ("DELETE", "publicAccessBlock") => public_access::set_block(call, None).await,
+        ("GET", "ownershipControls") => public_access::ownership(bucket),
+        ("PUT", "ownershipControls") => public_access::set_ownership(call, &call.read_xml(source).await?).await,
+        ("DELETE", "ownershipControls") => call.configure(|bucket| bucket.access.ownership = None).await.map(deleted),
+        ("GET", "quota") => quota::get(call, bucket).await,
+        ("PUT", "quota") => quota::set(call, &call.read_xml(source).await?).await,
+        ("DELETE", "quota") => call.store().set_quota(name, None).await.map(|_| Response::no_content()),
+        ("GET", "usage") => quota::measure(call, bucket).await,
         ("GET", "encryption") => {
             Err(Code::ServerSideEncryptionConfigurationNotFoundError.because("Star does not encrypt stored data"))
         }
         ("PUT", "encryption") => Err(S3Error::unsupported("server-side encryption")),
-        ("DELETE", "policy" | "encryption") => Ok(Response::no_content()),
-        _ => Err(not_allowed(operation)),
+        ("DELETE", "encryption") => Ok(Response::no_content()),
+        _ => Err(not_allowed(call, operation)),
     }
 }
 
-async fn on_object(call: &Rc<Call>, operation: (&str, &str), source: &mut Source) -> Result<Response> {
+fn object_action(operation: Operation<'_>) -> Option<Action> {
+    Some(match operation {
+        ("GET" | "HEAD", "") | ("GET", "attributes") => Action::GetObject,
+        ("PUT", "") | ("POST", "uploads") | ("PUT" | "POST", "uploadId") => Action::PutObject,
+        ("DELETE", "") => Action::DeleteObject,
+        ("GET", "acl") => Action::GetObjectAcl,
+        ("PUT", "acl") => Action::PutObjectAcl,
+        ("GET", "legal-hold") => Action::GetObjectLegalHold,
+        ("PUT", "legal-hold") => Action::PutObjectLegalHold,
+        ("GET", "retention") => Action::GetObjectRetention,
+        ("PUT", "retention") => Action::PutObjectRetention,
+        ("GET", "tagging") => Action::GetObjectTagging,
+        ("PUT", "tagging") => Action::PutObjectTagging,
+        ("DELETE", "tagging") => Action::DeleteObjectTagging,
+        ("GET", "uploadId") => Action::ListMultipartUploadParts,
+        ("DELETE", "uploadId") => Action::AbortMultipartUpload,
+        _ => return None,
+    })
+}
+
+async fn on_object(call: &Rc<Call>, operation: Operation<'_>, source: &mut Source) -> Result<Response> {
     let request = &call.request;
-    let right = if matches!(operation.0, "GET" | "HEAD") { Right::Read } else { Right::Write };
-    let target = &call.target(right, &request.bucket, &request.key).await?;
+    let action = object_action(operation).ok_or_else(|| not_allowed(call, operation))?;
+    let target = &call.target(action.on_version(request.parameter("versionId")), &request.bucket, &request.key).await?;
     let is_copy = request.header(copy::SOURCE).is_some();
-    let is_part = operation == ("PUT", "uploadId") || right == Right::Read;
+    let is_part = operation == ("PUT", "uploadId") || request.method.is_safe();
     ensure!(is_part || request.parameter("partNumber").is_none(), InvalidArgument, "partNumber needs an uploadId");
-    let operation: Operation<'_> = match operation {
+    let work: LocalBoxFuture<'_, Result<Response>> = match operation {
         ("GET" | "HEAD", "") => get::object(call, target).boxed_local(),
         ("PUT", "") if is_copy => copy::object(call, target).boxed_local(),
         ("PUT", "") => put::object(call, target, source).boxed_local(),
@@ -132,9 +207,9 @@ async fn on_object(call: &Rc<Call>, operation: (&str, &str), source: &mut Source
         ("PUT", "retention") => lock::set_retention(call, target, source).boxed_local(),
         ("GET", "legal-hold") => lock::legal_hold(call, target).boxed_local(),
         ("PUT", "legal-hold") => lock::set_legal_hold(call, target, source).boxed_local(),
-        ("GET", "acl") => async { call.find(target).await.map(|_| acl::get()) }.boxed_local(),
-        ("PUT", "acl") => async { call.find(target).await.and(acl::set(&call.read_xml(source).await?)) }.boxed_local(),
-        _ => return Err(not_allowed(operation)),
+        ("GET", "acl") => acl::of_object(call, target).boxed_local(),
+        ("PUT", "acl") => acl::set_on_object(call, target, source).boxed_local(),
+        _ => return Err(not_allowed(call, operation)),
     };
-    operation.await
+    work.await
 }

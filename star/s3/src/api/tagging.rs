@@ -60,7 +60,7 @@ pub(super) async fn of_object(call: &Call, target: &Target) -> Result<Response> 
 /// Replaces the tags by those in a body, or by none.
 pub(super) async fn set_on_object(
     call: &Call,
-    Target { bucket, name }: &Target,
+    Target { bucket, name, .. }: &Target,
     body: Option<&mut Source>,
 ) -> Result<Response> {
     let (tags, response) = match body {

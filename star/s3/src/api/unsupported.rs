@@ -50,15 +50,12 @@ pub(super) fn check(request: &Request) -> Result<()> {
     }
     for (name, rest) in request.header_names().filter_map(|name| Some((name, name.strip_prefix("x-amz-")?))) {
         let feature = match (rest, request.header(name).unwrap_or_default()) {
-            (_, "")
-            | ("acl", "private" | "bucket-owner-full-control" | "bucket-owner-read")
-            | ("storage-class", "STANDARD" | "REDUCED_REDUNDANCY") => continue,
-            ("acl", _) => "ACLs other than private. Share objects with presigned URLs",
+            (_, "") | ("storage-class", "STANDARD" | "REDUCED_REDUNDANCY") => continue,
             ("storage-class", _) => "storage classes other than STANDARD",
             ("website-redirect-location", _) => "website hosting",
             ("write-offset-bytes", _) => "appending to objects",
             ("mfa", _) => "MFA delete",
-            _ if rest.starts_with("grant-") => "ACL grants. Give a key its rights with `star keys add`",
+            _ if rest.starts_with("grant-") => "ACL grants. Use a bucket policy, or `star keys add`",
             _ if rest.trim_start_matches("copy-source-").starts_with("server-side-encryption") => {
                 "server-side encryption"
             }

@@ -9,6 +9,7 @@ use star_core::{
     security::{Rights, Secret},
 };
 
+use super::session::{self, Session};
 use crate::error::{Code, Result, ensure};
 
 /// A key with its rights, which apply to names of the form `bucket/key`.
@@ -18,6 +19,8 @@ pub struct AccessKey {
     pub(crate) id: String,
     pub(super) secret: Secret,
     pub(crate) rights: Rights,
+    /// Set for a temporary key, which has the id of its issuer here.
+    pub(crate) session: Option<Session>,
     derived: Mutex<Option<DerivedKey>>,
 }
 
@@ -31,7 +34,7 @@ struct DerivedKey {
 impl AccessKey {
     /// Creates a key.
     pub fn new(id: String, secret: Secret, rights: Rights) -> Self {
-        Self { id, secret, rights, derived: Mutex::default() }
+        Self { id, secret, rights, session: None, derived: Mutex::default() }
     }
 
     /// Returns the signing key for `date/region/s3/aws4_request`.
@@ -123,6 +126,16 @@ impl Keys {
     pub(crate) fn check_usable(&self) -> Result<()> {
         let state = self.0.read();
         if state.of_cluster.is_empty() { Ok(()) } else { state.check_current() }
+    }
+
+    /// Returns the key that signs with this id: a temporary one, or else one of [`Self::find`]. The latter ignores the token.
+    pub(super) fn signer(&self, id: &str, token: Option<&str>, now_ms: u64) -> Result<Arc<AccessKey>> {
+        match (self.find(id), token) {
+            (Err(_), Some(token)) if id.starts_with(session::ID_PREFIX) => {
+                session::open(self, id, token, now_ms).map(Arc::new)
+            }
+            (found, _) => found,
+        }
     }
 
     pub(crate) fn find(&self, id: &str) -> Result<Arc<AccessKey>> {

@@ -2,6 +2,7 @@
 
 mod keys;
 pub(crate) mod post_policy;
+mod session;
 mod v2;
 pub(crate) mod v4;
 
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use subtle::ConstantTimeEq;
 
 pub use self::keys::{AccessKey, Keys};
+pub(crate) use self::session::TemporaryKey;
 use crate::{
     body::checksum::{Algorithm, Hasher},
     error::{Code, Result, ensure},
@@ -21,13 +23,15 @@ use crate::{
 
 /// How far a request's time may be from the gateway's.
 const SKEW_MS_MAX: u64 = 15 * 60_000;
-/// How long a presigned URL may be valid.
+/// How long a URL of version 4 may be valid.
 const URL_LIFETIME_MS_MAX: u64 = 7 * DAY_MS;
+const TOKEN_HEADER: &str = "x-amz-security-token";
 
 /// Who has signed a request.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Identity {
-    pub(crate) key: Arc<AccessKey>,
+    /// `None` if it is not signed.
+    pub(crate) key: Option<Arc<AccessKey>>,
     /// Verifies the signatures of the body's chunks, in version 4.
     pub(crate) chain: Option<v4::Chain>,
 }
@@ -44,11 +48,14 @@ pub(crate) fn authenticate(request: &mut Request, keys: &Keys, now_ms: u64) -> R
         }
         // Version 2 signs these parameters as headers.
         (None, [false, true]) => move_parameters(request).and_then(|()| v2::verify_url(request, keys, now_ms)),
-        (None, [false, false]) => {
-            Err(Code::AccessDenied.because("the request is not signed, and Star has no anonymous access"))
-        }
+        (None, [false, false]) => Ok(Identity::default()),
         _ => Err(Code::InvalidArgument.because("the request has more than one signature")),
     }
+}
+
+/// Returns the session token of a temporary key.
+fn token(request: &Request) -> Option<&str> {
+    request.header(TOKEN_HEADER).or_else(|| request.parameter("X-Amz-Security-Token"))
 }
 
 fn move_parameters(request: &mut Request) -> Result<()> {

@@ -10,7 +10,7 @@ use ring::hmac;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Identity, Keys, check_signature, v2, v4};
+use super::{Identity, Keys, TOKEN_HEADER, check_signature, v2, v4};
 use crate::{
     error::{Code, Result, S3Error, ensure},
     http::text::{hex, parse_iso_time},
@@ -29,14 +29,13 @@ fn invalid(why: impl std::fmt::Display) -> S3Error {
     Code::InvalidPolicyDocument.because(format!("the form's policy is not valid: {why}"))
 }
 
-/// Verifies a form's signature and policy. Returns its signer, and the sizes that its file may have.
+/// Verifies a form's signature and policy. Returns its signer, and the sizes that its file may have. Without a policy, it is anonymous.
 pub(crate) fn verify(fields: &Fields, keys: &Keys, now_ms: u64) -> Result<(Identity, RangeInclusive<u64>)> {
     let field = |name: &str| {
         fields.get(name).ok_or_else(|| Code::InvalidArgument.because(format!("the form lacks the field {name}")))
     };
-    let policy = fields
-        .get("policy")
-        .ok_or_else(|| Code::AccessDenied.because("the form has no policy, and Star has no anonymous access"))?;
+    let Some(policy) = fields.get("policy") else { return Ok((Identity::default(), 0..=u64::MAX)) };
+    let signer = |id: &str| keys.signer(id, fields.get(TOKEN_HEADER).map(String::as_str), now_ms);
     let key = if let Some(credential) = fields.get("x-amz-credential") {
         ensure!(
             field("x-amz-algorithm")? == v4::ALGORITHM,
@@ -44,16 +43,17 @@ pub(crate) fn verify(fields: &Fields, keys: &Keys, now_ms: u64) -> Result<(Ident
             "x-amz-algorithm must be {}",
             v4::ALGORITHM
         );
-        let (key, scope) = v4::parse_credential(credential, field("x-amz-date")?, keys)?;
+        let (id, scope) = v4::parse_credential(credential, field("x-amz-date")?, false)?;
+        let key = signer(id)?;
         check_signature(&hex(hmac::sign(&key.signing_key(scope), policy.as_bytes())), field("x-amz-signature")?)?;
         key
     } else {
-        let key = keys.find(field("awsaccesskeyid")?)?;
+        let key = signer(field("awsaccesskeyid")?)?;
         check_signature(&v2::sign(&key, policy), field("signature")?)?;
         key
     };
     let document = STANDARD.decode(policy.replace(['\r', '\n'], "")).map_err(invalid)?;
-    Ok((Identity { key, chain: None }, check(&document, fields, now_ms)?))
+    Ok((Identity { key: Some(key), chain: None }, check(&document, fields, now_ms)?))
 }
 
 /// Checks that the fields meet all conditions, and that each field has one.

@@ -3,7 +3,7 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use ring::hmac;
 
-use super::{AccessKey, Identity, Keys, SKEW_MS_MAX, URL_LIFETIME_MS_MAX, check_signature, check_skew};
+use super::{AccessKey, Identity, Keys, check_signature, check_skew, token};
 use crate::{
     api::SUBRESOURCES,
     error::{Code, Result, ensure},
@@ -22,7 +22,7 @@ pub(super) fn verify_header(request: &Request, keys: &Keys, now_ms: u64) -> Resu
     let date = request.header("date");
     let own_date = request.header("x-amz-date");
     check_skew(own_date.or(date).and_then(parse_http_time), now_ms)?;
-    verify(request, keys, (id, signature), date.filter(|_| own_date.is_none()).unwrap_or_default())
+    verify(request, keys, (id, signature), date.filter(|_| own_date.is_none()).unwrap_or_default(), now_ms)
 }
 
 pub(super) fn verify_url(request: &Request, keys: &Keys, now_ms: u64) -> Result<Identity> {
@@ -30,16 +30,11 @@ pub(super) fn verify_url(request: &Request, keys: &Keys, now_ms: u64) -> Result<
         ["AWSAccessKeyId", "Signature", "Expires"].map(|name| request.parameter(name).unwrap_or_default());
     let expires_ms = expires.parse::<u64>().unwrap_or(0).saturating_mul(1000);
     ensure!(now_ms < expires_ms, AccessDenied, "the URL has expired");
-    ensure!(
-        expires_ms - now_ms <= URL_LIFETIME_MS_MAX + SKEW_MS_MAX,
-        AccessDenied,
-        "a URL may be valid for at most 7 days"
-    );
-    verify(request, keys, (id, signature), expires)
+    verify(request, keys, (id, signature), expires, now_ms)
 }
 
-fn verify(request: &Request, keys: &Keys, (id, signature): (&str, &str), date: &str) -> Result<Identity> {
-    let key = keys.find(id)?;
+fn verify(request: &Request, keys: &Keys, (id, signature): (&str, &str), date: &str, now_ms: u64) -> Result<Identity> {
+    let key = keys.signer(id, token(request), now_ms)?;
     let mut text =
         format!("{}\n{}\n{}\n{date}\n", request.method, request.joined("content-md5"), request.joined("content-type"));
     let mut names: Vec<_> = request.header_names().filter(|name| name.starts_with("x-amz-")).collect();
@@ -69,5 +64,5 @@ fn verify(request: &Request, keys: &Keys, (id, signature): (&str, &str), date: &
     // botocore signs a bucket's path with a slash, and sends it without.
     let lacks_slash = request.key.is_empty() && !text.ends_with('/');
     check("").or_else(|error| if lacks_slash { check("/") } else { Err(error) })?;
-    Ok(Identity { key, chain: None })
+    Ok(Identity { key: Some(key), chain: None })
 }

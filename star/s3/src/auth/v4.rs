@@ -1,7 +1,5 @@
 //! Signature version 4.
 
-use std::sync::Arc;
-
 use chrono::{DateTime, NaiveDateTime};
 use ring::{
     digest::{Digest, SHA256, digest},
@@ -12,7 +10,7 @@ use star_core::{
     security::{Rights, Secret},
 };
 
-use super::{AccessKey, Identity, Keys, SKEW_MS_MAX, URL_LIFETIME_MS_MAX, check_signature, check_skew};
+use super::{AccessKey, Identity, Keys, SKEW_MS_MAX, URL_LIFETIME_MS_MAX, check_signature, check_skew, token};
 use crate::{
     error::{Code, Result, ensure},
     http::{
@@ -48,8 +46,8 @@ impl Chain {
         hex(hmac::sign(&self.key, [ALGORITHM, kind, "\n", &self.context, "\n", &lines.join("\n")].concat().as_bytes()))
     }
 
-    fn sign_request(&self, canonical: &str) -> String {
-        self.sign("", &[&hex(digest(&SHA256, canonical.as_bytes()))])
+    fn sign_request(&self, canonical: &[u8]) -> String {
+        self.sign("", &[&hex(digest(&SHA256, canonical))])
     }
 
     pub(crate) fn verify_chunk(&mut self, hash: Digest, signature: &str) -> Result<()> {
@@ -62,17 +60,18 @@ impl Chain {
     }
 }
 
-/// Returns the key and the scope of `id/date/region/s3/aws4_request`. Any region is accepted.
-pub(super) fn parse_credential<'a>(credential: &'a str, time: &str, keys: &Keys) -> Result<(Arc<AccessKey>, &'a str)> {
+/// Returns the id and the scope of `id/date/region/s3/aws4_request`. Any region is accepted.
+pub(super) fn parse_credential<'a>(credential: &'a str, time: &str, is_for_sts: bool) -> Result<(&'a str, &'a str)> {
     let split = credential.rmatch_indices('/').nth(3).map(|(at, _)| (&credential[..at], &credential[at + 1..]));
     let (id, scope) = split.unwrap_or_default();
-    let is_valid = scope.ends_with("/s3/aws4_request") && scope.split('/').next() == time.get(..8);
+    let has_service = scope.ends_with("/s3/aws4_request") || is_for_sts && scope.ends_with("/sts/aws4_request");
+    let is_valid = has_service && scope.split('/').next() == time.get(..8);
     ensure!(
         is_valid,
         AuthorizationHeaderMalformed,
         "the credential must be KEY/DATE/REGION/s3/aws4_request, with the request's date"
     );
-    Ok((keys.find(id)?, scope))
+    Ok((id, scope))
 }
 
 fn parse_time(text: &str) -> Option<u64> {
@@ -101,7 +100,8 @@ pub(super) fn verify_header(request: &mut Request, keys: &Keys, now_ms: u64) -> 
         InvalidRequest,
         "a body needs the header {PAYLOAD_HEADER}: its hash, or {UNSIGNED_PAYLOAD}"
     );
-    let identity = verify(request, keys, [credential, signed, signature, &time], payload.unwrap_or(EMPTY_HASH))?;
+    let identity =
+        verify(request, keys, [credential, signed, signature, &time], payload.unwrap_or(EMPTY_HASH), now_ms)?;
     if payload.is_none() {
         request.set_header(PAYLOAD_HEADER, EMPTY_HASH)?;
     }
@@ -126,7 +126,8 @@ pub(super) fn verify_url(request: &Request, keys: &Keys, now_ms: u64) -> Result<
     ensure!(now_ms < signed_ms + lifetime_ms, AccessDenied, "the URL has expired");
     let fields = ["X-Amz-Credential", "X-Amz-SignedHeaders", "X-Amz-Signature", "X-Amz-Date"].map(field);
     let in_header = request.header(PAYLOAD_HEADER).filter(|_| fields[1].contains(PAYLOAD_HEADER));
-    verify(request, keys, fields, request.parameter("X-Amz-Content-Sha256").or(in_header).unwrap_or(UNSIGNED_PAYLOAD))
+    let payload = request.parameter("X-Amz-Content-Sha256").or(in_header).unwrap_or(UNSIGNED_PAYLOAD);
+    verify(request, keys, fields, payload, now_ms)
 }
 
 fn verify(
@@ -134,8 +135,10 @@ fn verify(
     keys: &Keys,
     [credential, signed, signature, time]: [&str; 4],
     payload: &str,
+    now_ms: u64,
 ) -> Result<Identity> {
-    let (key, scope) = parse_credential(credential, time, keys)?;
+    let (id, scope) = parse_credential(credential, time, request.is_for_sts())?;
+    let key = keys.signer(id, token(request), now_ms)?;
     let mut names: Vec<_> = signed.split(';').collect();
     names.sort_unstable();
     // Repeated names would multiply the size of the canonical request.
@@ -146,11 +149,31 @@ fn verify(
         ensure!(names.binary_search(&name).is_ok(), AccessDenied, "the header {name} is not signed");
     }
     let chain = Chain::new(&key, time, scope, signature);
-    let check =
-        |path: &str| check_signature(&chain.sign_request(&canonical(request, path, signed, payload)), signature);
+    let check = |path: &str| {
+        let text = canonical(request, path, signed, payload);
+        // A client that sends Latin-1 signs either the text or its bytes.
+        check_signature(&chain.sign_request(text.as_bytes()), signature).or_else(|error| {
+            let bytes = as_received(request, &text).ok_or(error)?;
+            check_signature(&chain.sign_request(&bytes), signature)
+        })
+    };
     // Some clients and proxies encode fewer characters than were signed.
     check(request.uri.path()).or_else(|_| check(&encode_path(&decode(request.uri.path())?)))?;
-    Ok(Identity { key, chain: Some(chain) })
+    Ok(Identity { key: Some(key), chain: Some(chain) })
+}
+
+/// Returns a canonical request with the headers that arrived in Latin-1 in that encoding again; `None` if there are none.
+fn as_received(request: &Request, canonical: &str) -> Option<Vec<u8>> {
+    request.latin1_headers.first()?;
+    let encode_line = |line: &str| {
+        let name = line.split(':').next().unwrap_or_default();
+        if request.latin1_headers.iter().any(|header| header == name) {
+            line.chars().map(|character| u8::try_from(character).ok()).collect()
+        } else {
+            Some(line.as_bytes().to_vec())
+        }
+    };
+    canonical.split_inclusive('\n').map(encode_line).collect::<Option<Vec<Vec<u8>>>>().map(|lines| lines.concat())
 }
 
 fn canonical(request: &Request, path: &str, signed: &str, payload: &str) -> String {
@@ -192,6 +215,6 @@ pub fn presign(method: &str, host: &str, path_and_query: &str, id: &str, secret:
     let chain = Chain::new(&AccessKey::new(id.to_owned(), Secret::new(secret), Rights::default()), &time, &scope, "");
     format!(
         "{target}&X-Amz-Signature={}",
-        chain.sign_request(&canonical(&request, request.uri.path(), "host", UNSIGNED_PAYLOAD))
+        chain.sign_request(canonical(&request, request.uri.path(), "host", UNSIGNED_PAYLOAD).as_bytes())
     )
 }

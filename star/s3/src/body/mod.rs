@@ -7,4 +7,5 @@ pub(crate) mod form;
 mod payload;
 mod source;
 
+pub use self::source::RequestBody;
 pub(crate) use self::{digests::Digests, payload::Payload, source::Source};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Either, Full};
 use hyper::{
     HeaderMap,
     body::{Body, Incoming},
@@ -17,8 +17,11 @@ const DISCARD_FOR: Duration = Duration::from_secs(10);
 /// With more unread bytes, a client should stop sending and connect again.
 const DISCARD_BYTES_MAX: u64 = 16 << 20;
 
+/// The body of a request: that of an HTTP connection, or some bytes.
+pub type RequestBody = Either<Incoming, Full<Bytes>>;
+
 pub(crate) struct Source {
-    incoming: Incoming,
+    incoming: RequestBody,
     idle_timeout: Duration,
     /// Whether the client waits for `100 Continue`. hyper sends that at the first read, and never for an empty body.
     awaits_continue: bool,
@@ -29,7 +32,7 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    pub(crate) fn new(incoming: Incoming, headers: &HeaderMap, idle_timeout: Duration) -> Self {
+    pub(crate) fn new(incoming: RequestBody, headers: &HeaderMap, idle_timeout: Duration) -> Self {
         let awaits_continue =
             headers.get("expect").is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
         Self {

@@ -32,15 +32,17 @@ pub(crate) fn is_modified(request: &Request, prefix: &str, etag: &str, modified_
 pub(crate) struct Preconditions<'a> {
     pub(crate) if_match: Option<&'a str>,
     pub(crate) if_none_match: Option<&'a str>,
+    /// Whether the caller may only add objects.
+    pub(crate) is_add_only: bool,
 }
 
 impl<'a> Preconditions<'a> {
-    pub(crate) fn of(request: &'a Request) -> Self {
-        Self { if_match: request.header("if-match"), if_none_match: request.header("if-none-match") }
+    pub(crate) fn of(request: &'a Request, is_add_only: bool) -> Self {
+        Self { if_match: request.header("if-match"), if_none_match: request.header("if-none-match"), is_add_only }
     }
 
     pub(crate) fn is_empty(self) -> bool {
-        self.if_match.is_none() && self.if_none_match.is_none()
+        self.if_match.is_none() && self.if_none_match.is_none() && !self.is_add_only
     }
 
     /// Checks them against the entity tag of the current object, if there is one.
@@ -51,6 +53,15 @@ impl<'a> Preconditions<'a> {
         }
         let exists = self.if_none_match.zip(etag).is_some_and(|(list, etag)| matches(list, etag));
         ensure!(!exists, PreconditionFailed, "the key has an object that If-None-Match excludes");
+        self.check_may_replace(etag.is_some())
+    }
+
+    pub(crate) fn check_may_replace(self, replaces: bool) -> Result<()> {
+        ensure!(
+            !(replaces && self.is_add_only),
+            AccessDenied,
+            "the object exists, and the key may only add new objects there"
+        );
         Ok(())
     }
 }

@@ -20,6 +20,8 @@ pub(crate) struct Request {
     pub(crate) uri: Uri,
     /// All values are UTF-8.
     pub(crate) headers: HeaderMap,
+    /// The headers that arrived in Latin-1.
+    pub(crate) latin1_headers: Vec<HeaderName>,
     /// No name occurs twice.
     pub(crate) query: Vec<(String, String)>,
     /// Empty if the request is about all buckets.
@@ -28,15 +30,22 @@ pub(crate) struct Request {
     pub(crate) key: String,
     /// Whether the host's name contains the bucket.
     pub(crate) is_virtual_host: bool,
+    /// Whether the client uses HTTPS, to the gateway or to a proxy that says so.
+    pub(crate) is_secure: bool,
 }
 
 impl Request {
     /// Finds the bucket in the host's name if that is below one of `domains`, and otherwise in the path.
-    pub(crate) fn new(Parts { method, uri, headers, .. }: Parts, domains: &[String]) -> Result<Self> {
+    pub(crate) fn new(Parts { method, uri, mut headers, .. }: Parts, domains: &[String]) -> Result<Self> {
         let mut bytes = uri.path_and_query().map_or(0, |target| target.as_str().len());
-        for (name, value) in &headers {
+        let mut latin1_headers = Vec::new();
+        for (name, value) in &mut headers {
             bytes += name.as_str().len() + value.len();
-            ensure!(str::from_utf8(value.as_bytes()).is_ok(), InvalidArgument, "the header {name} is not UTF-8");
+            if str::from_utf8(value.as_bytes()).is_err() {
+                let text: String = value.as_bytes().iter().copied().map(char::from).collect();
+                *value = HeaderValue::from_bytes(text.as_bytes()).expect("only bytes beyond ASCII have changed");
+                latin1_headers.push(name.clone());
+            }
         }
         ensure!(
             bytes <= HEAD_BYTES_MAX,
@@ -65,7 +74,20 @@ impl Request {
         ensure!(!bucket.is_empty() || key.is_empty(), InvalidBucketName, "the bucket's name is empty");
         let bucket = bucket.to_owned();
         let key = key.to_owned();
-        Ok(Self { method, uri, headers, query, bucket, key, is_virtual_host: in_host.is_some() })
+        let is_virtual_host = in_host.is_some();
+        let is_secure = is_forwarded_https(&headers);
+        Ok(Self { method, uri, headers, latin1_headers, query, bucket, key, is_virtual_host, is_secure })
+    }
+
+    /// Returns its URL, without the query.
+    pub(crate) fn url(&self) -> String {
+        let scheme = if self.is_secure { "https" } else { "http" };
+        format!("{scheme}://{}{}", self.header("host").unwrap_or_default(), self.uri.path())
+    }
+
+    /// Returns whether it is a request to the security token service, which shares the gateway's address.
+    pub(crate) fn is_for_sts(&self) -> bool {
+        self.method == Method::POST && self.bucket.is_empty()
     }
 
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
@@ -115,6 +137,16 @@ impl Request {
         ensure!(id != Some(""), InvalidArgument, "the version id is empty");
         Ok(id)
     }
+}
+
+/// Returns whether the first proxy has received the request over HTTPS. A client that claims this exposes only its own requests.
+fn is_forwarded_https(headers: &HeaderMap) -> bool {
+    let first = |name| headers.get(name)?.to_str().ok()?.split(',').next();
+    let in_forwarded = || {
+        let mut pairs = first("forwarded")?.split(';').filter_map(|pair| pair.trim().split_once('='));
+        pairs.find(|(name, _)| name.eq_ignore_ascii_case("proto")).map(|(_, value)| value.trim_matches('"'))
+    };
+    first("x-forwarded-proto").or_else(in_forwarded).is_some_and(|scheme| scheme.trim().eq_ignore_ascii_case("https"))
 }
 
 fn number(name: &str, text: Option<&str>) -> Result<Option<u64>> {

@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::{
     StreamExt,
@@ -19,7 +18,10 @@ use hyper::{
 };
 use tokio::time::timeout;
 
-use super::xml::{DECLARATION, Element};
+use super::{
+    text::encoded_word,
+    xml::{DECLARATION, Element},
+};
 use crate::error::{Code, Result, S3Error};
 
 /// Clients give up on a silent connection after 30 to 60 s.
@@ -79,7 +81,7 @@ impl Response {
 
     /// Sets a header. A value with control characters is encoded as in RFC 2047.
     pub(crate) fn set(&mut self, name: impl IntoHeaderName, value: impl AsRef<str>) {
-        let encoded = |_| HeaderValue::try_from(format!("=?UTF-8?B?{}?=", STANDARD.encode(value.as_ref())));
+        let encoded = |_| HeaderValue::try_from(encoded_word(value.as_ref()));
         self.headers.insert(
             name,
             HeaderValue::from_bytes(value.as_ref().as_bytes()).or_else(encoded).expect("base64 is visible ASCII"),

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use chrono::{DateTime, SecondsFormat};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use star_client::Expiry;
@@ -34,6 +35,11 @@ pub(crate) fn parse_query(text: &str) -> Result<Vec<(String, String)>> {
     let field = |text: &str| decode(&text.replace('+', " ")).map(Cow::into_owned);
     let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.map(|(name, value)| Ok((field(name)?, field(value)?))).collect()
+}
+
+/// Encodes a header's value as in RFC 2047.
+pub(crate) fn encoded_word(text: &str) -> String {
+    format!("=?UTF-8?B?{}?=", STANDARD.encode(text))
 }
 
 pub(crate) fn hex(bytes: impl AsRef<[u8]>) -> String {

@@ -54,11 +54,15 @@ impl Element {
 
     pub(crate) fn to_document(&self) -> String {
         let mut out = DECLARATION.to_owned();
-        // SDKs do not recognize an error that has a namespace.
-        self.write(
-            if self.name == "Error" { "" } else { r#" xmlns="http://s3.amazonaws.com/doc/2006-03-01/""# },
-            &mut out,
-        );
+        let namespace = match &*self.name {
+            // SDKs do not recognize an error of S3 that has a namespace.
+            "Error" => "",
+            "AssumeRoleResponse" | "ErrorResponse" | "GetCallerIdentityResponse" => {
+                r#" xmlns="https://sts.amazonaws.com/doc/2011-06-15/""#
+            }
+            _ => r#" xmlns="http://s3.amazonaws.com/doc/2006-03-01/""#,
+        };
+        self.write(namespace, &mut out);
         out
     }
 
@@ -75,8 +79,14 @@ impl Element {
             }
         }
         for child in &self.children {
-            let user = r#" xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser""#;
-            child.write(if child.name == "Grantee" { user } else { "" }, out);
+            let attributes = match &*child.name {
+                "Grantee" if child.child("URI").is_some() => {
+                    r#" xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="Group""#
+                }
+                "Grantee" => r#" xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser""#,
+                _ => "",
+            };
+            child.write(attributes, out);
         }
         out.extend(["</", &self.name, ">"]);
     }

@@ -29,7 +29,7 @@ use self::{
     budget::{Budget, STREAM_BYTES},
     tls::Certificate,
 };
-use crate::{Keys, Settings, lifecycle};
+use crate::{Keys, Settings, api::cors, http::xml::Element, lifecycle, store::Ledger};
 
 const AUTOMATIC_THREADS_MAX: usize = 8;
 /// For each thread: those that write temporary files, and resolve names.
@@ -60,11 +60,34 @@ pub(crate) struct Shared {
     /// For listings, and the parts that a completion copies. Uploads and downloads adapt to the memory that is left instead.
     pub(crate) buffers: Budget,
     pub(crate) spool: Spool,
+    /// The CORS rules of buckets that have none.
+    pub(crate) default_cors: Option<Element>,
+    ledger: Arc<Ledger>,
     certificate: Option<Certificate>,
     is_stopping: watch::Sender<bool>,
 }
 
 impl Shared {
+    pub(crate) fn new(mut settings: Settings, keys: Keys) -> Result<Self, StartError> {
+        if settings.threads == 0 {
+            settings.threads = thread::available_parallelism().map_or(1, NonZero::get).min(AUTOMATIC_THREADS_MAX);
+        }
+        settings.domains.iter_mut().for_each(|domain| domain.make_ascii_lowercase());
+        let certificate = settings.tls.clone().map(Certificate::load).transpose();
+        let quarter = memory::Budget::current().share(Consumer::Transfers) / 4;
+        Ok(Self {
+            keys,
+            documents: Budget::new(quarter.max(STREAM_BYTES)),
+            buffers: Budget::new(quarter.max(2 * STREAM_BYTES)),
+            spool: settings.spool_directory.clone().map_or_else(Spool::default, Spool::new),
+            default_cors: cors::default_configuration(&settings.cors_origins),
+            ledger: Arc::default(),
+            certificate: certificate.map_err(|error| StartError::Certificate(error.to_string()))?,
+            is_stopping: watch::Sender::new(false),
+            settings,
+        })
+    }
+
     async fn stopping(&self) {
         self.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await.ok();
     }
@@ -85,27 +108,10 @@ impl Gateway {
         addrs: &[String],
         options: &Options,
         keys: Keys,
-        mut settings: Settings,
+        settings: Settings,
     ) -> Result<Self, StartError> {
         memory::Budget::add_gateway();
-        if settings.threads == 0 {
-            settings.threads = thread::available_parallelism().map_or(1, NonZero::get).min(AUTOMATIC_THREADS_MAX);
-        }
-        settings.domains.iter_mut().for_each(|domain| domain.make_ascii_lowercase());
-        let certificate = settings.tls.clone().map(Certificate::load).transpose();
-        let certificate = certificate.map_err(|error| StartError::Certificate(error.to_string()))?;
-        let spool = settings.spool_directory.clone().map_or_else(Spool::default, Spool::new);
-        let documents = Budget::new((memory::Budget::current().share(Consumer::Transfers) / 4).max(STREAM_BYTES));
-        let buffers = Budget::new((memory::Budget::current().share(Consumer::Transfers) / 4).max(2 * STREAM_BYTES));
-        let shared = Arc::new(Shared {
-            settings,
-            keys,
-            documents,
-            buffers,
-            spool,
-            certificate,
-            is_stopping: watch::Sender::new(false),
-        });
+        let shared = Arc::new(Shared::new(settings, keys)?);
         let mut gateway = Self { shared: Arc::clone(&shared), threads: Vec::new() };
 
         // Workers end when these are dropped, which after an error happens before `gateway` waits for them.
@@ -129,7 +135,8 @@ impl Gateway {
                     }
                     let worker = Rc::clone(&worker);
                     spawn_local(async move {
-                        Box::pin(lifecycle::scan::run(&worker.store, worker.shared.settings.lifecycle_day)).await;
+                        let expire = lifecycle::scan::run(&worker.store, worker.shared.settings.lifecycle_day);
+                        tokio::join!(Box::pin(expire), Box::pin(worker.store.keep_measuring()));
                     });
                 }
                 worker.run(accepted).await;

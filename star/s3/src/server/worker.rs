@@ -2,6 +2,8 @@
 
 use std::{io, net::TcpStream, rc::Rc, sync::Arc, time::Duration};
 
+use http_body_util::Either;
+use hyper::body::Incoming;
 use parking_lot::Mutex;
 use star_client::{ClientError, Options, StarClient};
 use tokio::{
@@ -15,7 +17,6 @@ use tracing::debug;
 use super::{Shared, accept::Accepted, budget::Budget, metrics::ThreadMetrics};
 use crate::{
     api,
-    http::Request,
     http_server::{self, Connection},
     store::Store,
 };
@@ -39,7 +40,7 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    pub(super) async fn connect(
+    pub(crate) async fn connect(
         shared: Arc<Shared>,
         addrs: &[String],
         options: Options,
@@ -48,7 +49,8 @@ impl Worker {
         let pinned = (client.capacity().await.unwrap_or_default().capacity_bytes / 8).min(PINNED_BYTES_MAX);
         let pins = Budget::new(pinned / shared.settings.threads as u64);
         let metrics = shared.settings.metrics.as_ref().map(|metrics| metrics.add_thread());
-        Ok(Rc::new(Self { shared, store: Store::new(client), pins, metrics }))
+        let store = Store::new(client).with_quotas(Arc::clone(&shared.ledger));
+        Ok(Rc::new(Self { shared, store, pins, metrics }))
     }
 
     /// Updates this thread's metrics, if the gateway records any.
@@ -56,12 +58,6 @@ impl Worker {
         if let Some(metrics) = &self.metrics {
             update(&mut metrics.lock());
         }
-    }
-
-    /// Returns a request's URL, without its query.
-    pub(crate) fn url(&self, request: &Request) -> String {
-        let scheme = if self.shared.certificate.is_some() { "https" } else { "http" };
-        format!("{scheme}://{}{}", request.header("host").unwrap_or_default(), request.uri.path())
     }
 
     /// Serves connections until no more can come.
@@ -98,7 +94,9 @@ impl Worker {
     async fn serve_http(self: &Rc<Self>, stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
         let mut options = http_server::options(self.shared.settings.idle_timeout);
         options.max_buf_size(BUFFER_BYTES_MAX).max_headers(HEADERS_MAX);
-        let respond = |request| async { hyper::Response::from(api::respond(Rc::clone(self), request).await) };
+        let respond = |request: hyper::Request<Incoming>| async {
+            hyper::Response::from(api::respond(Rc::clone(self), request.map(Either::Left), None).await)
+        };
         http_server::serve(stream, &options, respond, self.shared.stopping()).await
     }
 }

@@ -7,8 +7,8 @@ use star_client::Version;
 use star_core::{Clock, object::SYSTEM_PREFIX};
 
 use super::{
-    Backoff, DefaultRetention, Format, NULL_VERSION, Name, Position, Records, Space, Store, Tags, check_bucket_name,
-    decode, encode, object::is_default,
+    Access, Backoff, DefaultRetention, Format, NULL_VERSION, Name, Position, Quota, Records, Space, Store, Tags,
+    check_bucket_name, decode, encode, object::is_default,
 };
 use crate::{
     error::{Code, Result, ensure},
@@ -50,15 +50,28 @@ pub(crate) struct Bucket {
     /// The format of new version records. A gateway of 0.1.2 refuses the field, and shows its name.
     #[serde(rename = "format (upgrade this gateway to 0.2.0 or later)", skip_serializing_if = "is_default")]
     pub(crate) format: Format,
+    #[serde(skip_serializing_if = "Access::is_unset")]
+    pub(crate) access: Access,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) quota: Option<Quota>,
     #[serde(skip)]
     rules: OnceCell<Vec<Rule>>,
 }
 
 impl Bucket {
+    pub(crate) fn missing(name: &str) -> crate::S3Error {
+        Code::NoSuchBucket.because(format!("the bucket {name} does not exist"))
+    }
+
     /// Returns the enabled lifecycle rules; none if a newer release has written them.
     pub(crate) fn rules(&self) -> &[Rule] {
         self.rules
             .get_or_init(|| self.lifecycle.as_ref().and_then(|stored| rules::parse(stored).ok()).unwrap_or_default())
+    }
+
+    /// Returns whether no gateway of 0.1.2 serves it. Those know neither [`Access`] nor quotas.
+    pub(crate) fn is_finalized(&self) -> bool {
+        self.format == Format::Index
     }
 
     pub(crate) fn is_versioned(&self) -> bool {
@@ -103,9 +116,7 @@ impl Store {
     }
 
     pub(crate) async fn bucket(&self, name: &str) -> Result<Rc<Bucket>> {
-        self.find_bucket(name)
-            .await?
-            .ok_or_else(|| Code::NoSuchBucket.because(format!("the bucket {name} does not exist")))
+        self.find_bucket(name).await?.ok_or_else(|| Bucket::missing(name))
     }
 
     /// Returns the names under which buckets may exist, in ascending order.
@@ -156,7 +167,15 @@ impl Store {
         loop {
             backoff.wait().await?;
             let mut bucket = Rc::unwrap_or_clone(self.bucket(name).await?).reopened(name);
+            let has_new_settings = |bucket: &Bucket| !bucket.access.is_unset() || bucket.quota.is_some();
+            let may_have_them = bucket.is_finalized() || has_new_settings(&bucket);
             change(&mut bucket)?;
+            ensure!(
+                may_have_them || !has_new_settings(&bucket),
+                InvalidBucketState,
+                "servers or gateways of 0.1.2 may still run, and they do not enforce this setting. \
+                 Upgrade them, and run `star upgrade finalize`"
+            );
             ensure!(
                 encode(&bucket).len() <= RECORD_BYTES_MAX,
                 InvalidRequest,

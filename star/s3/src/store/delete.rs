@@ -4,7 +4,8 @@ use star_client::Condition;
 use star_core::planted::is_planted;
 
 use super::{
-    Backoff, Bucket, Change, Entry, History, NULL_VERSION, Name, Object, Space, Store, versions::unless_marker,
+    Backoff, Bucket, Change, Changes, Entry, History, NULL_VERSION, Name, Object, Space, Store, Usage,
+    versions::unless_marker,
 };
 use crate::{
     error::{Code, Result, ensure},
@@ -65,7 +66,7 @@ impl Store {
             return Box::pin(self.add_marker(bucket, name, delete)).await;
         }
         ensure!(delete.version_id.is_none_or(|id| id == NULL_VERSION), InvalidArgument, "the bucket has no versions");
-        if !delete.is_conditional() {
+        if !delete.is_conditional() && bucket.quota.is_none() {
             self.client.delete(name.as_str(), Condition::Always).await?;
             return Ok(Deleted::default());
         }
@@ -75,10 +76,19 @@ impl Store {
             let object = self.stat(name.as_str()).await?;
             delete.check(bucket, object.as_ref().map(Entry::null).as_ref())?;
             let Some(object) = object else { return Ok(Deleted::default()) };
-            if self.delete_version(name.as_str(), object.info.version).await? {
+            if self.delete_unchanged(bucket, name, &object).await? {
                 return Ok(Deleted::default());
             }
         }
+    }
+
+    /// Deletes the object of a bucket without versioning. Returns `false` if it has changed.
+    async fn delete_unchanged(&self, bucket: &Bucket, name: &Name, object: &Object) -> Result<bool> {
+        let is_deleted = self.delete_version(name.as_str(), object.info.version).await?;
+        if is_deleted {
+            self.count(bucket, Changes::removal(Usage::of(Some(object)))).await;
+        }
+        Ok(is_deleted)
     }
 
     /// Carries out several deletes of one key in their order, and returns the result of each.
@@ -142,7 +152,7 @@ impl Store {
     /// Deletes the current object like a client, unless it has changed since it was listed.
     pub(crate) async fn expire(&self, bucket: &Bucket, name: &Name, listed: &Object) -> Result<()> {
         if !bucket.is_versioned() {
-            return self.delete_version(name.as_str(), listed.info.version).await.map(drop);
+            return self.delete_unchanged(bucket, name, listed).await.map(drop);
         }
         let mark = async |history: &History<'_>| {
             if history.object.as_ref().is_none_or(|object| object.info.version != listed.info.version) {

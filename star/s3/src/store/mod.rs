@@ -1,5 +1,6 @@
 //! Buckets, objects, versions and uploads as objects of Star. `DESIGN/s3.md` describes the layout, and why it is consistent.
 
+mod access;
 mod buckets;
 mod delete;
 mod format;
@@ -9,6 +10,7 @@ mod merge;
 mod names;
 mod object;
 mod position;
+mod quota;
 mod read;
 mod retention;
 #[cfg(test)]
@@ -17,7 +19,7 @@ mod uploads;
 mod versions;
 mod write;
 
-use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Serialize, de::DeserializeOwned};
@@ -25,8 +27,8 @@ use star_client::{CasOutcome, Condition, StarClient, Version, WriteOptions};
 use star_core::session::random_number;
 
 use self::format::FormatTwo;
-pub use self::names::check_bucket_name;
 pub(crate) use self::{
+    access::{Access, Acl, Ownership, PublicAccessBlock},
     buckets::{Bucket, Versioning},
     delete::{Delete, Deleted, REMOVALS_MAX},
     format::{Format, cluster_record_key},
@@ -36,10 +38,15 @@ pub(crate) use self::{
     names::{Name, Records},
     object::{EqualParts, Labels, Object, Tags},
     position::Position,
+    quota::{Changes, Ledger},
     read::Found,
     retention::{DefaultRetention, Mode, Retention},
     uploads::{Completed, Part, Upload, UploadState},
     versions::{Entry, NULL_VERSION},
+};
+pub use self::{
+    names::check_bucket_name,
+    quota::{Quota, Usage},
 };
 use crate::error::{Code, Result, ensure};
 
@@ -73,11 +80,18 @@ pub(crate) struct Store {
     pub(crate) client: StarClient,
     /// Decoded records. Each use checks the version.
     buckets: RefCell<BTreeMap<String, Rc<Bucket>>>,
+    /// Without it, writes neither obey quotas nor count.
+    ledger: Option<Arc<Ledger>>,
 }
 
 impl Store {
     pub(crate) fn new(client: StarClient) -> Self {
-        Self { client, buckets: RefCell::default() }
+        Self { client, buckets: RefCell::default(), ledger: None }
+    }
+
+    /// Returns a store that enforces quotas. It must be used inside a `LocalSet`.
+    pub(crate) fn with_quotas(self, ledger: Arc<Ledger>) -> Self {
+        Self { ledger: Some(ledger), ..self }
     }
 
     async fn read_record<T: DeserializeOwned>(&self, key: &str) -> Result<Option<(Version, T)>> {

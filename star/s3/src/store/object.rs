@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Range};
 use serde::{Deserialize, Serialize};
 use star_client::{Attributes, Expiry, ObjectInfo, WriteOptions};
 
-use super::{Bucket, Retention, encode};
+use super::{Acl, Bucket, Retention, encode};
 use crate::{
     body::checksum::Checksum,
     error::{Result, ensure},
@@ -33,6 +33,9 @@ pub(crate) struct Labels {
     pub(crate) retention: Option<Retention>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) legal_hold: Option<bool>,
+    /// It is kept while the bucket's ACLs are disabled, too.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) acl: Acl,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

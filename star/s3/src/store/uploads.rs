@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 use star_client::{Condition, Expiry, Staged, Version, WriteOptions};
 use star_core::Clock;
 
-use super::{Backoff, Listed, Name, Object, Query, Records, Store, encode, listing::PAGE_ENTRIES, written};
+use super::{
+    Backoff, Changes, Listed, Name, Object, Query, Records, Store, Usage, encode, listing::PAGE_ENTRIES, written,
+};
 use crate::{
     body::checksum::{Checksum, Method},
     error::{Code, Result, S3Error, ensure},
@@ -109,7 +111,7 @@ impl Store {
         let version = written(self.client.put(&name.upload(&upload.id), encode(upload), options, condition).await?);
         upload.version = version.unwrap_or(upload.version);
         if is_completed {
-            self.client.delete_prefix(&name.parts(&upload.id)).await?;
+            self.delete_parts(name, &upload.id).await?;
         }
         Ok(version.is_some())
     }
@@ -127,9 +129,25 @@ impl Store {
                 );
             }
             if self.delete_version(&name.upload(id), upload.version).await? {
-                return Ok(self.client.delete_prefix(&name.parts(id)).await.map(drop)?);
+                return self.delete_parts(name, id).await;
             }
         }
+    }
+
+    async fn delete_parts(&self, name: &Name, upload_id: &str) -> Result<()> {
+        let prefix = name.parts(upload_id);
+        let Some(bucket) = self.find_bucket(name.bucket()).await?.filter(|bucket| bucket.quota.is_some()) else {
+            return Ok(self.client.delete_prefix(&prefix).await.map(drop)?);
+        };
+        for entry in self.scan_all(&prefix, "").await? {
+            // Two requests may delete the same parts.
+            if let Some(info) = entry.object
+                && self.delete_version(&entry.key, info.version).await?
+            {
+                self.count(&bucket, Changes::removal(Usage::part(info.size))).await;
+            }
+        }
+        Ok(self.client.delete_prefix(&prefix).await.map(drop)?)
     }
 
     /// Stores a part, and sets its size and time.
@@ -144,10 +162,18 @@ impl Store {
         part.info.modified_ms = Some(Clock.unix_ms());
         part.info.expires_ms = Some(upload.began_ms + LIFETIME_MS);
         let key = self.client.colocated_key(format!("{}{number:05}", name.parts(&upload.id)), name.as_str())?;
+        let bucket = self.bucket(name.bucket()).await?;
+        let mut changes = Changes { added: Usage::part(staged.size()), removed: Usage::default() };
+        if bucket.quota.is_some() {
+            changes.removed = Usage::part(self.client.stat(&key).await?.map_or(0, |old| old.size));
+        }
+        let reservation = self.reserve(&bucket, changes.added - changes.removed).await?;
         staged.commit(&key, part.options(), Condition::Always).await?;
+        self.count(&bucket, changes).await;
+        drop(reservation);
         let still_open = self.unfinished_upload(name, &upload.id).await;
         if still_open.as_ref().is_err_and(|error| error.code == Code::NoSuchUpload) {
-            self.client.delete(&key, Condition::Always).await?;
+            self.delete_parts(name, &upload.id).await?;
         }
         still_open.map(drop)
     }

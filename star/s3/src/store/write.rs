@@ -3,7 +3,9 @@
 use star_client::{Condition, Staged};
 use star_core::Clock;
 
-use super::{Backoff, Bucket, Change, Entry, History, Labels, NULL_VERSION, Name, Object, Space, Store, written};
+use super::{
+    Backoff, Bucket, Change, Changes, Entry, History, Labels, NULL_VERSION, Name, Object, Space, Store, Usage, written,
+};
 use crate::{
     error::{Code, Result},
     http::conditions::Preconditions,
@@ -23,6 +25,9 @@ impl Store {
         let now_ms = Clock.unix_ms();
         object.info.size = staged.size();
         object.info.modified_ms = Some(now_ms);
+        // The bytes of an upload count since its parts were written.
+        let new_bytes = if object.meta.parts.is_empty() { staged.size() } else { 0 };
+        let reservation = self.reserve_object(&bucket, name, new_bytes).await?;
         let proposed = object.meta.version_id.take();
         let labels = &mut object.meta.labels;
         labels.retention = labels.retention.or(bucket.default_retention.map(|default| default.starting_at(now_ms)));
@@ -33,18 +38,22 @@ impl Store {
             return Ok(());
         }
         let mut backoff = Backoff::default();
-        let version = loop {
+        let (version, removed) = loop {
             backoff.wait().await?;
             let mut condition = Condition::Always;
-            if !conditions.is_empty() {
+            let mut removed = Usage::default();
+            if !conditions.is_empty() || bucket.quota.is_some() {
                 let old = self.stat(name.as_str()).await?;
+                removed = Usage::of(old.as_ref());
                 conditions.check(old.as_ref().map(|old| old.meta.etag.as_str()))?;
                 condition = Condition::IfVersion(old.unwrap_or_default().info.version);
             }
             if let Some(version) = written(staged.commit(name.as_str(), object.options(), condition).await?) {
-                break version;
+                break (version, removed);
             }
         };
+        self.count(&bucket, Changes { added: Usage::object(staged.size()), removed }).await;
+        drop(reservation);
         let confirmed = self.confirm_bucket(&bucket).await;
         if confirmed.as_ref().is_err_and(|error| error.code == Code::NoSuchBucket) {
             self.delete_version(name.as_str(), version).await?;
@@ -71,7 +80,10 @@ impl Store {
             let id = entry.id.clone();
             // A refusal now would leave the content behind. A list may need much space, to be rewritten or migrated.
             let space = if history.is_list() { Space::Ordinary } else { Space::Reserve };
-            Ok((Change { space, ..history.push(entry).await? }, id))
+            let change = Change { space, ..history.push(entry).await? };
+            // While versioning is suspended, it replaces a null version below a delete marker.
+            conditions.check_may_replace(change.removed.iter().any(|entry| entry.content.is_some()))?;
+            Ok((change, id))
         };
         let added = self.change_versions(bucket, name, add).await;
         // After any other error, the history may name the content.

@@ -2,6 +2,7 @@
 
 use std::{fs::File, io::Read, path::Path, time::Duration};
 
+use star::{StarClient, Transport};
 use star_control::{CasOutcome, ControlPlane, Plane, plane::Revision};
 use star_core::{
     Clock,
@@ -87,12 +88,34 @@ impl<'a> Admin<'a> {
 
     /// Adds a key, unless its name is taken.
     pub(crate) async fn insert(&self, key: &KeyRecord) -> Result<Keyring, CliError> {
+        if key.rights.has_single_actions() {
+            self.check_upgraded().await.map_err(|error| error.context("cannot give a key rights by action"))?;
+        }
         let insert = |keyring: &mut Keyring| {
             check_name(keyring, key)?;
             keyring.keys.extend((!keyring.keys.contains(key)).then(|| key.clone()));
             Ok(())
         };
         self.update(insert).await
+    }
+
+    /// Fails while a server or a gateway of an earlier release may run. Those know neither rights by action nor deny rules.
+    pub(crate) async fn check_upgraded(&self) -> Result<(), CliError> {
+        let mut options = connection::options(&self.config, WAIT_MAX, Transport::Tcp);
+        options.network.credentials = self.config.admin_credentials();
+        let addrs: Vec<_> = self.known.iter().map(|(_, addr)| addr.clone()).collect();
+        let client = Box::pin(StarClient::connect(&addrs, options)).await?;
+        let status =
+            Box::pin(star_s3::upgrade::status(&client)).await.map_err(|error| CliError::new(error.message()))?;
+        if !status.has_only_new_servers {
+            return Err(CliError::new("a server runs a release before 0.2.0. Upgrade it first"));
+        }
+        if !status.is_finalized {
+            return Err(CliError::new(
+                "gateways of 0.1.2 may still run. Upgrade them, and run `star upgrade finalize`",
+            ));
+        }
+        Ok(())
     }
 
     pub(crate) async fn remove(&self, id: &str) -> Result<Keyring, CliError> {
@@ -145,7 +168,7 @@ impl<'a> Admin<'a> {
     }
 
     /// Replaces the document if it has this revision, and waits until the servers enforce it.
-    pub(super) async fn write(&self, revision: Revision, keyring: &Keyring) -> Result<bool, CliError> {
+    pub(crate) async fn write(&self, revision: Revision, keyring: &Keyring) -> Result<bool, CliError> {
         let document = keyring.encrypt(&self.contents.secret);
         let CasOutcome::Done(revision) =
             self.plane.compare_and_set(KEYS_DOCUMENT, revision, document.into(), &[]).await?
@@ -236,9 +259,14 @@ impl<'a> Admin<'a> {
     }
 }
 
-/// Fails if another key has this key's name.
-pub(super) fn check_name(keyring: &Keyring, KeyRecord { name, id, .. }: &KeyRecord) -> Result<(), CliError> {
-    if keyring.keys.iter().any(|other| other.name == *name && other.id != *id) {
+/// Fails if another key has this key's name or id.
+pub(super) fn check_name(keyring: &Keyring, key: &KeyRecord) -> Result<(), CliError> {
+    let KeyRecord { name, id, .. } = key;
+    if let Some(other) = keyring.keys.iter().find(|other| other.id == *id && other.name != *name) {
+        return Err(CliError::new(format!("the key {:?} has the id {id} already", other.name))
+            .hint("for other rights, revoke that key first"));
+    }
+    if keyring.keys.iter().any(|other| other.name == *name && other != key) {
         return Err(CliError::new(format!("the key {name:?} exists already")).hint(format!(
             "`star keys file {name}` writes its file again. For other rights, add a new key and revoke this one"
         )));

@@ -8,7 +8,7 @@ use std::{
 use serde_json::json;
 use star_core::{
     config::GroupAccess,
-    security::{KeyFile, KeyRecord, Keyring, Rights},
+    security::{KeyFile, KeyRecord, Keyring, Rights, Secret},
 };
 
 use super::{
@@ -72,19 +72,28 @@ fn find<'a>(keyring: &'a Keyring, name: &str) -> Result<&'a KeyRecord, CliError>
     found.ok_or_else(|| CliError::new(format!("there is no key {name:?}")).hint("`star keys list` shows the keys"))
 }
 
-pub(super) async fn add(admin: &Admin<'_>, name: &str, rights: Rights, output: Option<&Path>) -> Result<(), CliError> {
+pub(super) async fn add(
+    admin: &Admin<'_>,
+    name: &str,
+    rights: Rights,
+    credentials: Option<(String, Secret)>,
+    output: Option<&Path>,
+) -> Result<(), CliError> {
     if rights == Rights::default() {
-        return Err(
-            CliError::usage("a key without rights is of no use").hint("add --read PREFIX, --write PREFIX or --admin")
-        );
+        return Err(CliError::usage("a key without rights is of no use")
+            .hint("add --read PREFIX, --write PREFIX, --add PREFIX or --admin"));
     }
-    let key = KeyRecord::generate(name, rights).map_err(|error| CliError::usage(error.to_string()))?;
+    let key = KeyRecord::generate(name, rights).and_then(|key| match credentials {
+        Some((id, secret)) => key.with_credentials(id, secret),
+        None => Ok(key),
+    });
+    let key = key.map_err(|error| CliError::usage(error.to_string()))?;
     check_name(&admin.read().await?.1, &key)?;
     let file = PrivateOutput::open(&key_file_path(name, output), |_| false)?;
     let keyring = admin.insert(&key).await?;
     let again = format!("the key exists. `star keys file {name}` writes its file");
     write_key_file(admin, &key, file, "added the key, and wrote").await.map_err(|error| error.hint(again))?;
-    for prefix in key.rights.read.iter().chain(&key.rights.write) {
+    for prefix in key.rights.prefixes() {
         if prefix.contains(['*', ',']) || prefix.starts_with("star://") {
             output::note(format!(
                 "warning: {prefix:?} is one prefix of plain text, and not a pattern, a list or a URL"
@@ -92,7 +101,7 @@ pub(super) async fn add(admin: &Admin<'_>, name: &str, rights: Rights, output: O
         }
     }
     // An unset variable in a script looks the same.
-    if key.rights.read.iter().chain(&key.rights.write).any(String::is_empty) {
+    if key.rights.prefixes().any(String::is_empty) {
         output::note("the empty prefix covers every object");
     }
     if admin.config.store.group != GroupAccess::None && !key.rights.may_read("") {
@@ -122,10 +131,12 @@ pub(super) async fn list(admin: &Admin<'_>) -> Result<(), CliError> {
     let mut keyring = admin.read().await?.1;
     keyring.keys.sort_by(|one, other| one.name.cmp(&other.name));
     if admin.global.json {
-        for KeyRecord { name, id, rights: Rights { read, write, admin, .. }, created_ms, .. } in &keyring.keys {
-            output::json_line(
-                &json!({"name": name, "id": id, "read": read, "write": write, "admin": admin, "created_ms": created_ms}),
-            )?;
+        for KeyRecord { name, id, rights, created_ms, .. } in &keyring.keys {
+            let Rights { read, write, add, put, delete, admin, .. } = rights;
+            output::json_line(&json!({
+                "name": name, "id": id, "read": read, "write": write, "admin": admin, "created_ms": created_ms,
+                "add": add, "put": put, "delete": delete,
+            }))?;
         }
         return Ok(());
     }
@@ -144,7 +155,9 @@ fn describe(rights: &Rights) -> String {
             if prefix.is_empty() { format!("{verb} everything") } else { format!("{verb} {prefix:?}") }
         }
     };
-    let rules = rights.write.iter().map(rule("write")).chain(rights.read.iter().map(rule("read")));
+    let Rights { read, write, add, put, delete, .. } = rights;
+    let verbs = [("write", write), ("read", read), ("add", add), ("put", put), ("delete", delete)];
+    let rules = verbs.into_iter().flat_map(|(verb, prefixes)| prefixes.iter().map(rule(verb)));
     rights.admin.then(|| "admin".to_owned()).into_iter().chain(rules).collect::<Vec<_>>().join(", ")
 }
 
@@ -169,6 +182,8 @@ pub(super) async fn revoke_all(admin: &Admin<'_>) -> Result<(), CliError> {
     loop {
         let (revision, document) = admin.document().await?;
         let mut empty = Keyring::default();
+        let old = document.as_ref().and_then(|bytes| Keyring::decrypt(bytes, &admin.contents.secret).ok());
+        empty.deny_rules = old.unwrap_or_default().deny_rules;
         empty.is_required = document.is_some_and(|bytes| Keyring::claims_required(&bytes)).then_some(true);
         if admin.write(revision, &empty).await? {
             return report(admin.global, json!({}), "revoked all keys");
@@ -191,15 +206,18 @@ pub(super) async fn import(admin: &Admin<'_>, path: &Path) -> Result<(), CliErro
     let saved = Keyring::decrypt(&read_small(path)?, &admin.contents.secret);
     let saved = saved.map_err(|error| CliError::from(error).context(format!("cannot import {}", path.display())))?;
     let before = admin.read().await?.1;
+    if saved.keys.iter().any(|key| key.rights.has_single_actions()) {
+        admin.check_upgraded().await.map_err(|error| error.context("cannot import keys with rights by action"))?;
+    }
     let merge = |keyring: &mut Keyring| {
-        let is_free = |key: &&KeyRecord| keyring.keys.iter().all(|other| other.name != key.name);
+        let is_free = |key: &&KeyRecord| keyring.keys.iter().all(|other| other.name != key.name && other.id != key.id);
         let missing: Vec<_> = saved.keys.iter().filter(is_free).cloned().collect();
         keyring.keys.extend(missing);
         Ok(())
     };
     let after = admin.update(merge).await?;
     for key in saved.keys.iter().filter(|key| !after.keys.contains(key)) {
-        output::note(format!("skipped {}: the cluster has another key of that name", key.name));
+        output::note(format!("skipped {}: the cluster has another key of that name or id", key.name));
     }
     let added: Vec<_> = saved
         .keys

@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 mod clients;
+mod credentials;
 mod require;
 mod rotate;
 
@@ -23,6 +24,8 @@ const EXAMPLES: &str = "\
 Examples:
   star keys init                                  create the key folder; copy it to every server
   star keys add shop --write shop/ --read img/    write shop.key for a client
+  star keys add backup --read b/ --add b/         a key that can neither overwrite nor delete
+  star keys add app --write app/ --credentials -  keep the ID:SECRET of another S3 server, from stdin
   STAR_KEY_FILE=shop.key star get img/logo        use it
   star keys require                               refuse clients without a key from now on
   star keys revoke shop                           cut that client off
@@ -58,9 +61,21 @@ enum What {
         /// Allow reads and writes under this prefix; '' is everything. Can be repeated
         #[arg(long, value_name = "PREFIX")]
         write: Vec<String>,
+        /// Allow creating objects under this prefix, but not reading, replacing or deleting them. Can be repeated
+        #[arg(long, value_name = "PREFIX")]
+        add: Vec<String>,
+        /// Allow creating and replacing objects under this prefix. Can be repeated
+        #[arg(long, value_name = "PREFIX")]
+        put: Vec<String>,
+        /// Allow deleting objects under this prefix. Can be repeated
+        #[arg(long, value_name = "PREFIX")]
+        delete: Vec<String>,
         /// Allow all reads and writes, restores, and faults
-        #[arg(long, conflicts_with_all = ["read", "write"])]
+        #[arg(long, conflicts_with_all = ["read", "write", "add", "put", "delete"])]
         admin: bool,
+        /// Take the id and the secret from this file, or from stdin for `-`, instead of generating them
+        #[arg(long, value_name = "FILE")]
+        credentials: Option<PathBuf>,
         /// The key file; `-` is stdout [default: NAME.key]
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
@@ -119,12 +134,16 @@ pub(crate) fn run(global: &GlobalArgs, args: &KeysArgs) -> CliResult {
     connection::runtime()?.block_on(async {
         let admin = Admin::connect(global, config).await?;
         match &args.what {
-            What::Add { name, read, write, admin: is_admin, output } => {
+            What::Add { name, read, write, add, put, delete, admin: is_admin, credentials, output } => {
                 let mut rights = Rights::default();
                 rights.read = read.clone();
                 rights.write = write.clone();
+                rights.add = add.clone();
+                rights.put = put.clone();
+                rights.delete = delete.clone();
                 rights.admin = *is_admin;
-                clients::add(&admin, name, rights, output.as_deref()).await
+                let credentials = credentials.as_deref().map(credentials::read).transpose()?;
+                clients::add(&admin, name, rights, credentials, output.as_deref()).await
             }
             What::List => clients::list(&admin).await,
             What::Revoke { name: Some(name), .. } => clients::revoke(&admin, name).await,

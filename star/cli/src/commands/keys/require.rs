@@ -32,6 +32,11 @@ pub(super) async fn run(admin: &Admin<'_>, is_forced: bool) -> Result<(), CliErr
 }
 
 pub(super) async fn undo(admin: &Admin<'_>) -> Result<(), CliError> {
+    if let Some(rule) = admin.read().await?.1.deny_rules.first() {
+        let why =
+            format!("the policy of the bucket {} has a Deny, which clients without a key could avoid", rule.bucket);
+        return Err(CliError::new(why).hint("nothing was changed. Remove the Deny first"));
+    }
     set(admin, false).await?;
     report(
         admin.global,

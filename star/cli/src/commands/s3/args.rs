@@ -2,10 +2,14 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::{Args, ValueEnum, builder::BoolishValueParser};
+use clap::{Args, Subcommand, ValueEnum, builder::BoolishValueParser};
 use star_s3::Settings;
 
-use super::{listen, single::Consent};
+use super::{
+    buckets::{BucketsArgs, QuotaArgs},
+    listen,
+    single::Consent,
+};
 use crate::{args::GlobalArgs, error::CliError};
 
 const EXAMPLES: &str = "\
@@ -24,9 +28,11 @@ The log goes to stderr. Ctrl-C or SIGTERM stops the gateway gracefully.";
 const DURATION_MAX: Duration = Duration::from_hours(365 * 24);
 
 #[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct S3Args {
+    #[command(subcommand)]
+    pub(super) command: Option<S3Command>,
     /// Run a server in this process, without a cluster or a configuration file
     #[arg(long, env = "STAR_S3_SINGLE", value_parser = BoolishValueParser::new())]
     pub(super) single: bool,
@@ -57,6 +63,12 @@ pub(crate) struct S3Args {
     /// The certificate's private key, in PEM
     #[arg(long, env = "STAR_S3_TLS_KEY", hide_env_values = true, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
+    /// Let web pages of this origin use buckets that have no CORS rules; `*` is every origin. Can be repeated
+    #[arg(long = "cors-origin", env = "STAR_S3_CORS_ORIGIN", value_name = "ORIGIN", value_delimiter = ',', value_parser = parse_origin)]
+    cors_origins: Vec<String>,
+    /// Enable ACLs such as public-read in the buckets of --bucket, and in those created through this gateway
+    #[arg(long, env = "STAR_S3_ACLS", value_parser = BoolishValueParser::new())]
+    pub(super) acls: bool,
     /// The number of gateway threads; 0 is automatic
     #[arg(long, env = "STAR_S3_THREADS", value_name = "COUNT", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=256))]
     threads: u16,
@@ -72,6 +84,14 @@ pub(crate) struct S3Args {
     /// Stop when stdin is closed: for parent processes that must not leave gateways running
     #[arg(long, hide = true)]
     pub(super) until_stdin_closes: bool,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum S3Command {
+    /// List the buckets, with their usage and what is public
+    Buckets(BucketsArgs),
+    /// Show, set or remove the quota of a bucket
+    Quota(QuotaArgs),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -121,13 +141,24 @@ impl S3Args {
         settings.fast_etags = self.etag == EtagArg::Fast;
         settings.idle_timeout = self.idle_timeout;
         settings.lifecycle_day = self.lifecycle_day;
+        settings.cors_origins.clone_from(&self.cors_origins);
+        settings.enables_acls = self.acls;
         settings
     }
 }
 
-fn parse_bucket(text: &str) -> Result<String, star_s3::S3Error> {
+pub(super) fn parse_bucket(text: &str) -> Result<String, star_s3::S3Error> {
     let name = text.trim();
     star_s3::check_bucket_name(name).map(|()| name.to_owned())
+}
+
+fn parse_origin(text: &str) -> Result<String, &'static str> {
+    let origin = text.trim().trim_end_matches('/');
+    let is_origin = origin.split_once("://").is_some_and(|(_, host)| !host.is_empty() && !host.contains('/'));
+    let is_valid = (origin == "*" || is_origin) && origin.matches('*').count() <= 1;
+    is_valid
+        .then(|| origin.to_owned())
+        .ok_or("expected * or an origin such as https://app.example.com, with at most one *")
 }
 
 fn parse_name(text: &str) -> Result<String, &'static str> {

@@ -7,7 +7,11 @@ use star_core::{Clock, Time, config::Config, object::SYSTEM_PREFIX};
 use star_s3::Keys;
 use tracing::{info, warn};
 
-use super::{AdminKey, AdminPort, Backend, Process, Report, S3Args, admin_options, cluster_keys, listen};
+use super::{
+    AdminKey, AdminPort, Backend, DenyRules, Process, Report, S3Args, admin_options,
+    cluster_keys::{self, Followers},
+    listen,
+};
 use crate::{
     args::GlobalArgs,
     commands::server::discovery,
@@ -49,7 +53,10 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     let is_provisional = awaits_folder && AdminKey::explicit()?.is_none();
     let provisional = key.as_ref().filter(|_| is_provisional).map(|key| key.id.clone());
     let keys = Keys::fixed(key.iter().map(AdminKey::access_key).collect());
-    let later = awaits_folder.then(|| follow_later(global, config.clone(), keys.clone(), provisional));
+    let followers = Followers::new(keys.clone());
+    let stored_rules = followers.deny_rules.subscribe();
+    let deny_rules = DenyRules::new(global, &config);
+    let later = awaits_folder.then(|| follow_later(global, config.clone(), followers.clone(), provisional));
     let mut admin = admin_options(global, args, &config, key.as_ref());
     admin.is_s3_key_provisional = is_provisional;
     let metrics = admin.s3_metrics.clone();
@@ -58,13 +65,14 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         let addrs = wait_until_served(global, &config).await?;
         let options = Options { network: config.client_options(), ..Options::default() };
         if has_folder {
-            cluster_keys::follow(discovery::configuration(global, config).await?, keys.clone(), None).await?;
+            cluster_keys::follow(discovery::configuration(global, config).await?, followers, None).await?;
         } else if !config.client.key_file.as_os_str().is_empty() {
             check_admin(&StarClient::connect(&addrs, options.clone()).await?).await?;
         }
         let region = args.region.clone();
         let buckets = args.buckets.clone();
-        let gateway = Backend { addrs, options, keys, metrics }.start_gateway(listener, args, &buckets).await?;
+        let backend = Backend { addrs, options, keys, metrics, deny_rules, stored_rules };
+        let gateway = backend.start_gateway(listener, args, &buckets).await?;
         Ok((gateway, Report { endpoint, region, key, buckets, directory: None, is_temporary: false }))
     };
     let background = async {
@@ -77,7 +85,7 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
 }
 
 /// Follows the cluster's client keys once this user can read the key folder.
-async fn follow_later(global: &GlobalArgs, config: Config, keys: Keys, provisional: Option<String>) {
+async fn follow_later(global: &GlobalArgs, config: Config, followers: Followers, provisional: Option<String>) {
     loop {
         tokio::time::sleep(FOLDER_POLL_EVERY).await;
         if !config.key_folder().is_readable() {
@@ -85,7 +93,7 @@ async fn follow_later(global: &GlobalArgs, config: Config, keys: Keys, provision
         }
         let follow = async {
             let config = discovery::configuration(global, config.clone()).await?;
-            cluster_keys::follow(config, keys.clone(), provisional.clone()).await
+            cluster_keys::follow(config, followers.clone(), provisional.clone()).await
         };
         match follow.await {
             Ok(()) => return,

@@ -9,10 +9,10 @@ use star_control::{ControlPlane, Plane};
 use star_core::{
     Clock, Time,
     config::Config,
-    security::{FolderContents, KEYS_DOCUMENT, Keyring},
+    security::{DenyRule, FolderContents, KEYS_DOCUMENT, Keyring},
 };
 use star_s3::{AccessKey, Keys};
-use tokio::time::sleep;
+use tokio::{sync::watch, time::sleep};
 use tracing::{info, warn};
 
 use crate::error::CliError;
@@ -22,12 +22,26 @@ const RELOAD_EVERY: Duration = Duration::from_secs(1);
 /// How long a poll confirms the keys, if the lease is shorter.
 const VALID_FOR_MIN: Duration = Duration::from_secs(1);
 
+/// Where the contents of the keys' document go.
+#[derive(Clone)]
+pub(super) struct Followers {
+    pub(super) keys: Keys,
+    pub(super) deny_rules: watch::Sender<Vec<DenyRule>>,
+}
+
+impl Followers {
+    pub(super) fn new(keys: Keys) -> Self {
+        Self { keys, deny_rules: watch::Sender::default() }
+    }
+}
+
 /// Loads the keys, and spawns the task that keeps them current. The fixed key `provisional` ends when the cluster requires keys.
-pub(super) async fn follow(config: Config, keys: Keys, provisional: Option<String>) -> Result<(), CliError> {
+pub(super) async fn follow(config: Config, followers: Followers, provisional: Option<String>) -> Result<(), CliError> {
+    let Followers { keys, deny_rules } = followers;
     let folder = config.key_folder().read()?;
     let plane = star::control_plane(&config)?;
     let reload_at = Clock.now() + RELOAD_EVERY;
-    let mut poller = Poller { config, keys, provisional, folder, plane, document: None, reload_at };
+    let mut poller = Poller { config, keys, deny_rules, provisional, folder, plane, document: None, reload_at };
     while let Err(error) = poller.poll().await {
         if !error.is_plane_unreachable() {
             return Err(error);
@@ -42,6 +56,7 @@ pub(super) async fn follow(config: Config, keys: Keys, provisional: Option<Strin
 struct Poller {
     config: Config,
     keys: Keys,
+    deny_rules: watch::Sender<Vec<DenyRule>>,
     provisional: Option<String>,
     folder: FolderContents,
     plane: Plane,
@@ -99,6 +114,7 @@ impl Poller {
                 warn!(id, "the cluster now requires keys, so the key from this gateway's start is no longer accepted");
                 self.keys.remove_fixed(&id);
             }
+            self.deny_rules.send_replace(keyring.deny_rules);
             let records = keyring.keys;
             info!(count = records.len(), "loaded the client keys");
             self.keys.replace(records.into_iter().map(|key| AccessKey::new(key.id, key.secret, key.rights)).collect());

@@ -24,7 +24,11 @@ pub(super) use self::{
     directory::{CONFIG_FILE, KEY_FILE},
     repair::Consent,
 };
-use super::{AdminKey, AdminPort, Backend, Process, Report, S3Args, admin_options, cluster_keys, listen};
+use super::{
+    AdminKey, AdminPort, Backend, DenyRules, Process, Report, S3Args, admin_options,
+    cluster_keys::{self, Followers},
+    listen,
+};
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult},
@@ -72,7 +76,9 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         let revision = client_key::write(&config, &data).await?;
         data.write(CONFIG_FILE, config::for_commands(&config).as_bytes())?;
         let keys = Keys::fixed(vec![key.access_key()]);
-        cluster_keys::follow(config.clone(), keys.clone(), None).await?;
+        let followers = Followers::new(keys.clone());
+        let stored_rules = followers.deny_rules.subscribe();
+        cluster_keys::follow(config.clone(), followers, None).await?;
         let client = status::single_client(&addr, STATUS_TIMEOUT, &config.admin_credentials());
         wait_for(&client, data.path(), consent, |status| matches!(status.readiness(), Readiness::Ready { .. })).await;
 
@@ -81,8 +87,9 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
             buckets.push(DEFAULT_BUCKET.to_owned());
         }
         let options = Options { network: config.client_options(), give_up_after: GIVE_UP_AFTER, ..Options::default() };
-        let gateway =
-            Backend { addrs: vec![addr], options, keys, metrics }.start_gateway(listener, args, &buckets).await?;
+        let deny_rules = DenyRules::new(global, &config);
+        let backend = Backend { addrs: vec![addr], options, keys, metrics, deny_rules, stored_rules };
+        let gateway = backend.start_gateway(listener, args, &buckets).await?;
         data.set_initialized()?;
         // The report names the key file, so the server must accept that by then.
         wait_for(&client, data.path(), consent, |status| {

@@ -6,7 +6,7 @@ use super::{History, Record, index::Head, list::List, publish::crash_point};
 use crate::{
     error::{Result, S3Error},
     store::{
-        Backoff, Bucket, Entry, Format, Name, Space, Store,
+        Backoff, Bucket, Changes, Entry, Format, Name, Space, Store, Usage,
         versions::{is_published, unless_marker},
     },
 };
@@ -80,11 +80,15 @@ impl Store {
                 unchanged if before.is_current().await? => return unchanged.map(|(_, result)| result),
                 _ => continue,
             };
+            let changes =
+                Changes { added: Usage::of_entries(&change.added), removed: Usage::of_entries(&change.removed) };
             // A migration needs space, so it must not delay a delete.
             if bucket.format == Format::Index && before.is_list() && change.space == Space::Ordinary {
                 Box::pin(before.migrate()).await?;
             } else if let Some((revision, record)) = Box::pin(before.commit(change, bucket.format)).await? {
-                return self.finish(name, revision, record).await.map(|()| result);
+                let finished = self.finish(name, revision, record).await;
+                self.count(bucket, changes).await;
+                return finished.map(|()| result);
             }
         }
     }

@@ -1,0 +1,105 @@
+//! Copies the denies of bucket policies into the keys' document, from which the servers enforce them for native clients.
+//!
+//! The buckets' records are the source. Each copy reads the document before the records, and writes it by compare-and-set.
+
+use std::{error::Error, time::Duration};
+
+use futures_util::{FutureExt, future::LocalBoxFuture};
+use star::StarClient;
+use star_core::{config::Config, security::DenyRule};
+use star_s3::buckets::{self, DenyStore};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use crate::{args::GlobalArgs, commands::keys::admin::Admin, error::CliError};
+
+/// Every server reads the document four times a second.
+const RULES_BYTES_MAX: usize = 128 << 10;
+/// How often a gateway compares the copy with the buckets. A gateway may have stopped between the two writes.
+const COMPARE_EVERY: Duration = Duration::from_secs(60);
+
+/// The deny rules of a cluster whose key folder this process may have.
+#[derive(Clone, Debug)]
+pub(crate) struct DenyRules {
+    global: GlobalArgs,
+    config: Config,
+}
+
+impl DenyRules {
+    pub(crate) fn new(global: &GlobalArgs, config: &Config) -> Self {
+        Self { global: global.clone(), config: config.clone() }
+    }
+
+    async fn admin(&self) -> Result<Admin<'_>, CliError> {
+        if !self.config.key_folder().is_readable() {
+            return Err(CliError::new(
+                "the cluster has no keys, or this process cannot read its key folder. See `star keys init` and `star keys require`",
+            ));
+        }
+        Box::pin(Admin::connect(&self.global, self.config.clone())).await
+    }
+
+    async fn check_rules(&self, bucket: &str, rules: &[DenyRule]) -> Result<(), CliError> {
+        let admin = self.admin().await?;
+        let (_, keyring) = admin.read().await?;
+        if keyring.is_required != Some(true) {
+            return Err(CliError::new("the cluster accepts clients without a key. Close it with `star keys require`"));
+        }
+        let all: Vec<_> = keyring.deny_rules.iter().filter(|rule| rule.bucket != bucket).chain(rules).collect();
+        if serde_json::to_vec(&all)?.len() > RULES_BYTES_MAX {
+            return Err(CliError::new(format!(
+                "the denies of all buckets may take {RULES_BYTES_MAX} bytes. Remove some"
+            )));
+        }
+        admin.check_upgraded().await
+    }
+
+    /// Copies the rules. After a change of a policy, it must write even equal ones: that fails a slower copy of the previous policy.
+    pub(crate) async fn copy(&self, client: &StarClient, always_writes: bool) -> Result<(), CliError> {
+        if !self.config.key_folder().is_readable() {
+            // A gateway that has the folder removes the outdated rules.
+            return Ok(());
+        }
+        let admin = self.admin().await?;
+        loop {
+            let (revision, mut keyring) = admin.read().await?;
+            let rules = Box::pin(buckets::deny_rules(client)).await.map_err(|error| CliError::new(error.message()))?;
+            if rules == keyring.deny_rules && !always_writes {
+                return Ok(());
+            }
+            if !rules.is_empty() && !keyring.needs_new_release() {
+                admin.check_upgraded().await?;
+            }
+            keyring.deny_rules = rules;
+            if admin.write(revision, &keyring).await? {
+                info!(rules = keyring.deny_rules.len(), "copied the denies of the bucket policies to the servers");
+                return Ok(());
+            }
+        }
+    }
+
+    /// Corrects the copy whenever it differs from the buckets. `stored` has the rules in the keys' document.
+    pub(super) async fn keep_current(&self, client: &StarClient, mut stored: watch::Receiver<Vec<DenyRule>>) {
+        loop {
+            let wanted = Box::pin(buckets::deny_rules(client)).await;
+            if wanted.is_ok_and(|wanted| wanted != *stored.borrow_and_update())
+                && let Err(error) = Box::pin(self.copy(client, false)).await
+            {
+                warn!(error = error.message(), "the servers do not enforce the current denies of the bucket policies");
+            }
+            if let Ok(Err(_)) = tokio::time::timeout(COMPARE_EVERY, stored.changed()).await {
+                return;
+            }
+        }
+    }
+}
+
+impl DenyStore for DenyRules {
+    fn check<'a>(&'a self, bucket: &'a str, rules: &'a [DenyRule]) -> LocalBoxFuture<'a, Result<(), Box<dyn Error>>> {
+        self.check_rules(bucket, rules).map(|result| result.map_err(|error| error.message().into())).boxed_local()
+    }
+
+    fn publish<'a>(&'a self, client: &'a StarClient) -> LocalBoxFuture<'a, Result<(), Box<dyn Error>>> {
+        self.copy(client, true).map(|result| result.map_err(|error| error.message().into())).boxed_local()
+    }
+}

@@ -1,0 +1,87 @@
+//! The operations on a bucket's policy.
+
+use std::cell::Cell;
+
+use super::Call;
+use crate::{
+    body::Source,
+    error::{Code, Result, S3Error, ensure},
+    http::{Body, Response, xml::Element},
+    policy::{Policy, Subject},
+    store::{Acl, Bucket},
+};
+
+pub(super) fn get(bucket: &Bucket) -> Result<Response> {
+    let text =
+        bucket.access.policy_text().ok_or_else(|| Code::NoSuchBucketPolicy.because("the bucket has no policy"))?;
+    let body = Body { first: text.to_owned().into(), rest: None };
+    Ok(Response { body, ..Response::default() }.with("content-type", "application/json"))
+}
+
+pub(super) fn status(bucket: &Bucket) -> Result<Response> {
+    let access = &bucket.access;
+    let is_public = bucket.policy()?.is_some_and(Policy::is_public) || access.effective(access.acl) != Acl::Private;
+    Ok(Response::xml(&Element::new("PolicyStatus").field("IsPublic", is_public)))
+}
+
+pub(super) async fn set(call: &Call, source: &mut Source) -> Result<Response> {
+    let name = &call.request.bucket;
+    let text = String::from_utf8(call.read_document(source).await?);
+    let text = text.map_err(|_| Code::MalformedPolicy.because("the policy is not UTF-8"))?;
+    // Some editors begin a file with a byte order mark.
+    let text = text.trim_start_matches('\u{feff}');
+    let policy = Policy::parse(text, Subject::Bucket(name))?;
+    for id in policy.key_ids() {
+        let unknown = |error: S3Error| match error.code {
+            Code::InvalidAccessKeyId => Code::MalformedPolicy
+                .because(format!("the principal {id:?} is not the id of a client key. `star keys list` shows the ids")),
+            _ => error,
+        };
+        call.worker.shared.keys.with_current(|keys| keys.find(id)).await.map_err(unknown)?;
+    }
+    if policy.has_deny() {
+        let refused = |why: &str| {
+            Code::InvalidRequest.because(format!("the policy has a Deny, which native clients could avoid: {why}"))
+        };
+        let store = call
+            .settings()
+            .deny_store
+            .as_ref()
+            .ok_or_else(|| refused("this gateway cannot pass it on to the servers"))?;
+        store.check(name, &policy.deny_rules(name)).await.map_err(|why| refused(&why.to_string()))?;
+    }
+    replace(call, Some((text, &policy))).await.map(|()| Response::no_content())
+}
+
+pub(super) async fn delete(call: &Call) -> Result<()> {
+    replace(call, None).await
+}
+
+async fn replace(call: &Call, new: Option<(&str, &Policy)>) -> Result<()> {
+    let had_deny = Cell::new(false);
+    let change = |bucket: &mut Bucket| {
+        let is_blocked =
+            new.is_some_and(|(_, policy)| policy.is_public()) && bucket.access.blocks().block_public_policy;
+        ensure!(!is_blocked, AccessDenied, "the bucket's public access block refuses public policies");
+        had_deny.set(may_have_deny(bucket));
+        bucket.access.set_policy(new.map(|(text, _)| text.to_owned()));
+        Ok(())
+    };
+    call.store().update_bucket(&call.request.bucket, change).await?;
+    if had_deny.get() || new.is_some_and(|(_, policy)| policy.has_deny()) {
+        publish_denies(call).await?;
+    }
+    Ok(())
+}
+
+pub(super) fn may_have_deny(bucket: &Bucket) -> bool {
+    bucket.policy().map_or(true, |policy| policy.is_some_and(Policy::has_deny))
+}
+
+/// Makes the servers enforce the denies that the buckets have now.
+pub(super) async fn publish_denies(call: &Call) -> Result<()> {
+    let Some(store) = &call.settings().deny_store else { return Ok(()) };
+    let failed =
+        |why| Code::SlowDown.because(format!("the change holds for S3, but not for native clients yet: {why}"));
+    store.publish(&call.store().client).await.map_err(failed)
+}

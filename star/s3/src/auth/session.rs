@@ -1,0 +1,78 @@
+//! Temporary keys. Their token says whose they are and what limits them, and their secret derives from it. So no gateway stores one.
+
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use ring::hmac;
+use serde::{Deserialize, Serialize};
+use star_core::{planted::is_planted, security::Secret};
+use subtle::ConstantTimeEq;
+
+use super::{AccessKey, Keys};
+use crate::{
+    error::{Code, Result, ensure},
+    http::text::{hex, iso_time, random_id},
+    policy::{Policy, Subject},
+};
+
+/// What the id of a temporary key begins with.
+pub(super) const ID_PREFIX: &str = "STMP";
+
+/// What limits a temporary key, beyond the rights of its issuer.
+#[derive(Debug)]
+pub(crate) struct Session {
+    pub(crate) policy: Option<Policy>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Claims {
+    issuer: String,
+    expires_ms: u64,
+    policy: Option<String>,
+    /// Makes the keys of equal requests differ.
+    nonce: String,
+}
+
+/// A temporary key, as its holder gets it.
+#[derive(Debug)]
+pub(crate) struct TemporaryKey {
+    pub(crate) id: String,
+    pub(crate) secret: Secret,
+    pub(crate) token: String,
+}
+
+impl TemporaryKey {
+    pub(crate) fn issue(issuer: &AccessKey, expires_ms: u64, policy: Option<String>) -> Self {
+        let claims = Claims { issuer: issuer.id.clone(), expires_ms, policy, nonce: random_id() };
+        Self::derive(issuer, URL_SAFE_NO_PAD.encode(serde_json::to_vec(&claims).expect("claims are valid JSON")))
+    }
+
+    /// The id authenticates the token.
+    fn derive(issuer: &AccessKey, token: String) -> Self {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, issuer.secret.expose().as_bytes());
+        let derive = |purpose: &str| hex(hmac::sign(&key, format!("temporary {purpose} {token}").as_bytes()));
+        let id = format!("{ID_PREFIX}{}", derive("id")[..16].to_uppercase());
+        Self { id, secret: Secret::new(&derive("secret")[..40]), token }
+    }
+}
+
+/// Returns the key that signs with a temporary id. It has the id and the rights of its issuer.
+pub(super) fn open(keys: &Keys, id: &str, token: &str, now_ms: u64) -> Result<AccessKey> {
+    let invalid = || Code::InvalidToken.because("the session token is damaged, or belongs to another temporary key");
+    let claims = URL_SAFE_NO_PAD.decode(token).ok().and_then(|text| serde_json::from_slice::<Claims>(&text).ok());
+    let claims = claims.ok_or_else(invalid)?;
+    let issuer = keys.find(&claims.issuer)?;
+    let derived = TemporaryKey::derive(&issuer, token.to_owned());
+    if !bool::from(derived.id.as_bytes().ct_eq(id.as_bytes())) {
+        return Err(invalid());
+    }
+    ensure!(
+        now_ms < claims.expires_ms || is_planted("token-never-expires"),
+        ExpiredToken,
+        "the temporary key expired at {}. Get a new one with AssumeRole",
+        iso_time(claims.expires_ms)
+    );
+    let policy = claims.policy.map(|text| Policy::parse(&text, Subject::Session)).transpose()?;
+    let mut key = AccessKey::new(issuer.id.clone(), derived.secret, issuer.rights.clone());
+    key.session = Some(Session { policy });
+    Ok(key)
+}

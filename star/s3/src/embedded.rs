@@ -1,0 +1,45 @@
+//! The gateway's operations without a port, for a program that has authenticated its user by itself.
+
+use std::{rc::Rc, sync::Arc};
+
+use bytes::Bytes;
+use hyper::body::Body;
+use star_client::Options;
+
+pub use crate::body::RequestBody;
+use crate::{
+    AccessKey, Keys, S3Error, Settings, StartError, api,
+    auth::Identity,
+    server::{Shared, Worker},
+};
+
+/// Answers S3 requests on the current thread, which must run a tokio `LocalSet`. Rights, policies and quotas apply as in a gateway.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Service(Rc<Worker>);
+
+impl Service {
+    /// Connects to the cluster at `addrs`. The credentials in `options` need all rights. Policies may name the ids of `keys`.
+    pub async fn connect(
+        addrs: &[String],
+        options: Options,
+        keys: Keys,
+        mut settings: Settings,
+    ) -> Result<Self, StartError> {
+        settings.threads = 1;
+        Ok(Self(Worker::connect(Arc::new(Shared::new(settings, keys)?), addrs, options).await?))
+    }
+
+    /// Responds to a request in path style, as if `caller` had signed it.
+    pub async fn respond(
+        &self,
+        caller: Arc<AccessKey>,
+        mut request: hyper::Request<RequestBody>,
+    ) -> hyper::Response<impl Body<Data = Bytes, Error = S3Error> + Unpin + use<>> {
+        if let Some(length) = request.body().size_hint().exact() {
+            request.headers_mut().insert("content-length", length.into());
+        }
+        let identity = Identity { key: Some(caller), chain: None };
+        hyper::Response::<crate::http::Body>::from(api::respond(Rc::clone(&self.0), request, Some(identity)).await)
+    }
+}

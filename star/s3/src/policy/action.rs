@@ -1,0 +1,224 @@
+//! The actions that policies name, and the right of a client key that allows each.
+
+use star_core::security::{Pattern, Rights, Verb};
+
+/// What a client key needs for an action.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Right {
+    /// Any right on some object of the bucket.
+    Any,
+    /// To read some object of the bucket.
+    List,
+    /// This verb on the object, or on the whole bucket.
+    To(Verb),
+    /// To read or to add the object.
+    ReadOrAdd,
+    /// `--write` on the whole bucket.
+    Configure,
+    Admin,
+}
+
+impl Right {
+    /// Returns whether `rights` have it on `name`, which is `bucket/key` or `bucket`.
+    pub(crate) fn is_held(self, rights: &Rights, name: &str) -> bool {
+        if !name.contains('/') {
+            return self.is_held(rights, &format!("{name}/"));
+        }
+        match self {
+            Self::Any => rights.has_any_under(name),
+            Self::List => !rights.readable_under(name).is_empty(),
+            Self::To(verb) => rights.allows(verb, name),
+            Self::ReadOrAdd => rights.may_read(name) || rights.allows(Verb::Add, name),
+            Self::Configure => rights.may_write(name),
+            Self::Admin => rights.admin,
+        }
+    }
+}
+
+const READ: Right = Right::To(Verb::Read);
+const ADD: Right = Right::To(Verb::Add);
+const OVERWRITE: Right = Right::To(Verb::Overwrite);
+const DELETE: Right = Right::To(Verb::Delete);
+
+macro_rules! actions {
+    (objects { $($object:ident: $object_right:expr,)* } buckets { $($bucket:ident: $bucket_right:expr,)* }) => {
+        /// An action. A variant's name follows `s3:` in policies.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum Action {
+            $($object,)*
+            $($bucket,)*
+        }
+
+        impl Action {
+            pub(crate) const ALL: &[Self] = &[$(Self::$object,)* $(Self::$bucket,)*];
+
+            /// Returns whether its resource is an object. Otherwise it is a bucket.
+            pub(crate) fn is_on_object(self) -> bool {
+                matches!(self, $(Self::$object)|*)
+            }
+
+            pub(crate) fn right(self) -> Right {
+                match self {
+                    $(Self::$object => $object_right,)*
+                    $(Self::$bucket => $bucket_right,)*
+                }
+            }
+        }
+    };
+}
+
+actions! {
+    objects {
+        AbortMultipartUpload: ADD,
+        BypassGovernanceRetention: Right::Admin,
+        DeleteObject: DELETE,
+        DeleteObjectTagging: OVERWRITE,
+        DeleteObjectVersion: DELETE,
+        DeleteObjectVersionTagging: OVERWRITE,
+        GetObject: READ,
+        GetObjectAcl: READ,
+        GetObjectAttributes: READ,
+        GetObjectLegalHold: READ,
+        GetObjectRetention: READ,
+        GetObjectTagging: READ,
+        GetObjectVersion: READ,
+        GetObjectVersionAcl: READ,
+        GetObjectVersionAttributes: READ,
+        GetObjectVersionTagging: READ,
+        ListMultipartUploadParts: Right::ReadOrAdd,
+        PutObject: ADD,
+        PutObjectAcl: OVERWRITE,
+        PutObjectLegalHold: OVERWRITE,
+        PutObjectRetention: OVERWRITE,
+        PutObjectTagging: OVERWRITE,
+        PutObjectVersionAcl: OVERWRITE,
+        PutObjectVersionTagging: OVERWRITE,
+    }
+    buckets {
+        CreateBucket: Right::Configure,
+        DeleteBucket: Right::Configure,
+        DeleteBucketPolicy: Right::Configure,
+        GetBucketAcl: READ,
+        GetBucketCORS: READ,
+        GetBucketLocation: Right::Any,
+        GetBucketObjectLockConfiguration: Right::Any,
+        GetBucketOwnershipControls: READ,
+        GetBucketPolicy: READ,
+        GetBucketPolicyStatus: READ,
+        GetBucketPublicAccessBlock: READ,
+        GetBucketQuota: READ,
+        GetBucketTagging: READ,
+        GetBucketVersioning: Right::Any,
+        GetEncryptionConfiguration: READ,
+        GetLifecycleConfiguration: READ,
+        ListAllMyBuckets: Right::Any,
+        ListBucket: Right::List,
+        ListBucketMultipartUploads: Right::List,
+        ListBucketVersions: Right::List,
+        PutBucketAcl: Right::Configure,
+        PutBucketCORS: Right::Configure,
+        PutBucketObjectLockConfiguration: Right::Configure,
+        PutBucketOwnershipControls: Right::Configure,
+        PutBucketPolicy: Right::Configure,
+        PutBucketPublicAccessBlock: Right::Configure,
+        PutBucketQuota: Right::Admin,
+        PutBucketTagging: Right::Configure,
+        PutBucketVersioning: Right::Configure,
+        PutEncryptionConfiguration: Right::Configure,
+        PutLifecycleConfiguration: Right::Configure,
+    }
+}
+
+impl Action {
+    /// The actions that have another name if the request names a version.
+    const VERSIONED: [(Self, Self); 9] = [
+        (Self::DeleteObject, Self::DeleteObjectVersion),
+        (Self::DeleteObjectTagging, Self::DeleteObjectVersionTagging),
+        (Self::GetObject, Self::GetObjectVersion),
+        (Self::GetObjectAcl, Self::GetObjectVersionAcl),
+        (Self::GetObjectAttributes, Self::GetObjectVersionAttributes),
+        (Self::GetObjectTagging, Self::GetObjectVersionTagging),
+        (Self::ListBucket, Self::ListBucketVersions),
+        (Self::PutObjectAcl, Self::PutObjectVersionAcl),
+        (Self::PutObjectTagging, Self::PutObjectVersionTagging),
+    ];
+
+    /// Returns the action of a request that may name a version.
+    pub(crate) fn on_version(self, version_id: Option<&str>) -> Self {
+        let versioned = version_id.and_then(|_| Self::VERSIONED.into_iter().find(|(plain, _)| *plain == self));
+        versioned.map_or(self, |(_, versioned)| versioned)
+    }
+
+    pub(crate) fn is_listing(self) -> bool {
+        self.right() == Right::List
+    }
+
+    pub(crate) fn is_read(self) -> bool {
+        matches!(self.right(), Right::Any | Right::List | Right::ReadOrAdd | READ)
+    }
+
+    /// Returns whether it manages the bucket's policy. No policy denies that to an admin key.
+    pub(crate) fn manages_policy(self) -> bool {
+        matches!(self, Self::GetBucketPolicy | Self::PutBucketPolicy | Self::DeleteBucketPolicy)
+    }
+
+    /// Returns whether a bucket's policy can allow it. The others decide who has access, so they need a client key's own right.
+    pub(crate) fn is_grantable(self) -> bool {
+        let decides_access = matches!(
+            self,
+            Self::CreateBucket
+                | Self::DeleteBucketPolicy
+                | Self::ListAllMyBuckets
+                | Self::PutBucketAcl
+                | Self::PutBucketOwnershipControls
+                | Self::PutBucketPolicy
+                | Self::PutBucketPublicAccessBlock
+        );
+        !decides_access && self.right() != Right::Admin
+    }
+}
+
+/// A set of actions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Actions(u64);
+
+const _: () = assert!(Action::ALL.len() <= u64::BITS as usize);
+
+impl Actions {
+    /// Returns the actions whose names match a pattern such as `s3:Get*`, in any case.
+    pub(super) fn named(text: &str) -> Self {
+        let pattern = Pattern::new(&text.to_ascii_lowercase());
+        Self::all().filter(|action| pattern.matches(&format!("s3:{action:?}").to_ascii_lowercase()))
+    }
+
+    pub(super) fn all() -> Self {
+        Action::ALL.iter().copied().collect()
+    }
+
+    pub(crate) fn contains(self, action: Action) -> bool {
+        self.0 >> action as u8 & 1 == 1
+    }
+
+    pub(super) fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    pub(crate) fn iter(self) -> impl Iterator<Item = Action> {
+        Action::ALL.iter().copied().filter(move |action| self.contains(*action))
+    }
+
+    pub(super) fn filter(self, keep: impl Fn(Action) -> bool) -> Self {
+        self.iter().filter(|action| keep(*action)).collect()
+    }
+
+    /// Adds the action on versions of each action. Naming a version would otherwise avoid a deny.
+    pub(super) fn with_versions(self) -> Self {
+        self.iter().flat_map(|action| [action, action.on_version(Some(""))]).collect()
+    }
+}
+
+impl FromIterator<Action> for Actions {
+    fn from_iter<T: IntoIterator<Item = Action>>(actions: T) -> Self {
+        Self(actions.into_iter().fold(0, |bits, action| bits | 1 << action as u8))
+    }
+}

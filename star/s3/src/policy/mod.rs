@@ -1,0 +1,142 @@
+//! The policies of buckets and of temporary keys, in Amazon's policy language.
+
+mod action;
+mod condition;
+mod json;
+mod native;
+mod parse;
+#[cfg(test)]
+mod tests;
+
+use star_core::security::{Pattern, Selection};
+
+use self::condition::Condition;
+pub(crate) use self::{
+    action::{Action, Actions, Right},
+    parse::Subject,
+};
+use crate::http::Request;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    Allow,
+    Deny,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Policy {
+    statements: Vec<Statement>,
+}
+
+#[derive(Clone, Debug)]
+struct Statement {
+    effect: Effect,
+    /// An exception also selects anonymous callers.
+    key_ids: Selection<String>,
+    actions: Actions,
+    /// Matched against `bucket/key`, or `bucket`.
+    resources: Selection<Pattern>,
+    conditions: Vec<Condition>,
+}
+
+/// What a caller wants to do.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Attempt<'a> {
+    /// `None` for an anonymous caller.
+    pub(crate) key_id: Option<&'a str>,
+    pub(crate) action: Action,
+    /// `bucket/key`, or `bucket`.
+    pub(crate) resource: &'a str,
+    pub(crate) request: &'a Request,
+}
+
+impl Statement {
+    fn is_for(&self, key_id: Option<&str>) -> bool {
+        self.key_ids.selects(|id| Some(id.as_str()) == key_id)
+    }
+
+    fn applies(&self, Attempt { key_id, action, resource, request }: Attempt<'_>) -> bool {
+        self.actions.contains(action)
+            && self.is_for(key_id)
+            && self.resources.selects(|pattern| pattern.matches(resource))
+            && self.conditions.iter().all(|condition| condition.holds(request, action))
+    }
+
+    /// A client chooses all that conditions compare, so they do not make a statement private.
+    fn is_public(&self) -> bool {
+        self.effect == Effect::Allow && self.is_for(None)
+    }
+
+    /// Returns its actions that apply to the bucket, or may apply to an object in it.
+    fn actions_in(&self, bucket: &str) -> Actions {
+        let has_bucket = self.resources.selects(|pattern| pattern.matches(bucket));
+        let has_objects = self.resources.may_select_under(&format!("{bucket}/"));
+        self.actions.filter(|action| if action.is_on_object() { has_objects } else { has_bucket })
+    }
+}
+
+impl Policy {
+    pub(crate) fn denies(&self, attempt: Attempt<'_>) -> bool {
+        self.with_effect(Effect::Deny).any(|statement| statement.applies(attempt))
+    }
+
+    /// Returns whether a statement allows the attempt. A deny may still apply.
+    pub(crate) fn allows(&self, attempt: Attempt<'_>, ignores_public: bool) -> bool {
+        self.with_effect(Effect::Allow).any(|it| !(ignores_public && it.is_public()) && it.applies(attempt))
+    }
+
+    /// Returns whether a statement allows this caller the action on any resource.
+    pub(crate) fn may_allow(&self, key_id: Option<&str>, action: Action) -> bool {
+        self.with_effect(Effect::Allow).any(|statement| statement.actions.contains(action) && statement.is_for(key_id))
+    }
+
+    pub(crate) fn has_deny(&self) -> bool {
+        self.with_effect(Effect::Deny).next().is_some()
+    }
+
+    pub(crate) fn is_public(&self) -> bool {
+        self.statements.iter().any(Statement::is_public)
+    }
+
+    /// Returns the ids of the client keys that it names.
+    pub(crate) fn key_ids(&self) -> impl Iterator<Item = &String> {
+        self.statements.iter().flat_map(|statement| listed(&statement.key_ids))
+    }
+
+    /// Describes what it allows everybody, such as `read photos/public/*`.
+    pub(crate) fn describe_public(&self, bucket: &str) -> Vec<String> {
+        let mut lines = Vec::new();
+        for statement in self.statements.iter().filter(|statement| statement.is_public()) {
+            let actions = statement.actions_in(bucket);
+            let has = |is_wanted: fn(Action) -> bool| actions.iter().any(is_wanted);
+            let patterns = listed(&statement.resources).iter().filter(|it| it.may_match_under(&format!("{bucket}/")));
+            let mut objects = patterns.cloned().map(String::from).collect::<Vec<_>>().join(" and ");
+            if matches!(statement.resources, Selection::Except(_)) {
+                objects = format!("all objects except {objects}").trim_end_matches(" except ").to_owned();
+            }
+            let suffix = if statement.conditions.is_empty() { "" } else { " on a condition" };
+            let kinds = [
+                (has(|action| action.is_on_object() && action.is_read()), format!("read {objects}")),
+                (has(|action| action.is_on_object() && !action.is_read()), format!("change {objects}")),
+                (has(Action::is_listing), "list the bucket".to_owned()),
+                (has(|action| action.right() == Right::Configure), "configure the bucket".to_owned()),
+            ];
+            lines.extend(kinds.into_iter().filter(|(is_allowed, _)| *is_allowed).map(|(_, text)| text + suffix));
+        }
+        if lines.is_empty() && self.is_public() {
+            lines.push("read settings of the bucket".to_owned());
+        }
+        lines
+    }
+
+    fn with_effect(&self, effect: Effect) -> impl Iterator<Item = &Statement> {
+        self.statements.iter().filter(move |statement| statement.effect == effect)
+    }
+}
+
+fn listed<T>(selection: &Selection<T>) -> &[T] {
+    match selection {
+        Selection::Only(items) | Selection::Except(items) => items,
+        _ => &[],
+    }
+}

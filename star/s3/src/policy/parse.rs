@@ -1,0 +1,201 @@
+//! Parses policies. A part that the gateway would not enforce is an error, which names it.
+
+use std::{collections::BTreeMap, fmt::Display};
+
+use star_core::security::{Pattern, Selection};
+
+use super::{Action, Actions, Effect, Policy, Statement, condition::Condition, json::Json};
+use crate::error::{Code, Result, S3Error, ensure};
+
+/// Amazon's limit for the policy of a bucket.
+pub(super) const POLICY_BYTES_MAX: usize = 20 << 10;
+const VERSIONS: [&str; 2] = ["2012-10-17", "2008-10-17"];
+
+/// What a policy is attached to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Subject<'a> {
+    Bucket(&'a str),
+    /// A temporary key. It can only take rights away, so it may allow actions that Star lacks.
+    Session,
+}
+
+type Fields = BTreeMap<String, Json>;
+
+pub(super) fn malformed(why: impl Display) -> S3Error {
+    Code::MalformedPolicy.because(format!("the policy is not valid: {why}"))
+}
+
+impl Policy {
+    pub(crate) fn parse(text: &str, subject: Subject<'_>) -> Result<Self> {
+        ensure!(text.len() <= POLICY_BYTES_MAX, MalformedPolicy, "a policy may have at most {POLICY_BYTES_MAX} bytes");
+        let mut fields = object(serde_json::from_str(text).map_err(malformed)?, "a policy")?;
+        match fields.remove("Version") {
+            Some(Json::Text(version)) if VERSIONS.contains(&version.as_str()) => {}
+            None => {}
+            Some(_) => return Err(malformed(format_args!("Version must be {}", VERSIONS[0]))),
+        }
+        fields.retain(|name, _| !name.eq_ignore_ascii_case("Id"));
+        let items = fields.remove("Statement").map(Json::into_items);
+        refuse_rest(&fields)?;
+        let items = items.ok_or_else(|| malformed("it lacks Statement"))?;
+        let parse = |(index, item): (usize, Json)| {
+            statement(item, subject)
+                .map_err(|error| error.map_message(|why| format!("{why} (statement {})", index + 1)))
+        };
+        Ok(Self { statements: items.into_iter().enumerate().map(parse).collect::<Result<_>>()? })
+    }
+}
+
+fn object(value: Json, what: &str) -> Result<Fields> {
+    if let Json::Object(fields) = value { Ok(fields) } else { Err(malformed(format_args!("{what} must be an object"))) }
+}
+
+fn refuse_rest(fields: &Fields) -> Result<()> {
+    fields.keys().next().map_or(Ok(()), |name| Err(malformed(format_args!("{name:?} is not a known field here"))))
+}
+
+fn statement(value: Json, subject: Subject<'_>) -> Result<Statement> {
+    let mut fields = object(value, "a statement")?;
+    fields.remove("Sid");
+    let effect = match fields.remove("Effect") {
+        Some(Json::Text(text)) if text == "Allow" => Effect::Allow,
+        Some(Json::Text(text)) if text == "Deny" => Effect::Deny,
+        _ => return Err(malformed("Effect must be Allow or Deny")),
+    };
+    let key_ids = match subject {
+        Subject::Bucket(_) => principals(take_either(&mut fields, "Principal")?, effect)?,
+        Subject::Session => Selection::Except(Vec::new()),
+    };
+    let actions = actions(take_either(&mut fields, "Action")?, effect, subject)?;
+    let resources = take_either(&mut fields, "Resource")?;
+    let conditions = fields.remove("Condition");
+    refuse_rest(&fields)?;
+    if actions.is_empty() {
+        // It is about another service, and so are its resources and conditions.
+        let resources = Selection::Only(Vec::new());
+        return Ok(Statement { effect, key_ids, actions, resources, conditions: Vec::new() });
+    }
+    let resources = self::resources(resources, subject)?;
+    let conditions = conditions.map(Condition::parse_all).transpose()?.unwrap_or_default();
+    let statement = Statement { effect, key_ids, actions, resources, conditions };
+    if let Subject::Bucket(bucket) = subject {
+        let why = format!(
+            "no action applies to its resources. Objects are arn:aws:s3:::{bucket}/*, and the bucket is that without /*"
+        );
+        statement.actions_in(bucket).iter().next().ok_or_else(|| malformed(why))?;
+    }
+    Ok(statement)
+}
+
+/// The value of a field such as `Action`, or of its opposite `NotAction`.
+struct Either {
+    name: &'static str,
+    value: Json,
+    is_inverted: bool,
+}
+
+impl Either {
+    fn texts(self) -> Result<Vec<String>> {
+        self.value.into_texts().ok_or_else(|| malformed(format_args!("{} needs one or more strings", self.name)))
+    }
+}
+
+fn take_either(fields: &mut Fields, name: &'static str) -> Result<Either> {
+    match (fields.remove(name), fields.remove(&format!("Not{name}"))) {
+        (Some(value), None) => Ok(Either { name, value, is_inverted: false }),
+        (None, Some(value)) => Ok(Either { name, value, is_inverted: true }),
+        _ => Err(malformed(format_args!("a statement needs either {name} or Not{name}"))),
+    }
+}
+
+fn principals(mut field: Either, effect: Effect) -> Result<Selection<String>> {
+    let is_inverted = field.is_inverted;
+    if is_inverted && effect == Effect::Allow {
+        return Err(malformed("Allow cannot have NotPrincipal"));
+    }
+    if let Json::Object(kinds) = &mut field.value {
+        let of_aws = kinds.remove("AWS");
+        if let Some(kind) = kinds.keys().next() {
+            return Err(S3Error::unsupported(format_args!("principals of the kind {kind:?}")));
+        }
+        field.value = of_aws.ok_or_else(|| malformed("Principal is empty"))?;
+    }
+    let ids = field.texts()?.iter().map(|text| key_id(text).map(str::to_owned)).collect::<Result<Vec<_>>>()?;
+    match (ids.iter().any(|id| id == "*"), is_inverted) {
+        (true, true) => Err(malformed("NotPrincipal cannot be everybody")),
+        (true, false) => Ok(Selection::Except(Vec::new())),
+        (false, true) => Ok(Selection::Except(ids)),
+        (false, false) => Ok(Selection::Only(ids)),
+    }
+}
+
+/// Returns the key's id in `ID`, `arn:aws:iam::ID:root` or `arn:aws:iam::ACCOUNT:user/ID`.
+fn key_id(principal: &str) -> Result<&str> {
+    let id = match principal.strip_prefix("arn:aws:iam::").and_then(|rest| rest.split_once(':')) {
+        Some((id, "root")) => Some(id),
+        Some((_, rest)) => rest.strip_prefix("user/"),
+        None => Some(principal),
+    };
+    id.filter(|id| principal == "*" || !id.is_empty() && !id.contains([':', '/', '*']))
+        .ok_or_else(|| S3Error::unsupported(format_args!("the principal {principal:?}. Name * or a client key's id")))
+}
+
+fn actions(field: Either, effect: Effect, subject: Subject<'_>) -> Result<Actions> {
+    let is_inverted = field.is_inverted;
+    let is_allow = effect == Effect::Allow && !is_inverted;
+    let mut named = Vec::new();
+    for text in field.texts()? {
+        let mut found = Actions::named(&text);
+        if is_allow && subject != Subject::Session {
+            found = found.filter(Action::is_grantable);
+        }
+        if found.is_empty() && !(is_allow && subject == Subject::Session) {
+            let place = if is_allow { "in an Allow" } else { "in a policy" };
+            return Err(S3Error::unsupported(format_args!("the action {text:?} {place}")));
+        }
+        named.extend(found.iter());
+    }
+    let actions = Actions::all().filter(|action| named.contains(&action) != is_inverted);
+    Ok(match (effect, subject) {
+        (Effect::Deny, _) => actions.with_versions(),
+        (Effect::Allow, Subject::Bucket(_)) => actions.filter(Action::is_grantable),
+        (Effect::Allow, Subject::Session) => actions,
+    })
+}
+
+fn resources(field: Either, subject: Subject<'_>) -> Result<Selection<Pattern>> {
+    let is_inverted = field.is_inverted;
+    let mut patterns = Vec::new();
+    for text in field.texts()? {
+        let name = text.strip_prefix("arn:aws:s3:::").or((text == "*").then_some("*"));
+        let Some(name) = name else {
+            if subject == Subject::Session && text.starts_with("arn:aws:") && !text.starts_with("arn:aws:s3") {
+                continue;
+            }
+            return Err(malformed(format_args!("the resource {text:?} must begin with arn:aws:s3:::")));
+        };
+        let pattern = pattern(name)?;
+        if let Subject::Bucket(bucket) = subject
+            && !pattern.matches(bucket)
+            && !pattern.may_match_under(&format!("{bucket}/"))
+        {
+            return Err(malformed(format_args!("the resource {text:?} is not in the bucket {bucket}")));
+        }
+        patterns.push(pattern);
+    }
+    Ok(if is_inverted { Selection::Except(patterns) } else { Selection::Only(patterns) })
+}
+
+/// Parses a text with wildcards, in which `${*}`, `${?}` and `${$}` stand for these characters.
+pub(super) fn pattern(text: &str) -> Result<Pattern> {
+    let source = text.replace('\\', r"\\");
+    let mut pieces = source.split("${");
+    let mut escaped = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let Some((literal @ ("*" | "?" | "$"), rest)) = piece.split_once('}') else {
+            return Err(S3Error::unsupported(format_args!("the policy variable in {text:?}")));
+        };
+        escaped.extend(["\\", literal, rest]);
+    }
+    Ok(Pattern::new(&escaped))
+}

@@ -1,0 +1,135 @@
+//! The settings that open a bucket to others than the client keys with rights on it.
+
+use std::cell::OnceCell;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Bucket, object::is_default};
+use crate::{
+    error::{Code, Result},
+    policy::{Policy, Subject},
+};
+
+/// A canned access control list.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Acl {
+    #[default]
+    Private,
+    AuthenticatedRead,
+    PublicRead,
+    PublicReadWrite,
+}
+
+impl Acl {
+    pub(crate) fn lets_read(self, is_signed: bool) -> bool {
+        match self {
+            Self::Private => false,
+            Self::AuthenticatedRead => is_signed,
+            Self::PublicRead | Self::PublicReadWrite => true,
+        }
+    }
+}
+
+/// Amazon's switch for ACLs. A variant's name is its text in XML.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Ownership {
+    BucketOwnerEnforced,
+    BucketOwnerPreferred,
+    ObjectWriter,
+}
+
+impl Ownership {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let all = [Self::BucketOwnerEnforced, Self::BucketOwnerPreferred, Self::ObjectWriter];
+        all.into_iter().find(|ownership| format!("{ownership:?}") == text)
+    }
+
+    pub(crate) fn enables_acls(self) -> bool {
+        self != Self::BucketOwnerEnforced
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PublicAccessBlock {
+    pub(crate) block_public_acls: bool,
+    pub(crate) ignore_public_acls: bool,
+    pub(crate) block_public_policy: bool,
+    pub(crate) restrict_public_buckets: bool,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Access {
+    /// The policy, as it was sent.
+    #[serde(skip_serializing_if = "is_default")]
+    policy: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) acl: Acl,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) ownership: Option<Ownership>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) block: Option<PublicAccessBlock>,
+    #[serde(skip)]
+    parsed: OnceCell<Result<Policy>>,
+}
+
+impl Access {
+    pub(super) fn is_unset(&self) -> bool {
+        self.policy.is_none() && self.acl == Acl::Private && self.ownership.is_none() && self.block.is_none()
+    }
+
+    pub(crate) fn policy_text(&self) -> Option<&str> {
+        self.policy.as_deref()
+    }
+
+    pub(crate) fn set_policy(&mut self, text: Option<String>) {
+        self.policy = text;
+        self.parsed.take();
+    }
+
+    pub(crate) fn blocks(&self) -> PublicAccessBlock {
+        self.block.unwrap_or_default()
+    }
+
+    /// Returns whether the ACLs of the bucket and its objects take effect.
+    pub(crate) fn has_acls(&self) -> bool {
+        self.ownership.is_some_and(Ownership::enables_acls) && !self.blocks().ignore_public_acls
+    }
+
+    /// Returns what a stored ACL amounts to.
+    pub(crate) fn effective(&self, acl: Acl) -> Acl {
+        if self.has_acls() { acl } else { Acl::Private }
+    }
+}
+
+impl Bucket {
+    /// Returns its policy. Fails if a newer release has written one with parts that this one does not enforce.
+    pub(crate) fn policy(&self) -> Result<Option<&Policy>> {
+        let Some(text) = &self.access.policy else { return Ok(None) };
+        let parsed = self.access.parsed.get_or_init(|| Policy::parse(text, Subject::Bucket(&self.name)));
+        let unusable = |error: &crate::S3Error| {
+            let why = format!("the policy of the bucket {} needs a newer release: {}", self.name, error.message);
+            Code::InternalError.because(why)
+        };
+        parsed.as_ref().map(Some).map_err(unusable)
+    }
+
+    /// Describes what a caller without rights may do, such as `read photos/*`.
+    pub(crate) fn describe_public(&self) -> Vec<String> {
+        let mut lines = match self.policy() {
+            Ok(Some(policy)) if !self.access.blocks().restrict_public_buckets => policy.describe_public(&self.name),
+            _ => Vec::new(),
+        };
+        let by_acl = match self.access.effective(self.access.acl) {
+            Acl::Private => None,
+            Acl::AuthenticatedRead => Some("list the bucket, with any client key"),
+            Acl::PublicRead => Some("list the bucket"),
+            Acl::PublicReadWrite => Some("list the bucket, and change its objects"),
+        };
+        lines.extend(by_acl.map(str::to_owned));
+        lines.extend(self.access.has_acls().then(|| "read objects that have a public ACL".to_owned()));
+        lines
+    }
+}
