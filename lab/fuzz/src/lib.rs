@@ -70,6 +70,7 @@ pub const TARGETS: &[Target] = &[
     target("s3_form", star_s3::decoders::form, s3::form_seeds, 20_000),
     target("s3_xml", star_s3::decoders::xml, s3::xml_seeds, 20_000),
     target("s3_attribute", star_s3::decoders::attribute, s3::attribute_seeds, 20_000),
+    target("s3_policy", star_s3::decoders::policy, s3::policy_seeds, 5_000),
 ];
 
 impl Target {

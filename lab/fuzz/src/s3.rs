@@ -55,3 +55,13 @@ pub(crate) fn attribute_seeds() -> Vec<Vec<u8>> {
         r#"{"of":[0,0],"etag":"e","parts":[[18446744073709551615,2],[1,3]],"part_checksums":["v"],"labels":{"tags":{"a":"b"}}}"#,
     ])
 }
+
+pub(crate) fn policy_seeds() -> Vec<Vec<u8>> {
+    seeds([
+        r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Principal":"*","Action":"s3:Get*","Resource":"arn:aws:s3:::b/*"},
+            {"Sid":"a","Effect":"Deny","Principal":{"AWS":["id"]},"NotAction":["s3:PutObject"],"NotResource":"arn:aws:s3:::b/p?iv*/${*}"}]}"#,
+        r#"{"Statement":{"Effect":"Deny","NotPrincipal":{"AWS":"arn:aws:iam::1:user/x"},"Action":"s3:*","Resource":"*",
+            "Condition":{"StringNotLikeIfExists":{"s3:prefix":["a*",1],"aws:Referer":"r"},"Bool":{"aws:SecureTransport":true}}}}"#,
+        r#"{"Statement":[{"Effect":"Allow","Action":["kms:Decrypt","s3:ListBucket"],"Resource":["arn:aws:kms:r","arn:aws:s3:::b"]}]}"#,
+    ])
+}

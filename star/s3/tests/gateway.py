@@ -40,10 +40,11 @@ os.environ.update(
 
 
 class Key(NamedTuple):
-    """An access key."""
+    """An access key. A temporary one has a token."""
 
     id: str
     secret: str
+    token: str | None = None
 
     def environment(self) -> dict[str, str]:
         """Returns this process's environment with the key added."""
@@ -75,7 +76,7 @@ class Gateway:
     def client(self, key: Key = ADMIN, verify: str | None = None, **options: object) -> S3:
         """Returns a client that does not retry, because a retry would hide a fault."""
         config = Config(retries={"total_max_attempts": 1}, read_timeout=TIMEOUT, **options)
-        keys = {"aws_access_key_id": key.id, "aws_secret_access_key": key.secret}
+        keys = {"aws_access_key_id": key.id, "aws_secret_access_key": key.secret, "aws_session_token": key.token}
         return boto3.client("s3", endpoint_url=self.endpoint, config=config, verify=verify, **keys)
 
     def native(self) -> starstore.Client:
@@ -106,6 +107,11 @@ class Gateway:
         """Runs another gateway to the same store for the duration of a `with` block."""
         environment = {**os.environ, "STAR_S3_ACCESS_KEY": ADMIN.id, "STAR_S3_SECRET_KEY": ADMIN.secret}
         return running(self.star_command("s3", *FLAGS, *flags), self.directory, environment)
+
+    def with_key_file(self, directory: Path) -> AbstractContextManager[Gateway]:
+        """Like `another`, in an empty directory: that gateway has an admin's key file instead of the key folder."""
+        key_file = str(self.directory / self.ready["key_file"])
+        return running([STAR, "--key-file", key_file, "s3", *FLAGS], directory, ADMIN.environment())
 
 
 def run(command: list[str], directory: Path, environment: dict[str, str]) -> str:

@@ -31,6 +31,8 @@ class Signer:
         self.host, self.key, self.time = gateway.host, key, from_now(minutes=minutes)
         self.date = self.time.strftime("%Y%m%dT%H%M%SZ")
         self.scope = f"{self.date[:8]}/us-east-1/s3/aws4_request"
+        #: In which the headers are signed.
+        self.encoding = "utf-8"
 
     def sign(self, algorithm: str, *lines: str) -> str:
         key = f"AWS4{self.key.secret}".encode()
@@ -43,7 +45,7 @@ class Signer:
         pairs = sorted(pair.partition("=")[::2] for pair in query.split("&") if pair)
         lines = [f"{name}:{' '.join(value.split())}" for name, value in sorted(headers.items())]
         canonical = [method, path, "&".join(map("=".join, pairs)), *lines, "", ";".join(sorted(headers)), payload]
-        return self.sign(ALGORITHM, sha256("\n".join(canonical).encode()))
+        return self.sign(ALGORITHM, sha256("\n".join(canonical).encode(self.encoding)))
 
     def request(
         self, method: str, target: str, body: bytes = b"", headers: dict[str, str] | None = None, payload: str = ""
@@ -51,6 +53,8 @@ class Signer:
         """Returns a request with V4 in its header."""
         payload = payload or sha256(body)
         headers = {"host": self.host, "x-amz-date": self.date, "x-amz-content-sha256": payload, **(headers or {})}
+        if self.key.token:
+            headers["x-amz-security-token"] = self.key.token
         headers["authorization"] = (
             f"{ALGORITHM} Credential={self.key.id}/{self.scope}, SignedHeaders={';'.join(sorted(headers))}, "
             f"Signature={self.sign_request(method, target, headers, payload)}"

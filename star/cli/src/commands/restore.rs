@@ -21,7 +21,7 @@ use star_core::Version;
 use star_s3::restore::{Role, classify, is_match, is_selected};
 
 use self::journal::JournalSource;
-use super::{backup::SelectionArgs, store::merge::Journals};
+use super::{backup::SelectionArgs, s3::deny_rules::DenyRules, store::merge::Journals};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     backup_report::{FlawList, explain},
@@ -189,6 +189,9 @@ fn restore(
             output::note(format!("interrupted: {summary}. Run the command again to continue"));
             return Ok(None);
         };
+        if !options.dry_run {
+            Box::pin(DenyRules::new(global, &settings::load(global)?).apply_restored(&client)).await;
+        }
         done.map_err(explain)?;
         Ok(Some(restorer.totals()))
     })

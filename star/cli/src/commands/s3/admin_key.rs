@@ -106,9 +106,11 @@ pub(super) fn all_rights() -> Rights {
     rights
 }
 
-/// Returns whether an id has the form that [`KeyRecord::generate`] gives.
+/// Returns whether an id has the form of a generated client key, or of a temporary one.
 fn is_client_key(id: &str) -> bool {
-    id.strip_prefix("STAR").is_some_and(|rest| rest.len() == 16 && rest.bytes().all(|byte| byte.is_ascii_hexdigit()))
+    id.strip_prefix("STAR")
+        .or(id.strip_prefix("STMP"))
+        .is_some_and(|rest| rest.len() == 16 && rest.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 fn variable(name: &str) -> Result<Option<String>, CliError> {

@@ -11,7 +11,7 @@ use star_s3::buckets::{self, DenyStore};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::{args::GlobalArgs, commands::keys::admin::Admin, error::CliError};
+use crate::{args::GlobalArgs, commands::keys::admin::Admin, error::CliError, output};
 
 /// Every server reads the document four times a second.
 const RULES_BYTES_MAX: usize = 128 << 10;
@@ -55,7 +55,7 @@ impl DenyRules {
     }
 
     /// Copies the rules. After a change of a policy, it must write even equal ones: that fails a slower copy of the previous policy.
-    pub(crate) async fn copy(&self, client: &StarClient, always_writes: bool) -> Result<(), CliError> {
+    async fn copy(&self, client: &StarClient, always_writes: bool) -> Result<(), CliError> {
         if !self.config.key_folder().is_readable() {
             // A gateway that has the folder removes the outdated rules.
             return Ok(());
@@ -75,6 +75,19 @@ impl DenyRules {
                 info!(rules = keyring.deny_rules.len(), "copied the denies of the bucket policies to the servers");
                 return Ok(());
             }
+        }
+    }
+
+    /// Copies the rules after a restore, which may have brought policies back. Warns if native clients can avoid them.
+    pub(crate) async fn apply_restored(&self, client: &StarClient) {
+        let rules = Box::pin(buckets::deny_rules(client)).await.unwrap_or_default();
+        let Some(DenyRule { bucket, .. }) = rules.first() else { return };
+        let copied = async { self.copy(client, false).await.and(self.check_rules(bucket, &[]).await) };
+        if let Err(error) = copied.await {
+            let why = error.message();
+            output::note(format!(
+                "warning: the policy of the bucket {bucket} has a Deny, which may bind only S3 clients: {why}"
+            ));
         }
     }
 
