@@ -116,6 +116,7 @@ s3/model s3_tests -k agrees_with_the_model
 s3/planted s3_tests -k a_planted_bug_is_found
 s3/versions s3_tests -m soak -k behind_many_versions
 s3/quotas s3_tests -m soak -k a_periodic_scan
+s3/cost measured_tests the_cost_of_small_requests
 s3/memory s3_memory_tests
 network/chaos chaos 300 --servers 3 --round-trips 20,110,250 --tls
 network/alerts alert_tests

@@ -214,7 +214,7 @@ impl Access {
             self.list();
         }
         match &self.principal {
-            _ if self.deny_rules.iter().any(|rule| rule.verbs.contains(&Verb::Read)) => None,
+            _ if self.has_rule_on_reads() => None,
             Principal::Key(key) => self.security.are_keys_current().then_some(Some(&key.rights)),
             _ => Some(None),
         }
@@ -245,7 +245,7 @@ impl Access {
             ResponseBody::Status(text) => {
                 let mut status = self.security.status()?;
                 status.is_caller_restricted =
-                    rights.is_some_and(|rights| !rights.may_read("")) || !self.deny_rules.is_empty();
+                    rights.is_some_and(|rights| !rights.may_read("")) || self.has_rule_on_reads();
                 if rights.is_some_and(|rights| !rights.admin) {
                     status.anonymous.clear();
                 }
@@ -254,6 +254,11 @@ impl Access {
             }
             _ => None,
         }
+    }
+
+    #[inline]
+    fn has_rule_on_reads(&self) -> bool {
+        self.deny_rules.iter().any(|rule| rule.verbs.iter().any(|verb| matches!(verb, Verb::Read | Verb::List)))
     }
 
     fn refuse_overwrite(&self) -> ResponseBody {
@@ -315,7 +320,11 @@ impl Access {
         };
         self.deny_rules = match &self.principal {
             Principal::Key(key) if !key.rights.admin && !is_planted("native-ignores-deny") => {
-                let binds = |rule: &&Arc<DenyRule>| rule.key_ids.selects(|id| *id == key.id);
+                let binds = |rule: &&Arc<DenyRule>| {
+                    !rule.verbs.is_empty()
+                        && rule.key_ids.selects(|id| *id == key.id)
+                        && key.rights.has_any_under(&rule.prefix)
+                };
                 policy.deny_rules.iter().filter(binds).cloned().collect()
             }
             _ => Vec::new(),

@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Pattern;
 
+/// A longer key counts as a match, because it would take long to compare. S3 has none.
+const COMPARED_BYTES_MAX: usize = 2048;
+
 /// What a request does with an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -61,7 +64,7 @@ pub struct DenyRule {
     pub bucket: String,
     /// The ids of the client keys that it binds.
     pub key_ids: Selection<String>,
-    /// What it forbids.
+    /// What it forbids. A rule without verbs only records that the bucket has a deny.
     pub verbs: Vec<Verb>,
     /// It covers only objects whose keys begin with this.
     pub prefix: String,
@@ -79,13 +82,15 @@ impl DenyRule {
     pub fn forbids(&self, verb: Verb, key: &str) -> bool {
         self.verbs.contains(&verb)
             && key.starts_with(&self.prefix)
-            && self.objects.selects(|pattern| pattern.matches(key))
+            && (key.len() > COMPARED_BYTES_MAX || self.objects.selects(|pattern| pattern.matches(key)))
     }
 
     /// Returns `false` only if it forbids the verb on no object under `prefix`.
     pub fn may_forbid_under(&self, verb: Verb, prefix: &str) -> bool {
         let common = if self.prefix.starts_with(prefix) { &self.prefix } else { prefix };
-        self.verbs.contains(&verb) && common.starts_with(&self.prefix) && self.objects.may_select_under(common)
+        self.verbs.contains(&verb)
+            && common.starts_with(&self.prefix)
+            && (common.len() > COMPARED_BYTES_MAX || self.objects.may_select_under(common))
     }
 }
 

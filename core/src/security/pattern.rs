@@ -40,7 +40,7 @@ impl Pattern {
         Self(tokens)
     }
 
-    /// Returns whether it matches all of `text`. That takes at most the product of both lengths in steps.
+    /// Returns whether it matches all of `text`.
     pub fn matches(&self, text: &str) -> bool {
         let mut tokens = self.0.as_slice();
         let mut rest = text.chars();
@@ -67,6 +67,11 @@ impl Pattern {
                 (_, None) => return false,
             }
         }
+    }
+
+    /// Returns the length of its part behind the first `*`. A match takes up to so many steps for each character of the text.
+    pub fn search_length(&self) -> usize {
+        self.0.iter().skip_while(|token| **token != Token::AnyMany).skip(1).count()
     }
 
     /// Returns whether it matches some text that begins with `prefix`.

@@ -10,6 +10,7 @@ use star_core::security::DenyRule;
 pub use crate::store::{Quota, Usage};
 use crate::{
     S3Error,
+    error::Code,
     store::{Bucket, Ownership, Store},
 };
 
@@ -77,10 +78,24 @@ pub async fn enable_acls(client: &StarClient, name: &str) -> Result<(), S3Error>
 }
 
 /// Returns the rules that make servers enforce the denies of all buckets' policies.
-pub async fn deny_rules(client: &StarClient) -> Result<Vec<DenyRule>, S3Error> {
+///
+/// A bucket whose record is damaged, or of a newer release, keeps its rules in `previous`.
+pub async fn deny_rules(client: &StarClient, previous: &[DenyRule]) -> Result<Vec<DenyRule>, S3Error> {
+    let store = Store::new(client.clone());
+    let of_bucket = async |name: &str| {
+        let Some(bucket) = store.find_bucket(name).await? else { return Ok(Vec::new()) };
+        Ok::<_, S3Error>(
+            bucket.policy()?.map(|policy| policy.deny_rules(name, bucket.is_versioned())).unwrap_or_default(),
+        )
+    };
     let mut rules = Vec::new();
-    for bucket in Store::new(client.clone()).buckets().await? {
-        rules.extend(bucket.policy()?.into_iter().flat_map(|policy| policy.deny_rules(&bucket.name)));
+    for name in store.bucket_names().await? {
+        match of_bucket(&name).await {
+            Err(error) if error.code == Code::InternalError => {
+                rules.extend(previous.iter().filter(|rule| rule.bucket == name).cloned());
+            }
+            found => rules.extend(found?),
+        }
     }
     Ok(rules)
 }

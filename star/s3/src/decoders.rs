@@ -115,7 +115,7 @@ pub fn policy(input: &[u8]) -> bool {
     assert_eq!(policy.describe_public("b").is_empty(), !policy.is_public());
     let head = hyper::Request::get("/b").header("x-forwarded-proto", "https").body(()).expect("a valid request");
     let request = Request::new(head.into_parts().0, &[]).expect("a valid request");
-    let rules = policy.deny_rules("b");
+    let rules = policy.deny_rules("b", false);
     for resource in ["b/k", "b/private/k", "b/*"] {
         for (action, verb) in [
             (Action::GetObject, Verb::Read),

@@ -68,11 +68,9 @@ class NativeConnection:
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         host, port = self.file["addresses"][0].rsplit(":", 1)
         login = [{"type": "AUTH", "id": self.key.id, "secret": self.key.secret}] if self.key else []
-        with (
-            socket.create_connection((host, int(port)), TIMEOUT) as plain,
-            context.wrap_socket(plain, server_hostname=self.file["server_name"]) as connection,
-            connection.makefile("rb") as reader,
-        ):
+        plain = socket.create_connection((host, int(port)), TIMEOUT)
+        connection = context.wrap_socket(plain, server_hostname=self.file["server_name"])
+        with connection, connection.makefile("rb") as reader:
             for message in (*login, request):
                 text = json.dumps(message).encode()
                 connection.sendall(len(text).to_bytes(8, "big") + text)

@@ -73,6 +73,8 @@ def test_the_acl_of_a_bucket(gateway: Gateway, bucket: Bucket) -> None:
     bucket.put_bucket_acl(ACL="public-read-write")
     assert fetch(gateway, f"/{bucket.name}/k", "PUT", b"data").status == 403
     set_ownership(bucket)
+    assert fetch(gateway, f"/{bucket.name}/k", "PUT", b"data").status == 403
+    bucket.put_bucket_acl(ACL="public-read-write")
     assert fetch(gateway, f"/{bucket.name}/k", "PUT", b"data").status == 200
     bucket.put_bucket_acl(ACL="public-read")
     assert b"<Key>k</Key>" in fetch(gateway, f"/{bucket.name}").body

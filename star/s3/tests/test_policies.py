@@ -10,9 +10,10 @@ import pytest
 import starstore
 from buckets import Bucket
 from checks import MIB, data, outcome, refused, wait_until
-from gateway import OLD_FORMAT, S3, Gateway, single, unique_name
+from forms import form
+from gateway import ADMIN, OLD_FORMAT, S3, Gateway, single, unique_name
 from policies import NativeConnection, policy, set_policy, statement
-from raw_http import fetch
+from raw_http import fetch, send
 
 
 def publish(bucket: Bucket, pattern: str = "*") -> None:
@@ -88,6 +89,7 @@ def test_a_refused_policy_leaves_the_previous_one(gateway: Gateway, bucket: Buck
     for wrong, status, name in [
         (statement("Allow", "GetObject", objects, Condition={"IpAddress": {"aws:SourceIp": "::1"}}), 501, "SourceIp"),
         (statement("Deny", "GetObject", objects, principal={"AWS": "NOBODY"}), 400, "NOBODY"),
+        (statement("Deny", "GetObject", objects, principal={"AWS": ADMIN.id}), 400, "admin key"),
         (statement("Allow", "GetObject", objects, Sid="x" * 21_000), 400, "20480 bytes"),
     ]:
         with refused(status) as raised:
@@ -143,6 +145,41 @@ def test_a_deny_binds_native_clients(gateway: Gateway, second_s3: S3, versioned:
         assert "has a Deny" in fails(gateway, "keys", "require", "--undo")
         bucket.delete_bucket_policy()
         assert connected.stat(f"{bucket.name}/private/k")
+
+
+def test_a_deny_of_deletes_protects_unrecorded_versions(gateway: Gateway, bucket: Bucket) -> None:
+    raw = NativeConnection(gateway, gateway.add_key("--write", bucket.name))
+    write = {"type": "SET", "key": f"{bucket.name}/k", "value": "v"}
+    set_policy(bucket, statement("Deny", "DeleteObject", f"{bucket.name}/*"))
+    assert [raw.ask(write), raw.ask(write)] == ["OK", "OK"]
+    bucket.set_versioning()
+    assert raw.ask(write) == "FORBIDDEN"
+
+
+def test_conditions_on_headers_of_writes(gateway: Gateway, bucket: Bucket) -> None:
+    bucket.put("source")
+    objects = f"{bucket.name}/*"
+    copies = {"StringEquals": {"s3:x-amz-copy-source": f"{bucket.name}/source"}}
+    set_policy(bucket, statement("Allow", "PutObject", objects, Condition=copies))
+    assert (
+        send(gateway, form(gateway, bucket, {"key": "k", "x-amz-copy-source": f"{bucket.name}/source"})).status == 403
+    )
+    set_policy(bucket, statement("Deny", "PutObject", objects, Condition=copies))
+    source = bucket.source("source", VersionId="null")
+    assert outcome(lambda: bucket.copy_object(Key="k", CopySource=source)) == "AccessDenied"
+    set_policy(bucket, statement("Deny", "PutObject", objects, Condition={"Null": {"s3:x-amz-acl": True}}))
+    assert outcome(lambda: bucket.put_parts("k", b"data")) == "AccessDenied"
+    bucket.put_parts("k", b"data", ACL="private")
+
+
+def test_a_public_read_shows_neither_tags_nor_locks(gateway: Gateway, s3: S3, bucket: Bucket) -> None:
+    locked = Bucket.create(s3, ObjectLockEnabledForBucket=True)
+    locked.put("k", Tagging="a=b", ObjectLockLegalHoldStatus="ON")
+    publish(locked)
+    assert "x-amz-object-lock-legal-hold" not in fetch(gateway, f"/{locked.name}/k").headers
+    other = Bucket(gateway.client(gateway.add_key("--write", bucket.name)), bucket.name)
+    assert outcome(lambda: other.copy_object(Key="k", CopySource=locked.source("k"))) == "AccessDenied"
+    other.copy_object(Key="k", CopySource=locked.source("k"), TaggingDirective="REPLACE")
 
 
 def test_a_restored_deny_binds_native_clients(tmp_path: Path) -> None:

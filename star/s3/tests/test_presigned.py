@@ -71,10 +71,13 @@ def test_a_url_does_not_reach_the_lock_of_its_object(gateway: Gateway, presignin
     assert fetch(gateway, f"{target}&{name}", "PUT", bodies[name].encode()).status in (400, 403)
 
 
-def test_a_url_lasts_at_most_seven_days(gateway: Gateway, presigning: Bucket, bucket: Bucket) -> None:
+def test_only_a_url_of_version_2_lasts_longer_than_seven_days(
+    gateway: Gateway, presigning: Bucket, bucket: Bucket
+) -> None:
     bucket.put("k")
     assert fetch(gateway, url(presigning, "get_object", seconds=WEEK)).status == 200
-    assert fetch(gateway, url(presigning, "get_object", seconds=WEEK + 3600)).status in (400, 403)
+    longer = url(presigning, "get_object", seconds=WEEK + 3600)
+    assert fetch(gateway, longer).status == (200 if "AWSAccessKeyId" in longer else 400)
 
 
 def test_a_url_is_valid_only_in_its_period(gateway: Gateway, bucket: Bucket) -> None:

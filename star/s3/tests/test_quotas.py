@@ -62,21 +62,21 @@ def test_the_count_agrees_with_a_scan(gateway: Gateway, bucket: Bucket) -> None:
             bucket.set_versioning(status)
         for _ in range(40):
             key, body = choose.choice("abcd"), data(choose.randrange(1000))
-            match choose.randrange(6):
-                case 0:
-                    bucket.delete(key)
-                case 1 if versions := bucket.versions(Prefix=key):
-                    bucket.delete(key, VersionId=choose.choice(versions))
-                case 2:
-                    bucket.put_parts(key, body)
-                case 3:
-                    upload = Upload(bucket, key)
-                    for number in (1, 1, 2):
-                        upload.part(number, body)
-                    if choose.randrange(2):
-                        upload.abort()
-                case _:
-                    bucket.put(key, body)
+            kind = choose.choice(["delete", "delete version", "parts", "abort", "abandon", "put", "put"])
+            if kind == "delete":
+                bucket.delete(key)
+            elif kind == "delete version":
+                bucket.delete(key, VersionId=choose.choice(bucket.versions(Prefix=key) or ["null"]))
+            elif kind == "parts":
+                bucket.put_parts(key, body)
+            elif kind == "put":
+                bucket.put(key, body)
+            else:
+                upload = Upload(bucket, key)
+                for number in (1, 1, 2):
+                    upload.part(number, body)
+                if kind == "abort":
+                    upload.abort()
         assert usage(gateway, bucket, "quota") == usage(gateway, bucket, "usage")
 
 

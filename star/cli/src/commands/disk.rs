@@ -271,7 +271,7 @@ impl Command<'_> {
                 format!("{} values are not repaired yet, and it may have their last copy", output::count(damaged));
             (
                 why,
-                "mount it and restart the server, or wait until `star status` shows no damaged values. --force gives them up for good",
+                "mount it and restart the server, or wait until `star status` shows no damaged values. --force abandons them permanently",
             )
         } else {
             return Ok(());

@@ -167,6 +167,13 @@ impl Call {
         Ok(())
     }
 
+    /// Removes the locks that the caller may not read.
+    pub(super) fn hide_labels(&self, Target { bucket, name, .. }: &Target, labels: &mut Labels) {
+        let is_hidden = |action| self.authorize(Some(bucket), action, name.as_str()).is_err();
+        labels.retention.take_if(|_| is_hidden(Action::GetObjectRetention));
+        labels.legal_hold.take_if(|_| is_hidden(Action::GetObjectLegalHold));
+    }
+
     pub(super) fn bypasses_governance(&self, Target { bucket, name, .. }: &Target) -> bool {
         self.request.is_true("x-amz-bypass-governance-retention")
             && self.authorize(Some(bucket), Action::BypassGovernanceRetention, name.as_str()).is_ok()

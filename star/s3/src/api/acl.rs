@@ -95,6 +95,8 @@ async fn read(call: &Call, bucket: &Bucket, source: &mut Source) -> Result<Acl> 
 
 pub(super) async fn set_on_bucket(call: &Call, bucket: &Bucket, source: &mut Source) -> Result<Response> {
     let acl = read(call, bucket, source).await?;
+    // It would be invisible, and open the bucket when an admin enables ACLs for its objects.
+    let acl = if bucket.access.has_acls() { acl } else { Acl::Private };
     if acl != bucket.access.acl {
         call.configure(|bucket| bucket.access.acl = acl).await?;
     }

@@ -27,12 +27,13 @@ pub(super) async fn create(call: &Call, found: Option<&Bucket>, source: &mut Sou
     if configuration.child("Tags").is_some_and(|tags| !tags.children.is_empty()) {
         return Err(S3Error::unsupported("tags in CreateBucket. Use PutBucketTagging"));
     }
+    let acl = if ownership.is_some_and(Ownership::enables_acls) { acl } else { Acl::Private };
     // As in Amazon's first region, creating a bucket again is no error, unless that would drop a setting.
     let is_new = call.store().create_bucket(name, region.map(str::to_owned), has_object_lock).await?;
     if !is_new && (has_object_lock || region.is_some() || acl != Acl::Private) {
         return Err(exists());
     }
-    if is_new && (acl != Acl::Private || ownership.is_some()) && call.store().bucket(name).await?.is_finalized() {
+    if is_new && ownership.is_some() && call.store().bucket(name).await?.is_finalized() {
         let set = |bucket: &mut Bucket| {
             bucket.access.acl = acl;
             bucket.access.ownership = ownership;
@@ -115,5 +116,10 @@ pub(super) async fn set_versioning(call: &Call, configuration: &Element) -> Resu
         bucket.versioning = versioning;
         Ok(())
     };
-    call.store().update_bucket(&call.request.bucket, change).await.map(|_| Response::default())
+    call.store().update_bucket(&call.request.bucket, change).await?;
+    // With versions, a deny forbids native clients more.
+    if policy::may_have_deny(&*call.store().bucket(&call.request.bucket).await?) {
+        policy::publish_denies(call).await?;
+    }
+    Ok(Response::default())
 }

@@ -91,7 +91,9 @@ impl Call {
         let deletes =
             self.request.parameter("delete").map(|_| (length * DELETES_MEMORY_FACTOR).min(DELETES_MEMORY_MAX));
         let memory = length * XML_MEMORY_FACTOR + deletes.unwrap_or(0);
-        self.document_memory.set(Some(self.worker.shared.documents.reserve(memory).await?));
+        let shared = &self.worker.shared;
+        let budget = if self.identity.key.is_some() { &shared.documents } else { &shared.anonymous };
+        self.document_memory.set(Some(budget.reserve(memory).await?));
         loop {
             let bytes = payload.length.unwrap_or(document.len() as u64);
             ensure!(bytes <= XML_BYTES_MAX, MaxMessageLengthExceeded, "the body exceeds {XML_BYTES_MAX} bytes");

@@ -96,7 +96,7 @@ pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response>
     if !replaces("x-amz-tagging-directive")? {
         if !meta.labels.tags.is_empty() {
             let action = Action::GetObjectTagging.on_version(origin.version_id);
-            call.check_not_denied(Some(&origin.target.bucket), action, origin.target.name.as_str())?;
+            call.authorize(Some(&origin.target.bucket), action, origin.target.name.as_str())?;
         }
         copy.meta.labels.tags = meta.labels.tags;
     }

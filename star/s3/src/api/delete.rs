@@ -46,7 +46,8 @@ pub(super) fn check_any_allowed(call: &Call, bucket: Option<&Bucket>) -> Result<
     let name = &call.request.bucket;
     let may_be_granted = |bucket: &Bucket| {
         let policy = bucket.policy().ok().flatten();
-        let by_policy = |action| policy.is_some_and(|policy| policy.may_allow(call.key_id(), action));
+        let ignores_public = bucket.access.blocks().restrict_public_buckets;
+        let by_policy = |action| policy.is_some_and(|policy| policy.may_allow(call.key_id(), action, ignores_public));
         by_policy(Action::DeleteObject)
             || by_policy(Action::DeleteObjectVersion)
             || bucket.access.effective(bucket.access.acl) == Acl::PublicReadWrite

@@ -37,7 +37,7 @@ pub(super) async fn object(call: &Call, target: &Target) -> Result<Response> {
     // The range can depend on the object, so the first reader may be for the wrong one.
     let mut range = asked;
     let mut backoff = Backoff::default();
-    let Found { object, reader, .. } = loop {
+    let Found { mut object, reader, .. } = loop {
         backoff.wait().await?;
         let read = (request.method == Method::GET).then(|| range.unwrap_or((..).into()));
         let found = call.open(target, request.version_id()?, read).await?;
@@ -45,6 +45,7 @@ pub(super) async fn object(call: &Call, target: &Target) -> Result<Response> {
             break found;
         }
     };
+    call.hide_labels(target, &mut object.meta.labels);
     let mut response = headers::describe(headers::identify(bucket, &object), request, &object);
     response = response.with_optional("vary", cors::configuration(&call.worker, Some(bucket)).map(|_| "Origin"));
     if is_anonymous {

@@ -127,8 +127,9 @@ async fn authenticate_and_route(
         Some(identity) => identity,
         None => worker.shared.keys.with_current(|keys| auth::authenticate(&mut request, keys, Clock.unix_ms())).await?,
     };
+    let budget = if identity.key.is_some() { &worker.shared.buffers } else { &worker.shared.anonymous };
     let memory = match listed_entries(&request) {
-        Some(entries) => Some(Box::pin(worker.shared.buffers.reserve(entries * LISTED_ENTRY_BYTES)).await?),
+        Some(entries) => Some(Box::pin(budget.reserve(entries * LISTED_ENTRY_BYTES)).await?),
         None => None,
     };
     let mut response = routes::route(&Rc::new(Call::new(worker, request, identity)), source).await?;

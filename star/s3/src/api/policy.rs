@@ -24,20 +24,25 @@ pub(super) fn status(bucket: &Bucket) -> Result<Response> {
     Ok(Response::xml(&Element::new("PolicyStatus").field("IsPublic", is_public)))
 }
 
-pub(super) async fn set(call: &Call, source: &mut Source) -> Result<Response> {
+pub(super) async fn set(call: &Call, bucket: &Bucket, source: &mut Source) -> Result<Response> {
     let name = &call.request.bucket;
     let text = String::from_utf8(call.read_document(source).await?);
     let text = text.map_err(|_| Code::MalformedPolicy.because("the policy is not UTF-8"))?;
     // Some editors begin a file with a byte order mark.
     let text = text.trim_start_matches('\u{feff}');
     let policy = Policy::parse(text, Subject::Bucket(name))?;
-    for id in policy.key_ids() {
+    for (id, is_denied) in policy.key_ids() {
         let unknown = |error: S3Error| match error.code {
             Code::InvalidAccessKeyId => Code::MalformedPolicy
                 .because(format!("the principal {id:?} is not the id of a client key. `star keys list` shows the ids")),
             _ => error,
         };
-        call.worker.shared.keys.with_current(|keys| keys.find(id)).await.map_err(unknown)?;
+        let key = call.worker.shared.keys.with_current(|keys| keys.find(id)).await.map_err(unknown)?;
+        ensure!(
+            !(is_denied && key.rights.admin),
+            InvalidRequest,
+            "the policy has a Deny for the admin key {id}, which could avoid it as a native client. Use a key with fewer rights"
+        );
     }
     if policy.has_deny() {
         let refused = |why: &str| {
@@ -48,7 +53,10 @@ pub(super) async fn set(call: &Call, source: &mut Source) -> Result<Response> {
             .deny_store
             .as_ref()
             .ok_or_else(|| refused("this gateway cannot pass it on to the servers"))?;
-        store.check(name, &policy.deny_rules(name)).await.map_err(|why| refused(&why.to_string()))?;
+        store
+            .check(name, &policy.deny_rules(name, bucket.is_versioned()))
+            .await
+            .map_err(|why| refused(&why.to_string()))?;
     }
     replace(call, Some((text, &policy))).await.map(|()| Response::no_content())
 }

@@ -139,7 +139,7 @@ async fn on_bucket(call: &Call, operation: Operation<'_>, source: &mut Source) -
         ("GET", "acl") => Ok(acl::describe(bucket, bucket.access.acl)),
         ("PUT", "acl") => acl::set_on_bucket(call, bucket, source).await,
         ("GET", "policy") => policy::get(bucket),
-        ("PUT", "policy") => policy::set(call, source).await,
+        ("PUT", "policy") => policy::set(call, bucket, source).await,
         ("DELETE", "policy") => policy::delete(call).await.map(deleted),
         ("GET", "policyStatus") => policy::status(bucket),
         ("GET", "publicAccessBlock") => public_access::block(bucket),

@@ -1,5 +1,7 @@
 //! The actions that policies name, and the right of a client key that allows each.
 
+use std::sync::LazyLock;
+
 use star_core::security::{Pattern, Rights, Verb};
 
 /// What a client key needs for an action.
@@ -174,7 +176,8 @@ impl Action {
                 | Self::PutBucketPolicy
                 | Self::PutBucketPublicAccessBlock
         );
-        !decides_access && self.right() != Right::Admin
+        // A scan of the bucket takes long.
+        !decides_access && self.right() != Right::Admin && self != Self::GetBucketQuota
     }
 }
 
@@ -187,8 +190,10 @@ const _: () = assert!(Action::ALL.len() <= u64::BITS as usize);
 impl Actions {
     /// Returns the actions whose names match a pattern such as `s3:Get*`, in any case.
     pub(super) fn named(text: &str) -> Self {
+        static NAMES: LazyLock<Vec<String>> =
+            LazyLock::new(|| Action::ALL.iter().map(|action| format!("s3:{action:?}").to_ascii_lowercase()).collect());
         let pattern = Pattern::new(&text.to_ascii_lowercase());
-        Self::all().filter(|action| pattern.matches(&format!("s3:{action:?}").to_ascii_lowercase()))
+        Self::all().filter(|action| pattern.matches(&NAMES[action as usize]))
     }
 
     pub(super) fn all() -> Self {

@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 
+use hyper::Method;
 use star_core::security::Pattern;
 
 use super::{
-    Action,
+    Action, Effect,
     json::Json,
     parse::{malformed, pattern},
 };
@@ -13,6 +14,9 @@ use crate::{
     error::{Result, S3Error},
     http::{Request, text::decode},
 };
+
+/// A longer value counts as absent. It is no valid key or ACL, and a client could omit the other headers anyway.
+const VALUE_BYTES_MAX: usize = 2048;
 
 /// What a condition compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +54,8 @@ impl Key {
             Self::Parameter(name) => request.parameter(name).map(Into::into),
             Self::Header(name) => request.header(name).map(Into::into),
             Self::CopySource => {
-                let source = decode(request.header("x-amz-copy-source")?).ok()?;
+                let text = request.header("x-amz-copy-source").filter(|_| request.method == Method::PUT)?;
+                let source = decode(text.rsplit_once("?versionId=").map_or(text, |(path, _)| path)).ok()?;
                 Some(source.strip_prefix('/').unwrap_or(&source).to_owned().into())
             }
             Self::SecureTransport => Some(if request.is_secure { "true" } else { "false" }.into()),
@@ -117,8 +122,18 @@ impl Condition {
         Ok(Self { key, test, is_negated: name.starts_with("StringNot"), is_optional })
     }
 
-    pub(super) fn holds(&self, request: &Request, action: Action) -> bool {
-        self.holds_for(self.key.value(request, action).as_deref())
+    pub(super) fn patterns(&self) -> &[Pattern] {
+        if let Test::Like(patterns) = &self.test { patterns } else { &[] }
+    }
+
+    /// Evaluates it in a statement with this effect.
+    pub(super) fn holds(&self, request: &Request, action: Action, effect: Effect) -> bool {
+        // Only the start of a multipart upload has these headers, and that was checked.
+        let is_of_start = matches!(self.key, Key::Header("x-amz-acl" | "x-amz-storage-class"));
+        if is_of_start && action == Action::PutObject && request.parameter("uploadId").is_some() {
+            return effect == Effect::Allow;
+        }
+        self.holds_for(self.key.value(request, action).as_deref().filter(|value| value.len() <= VALUE_BYTES_MAX))
     }
 
     /// Returns whether it may hold for a request of the native protocol, which has TLS and no headers.

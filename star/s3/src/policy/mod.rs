@@ -8,7 +8,7 @@ mod parse;
 #[cfg(test)]
 mod tests;
 
-use star_core::security::{Pattern, Selection};
+use star_core::security::{Pattern, Selection, Verb};
 
 use self::condition::Condition;
 pub(crate) use self::{
@@ -59,7 +59,7 @@ impl Statement {
         self.actions.contains(action)
             && self.is_for(key_id)
             && self.resources.selects(|pattern| pattern.matches(resource))
-            && self.conditions.iter().all(|condition| condition.holds(request, action))
+            && self.conditions.iter().all(|condition| condition.holds(request, action, self.effect))
     }
 
     /// A client chooses all that conditions compare, so they do not make a statement private.
@@ -82,12 +82,12 @@ impl Policy {
 
     /// Returns whether a statement allows the attempt. A deny may still apply.
     pub(crate) fn allows(&self, attempt: Attempt<'_>, ignores_public: bool) -> bool {
-        self.with_effect(Effect::Allow).any(|it| !(ignores_public && it.is_public()) && it.applies(attempt))
+        self.allowing(ignores_public).any(|statement| statement.applies(attempt))
     }
 
     /// Returns whether a statement allows this caller the action on any resource.
-    pub(crate) fn may_allow(&self, key_id: Option<&str>, action: Action) -> bool {
-        self.with_effect(Effect::Allow).any(|statement| statement.actions.contains(action) && statement.is_for(key_id))
+    pub(crate) fn may_allow(&self, key_id: Option<&str>, action: Action, ignores_public: bool) -> bool {
+        self.allowing(ignores_public).any(|statement| statement.actions.contains(action) && statement.is_for(key_id))
     }
 
     pub(crate) fn has_deny(&self) -> bool {
@@ -98,13 +98,17 @@ impl Policy {
         self.statements.iter().any(Statement::is_public)
     }
 
-    /// Returns the ids of the client keys that it names.
-    pub(crate) fn key_ids(&self) -> impl Iterator<Item = &String> {
-        self.statements.iter().flat_map(|statement| listed(&statement.key_ids))
+    /// Returns the ids of the client keys that it names, each with whether a deny is for that key.
+    pub(crate) fn key_ids(&self) -> impl Iterator<Item = (&String, bool)> {
+        self.statements.iter().flat_map(|statement| {
+            let is_denied = statement.effect == Effect::Deny && !statement.is_for(None);
+            listed(&statement.key_ids).iter().map(move |id| (id, is_denied))
+        })
     }
 
     /// Describes what it allows everybody, such as `read photos/public/*`.
     pub(crate) fn describe_public(&self, bucket: &str) -> Vec<String> {
+        const SETTINGS: &str = "read settings of the bucket";
         let mut lines = Vec::new();
         for statement in self.statements.iter().filter(|statement| statement.is_public()) {
             let actions = statement.actions_in(bucket);
@@ -119,14 +123,19 @@ impl Policy {
                 (has(|action| action.is_on_object() && action.is_read()), format!("read {objects}")),
                 (has(|action| action.is_on_object() && !action.is_read()), format!("change {objects}")),
                 (has(Action::is_listing), "list the bucket".to_owned()),
+                (has(|action| !action.is_on_object() && action.right() == Right::To(Verb::Read)), SETTINGS.to_owned()),
                 (has(|action| action.right() == Right::Configure), "configure the bucket".to_owned()),
             ];
             lines.extend(kinds.into_iter().filter(|(is_allowed, _)| *is_allowed).map(|(_, text)| text + suffix));
         }
         if lines.is_empty() && self.is_public() {
-            lines.push("read settings of the bucket".to_owned());
+            lines.push(SETTINGS.to_owned());
         }
         lines
+    }
+
+    fn allowing(&self, ignores_public: bool) -> impl Iterator<Item = &Statement> {
+        self.with_effect(Effect::Allow).filter(move |statement| !(ignores_public && statement.is_public()))
     }
 
     fn with_effect(&self, effect: Effect) -> impl Iterator<Item = &Statement> {

@@ -2,18 +2,18 @@
 
 use star_core::{
     object::SYSTEM_PREFIX,
-    security::{DenyRule, Verb},
+    security::{DenyRule, Selection, Verb},
 };
 
 use super::{Action, Condition, Effect, Policy, Right};
 
 /// Returns the native verbs that can have an action's effect.
-fn verbs_of(action: Action) -> &'static [Verb] {
+fn verbs_of(action: Action, is_versioned: bool) -> &'static [Verb] {
     match action {
         Action::PutObject => &[Verb::Add, Verb::Overwrite],
-        Action::DeleteObject => &[Verb::Delete],
         // Either destroys an object that is not recorded as a version yet.
-        Action::DeleteObjectVersion => &[Verb::Delete, Verb::Overwrite],
+        Action::DeleteObjectVersion if is_versioned => &[Verb::Delete, Verb::Overwrite],
+        Action::DeleteObject | Action::DeleteObjectVersion => &[Verb::Delete],
         // A native read returns the attributes too.
         _ if action.is_on_object() && action.right() == Right::To(Verb::Read) => &[Verb::Read],
         _ => &[],
@@ -22,7 +22,7 @@ fn verbs_of(action: Action) -> &'static [Verb] {
 
 impl Policy {
     /// Returns the rules that bind native clients as this policy of `bucket` binds those of S3.
-    pub(crate) fn deny_rules(&self, bucket: &str) -> Vec<DenyRule> {
+    pub(crate) fn deny_rules(&self, bucket: &str, is_versioned: bool) -> Vec<DenyRule> {
         let mut rules = Vec::new();
         for statement in self.with_effect(Effect::Deny) {
             if !statement.conditions.iter().all(Condition::may_hold_natively) {
@@ -30,9 +30,7 @@ impl Policy {
             }
             let actions = statement.actions_in(bucket);
             let rule = |verbs, prefix| DenyRule::new(bucket, statement.key_ids.clone(), verbs, prefix);
-            // The deny of a delete implies that of a version's delete. Alone, it leaves overwrites allowed, as in S3.
-            let is_implied = |action| action == Action::DeleteObjectVersion && actions.contains(Action::DeleteObject);
-            let mut verbs: Vec<_> = actions.iter().filter(|it| !is_implied(*it)).flat_map(verbs_of).copied().collect();
+            let mut verbs: Vec<_> = actions.iter().flat_map(|action| verbs_of(action, is_versioned)).copied().collect();
             verbs.sort_unstable();
             verbs.dedup();
             if !verbs.is_empty() {
@@ -47,6 +45,10 @@ impl Policy {
             if actions.iter().any(Action::is_read) {
                 rules.push(rule(vec![Verb::Read, Verb::List], format!("{SYSTEM_PREFIX}{bucket}/")));
             }
+        }
+        if rules.is_empty() && self.has_deny() {
+            // The cluster must stay closed for this deny too.
+            rules.push(DenyRule::new(bucket, Selection::Only(Vec::new()), Vec::new(), format!("{bucket}/")));
         }
         rules
     }

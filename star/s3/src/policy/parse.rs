@@ -4,11 +4,13 @@ use std::{collections::BTreeMap, fmt::Display};
 
 use star_core::security::{Pattern, Selection};
 
-use super::{Action, Actions, Effect, Policy, Statement, condition::Condition, json::Json};
+use super::{Action, Actions, Effect, Policy, Statement, condition::Condition, json::Json, listed};
 use crate::error::{Code, Result, S3Error, ensure};
 
 /// Amazon's limit for the policy of a bucket.
 pub(super) const POLICY_BYTES_MAX: usize = 20 << 10;
+/// Bounds the time of a request's check, together with the lengths of the compared texts.
+const SEARCH_LENGTH_MAX: usize = 512;
 const VERSIONS: [&str; 2] = ["2012-10-17", "2008-10-17"];
 
 /// What a policy is attached to.
@@ -42,7 +44,16 @@ impl Policy {
             statement(item, subject)
                 .map_err(|error| error.map_message(|why| format!("{why} (statement {})", index + 1)))
         };
-        Ok(Self { statements: items.into_iter().enumerate().map(parse).collect::<Result<_>>()? })
+        let statements: Vec<_> = items.into_iter().enumerate().map(parse).collect::<Result<_>>()?;
+        let patterns = statements.iter().flat_map(|statement| {
+            listed(&statement.resources).iter().chain(statement.conditions.iter().flat_map(Condition::patterns))
+        });
+        ensure!(
+            patterns.map(Pattern::search_length).sum::<usize>() <= SEARCH_LENGTH_MAX,
+            MalformedPolicy,
+            "the patterns of a policy may have {SEARCH_LENGTH_MAX} characters in all behind their first *"
+        );
+        Ok(Self { statements })
     }
 }
 
@@ -169,7 +180,9 @@ fn resources(field: Either, subject: Subject<'_>) -> Result<Selection<Pattern>> 
     for text in field.texts()? {
         let name = text.strip_prefix("arn:aws:s3:::").or((text == "*").then_some("*"));
         let Some(name) = name else {
-            if subject == Subject::Session && text.starts_with("arn:aws:") && !text.starts_with("arn:aws:s3") {
+            let service = text.strip_prefix("arn:aws:").and_then(|rest| rest.split(':').next());
+            let is_other = service.is_some_and(|name| name != "s3" && !name.contains(['*', '?']));
+            if subject == Subject::Session && is_other {
                 continue;
             }
             return Err(malformed(format_args!("the resource {text:?} must begin with arn:aws:s3:::")));

@@ -53,6 +53,8 @@ fn a_part_that_is_not_enforced_is_refused_by_name() {
     let twice =
         r#"{"Statement": {"Effect": "Deny", "Effect": "Allow", "Principal": "*", "Action": "*", "Resource": "*"}}"#;
     assert!(Policy::parse(twice, Subject::Bucket("b")).unwrap_err().message.contains("\"Effect\" twice"));
+    let slow = statement(&json!({"Resource": format!("arn:aws:s3:::b/*{}", "a".repeat(300))}));
+    assert!(policy(&json!([slow])).is_ok() && policy(&json!([slow, slow])).is_err());
     assert!(Policy::parse(&"[".repeat(POLICY_BYTES_MAX), Subject::Bucket("b")).is_err());
 }
 
@@ -110,17 +112,17 @@ fn a_deny_becomes_rules_for_native_clients() {
     let rules = |changes: Value| {
         let mut deny = statement(&changes);
         deny["Effect"] = "Deny".into();
-        policy(&deny).unwrap().deny_rules("b")
+        policy(&deny).unwrap().deny_rules("b", true)
     };
     let forbids = |changes, verb, key: &str| rules(changes).iter().any(|rule| rule.forbids(verb, key));
     let record = format!("{}b/#version/k/1", star_core::object::SYSTEM_PREFIX);
     assert!(forbids(json!({}), Verb::Read, "b/k") && forbids(json!({}), Verb::Read, &record));
     assert!(!forbids(json!({}), Verb::Delete, "b/k") && !forbids(json!({"Resource": "*"}), Verb::Read, "b2/k"));
-    assert!(!forbids(json!({"Action": "s3:DeleteObject"}), Verb::Overwrite, "b/k"));
-    assert!(forbids(json!({"Action": "s3:DeleteObjectVersion"}), Verb::Overwrite, "b/k"));
+    assert!(forbids(json!({"Action": "s3:DeleteObject"}), Verb::Overwrite, "b/k"));
     assert!(forbids(json!({"Action": "s3:ListBucket", "Resource": "arn:aws:s3:::b"}), Verb::List, "b/k"));
     assert!(forbids(json!({"Condition": {"StringNotLike": {"aws:Referer": "https://*"}}}), Verb::Read, "b/k"));
-    assert_eq!(rules(json!({"Condition": {"Bool": {"aws:SecureTransport": false}}})), []);
+    let only_insecure = rules(json!({"Condition": {"Bool": {"aws:SecureTransport": false}}}));
+    assert!(matches!(&only_insecure[..], [rule] if rule.verbs.is_empty()));
 }
 
 #[test]
@@ -129,6 +131,8 @@ fn a_session_may_allow_actions_of_other_services_but_not_deny_them() {
         let statement = json!({"Effect": effect, "Action": "kms:Decrypt", "Resource": "arn:aws:kms:r:1:key/*"});
         Policy::parse(&json!({"Statement": [statement]}).to_string(), Subject::Session)
     };
-    assert!(Action::ALL.iter().all(|action| !parse("Allow").unwrap().may_allow(None, *action)));
+    assert!(Action::ALL.iter().all(|action| !parse("Allow").unwrap().may_allow(None, *action, false)));
     assert!(parse("Deny").is_err());
+    let any_service = json!({"Statement": {"Effect": "Deny", "Action": "s3:*", "Resource": "arn:aws:*:::b/*"}});
+    assert!(Policy::parse(&any_service.to_string(), Subject::Session).is_err());
 }

@@ -59,6 +59,8 @@ pub(crate) struct Shared {
     pub(crate) documents: Budget,
     /// For listings, and the parts that a completion copies. Uploads and downloads adapt to the memory that is left instead.
     pub(crate) buffers: Budget,
+    /// For the documents and listings of anonymous callers, so that they cannot keep others waiting.
+    pub(crate) anonymous: Budget,
     pub(crate) spool: Spool,
     /// The CORS rules of buckets that have none.
     pub(crate) default_cors: Option<Element>,
@@ -79,6 +81,7 @@ impl Shared {
             keys,
             documents: Budget::new(quarter.max(STREAM_BYTES)),
             buffers: Budget::new(quarter.max(2 * STREAM_BYTES)),
+            anonymous: Budget::new((quarter / 2).max(STREAM_BYTES)),
             spool: settings.spool_directory.clone().map_or_else(Spool::default, Spool::new),
             default_cors: cors::default_configuration(&settings.cors_origins),
             ledger: Arc::default(),

@@ -1,11 +1,13 @@
 //! Multipart uploads. A part is an object in the star of its future object, which then shares the part's chunks.
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
-use star_client::{Condition, Expiry, Staged, Version, WriteOptions};
+use star_client::{Condition, Expiry, ListEntry, Staged, Version, WriteOptions};
 use star_core::Clock;
 
 use super::{
-    Backoff, Changes, Listed, Name, Object, Query, Records, Store, Usage, encode, listing::PAGE_ENTRIES, written,
+    Backoff, Changes, Listed, Name, Object, Query, Records, Store, Usage, WRITES_IN_FLIGHT, encode,
+    listing::PAGE_ENTRIES, written,
 };
 use crate::{
     body::checksum::{Checksum, Method},
@@ -139,14 +141,17 @@ impl Store {
         let Some(bucket) = self.find_bucket(name.bucket()).await?.filter(|bucket| bucket.quota.is_some()) else {
             return Ok(self.client.delete_prefix(&prefix).await.map(drop)?);
         };
-        for entry in self.scan_all(&prefix, "").await? {
+        let delete = async |entry: ListEntry| -> Result<()> {
             // Two requests may delete the same parts.
             if let Some(info) = entry.object
                 && self.delete_version(&entry.key, info.version).await?
             {
                 self.count(&bucket, Changes::removal(Usage::part(info.size))).await;
             }
-        }
+            Ok(())
+        };
+        let deletes = stream::iter(self.scan_all(&prefix, "").await?).map(delete);
+        deletes.buffer_unordered(WRITES_IN_FLIGHT).try_collect::<()>().await?;
         Ok(self.client.delete_prefix(&prefix).await.map(drop)?)
     }
 

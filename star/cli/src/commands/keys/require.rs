@@ -1,7 +1,7 @@
 //! `star keys require`: closes the cluster to connections without a key, or opens it again.
 
 use serde_json::json;
-use star_core::security::Keyring;
+use star_core::security::{DenyRule, Keyring};
 
 use super::{admin::Admin, report};
 use crate::{
@@ -32,11 +32,6 @@ pub(super) async fn run(admin: &Admin<'_>, is_forced: bool) -> Result<(), CliErr
 }
 
 pub(super) async fn undo(admin: &Admin<'_>) -> Result<(), CliError> {
-    if let Some(rule) = admin.read().await?.1.deny_rules.first() {
-        let why =
-            format!("the policy of the bucket {} has a Deny, which clients without a key could avoid", rule.bucket);
-        return Err(CliError::new(why).hint("nothing was changed. Remove the Deny first"));
-    }
     set(admin, false).await?;
     report(
         admin.global,
@@ -47,6 +42,10 @@ pub(super) async fn undo(admin: &Admin<'_>) -> Result<(), CliError> {
 
 async fn set(admin: &Admin<'_>, is_required: bool) -> Result<(), CliError> {
     let change = |keyring: &mut Keyring| {
+        if let Some(DenyRule { bucket, .. }) = keyring.deny_rules.first().filter(|_| !is_required) {
+            let why = format!("the policy of the bucket {bucket} has a Deny, which clients without a key could avoid");
+            return Err(CliError::new(why).hint("nothing was changed. Remove the Deny first"));
+        }
         keyring.is_required = Some(is_required);
         Ok(())
     };

@@ -18,6 +18,8 @@ const RULES_BYTES_MAX: usize = 128 << 10;
 /// How often a gateway compares the copy with the buckets. A gateway may have stopped between the two writes.
 const COMPARE_EVERY: Duration = Duration::from_secs(60);
 
+const OPEN: &str = "the cluster accepts clients without a key. Close it with `star keys require`";
+
 /// The deny rules of a cluster whose key folder this process may have.
 #[derive(Clone, Debug)]
 pub(crate) struct DenyRules {
@@ -43,7 +45,7 @@ impl DenyRules {
         let admin = self.admin().await?;
         let (_, keyring) = admin.read().await?;
         if keyring.is_required != Some(true) {
-            return Err(CliError::new("the cluster accepts clients without a key. Close it with `star keys require`"));
+            return Err(CliError::new(OPEN));
         }
         let all: Vec<_> = keyring.deny_rules.iter().filter(|rule| rule.bucket != bucket).chain(rules).collect();
         if serde_json::to_vec(&all)?.len() > RULES_BYTES_MAX {
@@ -63,7 +65,9 @@ impl DenyRules {
         let admin = self.admin().await?;
         loop {
             let (revision, mut keyring) = admin.read().await?;
-            let rules = Box::pin(buckets::deny_rules(client)).await.map_err(|error| CliError::new(error.message()))?;
+            let rules = Box::pin(buckets::deny_rules(client, &keyring.deny_rules)).await;
+            let rules = rules.map_err(|error| CliError::new(error.message()))?;
+            let is_open = !rules.is_empty() && keyring.is_required != Some(true);
             if rules == keyring.deny_rules && !always_writes {
                 return Ok(());
             }
@@ -73,14 +77,14 @@ impl DenyRules {
             keyring.deny_rules = rules;
             if admin.write(revision, &keyring).await? {
                 info!(rules = keyring.deny_rules.len(), "copied the denies of the bucket policies to the servers");
-                return Ok(());
+                return if is_open { Err(CliError::new(OPEN)) } else { Ok(()) };
             }
         }
     }
 
     /// Copies the rules after a restore, which may have brought policies back. Warns if native clients can avoid them.
     pub(crate) async fn apply_restored(&self, client: &StarClient) {
-        let rules = Box::pin(buckets::deny_rules(client)).await.unwrap_or_default();
+        let rules = Box::pin(buckets::deny_rules(client, &[])).await.unwrap_or_default();
         let Some(DenyRule { bucket, .. }) = rules.first() else { return };
         let copied = async { self.copy(client, false).await.and(self.check_rules(bucket, &[]).await) };
         if let Err(error) = copied.await {
@@ -94,8 +98,10 @@ impl DenyRules {
     /// Corrects the copy whenever it differs from the buckets. `stored` has the rules in the keys' document.
     pub(super) async fn keep_current(&self, client: &StarClient, mut stored: watch::Receiver<Vec<DenyRule>>) {
         loop {
-            let wanted = Box::pin(buckets::deny_rules(client)).await;
-            if wanted.is_ok_and(|wanted| wanted != *stored.borrow_and_update())
+            let previous = stored.borrow_and_update().clone();
+            // An unavailable cluster is reported elsewhere.
+            let wanted = Box::pin(buckets::deny_rules(client, &previous)).await;
+            if wanted.is_ok_and(|wanted| wanted != previous)
                 && let Err(error) = Box::pin(self.copy(client, false)).await
             {
                 warn!(error = error.message(), "the servers do not enforce the current denies of the bucket policies");

@@ -15,7 +15,7 @@ const INTERVAL_MIN: Duration = Duration::from_secs(60);
 /// The time between two scans of a bucket, as a multiple of the time that one takes.
 const INTERVAL_FACTOR: u32 = 100;
 /// After this time, another gateway repeats a measurement that has not ended.
-const CLAIMED_FOR: Duration = Duration::from_hours(1);
+const CLAIMED_FOR: Duration = Duration::from_mins(15);
 
 impl Store {
     /// Scans a bucket. Changes during the scan may count or not.
@@ -91,8 +91,9 @@ impl Store {
             is_claimed
         };
         self.update_usage(name, claim).await?;
-        if is_claimed {
-            self.reconcile_usage(name).await?;
+        if is_claimed && let Err(error) = self.reconcile_usage(name).await {
+            let release = |record: &mut UsageRecord| std::mem::take(&mut record.due_ms) > 0;
+            return self.update_usage(name, release).await.and(Err(error));
         }
         Ok(())
     }
