@@ -127,9 +127,18 @@ impl Contacts {
     }
 
     /// Records the response to an announcement. `ahead_ms`: this server's clock at its arrival, less the time that it carries.
-    pub(crate) fn on_round_trip(&self, now: Time, server: &str, round_trip: Duration, ahead_ms: Option<i64>) {
+    ///
+    /// A round trip beyond the `limit` of calls includes a stall of this process, which says nothing about later responses.
+    pub(crate) fn on_round_trip(
+        &self,
+        now: Time,
+        server: &str,
+        round_trip: Duration,
+        limit: Duration,
+        ahead_ms: Option<i64>,
+    ) {
         let mut state = self.lock();
-        state.delays.record(now, round_trip);
+        state.delays.record(now, round_trip.min(limit));
         entry(&mut state.round_trips, server.to_owned()).or_default().record(now, round_trip);
         if let Some(ahead_ms) = ahead_ms {
             // The other clock was read at an unknown moment of the round trip.
@@ -204,7 +213,7 @@ mod tests {
     fn only_a_round_trip_that_is_always_long_needs_a_longer_lease() {
         let contacts = Contacts::default();
         let now = Time::ZERO + PERIOD;
-        let record = |ms| contacts.on_round_trip(now, "b", Duration::from_millis(ms), None);
+        let record = |ms| contacts.on_round_trip(now, "b", Duration::from_millis(ms), LIMIT_MAX, None);
         (1..ROUND_TRIPS_MIN).for_each(|_| record(250));
         assert!(contacts.warnings(now, LEASE).is_empty());
         record(900);
@@ -220,7 +229,7 @@ mod tests {
     fn a_late_response_is_no_clock_skew() {
         let warnings = |round_trip_s, ahead_ms| {
             let contacts = Contacts::default();
-            contacts.on_round_trip(Time::ZERO, "b", Duration::from_secs(round_trip_s), Some(ahead_ms));
+            contacts.on_round_trip(Time::ZERO, "b", Duration::from_secs(round_trip_s), LIMIT_MAX, Some(ahead_ms));
             contacts.warnings(Time::ZERO, LEASE).concat()
         };
         assert_eq!(warnings(20, 20_000), "");

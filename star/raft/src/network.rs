@@ -117,7 +117,8 @@ impl Network {
         let began = PlaneClock::now();
         let told = self.carry(&addr, to, &self.call(to, ask), limit).await?;
         let now = PlaneClock::now();
-        self.contacts.on_delay(now, now.since(began));
+        // The call would have timed out, so a longer time is a stall of this process.
+        self.contacts.on_delay(now, now.since(began).min(self.limit));
         Ok(told)
     }
 

@@ -37,7 +37,7 @@ pub(super) async fn supervise(service: &Service) {
         sleep(TICK).await;
         let now = PlaneClock::now();
         let silence = SILENCE_MIN.max(service.options.ttl_max / 3).max(service.options.times.election_max * 4)
-            + contacts.delay(now) * 2;
+            + contacts.delay(now).min(service.network.limit) * 2;
         let has_new_members = std::mem::replace(&mut membership, service.membership()) != membership;
         set_library_timer(service);
         // If this process has stalled, the others' messages are still in its sockets.

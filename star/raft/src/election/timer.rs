@@ -16,6 +16,9 @@ const DOUBLINGS_MAX: u32 = 4;
 /// A member that no other has called since its start may be unreachable. It waits this many times as long.
 const UNCALLED_FACTOR: u32 = 4;
 
+/// The most that a long lease adds to a follower's timeout before any heartbeat was late.
+const INITIAL_EXTRA_MAX: Duration = Duration::from_secs(1);
+
 #[derive(Debug)]
 pub(super) struct Timer {
     /// The timeout without any delay. Each member has another.
@@ -112,7 +115,8 @@ impl Timer {
     /// Returns when to campaign. `delay` is the longest recent response time.
     pub(super) fn due(&self, now: Time, delay: Duration, was_called: bool) -> Time {
         let timeout = match self.contact {
-            Some(_) => self.follower_timeout(now),
+            // The first late heartbeats of an overload would otherwise start several elections, which can outlast even a long lease.
+            Some(_) => self.follower_timeout(now).max(self.base + (self.extra_max / 3).min(INITIAL_EXTRA_MAX)),
             None if !was_called => self.base * UNCALLED_FACTOR,
             None if self.elections == 0 => self.base,
             // The candidate needs this member's response, a write of its own, and the way back.

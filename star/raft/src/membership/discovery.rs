@@ -235,7 +235,7 @@ async fn announce_to(
         } else {
             let ahead_ms = from.unix_ms.and_then(|other| Clock.unix_ms().checked_signed_diff(other));
             let now = PlaneClock::now();
-            network.contacts.on_round_trip(now, &from.name, now.since(began), ahead_ms);
+            network.contacts.on_round_trip(now, &from.name, now.since(began), network.limit, ahead_ms);
         }
     }
     Ok(response)

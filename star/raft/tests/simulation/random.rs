@@ -106,8 +106,10 @@ fn a_connected_majority_serves_and_all_recover_from_any_faults() {
 fn a_long_lease_outlasts_an_overloaded_machine() {
     for_each_seed(0..2, |random| {
         let mut world = World::new(3, seconds(10)).boot();
+        let first_leader = world.leader();
         let end = world.now() + seconds(120);
         while world.now() < end {
+            assert_eq!(world.leader(), first_leader, "an election at {}", world.now());
             // Each process runs for 10 ms at a time, and then waits for up to half a second.
             let now = world.now();
             for machine in world.machines.iter_mut().filter(|machine| machine.paused_until + millis(10) <= now) {
