@@ -4,6 +4,6 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 scripts/need.sh npx
-files=(star/cli/src/admin/console/assets/*.js)
+files=(star/admin/src/console/assets/*.js)
 npx --yes @biomejs/biome@2.2.4 lint --error-on-warnings --skip=suspicious/useIterableCallbackReturn "${files[@]}"
 npx --yes --package typescript@5.9.3 tsc --noEmit --allowJs --checkJs --strict --skipLibCheck --target es2023 --module es2022 "${files[@]}"

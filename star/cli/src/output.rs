@@ -8,6 +8,8 @@ use std::{
 use clap::builder::styling::{AnsiColor, Style};
 use comfy_table::{CellAlignment, Table, TableComponent, presets};
 use serde::Serialize;
+pub use star_admin::format::{bytes, count, uptime};
+pub(crate) use star_admin::format::{objects, printable, time};
 
 /// Green: as it should be.
 pub const GOOD: Style = Style::new().fg_color(Some(clap::builder::styling::Color::Ansi(AnsiColor::Green)));
@@ -54,21 +56,6 @@ pub fn key_field(key: &str) -> String {
     if key.contains('\n') { format!("{key:?}") } else { key.to_owned() }
 }
 
-/// Escapes all control characters, so that a key or a file name can neither break a line nor control a terminal.
-pub(crate) fn printable(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
-    for one in text.chars() {
-        if one.is_control() { shown.extend(one.escape_default()) } else { shown.push(one) }
-    }
-    shown
-}
-
-/// Formats milliseconds since 1970 in UTC: `2026-12-27T04:46:26Z`.
-pub(crate) fn time(unix_ms: u64) -> String {
-    let since_epoch = Duration::from_millis(unix_ms.min(star::Expiry::TIME_MS_MAX));
-    humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + since_epoch).to_string()
-}
-
 /// Prints a note for people beside the output. The work goes on if nobody reads it.
 pub fn note(text: impl AsRef<str>) {
     let _ = writeln!(anstream::stderr().lock(), "{}", text.as_ref());
@@ -96,32 +83,9 @@ pub fn table(header: &[&str], numbers: &[usize]) -> Table {
     table
 }
 
-/// `1234567` as `1,234,567`.
-pub fn count(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::with_capacity(digits.len() + digits.len() / 3);
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
-/// Formats a number of objects: `1 object`, `3,004 objects`.
-pub(crate) fn objects(number: u64) -> String {
-    format!("{} {}", count(number), if number == 1 { "object" } else { "objects" })
-}
-
 /// Formats a number of errors: `1 error`, `3,004 errors`.
 pub fn errors(number: u64) -> String {
     format!("{} {}", count(number), if number == 1 { "error" } else { "errors" })
-}
-
-/// Bytes as people say them: `12.3 MiB`.
-pub fn bytes(number: u64) -> String {
-    bytesize::ByteSize(number).to_string()
 }
 
 /// Microseconds as people say them: `812 µs`, `1.24 ms`.
@@ -138,11 +102,6 @@ pub fn micros(micros: f64) -> String {
 /// Seconds with one digit: `2.4 s`.
 pub fn seconds(span: Duration) -> String {
     format!("{:.1} s", span.as_secs_f64())
-}
-
-/// A span in whole seconds: `1h 2m 3s`.
-pub fn uptime(span: Duration) -> String {
-    humantime::format_duration(Duration::from_secs(span.as_secs())).to_string()
 }
 
 #[cfg(test)]

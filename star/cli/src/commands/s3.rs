@@ -49,11 +49,10 @@ pub(crate) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
 
 fn admin_options(global: &GlobalArgs, args: &S3Args, config: &Config, key: Option<&AdminKey>) -> admin::Options {
     let port = if args.until_stdin_closes { DefaultPort::OptIn } else { DefaultPort::From }(admin::GATEWAY_PORT);
-    admin::Options {
-        s3_metrics: config.admin.request_metrics.then(Arc::default),
-        s3_key: key.map(|key| admin::Login { id: key.id.clone(), secret: key.secret.clone() }),
-        ..admin::Options::new(global, config, port)
-    }
+    let mut options = admin::options(global, config, port);
+    options.s3_metrics = config.admin.request_metrics.then(Arc::default);
+    options.s3_key = key.map(|key| admin::Login::new(key.id.clone(), key.secret.clone()));
+    options
 }
 
 /// The runtime of the main thread, and the events that stop the process.

@@ -111,9 +111,10 @@ pub(super) fn serve(
     let listener = options.bind()?;
     let port =
         if until_stdin_closes { DefaultPort::OptIn } else { DefaultPort::Fixed }(default_admin_port(config, name));
-    let own_servers = vec![(name.to_owned(), admin::dial_address(listener.local_addr()?).to_string())];
+    let mut admin = admin::options(global, config, port);
+    admin.own_servers.push((name.to_owned(), admin::dial_address(listener.local_addr()?).to_string()));
     // Before the server, so that /livez responds while the journal is replayed.
-    let admin = AdminPort::start(admin::Options { own_servers, ..admin::Options::new(global, config, port) })?;
+    let admin = AdminPort::start(admin)?;
     let server = StarServer::start_on(listener, options)?;
     admin.set_started();
     let outcome = runtime.block_on(wait(&server, signals, until_stdin_closes));

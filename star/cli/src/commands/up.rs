@@ -92,7 +92,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &UpArgs) -> CliResult {
 
 /// Serves the console from this process, so that it outlives any server.
 fn start_admin_port(global: &GlobalArgs, plan: &Plan) -> Result<AdminPort, CliError> {
-    let mut options = admin::Options::new(global, &plan.config(global)?, DefaultPort::From(admin::SERVER_PORT));
+    let mut options = admin::options(global, &plan.config(global)?, DefaultPort::From(admin::SERVER_PORT));
     options.config.admin.clone_from(&plan.admin);
     options.own_servers =
         options.config.cluster.servers.iter().map(|one| (one.name.clone(), one.addr.clone())).collect();

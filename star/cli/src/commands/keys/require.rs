@@ -13,7 +13,7 @@ use crate::{
 pub(super) async fn run(admin: &Admin<'_>, is_forced: bool) -> Result<(), CliError> {
     if admin.read().await?.1.is_required != Some(true) {
         let servers = admin.check_servers(|_| None).await?;
-        let AnonymousClients { connected, recent } = anonymous_clients(&servers);
+        let AnonymousClients { connected, recent, .. } = anonymous_clients(&servers);
         if let Some(connected) = connected {
             if !is_forced {
                 let hint = "nothing was changed. Give them keys with `star keys add`, or cut them off with --force";

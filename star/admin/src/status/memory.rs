@@ -5,30 +5,31 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use star_core::memory::MemoryUsage;
 
-use crate::output;
+use crate::format;
 
 /// The memory of each server's process, by the server's name.
 #[derive(Debug, Serialize)]
-pub(crate) struct Memory(BTreeMap<String, MemoryUsage>);
+#[non_exhaustive]
+pub struct Memory(BTreeMap<String, MemoryUsage>);
 
 impl Memory {
     /// Reads the statuses, which are the result of [`super::status_texts`].
-    pub(crate) fn of(texts: &BTreeMap<String, String>) -> Self {
+    pub fn of(texts: &BTreeMap<String, String>) -> Self {
         // Further write threads, such as `a.1`, are in the process of their server.
         let servers = texts.iter().filter(|(name, _)| !name.contains('.'));
         Self(servers.filter_map(|(name, text)| Some((name.clone(), MemoryUsage::of_status(text)?))).collect())
     }
 
     /// Returns one line for each server. It names the parts of the heap that take 1 MiB or more.
-    pub(crate) fn lines(&self) -> impl Iterator<Item = String> {
+    pub fn lines(&self) -> impl Iterator<Item = String> {
         self.0.iter().map(|(name, usage)| {
             let store_bytes = usage.shares.get("store").map_or(0, |share| share.used_bytes);
             let large = usage.shares.iter().filter(|(name, share)| *name != "store" && share.used_bytes >= 1 << 20);
             let parts: Vec<_> = large
-                .map(|(name, share)| format!("{} {}", name.replace('_', " "), output::bytes(share.used_bytes)))
+                .map(|(name, share)| format!("{} {}", name.replace('_', " "), format::bytes(share.used_bytes)))
                 .collect();
             let parts = if parts.is_empty() { String::new() } else { format!(" ({})", parts.join(", ")) };
-            let [store, heap, budget] = [store_bytes, usage.heap_bytes, usage.budget_bytes].map(output::bytes);
+            let [store, heap, budget] = [store_bytes, usage.heap_bytes, usage.budget_bytes].map(format::bytes);
             format!("memory of {name}: store {store}, heap {heap}{parts}; the budget is {budget}")
         })
     }

@@ -13,7 +13,8 @@ const WAITING: &str = "the servers that last held the data are down or still rec
 
 /// The fields that `star status --json` has beside those of [`ClusterStatus`].
 #[derive(Debug, Serialize)]
-pub(crate) struct Health {
+#[non_exhaustive]
+pub struct Health {
     unserved: Vec<Unserved>,
     journals: Vec<JournalHealth>,
 }
@@ -40,7 +41,8 @@ struct JournalHealth {
 }
 
 impl Health {
-    pub(crate) fn of(cluster: &ClusterStatus) -> Self {
+    /// Collects it from the servers' statuses.
+    pub fn of(cluster: &ClusterStatus) -> Self {
         let mut unserved = Vec::<Unserved>::new();
         for (state, view) in newest_views(&cluster.servers).filter(|(_, view)| view.members.is_empty()) {
             let lost = view.is_lost();
@@ -56,12 +58,12 @@ impl Health {
     }
 
     /// Returns whether a star that once had members has none.
-    pub(crate) fn has_lost_star(&self) -> bool {
+    pub fn has_lost_star(&self) -> bool {
         self.unserved.iter().any(|group| group.lost)
     }
 
     /// Returns the text form, with the most urgent lines last.
-    pub(crate) fn lines(&self) -> Vec<String> {
+    pub fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         if !self.journals.is_empty() {
             let passes: Vec<String> = self.journals.iter().map(JournalHealth::last_scrub).collect();

@@ -18,7 +18,7 @@ pub async fn ask(addr: &str, timeout: Duration) -> Result<ServerStatus, NetworkE
 }
 
 /// Returns a client with one connection, and one timeout for everything.
-pub(crate) fn single_client(addr: &str, timeout: Duration, credentials: &Credentials) -> TcpClient {
+pub fn single_client(addr: &str, timeout: Duration, credentials: &Credentials) -> TcpClient {
     client_with_timeouts(addr, timeout, timeout, credentials)
 }
 
@@ -54,7 +54,7 @@ pub(super) async fn status_and_version(client: &TcpClient) -> Result<(ServerStat
 }
 
 /// Asks the servers that have responded again, and returns their statuses by name. The released types lack the newer fields.
-pub(crate) async fn status_texts(
+pub async fn status_texts(
     cluster: &ClusterStatus,
     timeout: Duration,
     credentials: &Credentials,

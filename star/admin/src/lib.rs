@@ -4,13 +4,17 @@
 
 mod browser;
 mod console;
+pub mod format;
 mod http;
 mod listener;
 mod metrics;
 mod probes;
+mod program;
 mod snapshot;
+pub mod status;
 
 use std::{
+    io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     rc::Rc,
     sync::{
@@ -25,45 +29,58 @@ use star_core::{
     config::Config,
     security::{Credentials, Secret},
 };
-use tokio::{sync::oneshot, task::LocalSet};
+use tokio::{runtime::Builder, sync::oneshot, task::LocalSet};
 
+pub use self::program::{KeyOperation, Program};
 use self::{
     console::Console,
     http::{Error, Request, Response},
     listener::Listener,
     snapshot::Cache,
+    status::{ClusterStatus, storage::Storage},
 };
-use crate::{args::GlobalArgs, connection, error::CliError, status::ClusterStatus};
 
 /// The default port of a machine's first server, and of `star up`.
-pub(crate) const SERVER_PORT: u16 = 9700;
+pub const SERVER_PORT: u16 = 9700;
 /// The default port of `star s3`. It lies above those of 64 servers.
-pub(crate) const GATEWAY_PORT: u16 = 9790;
+pub const GATEWAY_PORT: u16 = 9790;
 
 /// What a process shows on its admin port.
-pub(crate) struct Options {
-    pub(crate) global: GlobalArgs,
-    pub(crate) config: Config,
+#[non_exhaustive]
+pub struct Options {
+    program: Box<dyn Program>,
+    /// The process's configuration.
+    pub config: Config,
     /// The names and addresses of the servers that the process runs.
-    pub(crate) own_servers: Vec<(String, String)>,
-    pub(crate) default_port: DefaultPort,
-    pub(crate) s3_metrics: Option<Arc<star_s3::Metrics>>,
+    pub own_servers: Vec<(String, String)>,
+    default_port: DefaultPort,
+    /// The metrics of the process's gateway.
+    pub s3_metrics: Option<Arc<star_s3::Metrics>>,
     /// The gateway's admin key, which the servers do not know.
-    pub(crate) s3_key: Option<Login>,
+    pub s3_key: Option<Login>,
     /// Whether that key is only for a cluster without a key folder.
-    pub(crate) is_s3_key_provisional: bool,
+    pub is_s3_key_provisional: bool,
 }
 
 /// The key with which a user signs in to the console.
 #[derive(PartialEq)]
-pub(crate) struct Login {
-    pub(crate) id: String,
-    pub(crate) secret: Secret,
+#[non_exhaustive]
+pub struct Login {
+    id: String,
+    secret: Secret,
+}
+
+impl Login {
+    /// Creates a login from a key's id and secret.
+    pub fn new(id: String, secret: Secret) -> Self {
+        Self { id, secret }
+    }
 }
 
 /// The port to use if `[admin] listen` names none.
 #[derive(Clone, Copy)]
-pub(crate) enum DefaultPort {
+#[non_exhaustive]
+pub enum DefaultPort {
     /// Exactly this one, because a scraper is configured with it.
     Fixed(u16),
     /// The first free one from this one on, for commands that print it.
@@ -73,11 +90,11 @@ pub(crate) enum DefaultPort {
 }
 
 impl Options {
-    pub(crate) fn new(global: &GlobalArgs, config: &Config, default_port: DefaultPort) -> Self {
-        let global = global.clone();
+    /// Returns the options of a port that shows neither a server nor a gateway of this process.
+    pub fn new(program: Box<dyn Program>, config: &Config, default_port: DefaultPort) -> Self {
         let config = config.clone();
         Self {
-            global,
+            program,
             config,
             own_servers: Vec::new(),
             default_port,
@@ -89,11 +106,12 @@ impl Options {
 }
 
 /// A running admin port. Dropping it closes the port and its connections.
-pub(crate) struct AdminPort {
+#[non_exhaustive]
+pub struct AdminPort {
     /// The console's address, if it is served.
-    pub(crate) console_url: Option<String>,
+    pub console_url: Option<String>,
     /// Why the port is not open yet.
-    pub(crate) bind_error: Option<anyhow::Error>,
+    pub bind_error: Option<anyhow::Error>,
     has_started: Arc<AtomicBool>,
     running: Option<Running>,
 }
@@ -106,7 +124,7 @@ struct Running {
 
 impl AdminPort {
     /// Starts the thread, unless the port is turned off. A port that cannot be bound is no error: the thread retries.
-    pub(crate) fn start(options: Options) -> Result<Self, CliError> {
+    pub fn start(options: Options) -> io::Result<Self> {
         let mut port = Self { console_url: None, bind_error: None, has_started: Arc::default(), running: None };
         let Some(listener) = Listener::bind(&options.config.admin, options.default_port) else { return Ok(port) };
         match listener.bound() {
@@ -116,7 +134,7 @@ impl AdminPort {
             Err(why) => port.bind_error = Some(why),
         }
         let (stop, stopped) = oneshot::channel();
-        let runtime = connection::runtime()?;
+        let runtime = Builder::new_current_thread().enable_all().build()?;
         let has_started = Arc::clone(&port.has_started);
         let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
             let state = Rc::new(State {
@@ -141,7 +159,7 @@ impl AdminPort {
     }
 
     /// Ends the startup phase, in which the process is live but not ready.
-    pub(crate) fn set_started(&self) {
+    pub fn set_started(&self) {
         self.has_started.store(true, Relaxed);
     }
 }
@@ -156,7 +174,7 @@ impl Drop for AdminPort {
 }
 
 /// Returns the address at which this machine reaches a socket that is bound to `bound`.
-pub(crate) fn dial_address(bound: SocketAddr) -> SocketAddr {
+pub fn dial_address(bound: SocketAddr) -> SocketAddr {
     match bound.ip() {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => (Ipv4Addr::LOCALHOST, bound.port()).into(),
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => (Ipv6Addr::LOCALHOST, bound.port()).into(),
@@ -169,7 +187,7 @@ struct State {
     options: Options,
     has_started: Arc<AtomicBool>,
     cluster: Cache<ClusterStatus>,
-    storage: Cache<crate::status::storage::Storage>,
+    storage: Cache<Storage>,
     readiness: Cache<anyhow::Result<()>>,
     console: Console,
 }
@@ -183,8 +201,8 @@ impl State {
 
     /// Returns the names and addresses of the servers to ask first.
     fn seeds(&self) -> Vec<(String, String)> {
-        let Options { global, config, own_servers, .. } = &self.options;
-        if own_servers.is_empty() { connection::servers(&global.connect, config) } else { own_servers.clone() }
+        let Options { program, own_servers, .. } = &self.options;
+        if own_servers.is_empty() { program.servers() } else { own_servers.clone() }
     }
 
     async fn route(&self, request: &mut Request) -> Result<Response, Error> {

@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 use star_core::{Clock, Time, security::Secret};
 
 use super::{Caller, Error, Request, Response, State, http};
-use crate::error::CliError;
 
 const VALID_FOR: Duration = Duration::from_secs(60);
 const TICKETS_MAX: usize = 256;
@@ -39,7 +38,8 @@ pub(super) async fn issue(state: &State, caller: Caller, request: &Request) -> R
     let key = request.required("key")?;
     let mut random = [0; 16];
     caller.connect(state).await?.stat(&key).await?.ok_or_else(deleted)?;
-    File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut random)).map_err(CliError::from)?;
+    let read = File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut random));
+    read.map_err(|error| Error::unavailable(format!("cannot read /dev/urandom: {error}")))?;
     let token = format!("{:032x}", u128::from_le_bytes(random));
     let mut tickets = state.console.tickets.0.borrow_mut();
     tickets.push_front(Ticket { token: Secret::new(&token), expires: Clock.now() + VALID_FOR, caller, key });

@@ -2,13 +2,13 @@
 
 use serde_json::{Value, json};
 
-use super::{Caller, Error, State, keys};
+use super::{Caller, Error, State};
 
 pub(super) async fn get(state: &State, caller: &Caller) -> Result<Value, Error> {
     let client = caller.connect(state).await?;
     let mut writable = Vec::new();
     if let Caller::Key(login) = caller {
-        let (_, keyring) = keys::open(state).await?;
+        let keyring = state.options.program.keyring().await?;
         writable.extend(keyring.keys.into_iter().filter(|key| key.id == login.id).flat_map(|key| key.rights.write));
     }
     // A key with limited rights may not list the buckets.

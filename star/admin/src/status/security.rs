@@ -9,7 +9,7 @@ use serde::Serialize;
 use star_core::{Clock, security::SecurityStatus};
 
 use super::ServerLine;
-use crate::output;
+use crate::format;
 
 /// Certificates that expire within this time are shown.
 const EXPIRY_WARNING_S: u64 = 30 * 24 * 3600;
@@ -18,7 +18,8 @@ const ADDRESSES_MAX: usize = 20;
 
 /// The part `security` of `star status --json`.
 #[derive(Debug, Serialize)]
-pub(crate) struct Summary<'a> {
+#[non_exhaustive]
+pub struct Summary<'a> {
     /// Whether a server that responds accepts connections without a key.
     open: bool,
     /// The servers that have a key folder, by name. A server's write threads share one entry.
@@ -34,13 +35,16 @@ fn machines(lines: &[ServerLine]) -> impl Iterator<Item = (&str, Option<&Securit
 }
 
 /// The IP addresses of clients without a key, as lists for a message.
-pub(crate) struct AnonymousClients {
-    pub(crate) connected: Option<String>,
+#[non_exhaustive]
+pub struct AnonymousClients {
+    /// Those that are connected now.
+    pub connected: Option<String>,
     /// Those that were connected recently, but are not now.
-    pub(crate) recent: Option<String>,
+    pub recent: Option<String>,
 }
 
-pub(crate) fn anonymous_clients(lines: &[ServerLine]) -> AnonymousClients {
+/// Collects the clients without a key from the servers' statuses.
+pub fn anonymous_clients(lines: &[ServerLine]) -> AnonymousClients {
     let mut all = BTreeMap::<IpAddr, usize>::new();
     for client in machines(lines).filter_map(|(_, status)| status).flat_map(|status| &status.anonymous) {
         *all.entry(client.ip).or_default() += client.connections;
@@ -56,7 +60,8 @@ pub(crate) fn anonymous_clients(lines: &[ServerLine]) -> AnonymousClients {
 }
 
 impl<'a> Summary<'a> {
-    pub(crate) fn of(lines: &'a [ServerLine]) -> Self {
+    /// Collects it from the servers' statuses.
+    pub fn of(lines: &'a [ServerLine]) -> Self {
         let open = machines(lines).any(|(_, status)| !status.is_some_and(|status| status.is_required));
         Self { open, servers: machines(lines).filter_map(|(name, status)| Some((name, status?))).collect(), lines }
     }
@@ -69,7 +74,7 @@ impl<'a> Summary<'a> {
     }
 
     /// Returns the sentences for people.
-    pub(crate) fn sentences(&self) -> Vec<String> {
+    pub fn sentences(&self) -> Vec<String> {
         let without: Vec<_> =
             machines(self.lines).filter(|(_, status)| status.is_none()).map(|(name, _)| name).collect();
         let mut sentences = vec![match (self.open, self.servers.is_empty()) {
@@ -101,7 +106,7 @@ impl<'a> Summary<'a> {
             *refused.entry(reason).or_default() += count;
         }
         let refused =
-            refused.iter().map(|(reason, count)| format!("{} {}", output::printable(reason), output::count(*count)));
+            refused.iter().map(|(reason, count)| format!("{} {}", format::printable(reason), format::count(*count)));
         sentences.extend(
             refused.reduce(|all, one| format!("{all}, {one}")).map(|all| format!("refused since the start: {all}")),
         );
@@ -111,7 +116,7 @@ impl<'a> Summary<'a> {
             if expires_s > 0 && expires_s < Clock.unix_ms() / 1000 + EXPIRY_WARNING_S {
                 sentences.push(format!(
                     "{name}: its certificate expires at {}, by its own date or an intermediate's. Replace server.crt",
-                    output::time(expires_s * 1000)
+                    format::time(expires_s * 1000)
                 ));
             }
         }

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::output;
+use crate::format;
 
 /// The disks of one machine, and the stars that it holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl Capacity {
 
     pub(crate) fn sentence(&self) -> String {
         let [usable, free, added, largest] =
-            [self.usable_bytes, self.free_bytes, self.added_by_server_bytes, self.largest_bytes].map(output::bytes);
+            [self.usable_bytes, self.free_bytes, self.added_by_server_bytes, self.largest_bytes].map(format::bytes);
         let growth = match self.limit {
             None => format!("Another server with {largest} would add up to {added}"),
             Some(Limit::AllHoldEverything) => {

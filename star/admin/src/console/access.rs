@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use hyper::StatusCode;
-use star::{Credentials, StarClient, Transport};
-use star_core::security::{KeyError, KeyFile, KeyRecord, Rights, Secret};
+use star_client::StarClient;
+use star_core::security::{Credentials, KeyError, KeyFile, KeyRecord, Rights, Secret};
 
 use super::{Error, Request, State};
-use crate::{admin::Login, connection};
+use crate::Login;
 
 const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
 
@@ -40,7 +40,7 @@ impl Caller {
 
     pub(super) async fn connect(&self, state: &State) -> Result<StarClient, Error> {
         // The mapped store knows no rights.
-        let mut options = connection::options(&state.options.config, GIVE_UP_AFTER, Transport::Tcp);
+        let mut options = state.options.program.client_options(GIVE_UP_AFTER);
         options.network.credentials = match self {
             Self::Anonymous => Credentials::none(),
             Self::Key(login) => {
@@ -49,7 +49,7 @@ impl Caller {
             Self::GatewayAdmin => state.credentials(),
         };
         let addrs: Vec<_> = state.seeds().into_iter().map(|(_, addr)| addr).collect();
-        Ok(Box::pin(StarClient::connect(&addrs, connection::without_frame_limit(options))).await?)
+        Ok(Box::pin(StarClient::connect(&addrs, options)).await?)
     }
 }
 

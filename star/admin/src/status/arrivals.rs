@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::{ServerLine, StarLine};
-use crate::output;
+use crate::format;
 
 /// A server on its way into stars: it copies their objects from others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -87,16 +87,16 @@ impl std::fmt::Display for Arrival {
         let stars: Vec<String> = self.stars.iter().map(u16::to_string).collect();
         write!(f, "{} is joining stars {}: ", self.server, stars.join(" "))?;
         match self.of {
-            Some(of) => write!(f, "has {} of {} objects", output::count(self.objects), output::count(of))?,
-            None => write!(f, "has {}", output::objects(self.objects))?,
+            Some(of) => write!(f, "has {} of {} objects", format::count(self.objects), format::count(of))?,
+            None => write!(f, "has {}", format::objects(self.objects))?,
         }
         if let Some(checked) = self.checked.filter(|checked| *checked < self.objects) {
-            write!(f, ", {} checked", output::count(checked))?;
+            write!(f, ", {} checked", format::count(checked))?;
         }
         match self.writes_behind {
             0 => Ok(()),
             1 => f.write_str(", 1 write behind"),
-            writes => write!(f, ", {} writes behind", output::count(writes)),
+            writes => write!(f, ", {} writes behind", format::count(writes)),
         }
     }
 }

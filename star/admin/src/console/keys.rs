@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 use star_core::security::{KeyRecord, Keyring, Rights};
 
 use super::{Caller, Error, Request, State};
-use crate::commands::keys::admin::Admin;
 
 #[derive(Deserialize)]
 struct NewKey {
@@ -19,7 +18,7 @@ pub(super) async fn list(state: &State, caller: &Caller) -> Result<Value, Error>
     if !state.options.config.key_folder().exists() {
         return Ok(Value::Null);
     }
-    let (_, mut keyring) = authorize(state, caller).await?;
+    let mut keyring = authorize(state, caller).await?;
     keyring.keys.sort_by(|one, other| one.name.cmp(&other.name));
     let public =
         |key: &KeyRecord| json!({"name": key.name, "id": key.id, "rights": key.rights, "created_ms": key.created_ms});
@@ -32,24 +31,24 @@ pub(super) async fn list(state: &State, caller: &Caller) -> Result<Value, Error>
 pub(super) async fn add(state: &State, caller: &Caller, request: &mut Request) -> Result<Value, Error> {
     // The body comes first, because the caller's key may be revoked while it arrives.
     let NewKey { name, rights } = request.json().await?;
-    let (admin, _) = authorize(state, caller).await?;
+    authorize(state, caller).await?;
     if rights == Rights::default() {
         return Err(Error::bad_request("a key without rights is of no use. Give it at least one prefix"));
     }
     let key = KeyRecord::generate(&name, rights).map_err(|error| Error::bad_request(error.to_string()))?;
-    admin.insert(&key).await?;
-    Ok(json!(admin.key_file(&key).await?))
+    Ok(json!(state.options.program.add_key(&key).await?))
 }
 
 pub(super) async fn revoke(state: &State, caller: &Caller, request: &Request) -> Result<Value, Error> {
-    authorize(state, caller).await?.0.remove(&request.required("id")?).await?;
+    authorize(state, caller).await?;
+    state.options.program.revoke_key(&request.required("id")?).await?;
     Ok(Value::Null)
 }
 
-async fn authorize<'a>(state: &'a State, caller: &Caller) -> Result<(Admin<'a>, Keyring), Error> {
+async fn authorize(state: &State, caller: &Caller) -> Result<Keyring, Error> {
     // The servers count and log a wrong key.
     caller.connect(state).await?;
-    let (admin, keyring) = open(state).await?;
+    let keyring = state.options.program.keyring().await?;
     let is_admin = match caller {
         Caller::Anonymous => false,
         Caller::Key(login) => {
@@ -64,12 +63,5 @@ async fn authorize<'a>(state: &'a State, caller: &Caller) -> Result<(Admin<'a>, 
         Caller::GatewayAdmin => true,
     };
     let why = "only an admin key may see and change the keys. `star keys add NAME --admin` creates one";
-    is_admin.then_some((admin, keyring)).ok_or(Error::new(StatusCode::FORBIDDEN, why))
-}
-
-/// Reads the keys with the process's own rights.
-pub(super) async fn open(state: &State) -> Result<(Admin<'_>, Keyring), Error> {
-    let admin = Box::pin(Admin::connect(&state.options.global, state.options.config.clone())).await?;
-    let (_, keyring) = admin.read().await?;
-    Ok((admin, keyring))
+    is_admin.then_some(keyring).ok_or(Error::new(StatusCode::FORBIDDEN, why))
 }

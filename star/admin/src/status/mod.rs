@@ -3,10 +3,10 @@
 mod arrivals;
 mod capacity;
 mod health;
-pub(crate) mod memory;
+pub mod memory;
 mod request;
-pub(crate) mod security;
-pub(crate) mod storage;
+pub mod security;
+pub mod storage;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -25,11 +25,8 @@ use tokio::task::JoinSet;
 use self::request::{client_with_timeouts, status_and_version};
 pub use self::{
     arrivals::Arrival,
-    request::{ask, ask_through},
-};
-pub(crate) use self::{
     health::Health,
-    request::{single_client, status_texts},
+    request::{ask, ask_through, single_client, status_texts},
 };
 
 /// The cluster in the form of `star status --json`.
@@ -63,14 +60,14 @@ impl ClusterStatus {
     }
 
     /// Returns whether a server with a lease serves this star.
-    pub(crate) fn is_served(&self, star: u16) -> bool {
+    pub fn is_served(&self, star: u16) -> bool {
         let leased = self.servers.iter().filter_map(|server| server.own.as_ref()).filter(|own| own.lease_ms > 0);
         leased.flat_map(|own| &own.stars).any(|own| own.id.0 == star && own.serving)
     }
 
     /// Sorts the servers by name, so that their order does not depend on which were asked first. `s2` comes before `s10`.
     /// Servers that are known only by their address come last.
-    pub(crate) fn sort_by_name(&mut self) {
+    pub fn sort_by_name(&mut self) {
         let split = |part: &str| {
             let stem = part.trim_end_matches(|one: char| one.is_ascii_digit());
             (stem.to_owned(), part[stem.len()..].parse::<u64>().ok(), part.to_owned())
@@ -351,7 +348,7 @@ fn lost_store<'a>(own: &'a ServerStatus, addr: &str, pid: Option<u32>) -> Option
 }
 
 /// Returns the most recent cluster state that any server reports.
-pub(crate) fn newest(lines: &[ServerLine]) -> Option<&ClusterState> {
+pub fn newest(lines: &[ServerLine]) -> Option<&ClusterState> {
     newest_state(lines.iter().filter_map(|line| line.own.as_ref()))
 }
 

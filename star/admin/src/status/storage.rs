@@ -19,21 +19,22 @@ use super::{
     capacity::{Capacity, Machine},
     newest,
 };
-use crate::output;
+use crate::format;
 
 /// A longer list of stars is given as a count.
 const LISTED_STARS_MAX: usize = 8;
 
 /// The field `storage` of `star status --json`.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Storage {
+#[non_exhaustive]
+pub struct Storage {
     /// `None` unless every server that holds a star has reported its disks.
     capacity: Option<Capacity>,
     /// By the names of the servers, with their further write threads.
-    pub(crate) disks: BTreeMap<String, Vec<DiskStatus>>,
+    pub disks: BTreeMap<String, Vec<DiskStatus>>,
     /// By the names of the write threads. A disk may have failed for only some of them.
     #[serde(skip)]
-    pub(crate) disks_of_threads: BTreeMap<String, Vec<DiskStatus>>,
+    pub disks_of_threads: BTreeMap<String, Vec<DiskStatus>>,
     waits: Vec<Wait>,
     /// By the names of the write threads.
     moved: BTreeMap<String, Vec<MovedStar>>,
@@ -41,7 +42,7 @@ pub(crate) struct Storage {
 
 impl Storage {
     /// Combines the statuses, which are the result of [`super::status_texts`].
-    pub(crate) fn of(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Self {
+    pub fn of(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Self {
         let mut storage = Self::default();
         let mut machines = BTreeMap::<&str, Machine>::new();
         let mut waits = BTreeMap::<String, Wait>::new();
@@ -107,7 +108,7 @@ impl Storage {
     }
 
     /// Replaces the advice for problems whose cause is a data disk, or announced maintenance.
-    pub(crate) fn improve_advice(&self, health: &mut Assessment) {
+    pub fn improve_advice(&self, health: &mut Assessment) {
         let is_announced = |name: &String| self.waits.iter().any(|wait| wait.is_maintenance && wait.server == *name);
         for problem in &mut health.problems {
             let action = match problem.kind {
@@ -129,7 +130,7 @@ impl Storage {
     }
 
     /// Returns the sentences for `star status` and the console.
-    pub(crate) fn lines(&self) -> Vec<String> {
+    pub fn lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = self.capacity.iter().map(Capacity::sentence).collect();
         lines.extend(self.waits.iter().map(wait_line));
         for (name, disks) in &self.disks {
@@ -139,7 +140,7 @@ impl Storage {
                 format!(
                     "{name}: the disk {} is draining, with {} left",
                     disk.directory,
-                    output::bytes(disk.value_bytes)
+                    format::bytes(disk.value_bytes)
                 )
             }));
         }
@@ -164,7 +165,7 @@ fn disk_advice(disks: &[DiskStatus], cause: &str) -> Option<String> {
     (cause.ends_with("nearly full") && free_bytes < log.free_bytes).then(|| {
         format!(
             "its data disks have only {} free: delete objects, or run `star disk add` there",
-            output::bytes(free_bytes)
+            format::bytes(free_bytes)
         )
     })
 }
@@ -182,13 +183,13 @@ fn space_line(name: &str, disks: &[DiskStatus]) -> Option<String> {
     let data_disks = || disks.iter().filter(|disk| !disk.has_log && disk.state == DiskState::Active);
     let free_bytes: u64 = data_disks().map(|disk| disk.free_bytes).sum();
     if free_bytes < data_disks().map(|disk| disk.size_bytes).sum::<u64>() / 10 {
-        let free = output::bytes(free_bytes);
+        let free = format::bytes(free_bytes);
         return Some(format!(
             "{name}: its data disks have only {free} free: delete objects, or run `star disk add` there"
         ));
     }
     let log = disks.iter().find(|disk| disk.state == DiskState::LogOnly && disk.value_bytes > 0)?;
-    let bytes = output::bytes(log.value_bytes);
+    let bytes = format::bytes(log.value_bytes);
     Some(format!("{name}: {bytes} of values lie beside the log; `star disk drain {}` moves them", log.directory))
 }
 
@@ -216,9 +217,9 @@ fn add_space(machine: &mut Machine, own: &StorageStatus, placement: &PlacementSt
 }
 
 /// Returns a time that is `remaining` from now, such as `2030-01-02T03:04:05Z (in 9m 30s)`.
-pub(crate) fn deadline(remaining: Duration) -> String {
+pub fn deadline(remaining: Duration) -> String {
     let end = humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + unix_time() + remaining);
-    format!("{end} (in {})", output::uptime(remaining))
+    format!("{end} (in {})", format::uptime(remaining))
 }
 
 fn wait_line(Wait { server, stars, remaining_ms, is_maintenance, .. }: &Wait) -> String {

@@ -12,10 +12,8 @@ use hyper::{
     http::request::Parts,
 };
 use serde::de::DeserializeOwned;
-use star::{ClientError, ErrorCode};
+use star_client::{ClientError, ErrorCode};
 use tokio::time::timeout;
-
-use crate::error::CliError;
 
 /// How long a body may make no progress.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -145,9 +143,9 @@ impl From<ClientError> for Error {
     }
 }
 
-impl From<CliError> for Error {
-    fn from(error: CliError) -> Self {
-        Self::unavailable(error.message())
+impl From<Box<dyn std::error::Error>> for Error {
+    fn from(error: Box<dyn std::error::Error>) -> Self {
+        Self::unavailable(error.to_string())
     }
 }
 

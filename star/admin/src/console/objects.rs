@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use star::{CasOutcome, Condition, ObjectInfo, Spool, SpoolingWriter, StarClient, Version, WriteOptions};
+use star_client::{CasOutcome, Condition, ObjectInfo, Spool, SpoolingWriter, StarClient, Version, WriteOptions};
 
 use super::{Error, Request};
 
