@@ -10,6 +10,7 @@ pub use crate::body::RequestBody;
 use crate::{
     AccessKey, Keys, S3Error, Settings, StartError, api,
     auth::Identity,
+    buckets::{self, Summary},
     server::{Shared, Worker},
 };
 
@@ -28,6 +29,11 @@ impl Service {
     ) -> Result<Self, StartError> {
         settings.threads = 1;
         Ok(Self(Worker::connect(Arc::new(Shared::new(settings, keys)?), addrs, options).await?))
+    }
+
+    /// Describes all buckets, whatever a caller may see.
+    pub async fn summaries(&self) -> Result<Vec<Summary>, S3Error> {
+        buckets::summaries(&self.0.store.client).await
     }
 
     /// Responds to a request in path style, as if `caller` had signed it.

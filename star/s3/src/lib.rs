@@ -30,6 +30,7 @@ mod lifecycle;
 mod policy;
 pub mod restore;
 mod server;
+pub mod share;
 mod store;
 pub mod upgrade;
 

@@ -202,19 +202,28 @@ fn canonical(request: &Request, path: &str, signed: &str, payload: &str) -> Stri
 /// Adds a signature for one hour to a percent-encoded path and query, for tests. It covers no header but `host`.
 #[doc(hidden)]
 pub fn presign(method: &str, host: &str, path_and_query: &str, id: &str, secret: &str) -> String {
+    let key = AccessKey::new(id.to_owned(), Secret::new(secret), Rights::default());
+    sign_target(method, host, path_and_query, &key, 3600).expect("a valid request")
+}
+
+/// Adds a signature for some seconds to a percent-encoded path and query. It covers no header but `host`.
+pub(crate) fn sign_target(
+    method: &str,
+    host: &str,
+    path_and_query: &str,
+    key: &AccessKey,
+    seconds: u64,
+) -> Result<String> {
     let time = format_time(Clock.unix_ms());
     let scope = format!("{}/us-east-1/s3/aws4_request", &time[..8]);
     let target = format!(
-        "{path_and_query}{}X-Amz-Algorithm={ALGORITHM}&X-Amz-Credential={}&X-Amz-Date={time}&X-Amz-Expires=3600&X-Amz-SignedHeaders=host",
+        "{path_and_query}{}X-Amz-Algorithm={ALGORITHM}&X-Amz-Credential={}&X-Amz-Date={time}&X-Amz-Expires={seconds}&X-Amz-SignedHeaders=host",
         if path_and_query.contains('?') { '&' } else { '?' },
-        encode(&format!("{id}/{scope}")),
+        encode(&format!("{}/{scope}", key.id)),
     );
-    let head =
-        hyper::Request::builder().method(method).uri(&target).header("host", host).body(()).expect("a valid request");
-    let request = Request::new(head.into_parts().0, &[]).expect("a valid request");
-    let chain = Chain::new(&AccessKey::new(id.to_owned(), Secret::new(secret), Rights::default()), &time, &scope, "");
-    format!(
-        "{target}&X-Amz-Signature={}",
-        chain.sign_request(canonical(&request, request.uri.path(), "host", UNSIGNED_PAYLOAD).as_bytes())
-    )
+    let head = hyper::Request::builder().method(method).uri(&target).header("host", host).body(());
+    let head = head.map_err(|error| Code::InvalidURI.because(error.to_string()))?;
+    let request = Request::new(head.into_parts().0, &[])?;
+    let canonical = canonical(&request, request.uri.path(), "host", UNSIGNED_PAYLOAD);
+    Ok(format!("{target}&X-Amz-Signature={}", Chain::new(key, &time, &scope, "").sign_request(canonical.as_bytes())))
 }
