@@ -22,12 +22,13 @@ use std::{
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     thread::JoinHandle,
+    time::Duration,
 };
 
 use hyper::StatusCode;
 use star_core::{
     config::Config,
-    security::{Credentials, Secret},
+    security::{Credentials, KeyRecord, Keyring, Secret},
 };
 use tokio::{runtime::Builder, sync::oneshot, task::LocalSet};
 
@@ -37,7 +38,7 @@ use self::{
     http::{Error, Request, Response},
     listener::Listener,
     snapshot::Cache,
-    status::{ClusterStatus, storage::Storage},
+    status::{ClusterStatus, buckets::Buckets, storage::Storage},
 };
 
 /// The default port of a machine's first server, and of `star up`.
@@ -56,6 +57,8 @@ pub struct Options {
     default_port: DefaultPort,
     /// The metrics of the process's gateway.
     pub s3_metrics: Option<Arc<star_s3::Metrics>>,
+    /// The URL of the process's gateway, which share links use by default.
+    pub s3_endpoint: Option<String>,
     /// The gateway's admin key, which the servers do not know.
     pub s3_key: Option<Login>,
     /// Whether that key is only for a cluster without a key folder.
@@ -74,6 +77,11 @@ impl Login {
     /// Creates a login from a key's id and secret.
     pub fn new(id: String, secret: Secret) -> Self {
         Self { id, secret }
+    }
+
+    /// Returns the client key with this id and secret.
+    fn find_in<'a>(&self, keyring: &'a Keyring) -> Option<&'a KeyRecord> {
+        keyring.keys.iter().find(|key| key.id == self.id && key.secret == self.secret)
     }
 }
 
@@ -99,6 +107,7 @@ impl Options {
             own_servers: Vec::new(),
             default_port,
             s3_metrics: None,
+            s3_endpoint: None,
             s3_key: None,
             is_s3_key_provisional: false,
         }
@@ -142,6 +151,7 @@ impl AdminPort {
                 has_started,
                 cluster: Cache::default(),
                 storage: Cache::default(),
+                buckets: Cache::default(),
                 readiness: Cache::default(),
                 console: Console::default(),
             });
@@ -188,6 +198,7 @@ struct State {
     has_started: Arc<AtomicBool>,
     cluster: Cache<ClusterStatus>,
     storage: Cache<Storage>,
+    buckets: Cache<Option<Buckets>>,
     readiness: Cache<anyhow::Result<()>>,
     console: Console,
 }
@@ -203,6 +214,17 @@ impl State {
     fn seeds(&self) -> Vec<(String, String)> {
         let Options { program, own_servers, .. } = &self.options;
         if own_servers.is_empty() { program.servers() } else { own_servers.clone() }
+    }
+
+    fn seed_addrs(&self) -> Vec<String> {
+        self.seeds().into_iter().map(|(_, addr)| addr).collect()
+    }
+
+    /// Returns the options of a client that uses only TCP, because the mapped store knows no rights.
+    fn client_options(&self, give_up_after: Duration, credentials: Credentials) -> star_client::Options {
+        let mut options = self.options.program.client_options(give_up_after);
+        options.network.credentials = credentials;
+        options
     }
 
     async fn route(&self, request: &mut Request) -> Result<Response, Error> {

@@ -1,10 +1,11 @@
-//! Fetches the servers' statuses and request metrics.
+//! Fetches what the port shows without a key: statuses, request metrics and a summary of the buckets.
 
 use std::{rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use star_core::{
     Clock, Time,
+    health::Level,
     message::{Local, Response, ResponseBody, Wire, frame::FrameKind},
     metrics::RequestMetrics,
     network::TcpClient,
@@ -12,10 +13,12 @@ use star_core::{
 use tokio::sync::Mutex;
 
 use super::State;
-use crate::status::{self, ClusterStatus, ServerLine, storage::Storage};
+use crate::status::{self, ClusterStatus, ServerLine, buckets::Buckets, storage::Storage};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const CACHED_FOR: Duration = Duration::from_millis(250);
+/// The buckets take a scan, and a request or two for each.
+const BUCKETS_CACHED_FOR: Duration = Duration::from_secs(30);
 
 /// A result that concurrent requests share, so that many HTTP requests cause few requests to the servers.
 pub(super) struct Cache<T>(Mutex<Option<Cached<T>>>);
@@ -33,12 +36,16 @@ impl<T> Default for Cache<T> {
 
 impl<T> Cache<T> {
     pub(super) async fn get(&self, compute: impl Future<Output = T>) -> Rc<T> {
+        self.get_for(CACHED_FOR, compute).await
+    }
+
+    async fn get_for(&self, lifetime: Duration, compute: impl Future<Output = T>) -> Rc<T> {
         let mut entry = self.0.lock().await;
         if let Some(cached) = entry.as_ref().filter(|cached| Clock.now() < cached.expires) {
             return Rc::clone(&cached.value);
         }
         let value = Rc::new(compute.await);
-        *entry = Some(Cached { value: Rc::clone(&value), expires: Clock.now() + CACHED_FOR });
+        *entry = Some(Cached { value: Rc::clone(&value), expires: Clock.now() + lifetime });
         value
     }
 }
@@ -73,6 +80,17 @@ impl State {
         let gather =
             async { Storage::of(cluster, &status::status_texts(cluster, REQUEST_TIMEOUT, &self.credentials()).await) };
         self.storage.get(Box::pin(gather)).await
+    }
+
+    /// Returns `None` if the buckets cannot be read.
+    pub(super) async fn buckets(&self, cluster: &ClusterStatus) -> Rc<Option<Buckets>> {
+        // Not cached, so that the first result after a start or an outage is not delayed.
+        if cluster.assess().level == Level::Unavailable {
+            return Rc::default();
+        }
+        let options = self.client_options(REQUEST_TIMEOUT, self.credentials());
+        let gather = async { Buckets::gather(cluster, options, REQUEST_TIMEOUT).await.ok() };
+        self.buckets.get_for(BUCKETS_CACHED_FOR, Box::pin(gather)).await
     }
 
     /// Returns `None` if the server does not respond, or is too old to have metrics.

@@ -1,5 +1,6 @@
 //! `/metrics`: the process, its servers, its gateway, and the cluster as the process sees it.
 
+mod buckets;
 mod exposition;
 mod server;
 
@@ -36,7 +37,10 @@ pub(super) async fn respond(state: &State) -> Response {
     if !own_servers.is_empty() {
         let cluster = state.cluster().await;
         add_cluster(&mut out, &cluster, config);
-        let storage = state.storage(&cluster).await;
+        let (storage, known_buckets) = tokio::join!(state.storage(&cluster), state.buckets(&cluster));
+        if let Some(known) = &*known_buckets {
+            buckets::add(&mut out, known);
+        }
         let own = cluster.servers.iter().filter(|line| own_servers.iter().any(|(name, _)| name == split(&line.name).0));
         for (line, requests) in
             join_all(own.map(async |line| (line, state.request_metrics(line, u64::MAX).await))).await

@@ -1,6 +1,7 @@
 //! What servers say of themselves, and the picture of the cluster that it gives.
 
 mod arrivals;
+pub mod buckets;
 mod capacity;
 mod health;
 pub mod memory;

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, io, time::Duration};
 use clap::Args;
 use clap::builder::styling::Style;
 use serde::Serialize;
+use star::Transport;
 use star_core::{
     health::{Assessment, Level},
     status::ServerStatus,
@@ -16,7 +17,13 @@ use crate::{
     connection,
     error::{CliError, CliResult, Exit},
     output, settings,
-    status::{self, ClusterStatus, Health, ServerLine, UP, memory::Memory, security::Summary, storage::Storage},
+    status::{
+        self, ClusterStatus, Health, ServerLine, UP,
+        buckets::{Buckets, Unknown},
+        memory::Memory,
+        security::Summary,
+        storage::Storage,
+    },
 };
 
 const EXAMPLES: &str = "\
@@ -32,7 +39,7 @@ Server states:
   down        not reachable
 `on disk` is the size of the journal (write-ahead log, snapshots and value files). `sync` is its recent sync latency.
 Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, why a star is not served, the usable space,
-what waits for an absent server, and where each server's memory is.
+what waits for an absent server, where each server's memory is, and the S3 buckets that are public or have a quota.
 Exit code with --check: 0 all is well, 5 degraded, 1 some or all keys are unavailable.
 Exit code without it: 1 if no server answers or a star has lost all its members, and otherwise 0.";
 
@@ -61,6 +68,10 @@ struct Report<'a> {
     security: Summary<'a>,
     storage: &'a Storage,
     memory: &'a Memory,
+    buckets: Option<&'a Buckets>,
+    /// Why `buckets` is `None`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    buckets_error: Option<String>,
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
@@ -79,13 +90,23 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let strangers = if global.connect.is_empty() { cluster.take_out_strangers() } else { Vec::new() };
     cluster.sort_by_name();
     let (mut health, details) = (cluster.assess(), Health::of(&cluster));
-    let texts = runtime.block_on(status::status_texts(&cluster, args.timeout, &credentials));
+    let options = connection::without_frame_limit(connection::options(&config, args.timeout, Transport::Tcp));
+    let (texts, buckets) = runtime.block_on(futures_util::future::join(
+        status::status_texts(&cluster, args.timeout, &credentials),
+        Buckets::gather(&cluster, options, args.timeout),
+    ));
+    let bucket_lines = match &buckets {
+        Ok(buckets) => buckets.lines(),
+        // The first line says so.
+        Err(Unknown::Unavailable) => Vec::new(),
+        Err(why) => vec![format!("public buckets and quotas are not shown: {why}")],
+    };
     let storage = Storage::of(&cluster, &texts);
     storage.improve_advice(&mut health);
     let memory = Memory::of(&texts);
     let print_all = || {
-        print_with(&cluster, &health)
-            .and_then(|()| storage.lines().into_iter().chain(memory.lines()).try_for_each(output::line))
+        print_with(&cluster, &health)?;
+        storage.lines().into_iter().chain(memory.lines()).chain(bucket_lines).try_for_each(output::line)
     };
     let printed = if global.json {
         output::json_line(&Report {
@@ -95,6 +116,8 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
             security: Summary::of(&cluster.servers),
             storage: &storage,
             memory: &memory,
+            buckets: buckets.as_ref().ok(),
+            buckets_error: buckets.as_ref().err().map(ToString::to_string),
         })
     } else if strangers.is_empty() {
         print_all()

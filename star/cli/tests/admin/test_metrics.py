@@ -55,6 +55,7 @@ def test_s3_is_counted_and_every_name_is_documented(star: Deployment, tmp_path: 
     settings = [f"--set=admin.listen={addr}", f"--set=journal.data_directories=['{tmp_path}']"]
     ready = star.launch("s3", "--single", "--data=data", "--listen=127.0.0.1:0", *settings)
     s3 = boto3.Session(ready["access_key"], ready["secret_key"]).client("s3", endpoint_url=ready["endpoint"])
+    star.run("s3", "quota", "star", "--bytes=1GiB", "--objects=10", "--config", ready["config"])
     s3.put_object(Bucket="star", Key="k", Body=bytes(20_000_000))
     s3.get_object(Bucket="star", Key="k")["Body"].read()
     with pytest.raises(s3.exceptions.NoSuchKey):
