@@ -3,7 +3,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use bytes::Bytes;
-use futures_util::stream::LocalBoxStream;
+use futures_util::{Stream, StreamExt, TryStreamExt, stream::LocalBoxStream};
 use http_body_util::{BodyExt, Either, Full, StreamBody};
 use hyper::{
     StatusCode,
@@ -11,6 +11,7 @@ use hyper::{
     header::HeaderValue,
     http::request::Parts,
 };
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use star_client::{ClientError, ErrorCode};
 use tokio::time::timeout;
@@ -36,10 +37,11 @@ const SECURITY_HEADERS: [(&str, &str); 6] = [
     ("x-content-type-options", "nosniff"),
 ];
 
-type Body = Either<Full<Bytes>, StreamBody<LocalBoxStream<'static, Result<Frame<Bytes>, ClientError>>>>;
+type BodyError = Box<dyn std::error::Error + Send + Sync>;
+type Body = Either<Full<Bytes>, StreamBody<LocalBoxStream<'static, Result<Frame<Bytes>, BodyError>>>>;
 pub(super) type Response = hyper::Response<Body>;
 
-pub(super) fn with_body(content_type: &'static str, body: Body) -> Response {
+fn with_body(content_type: &'static str, body: Body) -> Response {
     let mut response = Response::new(body);
     for (name, value) in SECURITY_HEADERS.into_iter().chain([("content-type", content_type)]) {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
@@ -51,6 +53,19 @@ pub(super) fn content(content_type: &'static str, bytes: impl Into<Bytes>) -> Re
     with_body(content_type, Either::Left(Full::new(bytes.into())))
 }
 
+/// Returns a response that a browser saves as the file `name`, and never renders. An error of the stream closes the connection.
+pub(super) fn attachment<E: Into<BodyError> + 'static>(
+    name: &str,
+    bytes: impl Stream<Item = Result<Bytes, E>> + 'static,
+) -> Response {
+    let frames = bytes.map_ok(Frame::data).map_err(Into::into).boxed_local();
+    let mut response = with_body("application/octet-stream", Either::Right(StreamBody::new(frames)));
+    let disposition = format!("attachment; filename*=UTF-8''{}", utf8_percent_encode(name, NON_ALPHANUMERIC));
+    let disposition = HeaderValue::try_from(disposition).expect("the name is percent-encoded");
+    response.headers_mut().insert("content-disposition", disposition);
+    response
+}
+
 pub(super) fn json(value: &serde_json::Value) -> Response {
     content("application/json", value.to_string())
 }
@@ -58,13 +73,14 @@ pub(super) fn json(value: &serde_json::Value) -> Response {
 pub(super) struct Request {
     pub(super) head: Parts,
     pub(super) peer: IpAddr,
-    body: Incoming,
+    /// `None` once it has been passed on.
+    body: Option<Incoming>,
 }
 
 impl Request {
     pub(super) fn new(request: hyper::Request<Incoming>, peer: IpAddr) -> Self {
         let (head, body) = request.into_parts();
-        Self { head, peer: peer.to_canonical(), body }
+        Self { head, peer: peer.to_canonical(), body: Some(body) }
     }
 
     pub(super) fn header(&self, name: &str) -> Option<&str> {
@@ -82,7 +98,8 @@ impl Request {
 
     /// Returns the next bytes of the body, or `None` after the complete body.
     pub(super) async fn next_bytes(&mut self) -> Result<Option<Bytes>, Error> {
-        match timeout(IDLE_TIMEOUT, self.body.frame()).await.map(Option::transpose) {
+        let Some(body) = &mut self.body else { return Ok(None) };
+        match timeout(IDLE_TIMEOUT, body.frame()).await.map(Option::transpose) {
             Ok(Ok(frame)) => Ok(frame.map(|frame| frame.into_data().unwrap_or_default())),
             _ => Err(Error::bad_request("the request was cut off, so nothing was changed")),
         }
@@ -99,6 +116,10 @@ impl Request {
         serde_json::from_slice(&text).map_err(|error| Error::bad_request(error.to_string()))
     }
 
+    pub(super) fn take_body(&mut self) -> Option<Incoming> {
+        self.body.take()
+    }
+
     pub(super) fn discard_body(mut self) {
         tokio::task::spawn_local(timeout(
             DISCARD_FOR,
@@ -108,6 +129,7 @@ impl Request {
 }
 
 /// An error response. Its body is the message, as plain text.
+#[derive(Clone)]
 pub(super) struct Error {
     status: StatusCode,
     message: String,

@@ -1,4 +1,4 @@
-//! Who calls the console. Requests for objects go to the servers with the caller's own key, so the servers check its rights.
+//! Who calls the console. Requests outside buckets go to the servers with the caller's own key, so the servers check its rights.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use star_core::security::{Credentials, KeyError, KeyFile, KeyRecord, Rights, Sec
 use super::{Error, Request, State};
 use crate::Login;
 
-const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
+pub(super) const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
 
 pub(super) enum Caller {
     /// A user of this machine, where the cluster has no keys.
@@ -24,7 +24,7 @@ pub(super) enum Caller {
 impl Caller {
     pub(super) fn of(state: &State, request: &Request) -> Result<Self, Error> {
         let has_folder = state.options.config.key_folder().exists();
-        let s3_key = state.options.s3_key.as_ref().filter(|_| !(has_folder && state.options.is_s3_key_provisional));
+        let s3_key = gateway_key(state);
         if !has_folder && s3_key.is_none() {
             // An admin port that is opened for Prometheus must not bypass the firewall of the servers' ports.
             let why = "a cluster without keys shows its objects only on its own machine. Use an SSH tunnel, or see `star keys`";
@@ -39,18 +39,22 @@ impl Caller {
     }
 
     pub(super) async fn connect(&self, state: &State) -> Result<StarClient, Error> {
-        // The mapped store knows no rights.
-        let mut options = state.options.program.client_options(GIVE_UP_AFTER);
-        options.network.credentials = match self {
+        let credentials = match self {
             Self::Anonymous => Credentials::none(),
             Self::Key(login) => {
                 Credentials::key(key_file(state, login).map_err(|error| Error::unavailable(error.to_string()))?)
             }
             Self::GatewayAdmin => state.credentials(),
         };
-        let addrs: Vec<_> = state.seeds().into_iter().map(|(_, addr)| addr).collect();
-        Ok(Box::pin(StarClient::connect(&addrs, options)).await?)
+        let options = state.client_options(GIVE_UP_AFTER, credentials);
+        Ok(Box::pin(StarClient::connect(&state.seed_addrs(), options)).await?)
     }
+}
+
+/// Returns the admin key of the process's gateway, while that is valid.
+pub(super) fn gateway_key(state: &State) -> Option<&Login> {
+    let options = &state.options;
+    options.s3_key.as_ref().filter(|_| !(options.is_s3_key_provisional && options.config.key_folder().exists()))
 }
 
 /// Decodes `ID:SECRET` in base64. It is not in `Authorization`, which a reverse proxy may use for its own login.

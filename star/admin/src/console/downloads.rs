@@ -2,14 +2,18 @@
 
 use std::{cell::RefCell, collections::VecDeque, fs::File, io::Read, time::Duration};
 
-use futures_util::{StreamExt, stream};
-use http_body_util::{Either, StreamBody};
-use hyper::{StatusCode, body::Frame, header::HeaderValue};
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use futures_util::stream;
+use http_body_util::BodyExt;
+use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
+use star_client::ClientError;
 use star_core::{Clock, Time, security::Secret};
 
-use super::{Caller, Error, Request, Response, State, http};
+use super::{
+    Caller, Error, Request, Response, State,
+    gateway::{self, Session},
+    http, s3,
+};
 
 const VALID_FOR: Duration = Duration::from_secs(60);
 const TICKETS_MAX: usize = 256;
@@ -23,6 +27,8 @@ struct Ticket {
     expires: Time,
     caller: Caller,
     key: String,
+    /// The path and query, for an object in a bucket.
+    s3_target: Option<String>,
 }
 
 impl Tickets {
@@ -36,13 +42,18 @@ impl Tickets {
 
 pub(super) async fn issue(state: &State, caller: Caller, request: &Request) -> Result<Value, Error> {
     let key = request.required("key")?;
+    let s3_target = request.parameter("bucket").map(|_| gateway::target(request)).transpose()?;
+    if let Some(target) = &s3_target {
+        s3::successful(Session::open(state, &caller).await?.send(Method::HEAD, target).await?).await?;
+    } else {
+        caller.connect(state).await?.stat(&key).await?.ok_or_else(deleted)?;
+    }
     let mut random = [0; 16];
-    caller.connect(state).await?.stat(&key).await?.ok_or_else(deleted)?;
     let read = File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut random));
     read.map_err(|error| Error::unavailable(format!("cannot read /dev/urandom: {error}")))?;
     let token = format!("{:032x}", u128::from_le_bytes(random));
     let mut tickets = state.console.tickets.0.borrow_mut();
-    tickets.push_front(Ticket { token: Secret::new(&token), expires: Clock.now() + VALID_FOR, caller, key });
+    tickets.push_front(Ticket { token: Secret::new(&token), expires: Clock.now() + VALID_FOR, caller, key, s3_target });
     tickets.truncate(TICKETS_MAX);
     Ok(json!({"url": format!("download?ticket={token}")}))
 }
@@ -50,20 +61,25 @@ pub(super) async fn issue(state: &State, caller: Caller, request: &Request) -> R
 /// Sends the value as an attachment, whatever its type, so that the browser never renders it. An error closes the connection.
 pub(super) async fn send(state: &State, request: &Request) -> Result<Response, Error> {
     let ticket = state.console.tickets.take(&Secret::new(request.required("ticket")?));
-    let Ticket { caller, key, .. } =
+    let Ticket { caller, key, s3_target, .. } =
         ticket.ok_or(Error::new(StatusCode::FORBIDDEN, "this link is used or expired. Start the download again"))?;
+    let name = key.rsplit('/').find(|part| !part.is_empty()).unwrap_or("object");
+    if let Some(target) = s3_target {
+        let found = Session::open(state, &caller).await?.send(Method::GET, &target).await?;
+        let (head, body) = s3::successful(found).await?.into_parts();
+        let mut response = http::attachment(name, body.into_data_stream());
+        if let Some(size) = head.headers.get("content-length") {
+            response.headers_mut().insert("content-length", size.clone());
+        }
+        return Ok(response);
+    }
     let reader = caller.connect(state).await?.reader(&key, ..).await?.ok_or_else(deleted)?;
     let size = reader.info().size;
-    let frames = stream::try_unfold(reader, async |mut reader| {
-        Ok(reader.next_to_forward().await?.map(|bytes| (Frame::data(bytes), reader)))
+    let pieces = stream::try_unfold(reader, async |mut reader| {
+        Ok::<_, ClientError>(reader.next_to_forward().await?.map(|bytes| (bytes, reader)))
     });
-    let mut response =
-        http::with_body("application/octet-stream", Either::Right(StreamBody::new(frames.boxed_local())));
-    let name = key.rsplit('/').find(|part| !part.is_empty()).unwrap_or("object");
-    let disposition = format!("attachment; filename*=UTF-8''{}", utf8_percent_encode(name, NON_ALPHANUMERIC));
-    let headers = response.headers_mut();
-    headers.insert("content-disposition", HeaderValue::try_from(disposition).expect("the name is percent-encoded"));
-    headers.insert("content-length", size.into());
+    let mut response = http::attachment(name, pieces);
+    response.headers_mut().insert("content-length", size.into());
     Ok(response)
 }
 

@@ -1,17 +1,17 @@
 //! The folders that a listing omits while they are empty: S3 buckets, and the prefixes that the caller may write.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
+use star_core::security::Rights;
 
-use super::{Caller, Error, State};
+use super::{Error, gateway::Session};
 
-pub(super) async fn get(state: &State, caller: &Caller) -> Result<Value, Error> {
-    let client = caller.connect(state).await?;
-    let mut writable = Vec::new();
-    if let Caller::Key(login) = caller {
-        let keyring = state.options.program.keyring().await?;
-        writable.extend(keyring.keys.into_iter().filter(|key| key.id == login.id).flat_map(|key| key.rights.write));
-    }
-    // A key with limited rights may not list the buckets.
-    let buckets = Box::pin(star_s3::bucket_names(&client)).await.unwrap_or_default();
+pub(super) async fn get(session: &Session) -> Result<Value, Error> {
+    let Rights { write, add, put, .. } = &session.rights;
+    let writable: BTreeSet<_> = [write, add, put].into_iter().flatten().collect();
+    let summaries = Box::pin(session.service.summaries()).await.unwrap_or_default();
+    let names = summaries.into_iter().map(|summary| summary.name);
+    let buckets: Vec<_> = names.filter(|name| session.rights.has_any_under(&format!("{name}/"))).collect();
     Ok(json!({"buckets": buckets, "writable": writable}))
 }

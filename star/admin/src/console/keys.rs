@@ -51,15 +51,7 @@ async fn authorize(state: &State, caller: &Caller) -> Result<Keyring, Error> {
     let keyring = state.options.program.keyring().await?;
     let is_admin = match caller {
         Caller::Anonymous => false,
-        Caller::Key(login) => {
-            keyring
-                .keys
-                .iter()
-                .find(|key| key.id == login.id && key.secret == login.secret)
-                .ok_or_else(Error::wrong_key)?
-                .rights
-                .admin
-        }
+        Caller::Key(login) => login.find_in(&keyring).ok_or_else(Error::wrong_key)?.rights.admin,
         Caller::GatewayAdmin => true,
     };
     let why = "only an admin key may see and change the keys. `star keys add NAME --admin` creates one";

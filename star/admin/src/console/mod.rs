@@ -1,16 +1,25 @@
 //! The web console: its static files, and the private API that they call.
 
 mod access;
+mod buckets;
 mod charts;
 mod downloads;
 mod folders;
+mod gateway;
 mod keys;
+mod links;
 mod objects;
 mod overview;
+mod s3;
 
 use hyper::StatusCode;
 
-use self::{access::Caller, charts::Charts, downloads::Tickets};
+use self::{
+    access::Caller,
+    charts::Charts,
+    downloads::Tickets,
+    gateway::{Gateway, Session},
+};
 use super::{
     State,
     http::{self, Error, Request, Response},
@@ -20,18 +29,29 @@ use super::{
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, type and content of each static file.
-const ASSETS: [(&str, &str, &str); 11] = [
+const ASSETS: [(&str, &str, &str); 22] = [
     ("/", "text/html; charset=utf-8", include_str!("assets/index.html")),
     ("/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
     ("/style.css", "text/css; charset=utf-8", include_str!("assets/style.css")),
     ("/api.js", SCRIPT, include_str!("assets/api.js")),
+    ("/bucket-access.js", SCRIPT, include_str!("assets/bucket-access.js")),
+    ("/bucket-settings.js", SCRIPT, include_str!("assets/bucket-settings.js")),
+    ("/buckets.js", SCRIPT, include_str!("assets/buckets.js")),
     ("/chart.js", SCRIPT, include_str!("assets/chart.js")),
     ("/dom.js", SCRIPT, include_str!("assets/dom.js")),
+    ("/folders.js", SCRIPT, include_str!("assets/folders.js")),
     ("/format.js", SCRIPT, include_str!("assets/format.js")),
+    ("/forms.js", SCRIPT, include_str!("assets/forms.js")),
     ("/keys.js", SCRIPT, include_str!("assets/keys.js")),
     ("/main.js", SCRIPT, include_str!("assets/main.js")),
+    ("/object.js", SCRIPT, include_str!("assets/object.js")),
     ("/objects.js", SCRIPT, include_str!("assets/objects.js")),
     ("/overview.js", SCRIPT, include_str!("assets/overview.js")),
+    ("/places.js", SCRIPT, include_str!("assets/places.js")),
+    ("/preview.js", SCRIPT, include_str!("assets/preview.js")),
+    ("/s3.js", SCRIPT, include_str!("assets/s3.js")),
+    ("/share.js", SCRIPT, include_str!("assets/share.js")),
+    ("/uploads.js", SCRIPT, include_str!("assets/uploads.js")),
 ];
 
 #[derive(Default)]
@@ -39,6 +59,7 @@ pub(super) struct Console {
     overview: Cache<serde_json::Value>,
     charts: Charts,
     tickets: Tickets,
+    gateway: Gateway,
 }
 
 pub(super) async fn route(state: &State, request: &mut Request) -> Result<Response, Error> {
@@ -51,7 +72,15 @@ pub(super) async fn route(state: &State, request: &mut Request) -> Result<Respon
         }
         ("GET", "/download") => return downloads::send(state, request).await,
         ("GET", "/api/overview") => return Ok(http::json(&*state.console.overview.get(overview::get(state)).await)),
-        ("GET", "/api/folders") => folders::get(state, &caller?).await,
+        ("GET", "/api/folders") => folders::get(&Session::open(state, &caller?).await?).await,
+        ("DELETE", "/api/folders") => objects::delete_folder(&caller?.connect(state).await?, request).await,
+        ("GET", "/api/buckets") => buckets::list(&Session::open(state, &caller?).await?).await,
+        ("GET" | "PUT" | "POST" | "DELETE", "/api/s3") => {
+            return s3::forward(&Session::open(state, &caller?).await?, request).await;
+        }
+        ("GET", "/api/s3/head") => return s3::head(&Session::open(state, &caller?).await?, request).await,
+        ("GET", "/api/links") => links::defaults(state, &caller?).await,
+        ("POST", "/api/links") => links::create(state, &caller?, request).await,
         ("GET", "/api/objects") => objects::list(&caller?.connect(state).await?, request).await,
         ("GET", "/api/object") => objects::describe(&caller?.connect(state).await?, request).await,
         ("PUT", "/api/object") => objects::upload(&caller?.connect(state).await?, request).await,

@@ -1,4 +1,4 @@
-//! Lists, describes, uploads and deletes objects. Each change names the version that the user saw, so it never destroys a newer one.
+//! Lists, describes, uploads and deletes objects outside buckets. A change of one names the version that the user saw, so it never destroys a newer one.
 
 use std::sync::LazyLock;
 
@@ -61,6 +61,14 @@ pub(super) async fn delete(client: &StarClient, request: &Request) -> Result<Val
         Some(CasOutcome::Conflict(version)) if version != Version(0) => Err(changed()),
         _ => Ok(Value::Null),
     }
+}
+
+pub(super) async fn delete_folder(client: &StarClient, request: &Request) -> Result<Value, Error> {
+    let prefix = request.required("prefix")?;
+    if !prefix.ends_with('/') {
+        return Err(Error::bad_request("a folder's prefix ends with a slash"));
+    }
+    Ok(client.delete_prefix(&prefix).await?.into())
 }
 
 fn changed() -> Error {

@@ -15,6 +15,8 @@ from deployment import Deployment, eventually, metric, request
 NEW_KEY = b'{"name": "new", "rights": {"admin": true}}'
 OBJECT_CALLS = ("GET objects", "GET object", "PUT object", "DELETE object", "POST downloads")
 KEY_CALLS = ("GET keys", "POST keys", "DELETE keys")
+S3_CALLS = ("GET s3", "PUT s3", "POST s3", "DELETE s3", "GET s3/head", "POST links", "POST downloads")
+LIST_CALLS = ("GET buckets", "GET folders", "GET links")
 
 
 def call(addr: str, what: str, key: str = "") -> tuple[int, str]:
@@ -35,12 +37,17 @@ def test_every_call_needs_a_key_with_the_right(star: Deployment, closed_server: 
             for what in OBJECT_CALLS + KEY_CALLS:
                 response = call(closed_server, what + query, key)
                 assert response[0] == status, (mode, what, response)
+            for what in S3_CALLS:
+                query_s3 = "?bucket=payroll&key=k&seconds=1" + "&query=uploads" * (what == "POST s3")
+                assert call(closed_server, what + query_s3, key)[0] == status, (mode, what)
+            assert {call(closed_server, what, key)[0] for what in LIST_CALLS} == {200 if key == shop else 401}
         star.run("keys", "require", "--undo")
     assert star.run("get", "payroll").strip() == b"value"
+    assert call(closed_server, "DELETE folders?prefix=img/", shop)[0] == 403
     assert call(closed_server, "PUT object?key=img/new&version=0", shop)[0] == 403
     assert call(closed_server, "PUT object?key=shop/new&version=0", shop)[0] == 200
     assert metric(closed_server, "star_refusals_total", reason="wrong_key") > 0
-    assert metric(closed_server, "star_request_errors_total", op="delete", code="FORBIDDEN") == 2
+    assert metric(closed_server, "star_request_errors_total", op="delete", code="FORBIDDEN") == 3
     status, keys = call(closed_server, "GET keys", root)
     assert status == 200 and root.split(":")[1] not in keys
 

@@ -2,37 +2,14 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import re
 import signal
 import sys
 
+from browsing import FOLDER, MARKUP, NAME, check_layouts, click, upload
 from deployment import Deployment, eventually, request
 from playwright.sync_api import Page, expect
-
-FOLDER = '<script>alert(1)</script>"><svg onload=alert(2)>&amp;#?%2F+`ü/'
-NAME = "<img src=x onerror=alert(3)> '{{7*7}}'.html"
-MARKUP = b"<h1 id=injected>x</h1><script>alert(4)</script>"
-
-
-def click(page: Page, name: str, within: str = "body") -> None:
-    page.locator(within).get_by_role("button", name=name, exact=True).click()
-
-
-def upload(page: Page, name: str, content: bytes) -> None:
-    with page.expect_file_chooser() as chooser:
-        click(page, "Upload")
-    chooser.value.set_files({"name": name, "mimeType": "text/html", "buffer": content})
-
-
-def check_layouts(page: Page, name: str) -> None:
-    for scheme, width in itertools.product(("dark", "light"), (360, 1280)):
-        page.emulate_media(color_scheme=scheme)
-        page.set_viewport_size({"width": width, "height": 800})
-        eventually(lambda: page.evaluate("document.documentElement.scrollWidth"), width)
-        if directory := os.environ.get("SCREENSHOTS"):
-            page.screenshot(path=f"{directory}/{name}-{scheme}-{width}.png", full_page=True)
 
 
 def test_an_object_full_of_markup_stays_text(star: Deployment, open_server: str, page: Page) -> None:
@@ -63,9 +40,19 @@ def test_an_object_full_of_markup_stays_text(star: Deployment, open_server: str,
     click(page, "Close")
 
     click(page, "Delete")
+    expect(page.locator("dialog")).to_contain_text("cannot be undone")
     click(page, "Delete", "dialog")
     expect(page.locator("#no-objects")).to_be_visible()
     assert star.run("ls") == b""
+
+    # No bucket can have this folder's name.
+    for key in ("old-/a", "old-/b/c", "old-"):
+        star.run("set", key, "v")
+    page.get_by_role("link", name="All objects").click()
+    click(page, "Delete folder")
+    click(page, "Delete", "dialog")
+    expect(page.locator("#entries tr")).to_have_count(1)
+    assert star.run("ls") == b"old-\n"
 
 
 def test_a_large_file_and_a_long_listing_arrive_whole(star: Deployment, open_server: str, page: Page) -> None:
@@ -125,11 +112,21 @@ def test_keys_sign_in_and_are_added_and_revoked(star: Deployment, closed_server:
     click(page, "Add a key")
     page.get_by_label("Name").fill("viewer")
     page.get_by_label("Prefixes to read").fill(f"img/\n\n{NAME}\n")
+    page.get_by_text("Rights by action").click()
+    for label, prefix in (("Add:", "new/"), ("Put:", "cache/"), ("Delete objects", "old/")):
+        page.get_by_label(label).fill(prefix)
+    check_layouts(page, "add-key")
     with page.expect_download() as download:
         click(page, "Add and download")
     viewer = f"--key-file={download.value.path()}"
     assert star.run("ls", viewer) == b"img/logo\n"
     expect(page.locator("#keys-page")).to_contain_text(NAME)
+    expect(page.locator("tr:has-text('viewer')")).to_contain_text("add “new/”put “cache/”delete “old/”")
+    for key, second_code in (("new/k", 1), ("cache/k", 0)):
+        star.run("set", key, "first", viewer)
+        star.run("set", key, "second", viewer, code=second_code)
+        star.run("del", key, viewer, code=1)
+        star.run("del", key)
     check_layouts(page, "keys")
     click(page, "Revoke", "tr:has-text('viewer')")
     click(page, "Revoke", "dialog")

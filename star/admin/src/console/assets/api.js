@@ -16,29 +16,48 @@ export const signIn = (id, secret) =>
 export const signOut = () => sessionStorage.removeItem(STORED_KEY);
 
 /**
- * Returns the JSON of the response. It uses XMLHttpRequest, because `fetch` does not report the progress of an upload.
- * @param {string} method
- * @param {string} path
- * @param {Record<string, string>} query
- * @param {{body?: Blob | string, timeoutMs?: number, signal?: AbortSignal, onProgress?: (bytes: number) => void}} options
- * @returns {Promise<any>}
+ * @typedef {{
+ *   body?: Blob | string, headers?: Record<string, string>, timeoutMs?: number, signal?: AbortSignal, onProgress?: (bytes: number) => void,
+ * }} Options
  */
-export function call(method, path, query = {}, { body, timeoutMs = TIMEOUT_MS, signal, onProgress } = {}) {
-  return new Promise((resolve, reject) => {
+
+/**
+ * Returns the finished request, whatever its status. It uses XMLHttpRequest, because `fetch` does not report the progress of an upload.
+ * @type {(method: string, path: string, query: Record<string, string>, options?: Options) => Promise<XMLHttpRequest>}
+ */
+export const send = (method, path, query, { body, headers = {}, timeoutMs = TIMEOUT_MS, signal, onProgress } = {}) =>
+  new Promise((resolve, reject) => {
     signal?.throwIfAborted();
     const request = new XMLHttpRequest();
     request.open(method, `api/${path}?${new URLSearchParams(query)}`);
-    request.setRequestHeader("X-Star-Console", "1");
-    request.setRequestHeader("X-Star-Key", sessionStorage.getItem(STORED_KEY) ?? "");
+    const own = { "X-Star-Console": "1", "X-Star-Key": sessionStorage.getItem(STORED_KEY) ?? "" };
+    for (const [name, value] of Object.entries({ ...headers, ...own })) request.setRequestHeader(name, value);
+    // S3's documents arrive as attachments, and trusted types rule out DOMParser.
+    request.overrideMimeType("application/xml; charset=utf-8");
     request.timeout = timeoutMs;
     request.upload.onprogress = (event) => onProgress?.(event.loaded);
+    const abort = () => request.abort();
     request.onloadend = () => {
-      const { status, responseText } = request;
-      const Failure = { 0: Unavailable, 401: SignInNeeded, 403: Forbidden, 503: Unavailable }[status] ?? Error;
-      if (status === 200) resolve(responseText);
-      else reject(new Failure(responseText || `the connection to ${location.host} failed`));
+      signal?.removeEventListener("abort", abort);
+      if (signal?.aborted) reject(signal.reason);
+      else resolve(request);
     };
-    signal?.addEventListener("abort", () => request.abort());
+    signal?.addEventListener("abort", abort);
     request.send(body);
-  }).then(JSON.parse);
+  });
+
+/** Returns the error for a response's status. @type {(status: number, message: string) => Error} */
+export function failure(status, message) {
+  const Failure = { 0: Unavailable, 401: SignInNeeded, 403: Forbidden, 503: Unavailable }[status] ?? Error;
+  return new Failure(message || `the connection to ${location.host} failed`);
+}
+
+/**
+ * Returns the JSON of the response.
+ * @type {(method: string, path: string, query?: Record<string, string>, options?: Options) => Promise<any>}
+ */
+export async function call(method, path, query = {}, options = {}) {
+  const { status, responseText } = await send(method, path, query, options);
+  if (status !== 200) throw failure(status, responseText);
+  return JSON.parse(responseText);
 }

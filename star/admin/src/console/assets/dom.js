@@ -14,7 +14,7 @@ const build = (element, attributes, children) => {
     if (typeof value === "function") element.addEventListener(name.slice(2), () => attempt(value));
     else element.setAttribute(name, String(value));
   }
-  element.append(...children.map((child) => child || ""));
+  element.append(...children.flatMap((child) => child || []));
   return element;
 };
 
@@ -44,6 +44,12 @@ export const tag = (text, tone = "") => html("span", { class: `tag ${tone}` }, t
 export const facts = (pairs) =>
   html("dl", {}, ...pairs.filter(([, value]) => value).flatMap(([name, value]) => [html("dt", {}, name), html("dd", {}, value)]));
 
+/** Builds a table. A heading such as `Size.number` has a class after its dot. @type {(headings: string[], rows: Node[]) => HTMLTableElement} */
+export function table(headings, rows) {
+  const cells = headings.map((heading) => heading.split(".")).map(([name, style = ""]) => html("th", { class: style }, name));
+  return html("table", {}, html("thead", {}, html("tr", {}, ...cells)), html("tbody", {}, ...rows));
+}
+
 /**
  * Replaces an element's children, unless they are equal. That keeps a selection, and a screen reader does not repeat them.
  * @type {(element: Element, ...children: Child[]) => void}
@@ -68,7 +74,7 @@ export async function attempt(action) {
 
 /**
  * Shows a modal dialog, and returns whether the user has confirmed it. If `submit` fails, the dialog stays open with the error.
- * @param {{title: Child, body: Child[], confirm: string, cancel?: string, isDestructive?: boolean, submit?: () => unknown}} options
+ * @param {{title: Child, body: Child[], confirm: string, cancel?: string, isDestructive?: boolean, submit?: (closed: AbortSignal) => unknown}} options
  * @returns {Promise<boolean>}
  */
 export function dialog({ title, body, confirm, cancel = "Cancel", isDestructive = false, submit = () => {} }) {
@@ -78,9 +84,11 @@ export function dialog({ title, body, confirm, cancel = "Cancel", isDestructive 
   const button = html("button", { class: isDestructive ? "primary bad" : "primary" }, confirm);
   const buttons = html("div", { class: "row buttons" }, html("button", { type: "button", onclick: () => element.close() }, cancel), button);
   element.append(html("form", {}, heading, ...body, problem, buttons));
+  const closed = new AbortController();
   return new Promise((resolve) => {
     element.onclose = () => {
       element.remove();
+      closed.abort(new Error("it was cancelled. What was done before stays done"));
       // A request that is in flight may still succeed.
       if (!button.disabled) resolve(false);
     };
@@ -88,7 +96,7 @@ export function dialog({ title, body, confirm, cancel = "Cancel", isDestructive 
       event.preventDefault();
       button.disabled = true;
       try {
-        await submit();
+        await submit(closed.signal);
         resolve(true);
         element.close();
       } catch (error) {

@@ -7,6 +7,9 @@ const short = (value) => String(Number(value.toPrecision(value < 1000 ? 3 : 4)))
 export const count = (value) => value.toLocaleString("en");
 
 /** @param {number} value */
+export const objects = (value) => `${count(value)} ${value === 1 ? "object" : "objects"}`;
+
+/** @param {number} value */
 export const rate = (value) => value.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
 
 /** @param {number} value */
@@ -23,6 +26,9 @@ export function duration(seconds) {
 
 /** @param {number | null} unixMs */
 export const time = (unixMs) => (unixMs ? new Date(unixMs).toLocaleString([], { dateStyle: "medium", timeStyle: "short" }) : "");
+
+/** @param {number} unixMs */
+export const exactTime = (unixMs) => new Date(unixMs).toLocaleString([], { dateStyle: "medium", timeStyle: "medium" });
 
 /** Escapes the characters that are invisible or reorder text, so that one name cannot pass for another. @param {string} text */
 export const printable = (text) =>

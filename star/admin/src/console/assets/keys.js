@@ -1,27 +1,41 @@
 // The page of client keys.
 
 import { call } from "./api.js";
-import { byId, dialog, html, save, tag, update, userText, withCode } from "./dom.js";
+import { byId, dialog, html, save, table, tag, update, userText, withCode } from "./dom.js";
 import { time } from "./format.js";
+import { field } from "./forms.js";
 
-/** @typedef {{name: string, id: string, created_ms: number, rights: {read: string[], write: string[], admin: boolean}}} Key */
+/** @typedef {"read" | "write" | "add" | "put" | "delete"} Right */
+/** @typedef {{name: string, id: string, created_ms: number, rights: Partial<Record<Right, string[]>> & {admin: boolean}}} Key */
+
+/** @type {{name: Right, label: string, example: string, tone: string}[]} */
+const RIGHTS = [
+  { name: "read", label: "Prefixes to read, one per line", example: "images/", tone: "accent" },
+  { name: "write", label: "Prefixes to write, delete and read", example: "orders/", tone: "second" },
+  { name: "add", label: "Add: create objects, but never replace one", example: "backups/", tone: "good" },
+  { name: "put", label: "Put: create and replace objects", example: "uploads/", tone: "second" },
+  { name: "delete", label: "Delete objects and versions", example: "backups/locks/", tone: "bad" },
+];
 
 /** @param {HTMLTextAreaElement} field */
 const prefixes = (field) => field.value.split("\n").filter((line) => line.trim());
 
 async function add() {
   const name = html("input", { required: "", spellcheck: "false", placeholder: "shop" });
-  const [read, write] = ["images/", "orders/"].map((placeholder) => html("textarea", { placeholder, spellcheck: "false" }));
-  const fields = [html("label", {}, "Prefixes to read, one per line", read), html("label", {}, "Prefixes to write and read", write)];
+  const areas = RIGHTS.map((right) => ({ ...right, area: html("textarea", { placeholder: right.example, spellcheck: "false" }) }));
+  const labels = areas.map(({ label, area }) => field(label, area));
+  const single = html("details", {}, html("summary", {}, "Rights by action, which include no reads"), html("div", { class: "stack" }, ...labels.slice(2)));
+  const fields = [...labels.slice(0, 2), single];
   /** @type {Record<string, () => Partial<Key["rights"]>>} */
   const choices = {
-    "Some prefixes": () => ({ read: prefixes(read), write: prefixes(write) }),
+    "Some prefixes": () => Object.fromEntries(areas.map(({ name, area }) => [name, prefixes(area)])),
     "Read everything": () => ({ read: [""] }),
+    "Read and add everywhere, but never replace or delete": () => ({ read: [""], add: [""] }),
     "Read and write everything": () => ({ write: [""] }),
     Admin: () => ({ admin: true }),
   };
   const choice = html("select", {}, ...Object.keys(choices).map((label) => html("option", {}, label)));
-  choice.onchange = () => fields.forEach((field) => field.toggleAttribute("hidden", choice.selectedIndex > 0));
+  choice.onchange = () => fields.forEach((element) => element.toggleAttribute("hidden", choice.selectedIndex > 0));
   const note = html("p", { class: "muted" }, "Your browser saves the key file. It contains the secret, so keep it private.");
   const submit = async () => {
     const key = { name: name.value.trim(), rights: choices[choice.value]() };
@@ -41,10 +55,10 @@ async function revoke({ name, id }) {
 
 /** @param {Key} key */
 function row(key) {
-  const { admin, read, write } = key.rights;
-  /** @type {(verb: string, prefixes: string[], tone: string) => Node[]} */
-  const tags = (verb, prefixes, tone) => prefixes.map((prefix) => tag(userText(`${verb} ${prefix ? `“${prefix}”` : "everything"}`), tone));
-  const rights = [admin && tag("admin", "busy"), ...tags("write", write, "second"), ...tags("read", read, "accent")];
+  const tags = RIGHTS.flatMap(({ name, tone }) =>
+    (key.rights[name] ?? []).map((prefix) => tag(userText(`${name} ${prefix ? `“${prefix}”` : "everything"}`), tone)),
+  );
+  const rights = [key.rights.admin && tag("admin", "busy"), ...tags];
   return html(
     "tr",
     {},
@@ -71,7 +85,6 @@ export async function show() {
   }
   const mode = keyring.is_required ? "Clients without a key are refused." : "The cluster is still open: `star keys require` closes it.";
   heading.append(html("span", { class: "muted" }, ...withCode(mode)), html("button", { class: "primary", onclick: add }, "Add a key"));
-  const columns = ["Name", "Rights", "ID", "Created", ""].map((name, index) => html("th", { class: index > 1 ? "wide" : "" }, name));
-  const table = html("table", {}, html("thead", {}, html("tr", {}, ...columns)), html("tbody", {}, ...keyring.keys.map(row)));
-  update(byId("keys-page"), heading, html("div", { class: "card list" }, table));
+  const list = table(["Name", "Rights", "ID.wide", "Created.wide", ""], keyring.keys.map(row));
+  update(byId("keys-page"), heading, html("div", { class: "card list" }, list));
 }

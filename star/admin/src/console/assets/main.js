@@ -1,15 +1,18 @@
 // Navigation, signing in, and the theme.
 
 import { SignInNeeded, isSignedIn, signIn, signOut } from "./api.js";
+import * as bucket from "./bucket-settings.js";
+import * as buckets from "./buckets.js";
 import { attempt, byId, inputById } from "./dom.js";
 import * as keys from "./keys.js";
+import * as object from "./object.js";
 import * as objects from "./objects.js";
 import { poll } from "./overview.js";
 
 const KEY_FILE_BYTES_MAX = 1 << 20;
 
 /** @type {Record<string, (query: URLSearchParams) => unknown>} */
-const pages = { overview: () => {}, objects: objects.show, keys: keys.show };
+const pages = { overview: () => {}, buckets: buckets.show, bucket: bucket.show, objects: objects.show, object: object.show, keys: keys.show };
 
 /** Shows one page, or the form for signing in. @param {string | null} page */
 function reveal(page) {
@@ -22,7 +25,8 @@ async function navigate() {
   const { hash } = location;
   const [name, query] = hash.slice(1).split("?");
   const page = Object.hasOwn(pages, name) ? name : "overview";
-  for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.getAttribute("href") === `#${page}` ? "page" : null;
+  // The page of one bucket or object belongs to the list's link.
+  for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.getAttribute("href")?.startsWith(`#${page}`) ? "page" : null;
   reveal(page);
   try {
     await pages[page](new URLSearchParams(query));
@@ -55,8 +59,7 @@ byId("sign-in").onsubmit = (event) => {
 };
 byId("sign-out").onclick = () => {
   signOut();
-  objects.clear();
-  keys.clear();
+  for (const page of [buckets, bucket, objects, object, keys]) page.clear();
   attempt(navigate);
 };
 byId("unencrypted").hidden = isSecureContext;

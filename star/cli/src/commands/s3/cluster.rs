@@ -58,6 +58,7 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     let deny_rules = DenyRules::new(global, &config);
     let later = awaits_folder.then(|| follow_later(global, config.clone(), followers.clone(), provisional));
     let mut admin = admin_options(global, args, &config, key.as_ref());
+    admin.s3_endpoint = Some(endpoint.clone());
     admin.is_s3_key_provisional = is_provisional;
     let metrics = admin.s3_metrics.clone();
     let admin = AdminPort::start(admin)?;

@@ -65,6 +65,7 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     }
     let key = given_key.map_or_else(|| data.generated_key(consent), Ok)?;
     let mut admin = admin_options(global, args, &config, Some(&key));
+    admin.s3_endpoint = Some(endpoint.clone());
     admin.own_servers.push((config::SERVER_NAME.to_owned(), addr.clone()));
     let metrics = admin.s3_metrics.clone();
     let admin = AdminPort::start(admin)?;
