@@ -35,7 +35,7 @@ fn settle(
         let own = alive.iter().find_map(|id| advanced(&state, *id, &ready, alive));
         let Some(next) = own.or_else(|| plan_with(&state, &wanted, alive, placement)) else { return (state, copies) };
         next.check().expect("a sound state");
-        next.check_follows(&state).expect("the history goes on");
+        next.check_follows(&state).expect("the next state follows from this one");
         copies += learners(&next).saturating_sub(learners(&state));
         state = next;
     }

@@ -74,21 +74,6 @@ fn a_leader_that_the_others_cannot_call_steps_down() {
 }
 
 #[test]
-fn an_earlier_stall_of_the_leader_does_not_delay_its_step_down() {
-    let mut world = World::new(3, LEASE).boot();
-    // All stall at once, so the leader stays.
-    let until = world.now() + seconds(6);
-    let old = leader(&world);
-    world.network.lock().round_trips.extend([(0, 1), (0, 2), (1, 2)].map(|link| (link, millis(30))));
-    world.run(millis(200));
-    world.machines.iter_mut().for_each(|machine| machine.paused_until = until);
-    world.run(seconds(8));
-    let old = world.leader().unwrap_or(old);
-    world.network.lock().blocked.extend([1, 2].map(|step| ((old + step) % 3, old)));
-    world.run_until("another member leads", seconds(5), |world| world.leader().is_some_and(|new| new != old));
-}
-
-#[test]
 fn a_leader_that_gets_no_responses_steps_down() {
     let mut world = World::new(3, LEASE).boot();
     let old = leader(&world);

@@ -74,32 +74,39 @@ fn repair(world: &mut World) {
 
 #[test]
 fn a_connected_majority_serves_and_all_recover_from_any_faults() {
-    for_each_seed(0..6, |random| {
-        let count = [3, 5][random.below(2)];
-        let mut world = World::new(count, LEASE).boot();
-        for _ in 0..3 {
-            // A minority fails, often with the leader.
-            let first = world.leader().filter(|_| random.below(3) > 0).unwrap_or_else(|| random.below(count));
-            for step in 0..count / 2 {
-                inject(&mut world, random, (first + step) % count);
-            }
-            world.run(seconds(2));
-            let has_majority =
-                |world: &World| world.members().filter(|one| world.holds_lease(*one)).count() > count / 2;
-            world.run_until("a majority holds leases", seconds(5), has_majority);
-            expect_writes(&mut world, seconds(8));
+    for_each_seed(0..6, survive_faults);
+}
 
-            for _ in 0..random.below(8) {
-                let member = random.below(count);
-                inject(&mut world, random, member);
-                world.run(random.millis(800));
-            }
-            repair(&mut world);
-            world.run(LEASE);
-            world.run_until("all hold leases", seconds(8), World::all_hold_leases);
-            expect_writes(&mut world, seconds(5));
+/// With this seed, a member stalls for seconds, leads again, and then becomes unreachable.
+#[test]
+fn an_earlier_stall_of_the_leader_does_not_delay_its_step_down() {
+    survive_faults(&mut Random { seed: 1080, draws: 0 });
+}
+
+fn survive_faults(random: &mut Random) {
+    let count = [3, 5][random.below(2)];
+    let mut world = World::new(count, LEASE).boot();
+    for _ in 0..3 {
+        // A minority fails, often with the leader.
+        let first = world.leader().filter(|_| random.below(3) > 0).unwrap_or_else(|| random.below(count));
+        for step in 0..count / 2 {
+            inject(&mut world, random, (first + step) % count);
         }
-    });
+        world.run(seconds(2));
+        let has_majority = |world: &World| world.members().filter(|one| world.holds_lease(*one)).count() > count / 2;
+        world.run_until("a majority holds leases", seconds(5), has_majority);
+        expect_writes(&mut world, seconds(8));
+
+        for _ in 0..random.below(8) {
+            let member = random.below(count);
+            inject(&mut world, random, member);
+            world.run(random.millis(800));
+        }
+        repair(&mut world);
+        world.run(LEASE);
+        world.run_until("all hold leases", seconds(8), World::all_hold_leases);
+        expect_writes(&mut world, seconds(5));
+    }
 }
 
 #[test]
