@@ -55,8 +55,8 @@ pub(super) fn let_go(state: &mut ClusterState, goal: &Goal<'_>, alive: &BTreeSet
     }
 }
 
-/// Of these members one that is drained, else of the zones with the most members the one that has the most stars for its size;
-/// rather not the leader.
+/// Chooses the member to remove: a drained one, if any. Otherwise it is in a zone with the most members, and has the most stars for its
+/// size. Among equals, the leader stays.
 fn one_too_many(
     state: &ClusterState,
     view: &View,
