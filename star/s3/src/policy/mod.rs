@@ -114,10 +114,12 @@ impl Policy {
             let actions = statement.actions_in(bucket);
             let has = |is_wanted: fn(Action) -> bool| actions.iter().any(is_wanted);
             let patterns = listed(&statement.resources).iter().filter(|it| it.may_match_under(&format!("{bucket}/")));
-            let mut objects = patterns.cloned().map(String::from).collect::<Vec<_>>().join(" and ");
-            if matches!(statement.resources, Selection::Except(_)) {
-                objects = format!("all objects except {objects}").trim_end_matches(" except ").to_owned();
-            }
+            let named = patterns.cloned().map(String::from).collect::<Vec<_>>().join(" and ");
+            let objects = match statement.resources {
+                Selection::Except(_) if named.is_empty() => "all objects".to_owned(),
+                Selection::Except(_) => format!("all objects except {named}"),
+                _ => named,
+            };
             let suffix = if statement.conditions.is_empty() { "" } else { " on a condition" };
             let kinds = [
                 (has(|action| action.is_on_object() && action.is_read()), format!("read {objects}")),
