@@ -26,6 +26,7 @@ mod error;
 mod http;
 #[doc(hidden)]
 pub mod http_server;
+pub mod import;
 mod lifecycle;
 mod policy;
 pub mod restore;

@@ -17,12 +17,16 @@ const DEPTH_MAX: usize = 16;
 /// Enough for 10,000 parts with all their fields.
 const ELEMENTS_MAX: usize = 100_000;
 
+/// An element with its text or its children.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Element {
-    pub(crate) name: Cow<'static, str>,
+#[non_exhaustive]
+pub struct Element {
+    /// Its name, without a namespace.
+    pub name: Cow<'static, str>,
     /// Empty if there are children.
-    pub(crate) text: String,
-    pub(crate) children: Vec<Element>,
+    pub text: String,
+    /// The elements in it.
+    pub children: Vec<Element>,
 }
 
 fn malformed(why: impl Display) -> S3Error {
@@ -52,7 +56,8 @@ impl Element {
         self.with_all(text.map(|text| Self { text: text.to_string(), ..Self::new(name) }))
     }
 
-    pub(crate) fn to_document(&self) -> String {
+    /// Returns the document that has it as the root.
+    pub fn to_document(&self) -> String {
         let mut out = DECLARATION.to_owned();
         let namespace = match &*self.name {
             // SDKs do not recognize an error of S3 that has a namespace.
@@ -92,7 +97,7 @@ impl Element {
     }
 
     /// Parses a document. It must not have a DTD, so no entity can expand.
-    pub(crate) fn parse(document: &[u8]) -> Result<Self> {
+    pub fn parse(document: &[u8]) -> Result<Self> {
         let mut reader = Reader::from_str(str::from_utf8(document).map_err(malformed)?);
         reader.config_mut().expand_empty_elements = true;
         let mut current = Self::default();
@@ -136,15 +141,18 @@ impl Element {
         }
     }
 
-    pub(crate) fn all(&self, name: &'static str) -> impl Iterator<Item = &Self> {
+    /// Returns the children with this name.
+    pub fn all(&self, name: &'static str) -> impl Iterator<Item = &Self> {
         self.children.iter().filter(move |child| child.name == name)
     }
 
-    pub(crate) fn child(&self, name: &'static str) -> Option<&Self> {
+    /// Returns the first child with this name.
+    pub fn child(&self, name: &'static str) -> Option<&Self> {
         self.all(name).next()
     }
 
-    pub(crate) fn text_of(&self, name: &'static str) -> Option<&str> {
+    /// Returns the text of the first child with this name.
+    pub fn text_of(&self, name: &'static str) -> Option<&str> {
         self.child(name).map(|child| child.text.as_str())
     }
 

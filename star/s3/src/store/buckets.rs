@@ -1,6 +1,6 @@
 //! Buckets. A write reads its bucket's record afterwards, and the delete of a bucket marks it first, so one of them sees the other.
 
-use std::{cell::OnceCell, rc::Rc};
+use std::{cell::OnceCell, collections::BTreeMap, rc::Rc};
 
 use serde::{Deserialize, Serialize};
 use star_client::Version;
@@ -54,6 +54,9 @@ pub(crate) struct Bucket {
     pub(crate) access: Access,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) quota: Option<Quota>,
+    /// For each setting that an import has copied: its fingerprints at the source and here, at that time.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) imported: BTreeMap<String, [u32; 2]>,
     #[serde(skip)]
     rules: OnceCell<Vec<Rule>>,
 }

@@ -5,6 +5,7 @@ mod buckets;
 mod delete;
 mod format;
 mod history;
+pub(crate) mod import;
 mod listing;
 mod merge;
 mod names;

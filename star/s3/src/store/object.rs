@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Range};
 use serde::{Deserialize, Serialize};
 use star_client::{Attributes, Expiry, ObjectInfo, WriteOptions};
 
-use super::{Acl, Bucket, Retention, encode};
+use super::{Acl, Bucket, Retention, encode, import::Origin};
 use crate::{
     body::checksum::Checksum,
     error::{Result, ensure},
@@ -36,6 +36,9 @@ pub(crate) struct Labels {
     /// It is kept while the bucket's ACLs are disabled, too.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) acl: Acl,
+    /// Set if an import has written the version.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) origin: Option<Origin>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,9 @@
 use serde::{Deserialize, Serialize};
 use star_core::{Clock, session::random_number};
 
+/// The distance between imported versions with equal times. A later import may have to put one between them.
+const IMPORT_GAP: u64 = 1 << 20;
+
 /// A version's place among those of its key. Newer versions have higher positions.
 ///
 /// The high half is a time in microseconds, so that a restore can merge two histories. The low half keeps positions distinct.
@@ -37,6 +40,20 @@ impl Position {
     pub(super) fn next_for(self, id: &str, added_ms: u64) -> Self {
         let derived = || Self::new(added_ms.saturating_mul(1000).max(self.micros().saturating_add(1)), hash(id) as u64);
         Self::of_id(id).filter(|own| *own > self).unwrap_or_else(derived)
+    }
+
+    /// Returns the position for an imported version. Of those with equal times, a later import's are higher.
+    pub(super) fn imported(modified_ms: u64, imported_ms: u64) -> Self {
+        Self::new(modified_ms.saturating_mul(1000), imported_ms.saturating_mul(IMPORT_GAP))
+    }
+
+    /// Returns the nearest position between `floor` and `ceiling` that leaves space for `older` more versions above `floor`.
+    pub(super) fn fit_between(self, floor: Self, ceiling: Self, older: usize) -> Self {
+        let older = older as u128;
+        match (ceiling.0.saturating_sub(floor.0) / (older + 2)).min(IMPORT_GAP.into()) {
+            0 => self.min(ceiling.just_below()),
+            gap => Self(self.0.clamp(floor.0 + gap * (older + 1), ceiling.0 - gap)),
+        }
     }
 
     pub(super) fn just_above(self) -> Self {

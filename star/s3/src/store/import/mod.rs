@@ -1,0 +1,132 @@
+//! The bucket that an import writes to.
+
+mod compare;
+mod description;
+mod digest;
+mod origin;
+mod write;
+
+use std::{collections::BTreeSet, rc::Rc};
+
+use star_client::{ClientError, StarClient};
+use star_core::security::Rights;
+
+pub(crate) use self::origin::Origin;
+pub use self::{
+    compare::{Comparison, Cursor, Slot, State, Version},
+    description::Description,
+    digest::{Digest, Digester},
+    origin::{SourceId, fingerprint},
+    write::{Prepared, Refreshed, Upload},
+};
+use super::{Bucket, Query, Store, listing::PAGE_ENTRIES};
+use crate::error::{Code, S3Error};
+
+type Result<T, E = TargetError> = std::result::Result<T, E>;
+
+/// Why an import could not read or change a bucket.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum TargetError {
+    /// The change would destroy what a client has written, or break a lock.
+    #[error("{}", .0.message())]
+    Conflict(S3Error),
+    /// The cluster is full, or does not serve. The change may still take effect.
+    #[error("{}", .0.message())]
+    Unavailable(S3Error),
+    /// Any other reason, such as a limit.
+    #[error("{}", .0.message())]
+    Refused(S3Error),
+}
+
+impl From<S3Error> for TargetError {
+    fn from(error: S3Error) -> Self {
+        match error.code {
+            Code::OperationAborted | Code::AccessDenied => Self::Conflict(error),
+            Code::SlowDown => Self::Unavailable(error),
+            _ => Self::Refused(error),
+        }
+    }
+}
+
+impl From<ClientError> for TargetError {
+    fn from(error: ClientError) -> Self {
+        S3Error::from(error).into()
+    }
+}
+
+/// A bucket of Star, as the target of one source. Its writes obey neither the quota nor the default retention.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Target {
+    store: Store,
+    name: String,
+    source: SourceId,
+    is_dry_run: bool,
+}
+
+impl Target {
+    /// Names the bucket. In a dry run it may be missing, and only [`Self::upload`] and [`Self::add`] write.
+    pub fn new(client: &StarClient, name: &str, source: SourceId, is_dry_run: bool) -> Self {
+        Self { store: Store::new(client.clone()), name: name.to_owned(), source, is_dry_run }
+    }
+
+    /// Creates the bucket, unless it exists. Fails if an older release may still serve it.
+    pub async fn create(&self) -> Result<()> {
+        if !self.is_dry_run {
+            self.store.create_bucket(&self.name, None, false).await?;
+        }
+        if self.store.find_bucket(&self.name).await?.is_some_and(|bucket| !bucket.is_finalized()) {
+            let why = "servers or gateways of 0.1.2 may still run. Upgrade them, and run `star upgrade finalize`";
+            return Err(Code::InvalidBucketState.because(why).into());
+        }
+        Ok(())
+    }
+
+    async fn bucket(&self) -> Result<Rc<Bucket>> {
+        match self.store.find_bucket(&self.name).await? {
+            Some(bucket) => Ok(bucket),
+            None if self.is_dry_run => Ok(Rc::new(Bucket::default().reopened(&self.name))),
+            None => Err(Bucket::missing(&self.name).into()),
+        }
+    }
+
+    /// Returns whether the ACLs of the bucket and its objects take effect.
+    pub async fn has_acls(&self) -> Result<bool> {
+        Ok(self.bucket().await?.access.has_acls())
+    }
+
+    /// Returns whether the bucket has a quota. [`crate::buckets::measure`] must then count what was imported.
+    pub async fn has_quota(&self) -> Result<bool> {
+        Ok(self.bucket().await?.quota.is_some())
+    }
+
+    /// Returns the fingerprints that [`Self::record_setting`] has stored.
+    pub async fn recorded_setting(&self, setting: &str) -> Result<Option<[u32; 2]>> {
+        Ok(self.bucket().await?.imported.get(setting).copied())
+    }
+
+    /// Stores the fingerprints of a setting at the source and in Star, so that a later run can tell which side has changed.
+    pub async fn record_setting(&self, setting: &str, fingerprints: [u32; 2]) -> Result<()> {
+        if !self.is_dry_run {
+            let record = |bucket: &mut Bucket| {
+                bucket.imported.insert(setting.to_owned(), fingerprints);
+                Ok(())
+            };
+            self.store.update_bucket(&self.name, record).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the next keys that have an object or versions, in ascending order. An empty page is the end.
+    pub async fn keys(&self, prefix: &str, after: &str) -> Result<Vec<String>> {
+        let bucket = self.bucket().await?;
+        let mut rights = Rights::default();
+        rights.admin = true;
+        let limit = PAGE_ENTRIES as usize;
+        let query = Query { bucket: &bucket, rights: &rights, prefix, delimiter: "", after, limit };
+        let mut keys: BTreeSet<_> = self.store.list_objects(query).await?.into_iter().map(|(key, _)| key).collect();
+        keys.extend(self.store.list_histories(query).await?.into_iter().map(|(key, _)| key));
+        Ok(keys.into_iter().take(limit).collect())
+    }
+}
