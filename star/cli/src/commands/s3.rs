@@ -6,6 +6,7 @@ mod buckets;
 mod cluster;
 mod cluster_keys;
 pub(crate) mod deny_rules;
+mod import;
 mod listen;
 mod report;
 mod single;
@@ -40,6 +41,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     match &args.command {
         Some(S3Command::Buckets(args)) => buckets::list(global, args),
         Some(S3Command::Quota(args)) => buckets::quota(global, args),
+        Some(S3Command::Import(args)) => import::run(global, args),
         None => {
             args.check(global)?;
             if args.single { single::run(global, args) } else { cluster::run(global, args) }

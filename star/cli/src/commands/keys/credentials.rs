@@ -14,7 +14,7 @@ const SECRET_NAMES: [&str; 6] =
     ["secret", "secretkey", "secretaccesskey", "awssecretaccesskey", "miniorootpassword", "miniosecretkey"];
 
 /// Reads a file, or stdin for `-`. The error never quotes the content.
-pub(super) fn read(path: &Path) -> Result<(String, Secret), CliError> {
+pub(crate) fn read(path: &Path) -> Result<(String, Secret), CliError> {
     let found = decode(&read_small(path)?).and_then(|text| parse(&text));
     found.map(|(id, secret)| (id, Secret::new(secret))).ok_or_else(|| {
         CliError::usage(format!("{} does not have exactly one id and one secret", path.display())).hint(

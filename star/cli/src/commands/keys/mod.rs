@@ -2,7 +2,7 @@
 
 pub(crate) mod admin;
 mod clients;
-mod credentials;
+pub(crate) mod credentials;
 mod require;
 mod rotate;
 

@@ -7,6 +7,7 @@ use star_s3::Settings;
 
 use super::{
     buckets::{BucketsArgs, QuotaArgs},
+    import::ImportArgs,
     listen,
     single::Consent,
 };
@@ -92,6 +93,8 @@ pub(super) enum S3Command {
     Buckets(BucketsArgs),
     /// Show, set or remove the quota of a bucket
     Quota(QuotaArgs),
+    /// Copy buckets from another S3 server, with their versions and settings
+    Import(ImportArgs),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -1,0 +1,271 @@
+//! `star s3 import`: copies buckets from another S3 server.
+
+use std::{cell::RefCell, path::PathBuf, sync::Arc, time::Duration};
+
+use clap::{
+    Args,
+    builder::{PossibleValuesParser, TypedValueParser},
+};
+use indicatif::ProgressBar;
+use serde_json::json;
+use star_core::{Clock, config::units::parse_duration, security::Secret};
+use star_import::{Credentials, Event, Import, Options, Setting, Source, SourceOptions, Summary};
+use star_s3::{AccessKey, Keys, Settings, embedded::Service};
+use tokio::task::LocalSet;
+
+use super::{args::parse_bucket, cluster::check_admin, deny_rules::DenyRules};
+use crate::{
+    args::{ConnectArgs, GlobalArgs, TransportArg},
+    commands::keys::{admin::Admin, credentials},
+    connection,
+    error::{CliError, CliResult, Exit},
+    output, settings,
+    signals::Signals,
+    value,
+};
+
+const EXAMPLES: &str = "\
+Examples:
+  star s3 import http://minio:9000                  import all buckets
+  star s3 import http://minio:9000 photos logs      import two buckets
+  star s3 import http://minio:9000 --dry-run        show what would be copied
+  star s3 import http://minio:9000 --delete         also remove what the source has deleted since the last run
+The source's key comes from --credentials, or from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN.
+The source is only read. Run the command again to resume, or to fetch what has changed.
+Nothing that clients have written to Star is replaced or removed. With `star s3 --single`, add --config DATA/config.toml.
+Exit code 1: the import failed, or has listed something that it did not carry over.";
+
+const REDRAW_EVERY: Duration = Duration::from_millis(200);
+/// How often progress is printed without a terminal.
+const PRINT_EVERY: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct ImportArgs {
+    /// The source's endpoint, as `http://HOST:PORT` or `https://HOST`
+    url: String,
+    /// The buckets to import [default: all]
+    #[arg(value_name = "BUCKET", value_parser = parse_bucket)]
+    buckets: Vec<String>,
+    /// Only keys with this prefix
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    prefix: String,
+    /// Read the source's key from this file, such as ID:SECRET; `-` is stdin
+    #[arg(long, value_name = "FILE")]
+    credentials: Option<PathBuf>,
+    /// The source's region. A region that the source names is followed
+    #[arg(long, env = "AWS_REGION", value_name = "NAME", default_value = "us-east-1")]
+    region: String,
+    /// Also trust the CAs in this PEM file, or the source's own certificate in it
+    #[arg(long, value_name = "FILE")]
+    ca_cert: Option<PathBuf>,
+    /// The most objects to transfer at once
+    #[arg(long, value_name = "COUNT", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
+    parallel: u16,
+    /// Remove imported versions and settings that the source no longer has
+    #[arg(long)]
+    delete: bool,
+    /// Compare both sides, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not check imported versions for changed tags, locks and ACLs, which takes requests for each
+    #[arg(long)]
+    quick: bool,
+    /// Verify by a checksum or a second download where an entity tag is not the MD5 of the bytes
+    #[arg(long)]
+    opaque_etags: bool,
+    /// Neither copy nor list these settings; can be repeated
+    #[arg(long, value_name = "SETTING", value_delimiter = ',', value_parser = setting_parser())]
+    skip: Vec<Setting>,
+    /// How long the source or the cluster may be silent
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
+    timeout: Duration,
+}
+
+fn setting_parser() -> impl TypedValueParser<Value = Setting> {
+    let find = |name: String| Setting::OPTIONAL.iter().copied().find(|it| it.name() == name).ok_or("no such setting");
+    PossibleValuesParser::new(Setting::OPTIONAL.iter().map(|setting| setting.name())).try_map(find)
+}
+
+impl ImportArgs {
+    fn source(&self) -> Result<Source, CliError> {
+        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let key = match (&self.credentials, variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY"))) {
+            (Some(path), _) => credentials::read(path).map(|(id, secret)| Credentials::new(id, secret, None))?,
+            (None, Some((id, secret))) => {
+                Credentials::new(id, Secret::new(secret), variable("AWS_SESSION_TOKEN").map(Secret::new))
+            }
+            (None, None) => {
+                return Err(CliError::usage("the import needs a key of the source")
+                    .hint("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or pass --credentials FILE"));
+            }
+        };
+        let mut options = SourceOptions::default();
+        options.region.clone_from(&self.region);
+        options.ca_file.clone_from(&self.ca_cert);
+        options.timeout = self.timeout;
+        // The URL is checked here, because the parser of the command line would print one that contains a secret.
+        Source::new(&self.url, key, options).map_err(|error| CliError::from(error).exit(Exit::Usage))
+    }
+
+    fn options(&self) -> Options {
+        let mut options = Options::default();
+        options.buckets.clone_from(&self.buckets);
+        options.prefix.clone_from(&self.prefix);
+        options.parallel = self.parallel.into();
+        options.delete = self.delete;
+        options.dry_run = self.dry_run;
+        options.quick = self.quick;
+        options.opaque_etags = self.opaque_etags;
+        options.skipped.clone_from(&self.skip);
+        options
+    }
+}
+
+pub(super) fn run(global: &GlobalArgs, args: &ImportArgs) -> CliResult {
+    let source = args.source()?;
+    let runtime = connection::runtime()?;
+    LocalSet::new().block_on(&runtime, Box::pin(import(global, args, source)))
+}
+
+async fn import(global: &GlobalArgs, args: &ImportArgs, source: Source) -> CliResult {
+    let connect = ConnectArgs { timeout: args.timeout, transport: TransportArg::Auto };
+    let client = connection::transfer_client(global, &connect).await?;
+    check_admin(&client).await.map_err(|error| error.hint("use the cluster's key folder, or an admin key"))?;
+    let service = Box::pin(service(global, args.timeout)).await?;
+    let mut signals = Signals::new()?;
+    let began = Clock.now();
+    let progress = Progress { bar: value::waiting("connecting", None), bucket: RefCell::default(), json: global.json };
+    let on_event = |event: Event<'_>| progress.show(event);
+    let import = Import::new(source, client, service, args.options(), &on_event);
+    let result = tokio::select! {
+        result = Box::pin(import.run()) => result.map_err(|error| {
+            CliError::from(error).hint("what was copied stays. Run the same command again to continue")
+        }),
+        () = signals.next() => {
+            Err(CliError::new("interrupted").exit(Exit::Interrupted).hint("run the same command again to continue"))
+        }
+        never = progress.follow(&import) => match never {},
+    };
+    progress.bar.finish_and_clear();
+    let summary = import.summary();
+    // A closed stdout must not hide that the import is incomplete.
+    if result.is_ok() || summary.buckets > 0 {
+        print_summary(global, args, summary, result.is_ok(), Clock.now().since(began)).ok();
+    }
+    result?;
+    if summary.problems == 0 {
+        return Ok(Exit::Done);
+    }
+    let error = CliError::new(format!("Star differs from the source in {}", counted(summary.problems, "listed item")));
+    Ok(error.hint("each line above says what to do. Then run the same command again").report(false))
+}
+
+/// Returns the gateway's operations, with the cluster's keys for the principals of policies.
+async fn service(global: &GlobalArgs, timeout: Duration) -> Result<Service, CliError> {
+    let config = settings::load(global)?;
+    let mut keys = Vec::new();
+    if config.key_folder().is_readable() {
+        let (_, keyring) = Admin::connect(global, config.clone()).await?.read().await?;
+        keys.extend(keyring.keys.into_iter().map(|key| AccessKey::new(key.id, key.secret, key.rights)));
+    }
+    let mut settings = Settings::default();
+    settings.deny_store = Some(Arc::new(DenyRules::new(global, &config)));
+    let addrs: Vec<_> = connection::servers(&global.connect, &config).into_iter().map(|(_, addr)| addr).collect();
+    let options = connection::without_frame_limit(connection::options(&config, timeout, star::Transport::Tcp));
+    Ok(Service::connect(&addrs, options, Keys::fixed(keys), settings).await?)
+}
+
+struct Progress {
+    bar: ProgressBar,
+    bucket: RefCell<String>,
+    json: bool,
+}
+
+impl Progress {
+    fn show(&self, event: Event<'_>) {
+        match event {
+            Event::Bucket(name) => *self.bucket.borrow_mut() = output::printable(name),
+            Event::Problem(problem) => {
+                let print = || {
+                    if self.json {
+                        output::json_line(&json!({"problem": problem}))
+                    } else {
+                        output::line(output::printable(&problem.to_string()))
+                    }
+                };
+                self.bar.suspend(print).ok();
+            }
+            Event::Warning(text) => self.bar.suspend(|| output::note(format!("warning: {}", output::printable(text)))),
+            _ => {}
+        }
+    }
+
+    async fn follow(&self, import: &Import<'_>) -> std::convert::Infallible {
+        let interval = if self.bar.is_hidden() { PRINT_EVERY } else { REDRAW_EVERY };
+        let began = Clock.now();
+        loop {
+            tokio::time::sleep(interval).await;
+            let Summary { listed, copied, unchanged, updated, received_bytes, .. } = import.summary();
+            let rate = received_bytes as f64 / Clock.now().since(began).as_secs_f64();
+            let text = format!(
+                "{}: {} of {} listed versions done, {} received, {}/s",
+                self.bucket.borrow(),
+                output::count(copied + unchanged + updated),
+                output::count(listed),
+                output::bytes(received_bytes),
+                output::bytes(rate as u64),
+            );
+            if self.bar.is_hidden() { output::note(text) } else { self.bar.set_message(text) }
+        }
+    }
+}
+
+fn counted(number: u64, noun: &str) -> String {
+    format!("{} {noun}{}", output::count(number), if number == 1 { "" } else { "s" })
+}
+
+fn print_summary(
+    global: &GlobalArgs,
+    args: &ImportArgs,
+    summary: Summary,
+    has_finished: bool,
+    elapsed: Duration,
+) -> std::io::Result<()> {
+    if global.json {
+        let status = if has_finished && summary.problems == 0 { "OK" } else { "INCOMPLETE" };
+        let seconds = elapsed.as_secs_f64();
+        return output::json_line(
+            &json!({"status": status, "dry_run": args.dry_run, "seconds": seconds, "summary": summary}),
+        );
+    }
+    let nonzero = |counts: &[(u64, &str)]| {
+        let shown = counts.iter().filter(|(number, _)| *number > 0);
+        shown.map(|(number, what)| format!("{} {what}", output::count(*number))).collect::<Vec<_>>().join(", ")
+    };
+    output::line(format!(
+        "{} {} ({}) and {} of {} in {}",
+        if args.dry_run { "would copy" } else { "copied" },
+        counted(summary.copied, "version"),
+        output::bytes(summary.copied_bytes),
+        counted(summary.settings, "setting"),
+        counted(summary.buckets, "bucket"),
+        output::seconds(elapsed),
+    ))?;
+    let others = nonzero(&[
+        (summary.unchanged, "unchanged"),
+        (summary.updated, if args.dry_run { "to update" } else { "updated" }),
+        (summary.deleted, if args.dry_run { "to delete" } else { "deleted" }),
+        (summary.vanished, "gone from the source"),
+    ]);
+    let verified = nonzero(&[
+        (summary.verified_by_etag, "by ETag"),
+        (summary.verified_by_checksum, "by checksum"),
+        (summary.verified_by_second_read, "by a second download"),
+    ]);
+    let lines = [("verified", verified), ("other versions", others)];
+    lines
+        .iter()
+        .filter(|(_, text)| !text.is_empty())
+        .try_for_each(|(what, text)| output::line(format!("{what}: {text}")))
+}

@@ -1,0 +1,127 @@
+//! Copies buckets from any S3 server into Star: versions with their ids and times, tags, locks and settings.
+//!
+//! `star s3 import` runs it. A run keeps no state of its own: it compares both sides, and copies what Star lacks.
+//! `DESIGN/decisions/0052-an-import-compares-both-sides.md` has the reasons.
+
+mod acl;
+mod bucket;
+mod download;
+mod error;
+mod key;
+mod report;
+mod settings;
+mod source;
+
+use std::cell::Cell;
+
+use star_client::StarClient;
+use star_s3::embedded::Service;
+use tokio::sync::Semaphore;
+
+use self::{bucket::BucketImport, error::Failure};
+pub use self::{
+    error::Error,
+    report::{Event, Problem, ProblemKind, Summary},
+    settings::Setting,
+    source::{Credentials, Source, SourceError, SourceOptions},
+};
+
+/// What to import, and how.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Options {
+    /// The buckets; all of the source if it is empty.
+    pub buckets: Vec<String>,
+    /// Only keys with this prefix.
+    pub prefix: String,
+    /// The most versions that are transferred at once.
+    pub parallel: usize,
+    /// Whether to remove imported versions and settings that the source no longer has.
+    pub delete: bool,
+    /// Whether to compare only, and change nothing.
+    pub dry_run: bool,
+    /// Whether to trust the listing for imported versions, and not ask for their tags and locks again.
+    pub quick: bool,
+    /// Whether the source's entity tags are no MD5 hashes, although they look like them.
+    pub opaque_etags: bool,
+    /// The settings that are neither copied nor reported.
+    pub skipped: Vec<Setting>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            buckets: Vec::new(),
+            prefix: String::new(),
+            parallel: 16,
+            delete: false,
+            dry_run: false,
+            quick: false,
+            opaque_etags: false,
+            skipped: Vec::new(),
+        }
+    }
+}
+
+/// One run. It must be used inside a tokio `LocalSet`.
+#[non_exhaustive]
+pub struct Import<'a> {
+    source: Source,
+    client: StarClient,
+    service: Service,
+    options: Options,
+    transfers: Semaphore,
+    summary: Cell<Summary>,
+    on_event: &'a dyn Fn(Event<'_>),
+}
+
+impl<'a> Import<'a> {
+    /// Prepares a run. `client` needs admin rights, and `service` validates and stores the buckets' settings.
+    pub fn new(
+        source: Source,
+        client: StarClient,
+        service: Service,
+        mut options: Options,
+        on_event: &'a dyn Fn(Event<'_>),
+    ) -> Self {
+        options.parallel = options.parallel.max(1);
+        let transfers = Semaphore::new(options.parallel);
+        Self { source, client, service, options, transfers, summary: Cell::default(), on_event }
+    }
+
+    /// Imports the buckets. What it cannot copy becomes a [`Problem`]. The future may be dropped at any time.
+    pub async fn run(&self) -> Result<(), Error> {
+        let wanted = &self.options.buckets;
+        let mut buckets = match self.source.buckets().await {
+            // A key may have rights on its buckets only.
+            Err(error) if !wanted.is_empty() && (error.is_denied() || error.is_absent()) => Vec::new(),
+            listed => listed?,
+        };
+        if !wanted.is_empty() {
+            let created = |name: &String| buckets.iter().find(|(listed, _)| listed == name).and_then(|it| it.1.clone());
+            buckets = wanted.iter().map(|name| (name.clone(), created(name))).collect();
+        }
+        for (name, created) in &buckets {
+            (self.on_event)(Event::Bucket(name));
+            self.count(|summary| summary.buckets += 1);
+            let bucket = BucketImport::new(self, name, created.as_deref());
+            if let Err(failure) = Box::pin(bucket.run()).await {
+                bucket.report_failure(None, None, failure)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the totals so far.
+    pub fn summary(&self) -> Summary {
+        self.summary.get()
+    }
+
+    fn count(&self, update: impl FnOnce(&mut Summary)) {
+        let mut summary = self.summary.get();
+        update(&mut summary);
+        self.summary.set(summary);
+    }
+}
+
+type Result<T, E = Failure> = std::result::Result<T, E>;

@@ -1,0 +1,106 @@
+//! What a run reports.
+
+use std::fmt;
+
+use serde::Serialize;
+
+/// The totals of a run. In a dry run they count what would happen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Summary {
+    /// The buckets that were begun.
+    pub buckets: u64,
+    /// The versions and delete markers that the source has listed.
+    pub listed: u64,
+    /// Those that were copied.
+    pub copied: u64,
+    /// Their bytes.
+    pub copied_bytes: u64,
+    /// All downloaded bytes, with repeated and unfinished downloads.
+    pub received_bytes: u64,
+    /// Those that Star had already.
+    pub unchanged: u64,
+    /// Those whose tags, lock or ACL were updated.
+    pub updated: u64,
+    /// Those that the source deleted before they were read.
+    pub vanished: u64,
+    /// The imported versions that were removed from Star.
+    pub deleted: u64,
+    /// The bucket settings that were set or removed.
+    pub settings: u64,
+    /// The downloads that matched the MD5 hashes in their entity tags.
+    pub verified_by_etag: u64,
+    /// The other downloads that matched a checksum of the source.
+    pub verified_by_checksum: u64,
+    /// The remaining downloads, which matched a second one.
+    pub verified_by_second_read: u64,
+    /// The problems.
+    pub problems: u64,
+}
+
+/// Something that a run tells its caller.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Event<'a> {
+    /// It begins this bucket.
+    Bucket(&'a str),
+    /// Star differs from the source.
+    Problem(&'a Problem<'a>),
+    /// Something that the operator should check. It does not fail the run.
+    Warning(&'a str),
+}
+
+/// A difference between the source and Star that remains after a run.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Problem<'a> {
+    /// Its class.
+    pub kind: ProblemKind,
+    /// The bucket.
+    pub bucket: &'a str,
+    /// The key, if it is about an object.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<&'a str>,
+    /// The version, if it is about one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version_id: Option<&'a str>,
+    /// The name of the [`Setting`](crate::Setting), if it is about one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub setting: Option<&'static str>,
+    /// What has happened, and what to do.
+    pub message: String,
+}
+
+/// The class of a [`Problem`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum ProblemKind {
+    /// It could not be read, verified or stored.
+    Failed,
+    /// Star has no equivalent, or refuses it.
+    Unsupported,
+    /// Star has something else that must stay.
+    Conflict,
+    /// It changed at the source during the run.
+    Changed,
+    /// The source no longer has it, and Star keeps it.
+    DeletedAtSource,
+}
+
+impl fmt::Display for Problem<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = match self.kind {
+            ProblemKind::Failed => "failed",
+            ProblemKind::Unsupported => "unsupported",
+            ProblemKind::Conflict => "conflict",
+            ProblemKind::Changed => "changed",
+            ProblemKind::DeletedAtSource => "deleted-at-source",
+        };
+        write!(f, "{kind}: {}", self.bucket)?;
+        self.key.map_or(Ok(()), |key| write!(f, "/{key}"))?;
+        self.version_id.filter(|id| *id != "null").map_or(Ok(()), |id| write!(f, " (version {id})"))?;
+        self.setting.map_or(Ok(()), |name| write!(f, " ({name})"))?;
+        write!(f, ": {}", self.message)
+    }
+}

@@ -1,0 +1,133 @@
+//! The value of a setting, and its way into Star through the gateway's own operations.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Either, Full};
+use hyper::{Method, Request, StatusCode};
+use star_core::security::{Rights, Secret};
+use star_s3::{AccessKey, import::Element};
+
+use super::Setting;
+use crate::{Failure, Result, SourceError, acl, bucket::BucketImport};
+
+#[derive(Debug)]
+pub(super) enum Document {
+    Xml(Element),
+    Policy(String),
+    CannedAcl(&'static str),
+}
+
+impl Document {
+    /// Returns `None` for a document that sets nothing.
+    pub(super) fn parse(setting: Setting, body: &[u8]) -> Result<Option<Self>, SourceError> {
+        let text = String::from_utf8_lossy(body);
+        if text.trim().is_empty() {
+            return Ok(None);
+        }
+        if setting == Setting::Policy && !text.trim_start().starts_with('<') {
+            return Ok(Some(Self::Policy(text.into_owned())));
+        }
+        let mut root = crate::source::parse_xml(body)?;
+        // A server may ignore a parameter that it does not know, and list the bucket.
+        if root.name == "ListBucketResult" {
+            return Ok(None);
+        }
+        root.name = setting.root().into();
+        match setting {
+            Setting::Acl => return Ok(acl::canned(&root).filter(|name| *name != acl::PRIVATE).map(Self::CannedAcl)),
+            Setting::Versioning => {
+                root.children.retain(|it| it.name == "Status" && ["Enabled", "Suspended"].contains(&it.text.as_str()));
+            }
+            Setting::ObjectLock if root.text_of("ObjectLockEnabled") != Some("Enabled") => return Ok(None),
+            Setting::Tags => root.children.retain(|set| !set.children.is_empty()),
+            Setting::Quota => root.children.retain(|child| child.name != "Usage"),
+            _ => {}
+        }
+        Ok((!root.children.is_empty()).then_some(Self::Xml(root)))
+    }
+
+    pub(super) fn quota(bytes: u64) -> Self {
+        let document = format!("<Quota><Bytes>{bytes}</Bytes></Quota>");
+        Self::Xml(Element::parse(document.as_bytes()).expect("the document is valid XML"))
+    }
+
+    /// Returns a text that does not depend on the order of elements, which servers change.
+    pub(super) fn canonical(&self) -> String {
+        match self {
+            Self::Xml(root) => canonical_xml(root),
+            Self::Policy(text) => serde_json::from_str(text).map_or_else(|_| text.clone(), |it| canonical_json(&it)),
+            Self::CannedAcl(name) => (*name).to_owned(),
+        }
+    }
+}
+
+fn sorted(items: impl Iterator<Item = String>) -> String {
+    let mut items: Vec<_> = items.collect();
+    items.sort();
+    items.join(",")
+}
+
+fn canonical_xml(element: &Element) -> String {
+    let children = element.children.iter().map(canonical_xml);
+    // The first CORS rule that matches applies.
+    let children = if element.name == Setting::Cors.root() { children.collect() } else { sorted(children) };
+    format!("{}({:?}{children})", element.name, element.text)
+}
+
+fn canonical_json(value: &serde_json::Value) -> String {
+    match value {
+        serde_json::Value::Array(items) => format!("[{}]", sorted(items.iter().map(canonical_json))),
+        serde_json::Value::Object(fields) => {
+            format!("{{{}}}", sorted(fields.iter().map(|(name, value)| format!("{name:?}:{}", canonical_json(value)))))
+        }
+        _ => value.to_string(),
+    }
+}
+
+impl BucketImport<'_> {
+    pub(super) async fn read_star(&self, setting: Setting) -> Result<Option<Document>> {
+        match self.call_star(Method::GET, setting, None).await? {
+            Some(body) => Ok(Document::parse(setting, &body)?),
+            None => Ok(None),
+        }
+    }
+
+    /// Sets a setting, or removes it.
+    pub(super) async fn write_star(&self, setting: Setting, document: Option<&Document>) -> Result<()> {
+        let private = Document::CannedAcl(acl::PRIVATE);
+        let document = document.or((setting == Setting::Acl).then_some(&private));
+        let method = if document.is_some() { Method::PUT } else { Method::DELETE };
+        let response = self.call_star(method, setting, document).await?;
+        response.map(drop).ok_or_else(|| Failure::Refused("the bucket was deleted".to_owned()))
+    }
+
+    /// Returns the body of the response, or `None` for status 404.
+    async fn call_star(&self, method: Method, setting: Setting, document: Option<&Document>) -> Result<Option<Bytes>> {
+        let mut request = Request::builder().method(method).uri(format!("/{}?{}", self.name, setting.subresource()));
+        let body = match document {
+            Some(Document::Xml(root)) => root.to_document(),
+            Some(Document::Policy(text)) => text.clone(),
+            Some(Document::CannedAcl(name)) => {
+                request = request.header("x-amz-acl", *name);
+                String::new()
+            }
+            None => String::new(),
+        };
+        let request = request.body(Either::Right(Full::new(body.into())));
+        let request = request.map_err(|error| Failure::Refused(error.to_string()))?;
+        let mut rights = Rights::default();
+        rights.admin = true;
+        let caller = Arc::new(AccessKey::new("import".to_owned(), Secret::new(""), rights));
+        let (head, body) = Box::pin(self.import.service.respond(caller, request)).await.into_parts();
+        let body = body.collect().await.map_err(|error| Failure::Target(error.into()))?.to_bytes();
+        match head.status {
+            StatusCode::NOT_FOUND => Ok(None),
+            status if status.is_success() => Ok(Some(body)),
+            status => {
+                let error = Element::parse(&body).unwrap_or_default();
+                Err(Failure::Refused(error.text_of("Message").unwrap_or(status.as_str()).to_owned()))
+            }
+        }
+    }
+}

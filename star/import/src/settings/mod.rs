@@ -1,0 +1,207 @@
+//! Copies a bucket's settings by a three-way merge of the source, Star, and the state after the last import.
+
+mod document;
+mod kinds;
+
+use star_s3::import::{Element, fingerprint};
+
+use self::document::Document;
+pub use self::kinds::Setting;
+use crate::{Failure, ProblemKind, Result, acl, bucket::BucketImport, download::NOT_ENCRYPTED};
+
+/// The name of the record that says whether the bucket had objects before its first import.
+const HAD_OBJECTS: &str = "had-objects";
+
+fn fingerprint_of(document: Option<&Document>) -> u32 {
+    document.map_or(0, |document| fingerprint(&document.canonical()))
+}
+
+impl BucketImport<'_> {
+    /// Creates the bucket with its versioning and object lock. Returns `false` if that fails: versions would be lost or not locked.
+    pub(crate) async fn create(&self) -> Result<bool> {
+        let mut step = Setting::Versioning;
+        let create = async {
+            let versioning = self.read_source(step).await?;
+            self.is_versioned.set(versioning.is_some());
+            step = Setting::ObjectLock;
+            let lock = if versioning.is_some() { self.read_source(step).await? } else { None };
+            self.must_probe_locks.set(lock.is_some());
+            step = Setting::Versioning;
+            self.target.create().await?;
+            if self.target.recorded_setting(HAD_OBJECTS).await?.is_none() {
+                let had_objects = u32::from(self.had_objects().await?);
+                self.target.record_setting(HAD_OBJECTS, [0, had_objects]).await?;
+            }
+            self.merge(step, versioning).await?;
+            step = Setting::ObjectLock;
+            self.merge(step, lock).await
+        };
+        let Err(failure) = create.await else { return Ok(true) };
+        let (kind, why) = failure.into_problem()?;
+        self.report_setting(step, kind, format!("the bucket is not imported: {why}"));
+        Ok(false)
+    }
+
+    /// Copies the settings that protect the objects.
+    pub(crate) async fn copy_first_settings(&self) -> Result<()> {
+        // The block comes after the settings that it would refuse.
+        for setting in [
+            Setting::Tags,
+            Setting::Cors,
+            Setting::Ownership,
+            Setting::Acl,
+            Setting::Policy,
+            Setting::PublicAccessBlock,
+        ] {
+            self.copy(setting).await?;
+        }
+        for setting in
+            [Setting::Encryption, Setting::Notification, Setting::Replication, Setting::Website, Setting::Logging]
+        {
+            self.report_if_set(setting).await?;
+        }
+        Ok(())
+    }
+
+    /// Copies the settings that must wait for the objects.
+    pub(crate) async fn copy_last_settings(&self) -> Result<()> {
+        self.copy(Setting::Lifecycle).await?;
+        self.copy(Setting::Quota).await?;
+        let summary = self.import.summary();
+        if !self.import.options.dry_run && summary.copied + summary.deleted > 0 && self.target.has_quota().await? {
+            let measured = Box::pin(star_s3::buckets::measure(&self.import.client, self.name)).await;
+            measured.map_err(|error| Failure::Target(error.into()))?;
+        }
+        let uploads = self.import.source.bucket_document(self.name, "uploads").await;
+        if uploads.is_ok_and(|list| list.child("Upload").is_some()) {
+            self.warn("uploads", "the source has unfinished multipart uploads, which are not copied");
+        }
+        Ok(())
+    }
+
+    async fn had_objects(&self) -> Result<bool> {
+        Ok(match self.target.recorded_setting(HAD_OBJECTS).await? {
+            Some([_, had_objects]) => had_objects != 0,
+            None => !self.target.keys("", "").await?.is_empty(),
+        })
+    }
+
+    async fn copy(&self, setting: Setting) -> Result<()> {
+        if self.import.options.skipped.contains(&setting) {
+            return Ok(());
+        }
+        let copy = async { self.merge(setting, self.read_source(setting).await?).await };
+        match Box::pin(copy).await {
+            Err(Failure::Source(error)) if setting == Setting::Quota && !error.is_fatal() => {
+                // It is no part of S3, and MinIO shows it only to an admin.
+                if self.import.source.is_minio() {
+                    self.warn("unknown quota", "the source's key may not read the quota. Set one with `star s3 quota`");
+                }
+            }
+            Err(failure) => {
+                let (kind, message) = failure.into_problem()?;
+                self.report_setting(setting, kind, message);
+            }
+            Ok(()) => {}
+        }
+        Ok(())
+    }
+
+    async fn merge(&self, setting: Setting, wanted: Option<Document>) -> Result<()> {
+        let name = setting.name();
+        let options = &self.import.options;
+        let at_source = fingerprint_of(wanted.as_ref());
+        let recorded = self.target.recorded_setting(name).await?.unwrap_or_default();
+        if setting == Setting::Acl && wanted.is_some() {
+            self.check_acls_enabled().await?;
+        }
+        if at_source == recorded[0] {
+            return Ok(());
+        }
+        let mut in_star = fingerprint_of(self.read_star(setting).await?.as_ref());
+        if in_star != at_source {
+            let obstacle = if in_star != recorded[1] {
+                Some((
+                    ProblemKind::Conflict,
+                    "a client has set it differently in Star, and that stays. Make both sides equal",
+                ))
+            } else if wanted.is_none() && !options.delete {
+                Some((ProblemKind::DeletedAtSource, "the source no longer has it. Pass --delete to remove it in Star"))
+            } else if wanted.is_some() && setting.affects_all_objects() && self.had_objects().await? {
+                let why = "the bucket had objects before its first import, which this could expose or delete. Set it yourself";
+                Some((ProblemKind::Conflict, why))
+            } else if wanted.is_some() && setting == Setting::Lifecycle && self.has_gaps.get() {
+                Some((ProblemKind::Failed, "the rules are copied once all versions are. Import again"))
+            } else {
+                None
+            };
+            if let Some((kind, message)) = obstacle {
+                self.report_setting(setting, kind, message);
+                return Ok(());
+            }
+            if !options.dry_run {
+                self.write_star(setting, wanted.as_ref()).await?;
+                in_star = fingerprint_of(self.read_star(setting).await?.as_ref());
+            }
+            self.import.count(|summary| summary.settings += 1);
+        }
+        Ok(self.target.record_setting(name, [at_source, in_star]).await?)
+    }
+
+    /// Returns `None` if the source lacks the setting.
+    async fn read_source(&self, setting: Setting) -> Result<Option<Document>> {
+        let source = &self.import.source;
+        if setting == Setting::Quota && source.is_minio() {
+            return Ok(source.minio_quota(self.name).await?.map(Document::quota));
+        }
+        let body = match source.bucket_setting(self.name, setting.subresource()).await {
+            Err(error) if error.is_absent() => return Ok(None),
+            body => body?,
+        };
+        let document = Document::parse(setting, &body)?;
+        match (setting, &document) {
+            (Setting::Versioning, Some(_)) if Element::parse(&body).is_ok_and(|it| has_versioning_extras(&it)) => {
+                let message = "Star has neither MFA delete nor excluded prefixes, so it keeps versions of all keys. \
+                    Pass --skip versioning-options to accept that";
+                self.report_setting(Setting::VersioningOptions, ProblemKind::Unsupported, message);
+            }
+            (Setting::Ownership, Some(Document::Xml(controls))) => {
+                let ownership = controls.child("Rule").and_then(|rule| rule.text_of("ObjectOwnership"));
+                self.may_have_acls.set(self.may_have_acls.get() && ownership != Some("BucketOwnerEnforced"));
+            }
+            (Setting::Acl, None) if Element::parse(&body).is_ok_and(|policy| acl::canned(&policy).is_none()) => {
+                self.report_setting(setting, ProblemKind::Unsupported, acl::NOT_CANNED);
+            }
+            _ => {}
+        }
+        Ok(document)
+    }
+
+    /// Reports a setting that Star lacks, if the source has it.
+    async fn report_if_set(&self, setting: Setting) -> Result<()> {
+        if self.import.options.skipped.contains(&setting) {
+            return Ok(());
+        }
+        let name = setting.name();
+        match self.read_source(setting).await {
+            Ok(None) => {}
+            Ok(Some(_)) if setting == Setting::Encryption => {
+                self.report_setting(setting, ProblemKind::Unsupported, NOT_ENCRYPTED);
+            }
+            Ok(Some(_)) => {
+                let message = format!("Star has no such setting. Pass --skip {name} to accept that");
+                self.report_setting(setting, ProblemKind::Unsupported, message);
+            }
+            Err(failure) => {
+                let (_, why) = failure.into_problem()?;
+                self.warn(setting.root(), &format!("cannot check the setting {name}, which Star lacks: {why}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn has_versioning_extras(configuration: &Element) -> bool {
+    let is_extra = |child: &Element| child.name != "Status" && !["Disabled", "false"].contains(&child.text.as_str());
+    configuration.children.iter().any(is_extra)
+}
