@@ -70,10 +70,10 @@ impl<'a> BucketImport<'a> {
         while let Some(page) = listing.next_page(&self.import.source).await? {
             self.import.count(|summary| summary.listed += page.len() as u64);
             let keys: BTreeSet<_> = page.iter().map(|listed| listed.key.clone()).collect();
-            for Listed { key, version, is_latest } in page {
+            for (index, Listed { key, version, is_latest }) in page.into_iter().enumerate() {
                 let mut job = match open.take() {
                     // A server may list a key from its start again if the marker's version was deleted.
-                    Some(job) if job.key == key && is_latest => Job::new(key),
+                    Some(job) if job.key == key && is_latest && index == 0 => Job::new(key),
                     Some(job) if job.key == key && job.versions.len() < PAGE_ENTRIES => job,
                     Some(mut job) => {
                         let mut next = Job::new(key);

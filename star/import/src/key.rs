@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use star_s3::import::{Cursor, Prepared, Refreshed, Slot, State, Version};
 use tokio::sync::oneshot;
 
-use crate::{Failure, ProblemKind, Result, bucket::BucketImport, source::Listing};
+use crate::{Failure, ProblemKind, Result, Setting, bucket::BucketImport, source::Listing};
 
 /// The limits of the versions that become visible in one step. An interrupted run downloads an unfinished batch again.
 const BATCH_VERSIONS_MAX: usize = 100;
@@ -167,7 +167,10 @@ impl BucketImport<'_> {
             return Ok(Refreshed::Unchanged);
         }
         let object = self.object(key, &slot.version);
-        let (description, is_complete) = self.describe(&object, &object.head().await?).await?;
+        let (mut description, is_complete) = self.describe(&object, &object.head().await?).await?;
+        if self.import.options.skipped.contains(&Setting::Acl) {
+            description.keep_acl(slot);
+        }
         // Tags or a lock that could not be read must not be removed.
         Ok(if is_complete { self.target.refresh(slot, &description).await? } else { Refreshed::Unchanged })
     }

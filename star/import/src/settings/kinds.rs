@@ -22,7 +22,7 @@ pub enum Setting {
     PublicAccessBlock,
     /// The lifecycle rules.
     Lifecycle,
-    /// The quota of MinIO or Star.
+    /// The quota of `MinIO` or Star.
     Quota,
     /// Server-side encryption, which Star lacks.
     Encryption,
@@ -36,7 +36,7 @@ pub enum Setting {
     Logging,
     /// The storage classes of objects, which Star lacks.
     StorageClass,
-    /// MFA delete, and MinIO's prefixes without versions, which Star lacks.
+    /// MFA delete, and `MinIO`'s prefixes without versions, which Star lacks.
     VersioningOptions,
 }
 

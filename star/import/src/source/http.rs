@@ -100,8 +100,8 @@ impl Pool {
     }
 
     async fn take(&self, host: &Authority) -> Result<Connection, SourceError> {
-        loop {
-            let Some(mut connection) = self.idle.borrow_mut().pop() else { break };
+        let pop = || self.idle.borrow_mut().pop();
+        while let Some(mut connection) = pop() {
             if connection.host == *host
                 && matches!(timeout(CONNECT_TIMEOUT, connection.sender.ready()).await, Ok(Ok(())))
             {

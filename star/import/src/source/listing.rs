@@ -49,7 +49,15 @@ fn parse_row(page: &Element, row: &Element) -> Result<Listed> {
     if !is_valid(&version.id) || !is_valid(&version.etag) {
         return Err(invalid("has a version id or an ETag that no header can have"));
     }
-    Ok(Listed { key: decode(page, required("Key")?)?, version, is_latest: row.text_of("IsLatest") != Some("false") })
+    Ok(Listed { key: decode(page, required("Key")?)?, version, is_latest: row.text_of("IsLatest") == Some("true") })
+}
+
+/// Sorts a page by key. Some servers list all its versions before its markers, and only then do times decide a key's order.
+fn sort(rows: &mut [Listed]) {
+    let is_misplaced = |pair: &[Listed]| (pair[0].key == pair[1].key) == pair[1].is_latest;
+    let is_split = rows.iter().any(|row| row.is_latest) && rows.windows(2).any(is_misplaced);
+    let newness = |row: &Listed| is_split.then_some((row.is_latest, row.version.modified_ms));
+    rows.sort_by(|first, second| first.key.cmp(&second.key).then_with(|| newness(second).cmp(&newness(first))));
 }
 
 impl<'a> Listing<'a> {
@@ -83,15 +91,7 @@ impl<'a> Listing<'a> {
             }
             self.next = Some(next);
         }
-        if !rows.is_sorted_by(|first, second| first.key <= second.key) {
-            // Some servers list all versions of a page before its markers. Only then do times decide the order.
-            let has_split_keys =
-                rows.chunk_by(|first, second| first.key == second.key).skip(1).any(|it| !it[0].is_latest);
-            rows.sort_by_cached_key(|row| {
-                let newness = has_split_keys.then_some((row.is_latest, row.version.modified_ms));
-                (row.key.clone(), std::cmp::Reverse(newness))
-            });
-        }
+        sort(&mut rows);
         Ok(Some(rows))
     }
 

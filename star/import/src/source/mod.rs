@@ -157,7 +157,7 @@ impl Source {
         self.host.as_str()
     }
 
-    /// Returns whether a response has named MinIO as its server.
+    /// Returns whether a response has named `MinIO` as its server.
     pub(crate) fn is_minio(&self) -> bool {
         self.is_minio.get()
     }
@@ -188,7 +188,7 @@ impl Source {
         parse_xml(&self.bucket_setting(bucket, subresource).await?)
     }
 
-    /// Returns a bucket's limit in bytes from MinIO's admin API.
+    /// Returns a bucket's limit in bytes from `MinIO`'s admin API.
     pub(crate) async fn minio_quota(&self, bucket: &str) -> Result<Option<u64>> {
         let request = Request { path: "/minio/admin/v3/get-bucket-quota".to_owned(), ..Request::get(bucket) };
         let body = match self.read(&request.parameter("bucket", bucket)).await {

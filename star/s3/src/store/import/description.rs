@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use hyper::{HeaderMap, header::HeaderValue};
 
-use super::{Result, fingerprint};
+use super::{Result, Slot, fingerprint};
 use crate::{
     body::checksum::{Algorithm, Checksum},
     error::Code,
@@ -62,6 +62,11 @@ impl Description {
     /// Sets a canned ACL, such as `public-read`. Any unknown name means `private`.
     pub fn set_acl(&mut self, name: &str) {
         self.0.meta.labels.acl = serde_json::from_value(name.into()).unwrap_or(Acl::Private);
+    }
+
+    /// Sets the ACL that the version has in Star.
+    pub fn keep_acl(&mut self, slot: &Slot) {
+        self.0.meta.labels.acl = slot.existing.as_ref().map_or(Acl::Private, |entry| entry.labels.acl);
     }
 
     /// Leaves out the checksum.
