@@ -60,6 +60,15 @@ measured_tests() {
     "$cargo" build --quiet --release && scripts/python.sh test "$target/release/star" -m soak -k "$1" --capture=no
 }
 
+# Without MinIO, pytest prints that the test is skipped.
+import_tests() {
+    local minio="$target/minio"
+    if ! command -v minio > /dev/null && [ ! -x "$minio/bin/minio" ] && command -v micromamba > /dev/null; then
+        micromamba create --yes --quiet --prefix "$minio" --override-channels --channel conda-forge minio-server || return
+    fi
+    PATH="$PATH:$minio/bin" measured_tests test_import
+}
+
 disk_tests() { scripts/need.sh mkfs.ext4 && measured_tests test_disks_at_size; }
 
 alert_tests() {
@@ -118,6 +127,7 @@ s3/versions s3_tests -m soak -k behind_many_versions
 s3/quotas s3_tests -m soak -k a_periodic_scan
 s3/cost measured_tests the_cost_of_small_requests
 s3/memory s3_memory_tests
+s3/import import_tests
 network/chaos chaos 300 --servers 3 --round-trips 20,110,250 --tls
 network/alerts alert_tests
 network/restarts measured_tests rolling_restarts
