@@ -114,6 +114,10 @@ impl BucketImport<'_> {
         let recorded = self.target.recorded_setting(name).await?.unwrap_or_default();
         if setting == Setting::Acl && wanted.is_some() {
             self.check_acls_enabled().await?;
+            // Star would not store it, and a later run must copy it.
+            if !self.target.has_acls().await? {
+                return Ok(());
+            }
         }
         if at_source == recorded[0] {
             return Ok(());
