@@ -15,7 +15,7 @@ mod source;
 use std::cell::Cell;
 
 use star_client::StarClient;
-use star_s3::embedded::Service;
+use star_s3::{embedded::Service, import::Target};
 use tokio::sync::Semaphore;
 
 use self::{bucket::BucketImport, error::Failure};
@@ -107,6 +107,21 @@ impl<'a> Import<'a> {
             let bucket = BucketImport::new(self, name, created.as_deref());
             if let Err(failure) = Box::pin(bucket.run()).await {
                 bucket.report_failure(None, None, failure)?;
+            }
+        }
+        if wanted.is_empty() {
+            self.report_deleted_buckets(&buckets).await?;
+        }
+        Ok(())
+    }
+
+    /// Reports the imported buckets that the source has not `listed`. They are never deleted, because the source's key may have lost a right.
+    async fn report_deleted_buckets(&self, listed: &[(String, Option<String>)]) -> Result<(), Error> {
+        const KEPT: &str = "the source no longer lists this bucket. Star keeps it, with its objects and its policy. \
+            Delete it yourself, or name the buckets to import";
+        for name in Target::imported_buckets(&self.client, self.source.address()).await.map_err(Error::Target)? {
+            if listed.iter().all(|(other, _)| *other != name) {
+                BucketImport::new(self, &name, None).report(None, None, ProblemKind::DeletedAtSource, KEPT.to_owned());
             }
         }
         Ok(())

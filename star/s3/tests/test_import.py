@@ -156,6 +156,27 @@ def test_deletes_need_the_flag_and_spare_what_clients_wrote(importer: Importer, 
     assert copy.read("stays") == b"of a client"
 
 
+def test_a_bucket_that_the_source_has_deleted_is_listed_and_kept(target: Gateway, tmp_path: Path) -> None:
+    with single(tmp_path) as source:
+        bucket = Bucket.create(source.client())
+        bucket.put("k")
+        assert finish(start_import(target, source.endpoint)).code == 0
+        bucket.delete("k")
+        bucket.delete_bucket()
+        done = finish(start_import(target, source.endpoint, "--delete"))
+    assert done.code == 1 and len(done.problems) == 1
+    assert Bucket(target.client(), bucket.name).keys() == ["k"]
+
+
+def test_a_newer_lone_marker_does_not_hide_a_clients_write(importer: Importer, bucket: Bucket) -> None:
+    bucket.set_versioning("Suspended").delete("k")
+    importer.exactly(bucket)
+    copy = importer.copy_of(bucket).set_versioning()
+    copy.put("k")
+    bucket.delete("k")
+    assert importer(bucket).summary["copied"] == 0 and copy.read("k") == b"data"
+
+
 def test_an_incomplete_listing_deletes_nothing(importer: Importer, bucket: Bucket) -> None:
     bucket.put("k")
     importer.exactly(bucket)

@@ -73,8 +73,11 @@ impl BucketImport<'_> {
             measured.map_err(|error| Failure::Target(error.into()))?;
         }
         let uploads = self.import.source.bucket_document(self.name, "uploads").await;
-        if uploads.is_ok_and(|list| list.child("Upload").is_some()) {
-            self.warn("uploads", "the source has unfinished multipart uploads, which are not copied");
+        if let Some(key) = uploads.as_ref().ok().and_then(|list| list.child("Upload")?.text_of("Key")) {
+            self.warn(
+                "uploads",
+                &format!("the source lists unfinished multipart uploads, such as {key:?}. They are not copied"),
+            );
         }
         Ok(())
     }
@@ -99,7 +102,12 @@ impl BucketImport<'_> {
                 }
             }
             Err(failure) => {
-                let (kind, message) = failure.into_problem()?;
+                let (kind, mut message) = failure.into_problem()?;
+                if self.target.recorded_setting(setting.name()).await?.is_some_and(|[_, in_star]| in_star != 0) {
+                    message = format!(
+                        "what an earlier run has copied stays in force, so replace or remove it. Now {message}"
+                    );
+                }
                 self.report_setting(setting, kind, message);
             }
             Ok(()) => {}
@@ -172,6 +180,12 @@ impl BucketImport<'_> {
             (Setting::Ownership, Some(Document::Xml(controls))) => {
                 let ownership = controls.child("Rule").and_then(|rule| rule.text_of("ObjectOwnership"));
                 self.may_have_acls.set(self.may_have_acls.get() && ownership != Some("BucketOwnerEnforced"));
+            }
+            (Setting::Policy, Some(Document::Policy(text))) if source.is_minio() && text.contains("\"Deny\"") => {
+                self.warn(
+                    "deny",
+                    "the policy has a Deny. MinIO applies that only to anonymous requests, and Star to all keys",
+                );
             }
             (Setting::Acl, None) if Element::parse(&body).is_ok_and(|policy| acl::canned(&policy).is_none()) => {
                 self.report_setting(setting, ProblemKind::Unsupported, acl::NOT_CANNED);

@@ -122,9 +122,16 @@ impl Policy {
             };
             let suffix = if statement.conditions.is_empty() { "" } else { " on a condition" };
             let kinds = [
-                (has(|action| action.is_on_object() && action.is_read()), format!("read {objects}")),
+                (
+                    has(|action| action.is_on_object() && action.right() == Right::To(Verb::Read)),
+                    format!("read {objects}"),
+                ),
                 (has(|action| action.is_on_object() && !action.is_read()), format!("change {objects}")),
-                (has(Action::is_listing), "list the bucket".to_owned()),
+                (
+                    has(|action| matches!(action, Action::ListBucket | Action::ListBucketVersions)),
+                    "list the bucket".to_owned(),
+                ),
+                (has(|action| action == Action::ListBucketMultipartUploads), "list unfinished uploads".to_owned()),
                 (has(|action| !action.is_on_object() && action.right() == Right::To(Verb::Read)), SETTINGS.to_owned()),
                 (has(|action| action.right() == Right::Configure), "configure the bucket".to_owned()),
             ];
@@ -132,6 +139,10 @@ impl Policy {
         }
         if lines.is_empty() && self.is_public() {
             lines.push(SETTINGS.to_owned());
+        }
+        let is_limited = self.with_effect(Effect::Deny).any(|statement| statement.is_for(None));
+        if let Some(last) = lines.last_mut().filter(|_| is_limited) {
+            last.push_str(", unless the policy denies it");
         }
         lines
     }

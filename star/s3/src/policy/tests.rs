@@ -126,6 +126,17 @@ fn a_deny_becomes_rules_for_native_clients() {
 }
 
 #[test]
+fn the_description_tells_uploads_from_reads() {
+    let actions =
+        ["s3:AbortMultipartUpload", "s3:ListMultipartUploadParts", "s3:PutObject", "s3:ListBucketMultipartUploads"];
+    let upload = statement(&json!({"Action": actions, "Resource": ["arn:aws:s3:::b", "arn:aws:s3:::b/in/*"]}));
+    assert_eq!(policy(&upload).unwrap().describe_public("b"), ["change b/in/*", "list unfinished uploads"]);
+    let limited =
+        json!([statement(&json!({})), statement(&json!({"Effect": "Deny", "Resource": "arn:aws:s3:::b/p/*"}))]);
+    assert_eq!(policy(&limited).unwrap().describe_public("b"), ["read b/*, unless the policy denies it"]);
+}
+
+#[test]
 fn a_session_may_allow_actions_of_other_services_but_not_deny_them() {
     let parse = |effect| {
         let statement = json!({"Effect": effect, "Action": "kms:Decrypt", "Resource": "arn:aws:kms:r:1:key/*"});

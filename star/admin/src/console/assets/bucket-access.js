@@ -41,7 +41,7 @@ export async function publicForm(bucket) {
   const allowed = buckets.find(({ name }) => name === bucket)?.public ?? [];
   const resources = statements.filter(({ Sid }) => Sid === SID).flatMap(({ Resource }) => Resource ?? []);
   const old = resources.map((resource) => resource.slice(resource.indexOf("/") + 1).replace(/\*$/, "").replace(/\$\{(.)\}/g, "$1"));
-  const choice = select({ none: "Nothing", some: "Objects with some prefixes", all: "All objects" }, old.includes("") ? "all" : old.length ? "some" : "none");
+  const choice = select({ none: allowed.length && !old.length ? "Only what other rules allow" : "Nothing", some: "Objects with some prefixes", all: "All objects" }, old.includes("") ? "all" : old.length ? "some" : "none");
   const lines = html("textarea", { placeholder: "images/", spellcheck: "false", rows: 3 }, old.join("\n"));
   const prefixField = field("Prefixes, one per line", lines);
   choice.onchange = () => prefixField.toggleAttribute("hidden", choice.value !== "some");

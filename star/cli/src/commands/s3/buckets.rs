@@ -3,13 +3,14 @@
 use clap::Args;
 use indicatif::ProgressBar;
 use serde_json::json;
+use star::StarClient;
 use star_core::config::units::parse_size;
 use star_s3::{
     S3Error,
     buckets::{self, Quota, Summary},
 };
 
-use super::args::parse_bucket;
+use super::{args::parse_bucket, cluster::check_admin};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     connection,
@@ -54,7 +55,7 @@ pub(super) struct QuotaArgs {
 
 pub(super) fn list(global: &GlobalArgs, args: &BucketsArgs) -> CliResult {
     let summaries = connection::runtime()?.block_on(async {
-        let client = connection::transfer_client(global, &args.connect).await?;
+        let client = admin_client(global, &args.connect).await?;
         let mut summaries = buckets::summaries(&client).await.map_err(failed)?;
         for summary in summaries.iter_mut().filter(|_| args.usage) {
             summary.usage = Some(measuring(global, &summary.name, buckets::measure(&client, &summary.name)).await?);
@@ -67,7 +68,7 @@ pub(super) fn list(global: &GlobalArgs, args: &BucketsArgs) -> CliResult {
 pub(super) fn quota(global: &GlobalArgs, args: &QuotaArgs) -> CliResult {
     let name = &args.bucket;
     let summary = connection::runtime()?.block_on(async {
-        let client = connection::transfer_client(global, &args.connect).await?;
+        let client = admin_client(global, &args.connect).await?;
         let found = buckets::summaries(&client).await.map_err(failed)?.into_iter().find(|it| it.name == *name);
         let missing =
             || CliError::new(format!("the bucket {name} does not exist")).hint("`star s3 buckets` lists them");
@@ -82,6 +83,13 @@ pub(super) fn quota(global: &GlobalArgs, args: &QuotaArgs) -> CliResult {
         Ok::<_, CliError>(summary)
     })?;
     print(global, &[summary])
+}
+
+async fn admin_client(global: &GlobalArgs, args: &ConnectArgs) -> Result<StarClient, CliError> {
+    let client = connection::transfer_client(global, args).await?;
+    let hint = "use the cluster's key folder, or an admin key. The console shows any key its own buckets";
+    check_admin(&client).await.map_err(|error| error.hint(hint))?;
+    Ok(client)
 }
 
 /// Shows a spinner while a bucket is scanned.

@@ -140,7 +140,12 @@ async fn import(global: &GlobalArgs, args: &ImportArgs, source: Source) -> CliRe
     let import = Import::new(source, client, service, args.options(), &on_event);
     let result = tokio::select! {
         result = Box::pin(import.run()) => result.map_err(|error| {
-            CliError::from(error).hint("what was copied stays. Run the same command again to continue")
+            let has_begun = import.summary().buckets > 0;
+            CliError::from(error).hint(if has_begun {
+                "what was copied stays. Remove the cause, and run the same command again to continue"
+            } else {
+                "nothing was copied. Check the source's URL and key"
+            })
         }),
         () = signals.next() => {
             Err(CliError::new("interrupted").exit(Exit::Interrupted).hint("run the same command again to continue"))

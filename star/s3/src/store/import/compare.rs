@@ -119,8 +119,12 @@ impl Target {
         let has_others = count > found.iter().filter(|(entry, _)| entry.is_some()).count() as u64;
         let mut slots = Vec::new();
         let mut fixed = Vec::new();
+        let is_alone = versions.len() == 1 && cursor == Cursor::START;
         for (version, (existing, position)) in versions.into_iter().zip(found) {
-            let state = self.judge(existing.as_ref(), &version);
+            // MinIO may give a lone marker a new time in each listing. Moving it up would hide what a client has written since.
+            let is_same_marker =
+                is_alone && version.is_marker && existing.as_ref().is_some_and(|it| it.content.is_none());
+            let state = if is_same_marker { State::Present } else { self.judge(existing.as_ref(), &version) };
             fixed.push(position.filter(|_| state == State::Present));
             slots.push(Slot { version, state, name: name.clone(), position: Position::MIN, existing });
         }

@@ -22,6 +22,9 @@ pub use self::{
 use super::{Bucket, Query, Store, listing::PAGE_ENTRIES};
 use crate::error::{Code, S3Error};
 
+/// The name under which a bucket records its [`SourceId`].
+const SOURCE: &str = "source";
+
 type Result<T, E = TargetError> = std::result::Result<T, E>;
 
 /// Why an import could not read or change a bucket.
@@ -80,7 +83,18 @@ impl Target {
             let why = "servers or gateways of 0.1.2 may still run. Upgrade them, and run `star upgrade finalize`";
             return Err(Code::InvalidBucketState.because(why).into());
         }
+        if self.recorded_setting(SOURCE).await? != Some(self.source.to_record()) {
+            self.record_setting(SOURCE, self.source.to_record()).await?;
+        }
         Ok(())
+    }
+
+    /// Returns the names of the buckets that were last imported from the server at `address`.
+    pub async fn imported_buckets(client: &StarClient, address: &str) -> Result<Vec<String>> {
+        let buckets = Store::new(client.clone()).buckets().await?;
+        let is_from_there =
+            |bucket: &&Rc<Bucket>| bucket.imported.get(SOURCE).is_some_and(|[it, _]| *it == fingerprint(address));
+        Ok(buckets.iter().filter(is_from_there).map(|bucket| bucket.name.clone()).collect())
     }
 
     async fn bucket(&self) -> Result<Rc<Bucket>> {

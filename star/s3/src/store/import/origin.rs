@@ -24,6 +24,10 @@ impl SourceId {
         Self { address: fingerprint(address), created: created.map_or(0, fingerprint) }
     }
 
+    pub(super) fn to_record(self) -> [u32; 2] {
+        [self.address, self.created]
+    }
+
     /// Either suffices: a server can have several addresses, and Amazon changes the date with some settings.
     pub(super) fn matches(self, other: Self) -> bool {
         self.address == other.address || self.created != 0 && self.created == other.created
