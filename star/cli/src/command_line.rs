@@ -86,7 +86,7 @@ pub(crate) enum Command {
     /// Run one server in the foreground
     Serve(ServeArgs),
     /// Serve the S3 API, beside a cluster or as a single process
-    S3(S3Args),
+    S3(Box<S3Args>),
     /// List, add, drain and remove servers, or recover a cluster
     Server(ServerArgs),
     /// List, add, drain and remove the disks of a server

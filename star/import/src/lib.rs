@@ -117,7 +117,7 @@ impl<'a> Import<'a> {
 
     /// Reports the imported buckets that the source has not `listed`. They are never deleted, because the source's key may have lost a right.
     async fn report_deleted_buckets(&self, listed: &[(String, Option<String>)]) -> Result<(), Error> {
-        const KEPT: &str = "the source no longer lists this bucket. Star keeps it, with its objects and its policy. \
+        const KEPT: &str = "the source no longer lists this bucket. Star keeps it, and what was public in it stays public. \
             Delete it yourself, or name the buckets to import";
         for name in Target::imported_buckets(&self.client, self.source.address()).await.map_err(Error::Target)? {
             if listed.iter().all(|(other, _)| *other != name) {

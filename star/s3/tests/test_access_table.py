@@ -56,7 +56,7 @@ def object_rows(bucket: Bucket) -> Iterator[Row]:
     old = bucket.put("k")["VersionId"]
     until = from_now(days=1).isoformat()
     lock = {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": until}
-    locked = bucket.put("locked", ObjectLockLegalHoldStatus="OFF", **lock)["VersionId"]
+    locked = bucket.put("locked", b"data", ObjectLockLegalHoldStatus="OFF", **lock)["VersionId"]
     for key in ("k", "deleted", "batch"):
         bucket.put(key)
     bucket.put("private/acl", ACL="public-read")
@@ -83,12 +83,12 @@ def object_rows(bucket: Bucket) -> Iterator[Row]:
         Row("PUT", "/k", OVERWRITE, "data"),
         Row("PUT", "/copy", "write temporary admin", headers=copy),
         Row("POST", "/another?uploads", ADD),
-        Row("PUT", f"{of_upload}&partNumber=2", ADD, "data"),
+        Row("PUT", f"{of_upload}&partNumber=2", OVERWRITE, "data"),
         Row("PUT", f"{of_upload}&partNumber=3", "write temporary admin", headers=copy),
-        Row("GET", of_upload, "read add put write denied admin"),
-        Row("POST", of_upload, ADD, parts.format(**part)),
+        Row("GET", of_upload, "read put write denied admin"),
+        Row("POST", of_upload, OVERWRITE, parts.format(**part)),
         Row("POST", f"/k?uploadId={replacing.names['UploadId']}", OVERWRITE, parts.format(**replacing_part)),
-        Row("DELETE", f"/aborted?uploadId={aborted.names['UploadId']}", "add put write denied admin"),
+        Row("DELETE", f"/aborted?uploadId={aborted.names['UploadId']}", "put write denied admin"),
         Row("PUT", "/k?acl", LABEL, headers={"x-amz-acl": "public-read"}),
         Row("PUT", "/k?tagging", LABEL, TAGS),
         Row("DELETE", "/k?tagging", LABEL),
@@ -283,6 +283,7 @@ def test_the_table_has_every_route(gateway: Gateway) -> None:
     ("bug", "caller"),
     [
         ("acls-always-on", "anonymous"),
+        ("add-changes-other-uploads", "add"),
         ("add-overwrites", "add"),
         ("ignore-deny", "denied"),
         ("ignore-session-policy", "temporary"),

@@ -164,7 +164,9 @@ def test_a_bucket_that_the_source_has_deleted_is_listed_and_kept(target: Gateway
         bucket.delete("k")
         bucket.delete_bucket()
         done = finish(start_import(target, source.endpoint, "--delete"))
+        named = finish(start_import(target, source.endpoint, bucket.name))
     assert done.code == 1 and len(done.problems) == 1
+    assert named.listed() == [("failed", "")] and "no such bucket" in named.problems[0]["message"]
     assert Bucket(target.client(), bucket.name).keys() == ["k"]
 
 

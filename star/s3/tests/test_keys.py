@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 import starstore
-from buckets import Bucket
+from buckets import Bucket, Upload
 from checks import MIB, data, outcome, race
 from gateway import Gateway, Key, unique_name
 
@@ -17,6 +17,19 @@ def test_one_of_racing_adds_wins(gateway: Gateway, any_bucket: Bucket) -> None:
     results = race(*(partial(backup.put, "k", str(number).encode()) for number in range(8)))
     assert sorted(results) == ["AccessDenied"] * 7 + ["OK"]
     assert any_bucket.read("k") == str(results.index("OK")).encode() and len(any_bucket.versions()) == 1
+
+
+def test_an_add_key_controls_only_its_own_uploads(gateway: Gateway, bucket: Bucket) -> None:
+    backup, other = (Bucket(gateway.client(gateway.add_key("--add", bucket.name)), bucket.name) for _ in range(2))
+    upload, aborted, replacing = (Upload(backup, key) for key in ("k", "aborted", "k"))
+    part, replacing_part = upload.part(1), replacing.part(1, b"new")
+    assert outcome(lambda: other.upload_part(PartNumber=1, Body=b"other", **upload.names)) == "AccessDenied"
+    assert outcome(lambda: other.abort_multipart_upload(**upload.names)) == "AccessDenied"
+    assert len(backup.list_parts(**upload.names)["Parts"]) == 1
+    upload.complete(part)
+    aborted.abort()
+    assert outcome(lambda: replacing.complete(replacing_part)) == "AccessDenied"
+    assert bucket.read("k") == b"data"
 
 
 def test_an_add_does_not_replace_a_null_version(gateway: Gateway, bucket: Bucket) -> None:

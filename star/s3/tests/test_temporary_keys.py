@@ -82,13 +82,14 @@ def test_a_deny_of_the_issuer_binds_its_temporary_keys(gateway: Gateway, bucket:
 
 def test_requests_that_cannot_be_honoured(gateway: Gateway, signer: Signer) -> None:
     long_policy = policy(statement("Allow", "GetObject", "b/" + "x" * 9000, principal=None))
-    for parameters, error in [
+    cases: list[tuple[dict[str, object], tuple[int, str]]] = [
         ({"PolicyArns.member.1.arn": "arn:aws:iam::aws:policy/ReadOnlyAccess"}, (501, "NotImplemented")),
         ({"Action": "AssumeRoleWithWebIdentity"}, (501, "NotImplemented")),
         ({"DurationSeconds": 604_801}, (400, "InvalidArgument")),
         ({"Policy": "{"}, (400, "MalformedPolicy")),
         ({"Policy": long_policy}, (400, "MalformedPolicy")),
-    ]:
+    ]
+    for parameters, error in cases:
         assert ask_sts(gateway, ADMIN, **parameters).error == error
     form = b"Action=AssumeRole"
     assert fetch(gateway, "/", "POST", form).status == 403

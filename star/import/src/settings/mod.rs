@@ -37,6 +37,10 @@ impl BucketImport<'_> {
             self.merge(step, lock).await
         };
         let Err(failure) = create.await else { return Ok(true) };
+        if matches!(&failure, Failure::Source(error) if error.is_missing_bucket()) {
+            self.report(None, None, ProblemKind::Failed, "the source has no such bucket. Check its name".to_owned());
+            return Ok(false);
+        }
         let (kind, why) = failure.into_problem()?;
         self.report_setting(step, kind, format!("the bucket is not imported: {why}"));
         Ok(false)
@@ -98,7 +102,10 @@ impl BucketImport<'_> {
             Err(Failure::Source(error)) if setting == Setting::Quota && !error.is_fatal() => {
                 // It is no part of S3, and MinIO shows it only to an admin.
                 if self.import.source.is_minio() {
-                    self.warn("unknown quota", "the source's key may not read the quota. Set one with `star s3 quota`");
+                    self.warn(
+                        "unknown quota",
+                        "the source's key may not see whether it has a quota. If so, set it with `star s3 quota`",
+                    );
                 }
             }
             Err(failure) => {
@@ -107,6 +114,10 @@ impl BucketImport<'_> {
                     message = format!(
                         "what an earlier run has copied stays in force, so replace or remove it. Now {message}"
                     );
+                }
+                if kind == ProblemKind::Unsupported {
+                    let name = setting.name();
+                    message = format!("{}. Set an equivalent, and pass --skip {name}", message.trim_end_matches('.'));
                 }
                 self.report_setting(setting, kind, message);
             }

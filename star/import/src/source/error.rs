@@ -88,6 +88,10 @@ impl SourceError {
         matches!(self.refusal(), (404, "NoSuchKey" | "NoSuchVersion"))
     }
 
+    pub(crate) fn is_missing_bucket(&self) -> bool {
+        matches!(self.refusal(), (404, "NoSuchBucket"))
+    }
+
     pub(super) fn status(&self) -> u16 {
         self.refusal().0
     }

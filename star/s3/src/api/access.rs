@@ -10,9 +10,9 @@ use star_core::{
 
 use super::{Call, call::Target};
 use crate::{
-    error::{Code, Result, S3Error},
+    error::{Code, Result, S3Error, ensure},
     policy::{Action, Attempt, Policy, Right},
-    store::{Acl, Bucket, Found, Labels, Name},
+    store::{Acl, Bucket, Found, Labels, Name, Upload},
 };
 
 impl Call {
@@ -129,6 +129,24 @@ impl Call {
             && !self.is_granted(&bucket, action, name.as_str())
             && !is_planted("add-overwrites");
         Ok(Target { bucket, name, needs_acl, is_add_only })
+    }
+
+    /// Fails if the caller may only add, and another key has begun the upload.
+    pub(super) fn authorize_upload(
+        &self,
+        Target { bucket, name, .. }: &Target,
+        action: Action,
+        id: &str,
+    ) -> Result<()> {
+        let may = |verb| self.has_right(Right::To(verb), name.as_str());
+        let is_allowed = may(Verb::Overwrite)
+            || action == Action::ListMultipartUploadParts && may(Verb::Read)
+            || action == Action::AbortMultipartUpload && may(Verb::Delete)
+            || self.is_granted(bucket, action, name.as_str())
+            || Upload::was_begun_by(id, self.key_id())
+            || is_planted("add-changes-other-uploads");
+        ensure!(is_allowed, AccessDenied, "this key may only add objects, and has not begun this upload");
+        Ok(())
     }
 
     /// Finds a version of the target. If only its ACL can allow the read, that of the version which is returned decides.

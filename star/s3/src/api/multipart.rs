@@ -34,7 +34,7 @@ pub(super) async fn create(call: &Call, target: &Target) -> Result<Response> {
     let object = headers::new_object(&call.request, bucket)?;
     call.authorize_labels(target, &object.meta.labels)?;
     call.store().reserve_object(bucket, name, 0).await?;
-    let id = call.store().create_upload(name, object, checksum).await?;
+    let id = call.store().create_upload(name, object, checksum, call.key_id()).await?;
     let result = Element::new("InitiateMultipartUploadResult").field("Bucket", name.bucket()).field("Key", name.key());
     Ok(Response::xml(&result.field("UploadId", id))
         .with_optional("x-amz-checksum-algorithm", algorithm.map(Algorithm::name))

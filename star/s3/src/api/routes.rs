@@ -185,6 +185,9 @@ async fn on_object(call: &Rc<Call>, operation: Operation<'_>, source: &mut Sourc
     let request = &call.request;
     let action = object_action(operation).ok_or_else(|| not_allowed(call, operation))?;
     let target = &call.target(action.on_version(request.parameter("versionId")), &request.bucket, &request.key).await?;
+    if let Some(id) = request.parameter("uploadId") {
+        call.authorize_upload(target, action, id)?;
+    }
     let is_copy = request.header(copy::SOURCE).is_some();
     let is_part = operation == ("PUT", "uploadId") || request.method.is_safe();
     ensure!(is_part || request.parameter("partNumber").is_none(), InvalidArgument, "partNumber needs an uploadId");

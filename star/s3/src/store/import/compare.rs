@@ -178,7 +178,12 @@ impl Target {
             Some(origin) if origin.labels != entry.labels.fingerprint() => {
                 "a client has changed the tags, the lock or the ACL in Star"
             }
-            Some(_) => return entry.check_unlocked(false).map_err(|it| it.map_message(|why| format!("{why} in Star"))),
+            Some(_) => {
+                let explain = |why: &str| {
+                    format!("the source has deleted or replaced it, but in Star {why}. It stays until that lock ends")
+                };
+                return entry.check_unlocked(false).map_err(|error| error.map_message(explain));
+            }
         };
         Err(Code::OperationAborted.because(format!("{why}. {ADVICE}")))
     }
