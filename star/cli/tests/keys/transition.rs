@@ -2,7 +2,7 @@
 
 mod load;
 
-use std::{fs, time::Duration};
+use std::{fs, sync::Arc, time::Duration};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use star_core::{
     security::{Certificates, KeyFolder, Refusal},
 };
 use star_test_support::{block_on, wait_until};
-use tokio::task::JoinSet;
+use tokio::{sync::Semaphore, task::JoinSet};
 
 use self::load::Load;
 use crate::keys::{
@@ -176,12 +176,16 @@ fn leases_hold_while_a_thousand_clients_connect_at_once() {
     let deadline = Clock.now() + 3 * timeout;
     block_on(async {
         let mut clients = JoinSet::new();
+        let retries = Arc::new(Semaphore::new(16));
         for addr in cluster.place.addrs.iter().cycle().take(1000) {
+            let retries = Arc::clone(&retries);
             let addrs = [addr.clone()];
             let options = options.clone();
             clients.spawn(async move {
                 let mut client = StarClient::connect(&addrs, options.clone()).await;
                 // Servers limit the time of a handshake, and on a starved machine this thread exceeds that.
+                // If all clients retried at once, it would do so again.
+                let _permit = if client.is_err() { retries.acquire().await.ok() } else { None };
                 while matches!(client, Err(ClientError::NoCluster { .. })) && Clock.now() < deadline {
                     client = StarClient::connect(&addrs, options.clone()).await;
                 }
