@@ -164,9 +164,7 @@ def test_a_bucket_that_the_source_has_deleted_is_listed_and_kept(target: Gateway
         bucket.delete("k")
         bucket.delete_bucket()
         done = finish(start_import(target, source.endpoint, "--delete"))
-        named = finish(start_import(target, source.endpoint, bucket.name))
     assert done.code == 1 and len(done.problems) == 1
-    assert named.listed() == [("failed", "")] and "no such bucket" in named.problems[0]["message"]
     assert Bucket(target.client(), bucket.name).keys() == ["k"]
 
 
@@ -321,7 +319,8 @@ def test_wrong_input_is_explained_without_secrets(gateway: Gateway, target: Gate
     assert wrong.code == 1 and "SignatureDoesNotMatch" in wrong.errors and "hidden" not in wrong.errors
     assert finish(start_import(target, gateway.endpoint, key=Key("", ""))).code == 2
     missing = finish(start_import(target, gateway.endpoint, "missing"))
-    assert missing.code == 1 and "NoSuchBucket" in missing.problems[0]["message"]
+    assert missing.listed() == [("failed", "")] and missing.code == 1
+    assert "no such bucket" in missing.problems[0]["message"]
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not installed")
