@@ -71,6 +71,8 @@ pub(crate) fn targets(template: &Template, file: File, server: usize) -> Vec<Tar
     }
     let read = |path: PathBuf| {
         let mut writes = writes_in(&fs::read(&path).ok()?);
+        // A snapshot's parity can look like a value with any number.
+        writes.retain(|(_, write)| (*write as usize) < template.writes.len());
         if matches!(file, File::NewestLog | File::OlderLog) {
             // A reused file has older batches behind its end.
             let end = writes.iter().enumerate().max_by_key(|(_, (_, write))| *write).map_or(0, |(index, _)| index + 1);

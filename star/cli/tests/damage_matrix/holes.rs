@@ -36,9 +36,7 @@ fn writes_in_batches(target: &Target, starts: &[usize], start: usize, end: usize
 }
 
 pub(crate) fn inflict(template: &Template, cell: Cell, seed: u64, hole_bytes: usize) -> Damage {
-    // A snapshot's parity can look like a value with any number.
-    let is_current =
-        |write: &u32| template.writes.get(*write as usize).is_some_and(|key| template.objects[key].write == *write);
+    let is_current = |write: &u32| template.objects[&template.writes[*write as usize]].write == *write;
     let mut damage = Damage::default();
     let mut lost = BTreeSet::new();
     let mut lost_with_batches = BTreeSet::new();
