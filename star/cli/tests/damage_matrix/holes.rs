@@ -48,25 +48,26 @@ pub(crate) fn inflict(template: &Template, cell: Cell, seed: u64, hole_bytes: us
             let final_start = target.writes.last().map_or(0, |(at, _)| at.saturating_sub(hole_bytes));
             places.extend((2 * BLOCK..final_start).step_by(BLOCK.max(hole_bytes / 16)).map(|start| (target, start)));
         }
+        let first = (cell.random(seed) as usize >> 8) % places.len().max(1);
+        places.rotate_left(first);
+        if cell.extent == Extent::AllDifferent {
+            // The verdict expects every key to be served, so no write may be lost twice, even if the hole then hits only outdated ones.
+            places.retain(|(target, start)| {
+                let mut near = writes_between(target, start.saturating_sub(DISTANCE), start + hole_bytes + DISTANCE);
+                let mut in_batches = writes_in_batches(target, &starts[&target.path], *start, start + hole_bytes);
+                !near.any(|write| lost.contains(&write)) && !in_batches.any(|write| lost_with_batches.contains(&write))
+            });
+        }
         // A running server may just have freed its older logs.
         assert!(
             !places.is_empty() || (cell.file, cell.when) == (File::OlderLog, When::Running),
-            "server {server} has no such file"
+            "server {server} has no place for a hole"
         );
-        let first = (cell.random(seed) as usize >> 8) % places.len().max(1);
-        places.rotate_left(first);
         let best = places.iter().min_by_key(|(target, start)| {
             let inside = || writes_between(target, *start, start + hole_bytes);
-            let near = writes_between(target, start.saturating_sub(DISTANCE), start + hole_bytes + DISTANCE);
-            let in_batches = writes_in_batches(target, &starts[&target.path], *start, start + hole_bytes);
-            let misfits = match cell.extent {
-                Extent::AllSame if server > 0 => inside().filter(|write| !lost.contains(write)).count(),
-                _ => {
-                    near.filter(|write| lost.contains(write)).count()
-                        + in_batches.filter(|write| lost_with_batches.contains(write)).count()
-                }
-            };
-            (!inside().any(|write| is_current(&write)), misfits)
+            let is_same = cell.extent == Extent::AllSame && server > 0;
+            let others = if is_same { inside().filter(|write| !lost.contains(write)).count() } else { 0 };
+            (!inside().any(|write| is_current(&write)), others)
         });
         let Some((target, start)) = best else { continue };
         if let Ok(file) = fs::File::options().write(true).open(&target.path) {
