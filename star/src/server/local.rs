@@ -151,7 +151,10 @@ impl LocalService<Node> for StoreService {
                 store.abort_room(room).map_or_else(|error| refuse(&error), |()| ResponseBody::Done)
             }
             Local::Metrics { .. } => ResponseBody::error(ErrorCode::Internal, "only the server loop has metrics"),
-            Local::Capacity => ResponseBody::Capacity(store.capacity()),
+            Local::Capacity => {
+                store.release_pinned();
+                ResponseBody::Capacity(store.capacity())
+            }
             Local::Watch { prefix, after, limit, wait_ms } => {
                 if self.watched_until == Time::ZERO {
                     store.watch(true);

@@ -50,12 +50,15 @@ mod word {
     pub(super) const SERVING_END: usize = 80;
     // The writer's own count, away from what readers look at.
     pub(super) const PLACED: usize = 96;
+    // The number of scans of the pins that may free a chunk, and the complement of the incarnation that counts them.
+    pub(super) const CHUNK_SCANS: usize = 104;
+    pub(super) const CHUNK_SCANS_WRITER: usize = 105;
 }
 
 const _: () = assert!(
     word::CLUSTER + CLUSTER_BYTES_MAX / WORD == word::CHECKSUM
         && (word::SERVING_END - word::SERVING) * 64 == STARS_MAX as usize
-        && word::PLACED < HEADER_BYTES / WORD
+        && word::CHUNK_SCANS_WRITER < HEADER_BYTES / WORD
         && EXTENT_WORD > word::SUPERSEDED
         && EXTENT_WORD / 8 == word::GENERATION / 8
 );
@@ -96,6 +99,13 @@ pub(crate) struct Header<'a>(pub(crate) &'a Memory);
 pub(crate) struct Permit {
     generation: u64,
     lease_until: Time,
+}
+
+/// While this stays the same, no chunk has left its place in the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ChunkEpoch {
+    incarnation: u64,
+    scans: u64,
 }
 
 /// Why a reader may not give the answer that it has.
@@ -200,6 +210,7 @@ impl Header<'_> {
     pub(crate) fn set_writer(self, incarnation: Incarnation, pid: u32, boot: [u64; 2]) {
         self.set(word::INCARNATION, incarnation.0);
         self.set(word::TIMES, !incarnation.0);
+        self.set(word::CHUNK_SCANS_WRITER, !incarnation.0);
         self.set(word::PID, u64::from(pid));
         self.set(word::BOOT, boot[0]);
         self.set(word::BOOT + 1, boot[1]);
@@ -227,6 +238,18 @@ impl Header<'_> {
     /// Returns whether the blocks have modification times. A server before 0.2.0 changes only one of these two words.
     pub(crate) fn has_times(self) -> bool {
         self.get(word::TIMES) == !self.get(word::INCARNATION)
+    }
+
+    /// Begins a new [`ChunkEpoch`]. The writer calls it after it has changed a chunk's slot, and before it scans the pins.
+    pub(crate) fn advance_chunk_epoch(self) {
+        self.0.store(word::CHUNK_SCANS, self.get(word::CHUNK_SCANS).wrapping_add(1), Release);
+    }
+
+    /// Returns `None` if the writer is of a release that does not advance the epoch.
+    pub(crate) fn chunk_epoch(self) -> Option<ChunkEpoch> {
+        let scans = self.0.load(word::CHUNK_SCANS, Acquire);
+        let incarnation = self.get(word::INCARNATION);
+        (self.get(word::CHUNK_SCANS_WRITER) == !incarnation).then_some(ChunkEpoch { incarnation, scans })
     }
 
     pub(crate) fn pid(self) -> u64 {

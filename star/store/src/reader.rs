@@ -29,6 +29,7 @@ mod described;
 mod joined;
 mod list;
 mod look;
+mod mapping_cache;
 mod reference;
 mod shared;
 mod slow_path;

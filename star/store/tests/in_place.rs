@@ -142,6 +142,68 @@ fn chunks_form_one_buffer() {
 }
 
 #[test]
+fn a_repeated_read_reuses_the_mapping_and_holds_no_space() {
+    let mut fixture = Fixture::new();
+    let run = fixture.write(1, BYTES);
+    let address = fixture.hold().as_ptr();
+    // It would get the same addresses if they were free.
+    let other = Key::new("other");
+    let other_run = set_chunks(&mut fixture.store, &other, 9, &pattern(9, BYTES), CHUNK);
+    set_head(&mut fixture.store, &other, 9, vec![other_run]);
+    let held = fixture.reader.get_ref(&other).unwrap().unwrap();
+    assert_eq!(fixture.hold().as_ptr(), address);
+
+    drop(held);
+    chunk_keys(&other, other_run).for_each(|chunk| delete(&mut fixture.store, &chunk));
+    assert_eq!(fixture.hold().as_ptr(), address, "after other chunks were freed");
+    assert!(is_intact(&fixture.hold()));
+
+    fixture.write(2, BYTES);
+    fixture.collect(run);
+    assert_eq!((fixture.in_limbo(), fixture.hold().version()), (0, Version(2)));
+    assert!(is_intact(&fixture.hold()));
+}
+
+#[test]
+fn a_cached_mapping_is_not_used_after_its_chunks_have_moved() {
+    let mut fixture = Fixture::new();
+    fixture.write(1, BYTES);
+    assert!(is_intact(&fixture.hold()));
+    // As after a repair, the same chunks are written to other places.
+    set_chunks(&mut fixture.store, &fixture.key, 1, &pattern(1, BYTES), CHUNK);
+    fixture.overwrite_free_space();
+    assert!(is_intact(&fixture.hold()));
+}
+
+#[test]
+fn the_cached_mappings_of_a_reader_are_bounded() {
+    let mut fixture = Fixture::new();
+    let path = fixture.store.path().to_str().unwrap().to_owned();
+    let mappings = || std::fs::read_to_string("/proc/self/maps").unwrap().matches(&path).count();
+    let before = mappings();
+    for version in 1..=320 {
+        let run = fixture.write(version, CHUNK);
+        assert!(is_intact(&fixture.hold()));
+        fixture.collect(run);
+    }
+    assert!(mappings() <= before + 32, "{} mappings, and {before} before", mappings());
+}
+
+#[test]
+fn a_replaced_object_counts_as_pinned_before_its_chunks_are_collected() {
+    let mut fixture = Fixture::new();
+    let run = fixture.write(1, BYTES);
+    let held = fixture.hold();
+    fixture.write(2, CHUNK);
+    let bytes = fixture.store.pinned().bytes;
+    assert!((BYTES..BYTES + 1000).contains(&(bytes as usize)), "{bytes}");
+    fixture.collect(run);
+    assert_eq!(fixture.store.pinned().bytes, bytes);
+    drop(held);
+    assert_eq!((fixture.in_limbo(), fixture.store.pinned().bytes), (0, 0));
+}
+
+#[test]
 fn an_object_above_4_gib_is_one_buffer() {
     const RUN: usize = 4 << 20;
     let mut fixture = Fixture::new();

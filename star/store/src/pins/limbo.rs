@@ -6,6 +6,7 @@ use super::{PinSet, PinTable, set::runs_at};
 use crate::{
     block::Block,
     chunk::MAPPED_BYTES_MIN,
+    header::Header,
     layout::{Geometry, PIN_RECORD_WORDS, WORD},
     lock,
     memory::Memory,
@@ -57,8 +58,11 @@ impl Limbo {
         self.blocks.push(block);
     }
 
-    /// Scans the pins, after a fence.
+    /// Scans the pins, after a fence. Every decision to free or hide a chunk comes from here.
     pub(crate) fn pins(&self, memory: &Memory) -> PinSet {
+        if !star_core::planted::is_planted("chunk-epoch-never-advances") {
+            Header(memory).advance_chunk_epoch();
+        }
         PinSet::new(memory, &self.geometry, self.pinned(memory))
     }
 

@@ -2,6 +2,8 @@
 //!
 //! Chunks never change, so the read has taken effect at the head. `DESIGN/in_place.md` explains why mapped chunks stay.
 
+use std::{mem, sync::Arc};
+
 use star_core::{
     Key, KeyRef,
     object::{ChunkRanges, RunId, Trailer},
@@ -12,9 +14,10 @@ use super::{
     Candidate, Reader, Reason, Ref,
     joined::{ChunkLayout, Joined},
     look::Live,
+    mapping_cache::{CachedMapping, MappedChunks},
     shared::Body,
 };
-use crate::{block::Block, chunk::MAPPED_BYTES_MIN, layout::WORD, mapping::page_bytes, pins::Holder};
+use crate::{block::Block, chunk::MAPPED_BYTES_MIN, header::Header, layout::WORD, mapping::page_bytes, pins::Holder};
 
 /// One chunk of an object.
 #[derive(Clone, Debug)]
@@ -121,6 +124,35 @@ impl Reader {
 
     /// Maps the chunks of a head that is pinned. Returns `NoPin` if they cannot form one buffer.
     pub(super) fn map_chunks(&self, holder: &Holder, key: KeyRef<'_>, head: Trailer<'_>) -> Result<Body, Reason> {
+        let cache = || holder.records().shared.mappings();
+        let star = key.star(self.stars());
+        let epoch = Header(&self.memory).chunk_epoch();
+        let cached = cache().and_then(|mut cache| {
+            cache.find(star, head.as_bytes()).map(|entry| (entry.epoch, Arc::clone(&entry.chunks)))
+        });
+        let cached = match cached {
+            Some((verified, chunks)) if epoch.is_some() && verified == epoch => return Ok(Body::Chunks(chunks)),
+            other => other.map(|(_, chunks)| chunks),
+        };
+        let layout = self.chunk_layout(key, head)?;
+        let chunks = if let Some(chunks) = cached.filter(|chunks| chunks.layout.ranges == layout.ranges) {
+            chunks
+        } else {
+            let map = || Joined::map(holder.records().file(), &layout, false);
+            let mapped = map().or_else(|_| {
+                // The process may be out of addresses or mappings.
+                drop(cache().map(|mut cache| mem::take(&mut *cache)));
+                map()
+            });
+            Arc::new(MappedChunks { joined: mapped.map_err(|_| Reason::NoPin)?, layout })
+        };
+        let entry = CachedMapping { star, trailer: head.as_bytes().into(), epoch, chunks: Arc::clone(&chunks) };
+        drop(cache().map(|mut cache| cache.insert(entry)));
+        Ok(Body::Chunks(chunks))
+    }
+
+    /// Looks up the chunks of a head that is pinned.
+    fn chunk_layout(&self, key: KeyRef<'_>, head: Trailer<'_>) -> Result<ChunkLayout, Reason> {
         let mut chunks = self.locate_chunks(key, head)?;
         let mut layout = ChunkLayout::default();
         if let Some((last, _)) = chunks.pop_if(|(last, _)| last.bytes < MAPPED_BYTES_MIN) {
@@ -135,7 +167,6 @@ impl Reader {
             }
             layout.ranges.push(at..at + bytes);
         }
-        let joined = Joined::map(holder.records().file(), &layout, false).map_err(|_| Reason::NoPin)?;
-        Ok(Body::Chunks { joined, layout })
+        Ok(layout)
     }
 }

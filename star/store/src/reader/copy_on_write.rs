@@ -28,8 +28,8 @@ impl Draft {
     /// Creates a copy-on-write mapping of a pinned object.
     pub fn new(object: Ref) -> io::Result<Self> {
         let records = object.records().ok_or(io::ErrorKind::NotFound)?;
-        if let Some(Body::Chunks { layout, .. }) = object.shared().map(|shared| &shared.body) {
-            return Ok(Self { mapping: Joined::map(records.file(), layout, true)?, value_at: 0, object });
+        if let Some(Body::Chunks(chunks)) = object.shared().map(|shared| &shared.body) {
+            return Ok(Self { mapping: Joined::map(records.file(), &chunks.layout, true)?, value_at: 0, object });
         }
         let offset = object.as_ptr().addr() - records.mapped().start;
         let value_at = offset % page_bytes();

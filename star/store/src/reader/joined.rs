@@ -61,7 +61,7 @@ impl Joined {
     /// Returns the object's bytes.
     ///
     /// # Safety
-    /// The object's head must be pinned from before its chunks were looked up until the slice is gone.
+    /// The object's head must be pinned from before its chunks were looked up, or were found unmoved, until the slice is gone.
     pub(super) unsafe fn bytes(&self) -> &[u8] {
         // SAFETY: all of it is mapped, and the server does not write to the chunks of a pinned head.
         unsafe { slice::from_raw_parts(self.start.as_ptr(), self.bytes) }

@@ -100,7 +100,7 @@ impl Ref {
     ///
     /// Fails with [`io::ErrorKind::Unsupported`] for an object in chunks, which is not contiguous in the file.
     pub fn place(&self) -> io::Result<Place> {
-        if self.shared().is_some_and(|shared| matches!(shared.body, Body::Chunks { .. })) {
+        if self.shared().is_some_and(|shared| matches!(shared.body, Body::Chunks(_))) {
             return Err(io::Error::new(
                 io::ErrorKind::Unsupported,
                 "an object in chunks has no single place in the file",

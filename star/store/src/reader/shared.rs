@@ -11,7 +11,7 @@ use star_core::store::Encoding;
 
 use super::{
     Ref,
-    joined::{ChunkLayout, Joined},
+    mapping_cache::{MappedChunks, MappingCache},
 };
 use crate::{block::LARGE_BYTES, forks::OwnerProcess};
 
@@ -37,7 +37,7 @@ pub(super) enum Body {
     /// They are the first bytes of the stored value.
     Inline { bytes: usize },
     /// They are in chunks, which were looked up after the head was pinned.
-    Chunks { joined: Joined, layout: ChunkLayout },
+    Chunks(Arc<MappedChunks>),
 }
 
 impl SharedObject {
@@ -51,7 +51,7 @@ impl SharedObject {
         match &self.body {
             Body::Inline { bytes } => &self.stored[..*bytes],
             // SAFETY: `self.stored` pins the head.
-            Body::Chunks { joined, .. } => unsafe { joined.bytes() },
+            Body::Chunks(chunks) => unsafe { chunks.joined.bytes() },
         }
     }
 }
@@ -60,16 +60,21 @@ impl SharedObject {
 #[derive(Debug)]
 pub(crate) struct SharedPins {
     objects: Mutex<BTreeMap<usize, Weak<SharedObject>>>,
+    mappings: Mutex<MappingCache>,
     owner: OwnerProcess,
 }
 
 impl SharedPins {
     pub(crate) fn new() -> Self {
-        Self { objects: Mutex::default(), owner: OwnerProcess::current() }
+        Self { objects: Mutex::default(), mappings: Mutex::default(), owner: OwnerProcess::current() }
     }
 
     fn lock(&self) -> Option<MutexGuard<'_, BTreeMap<usize, Weak<SharedObject>>>> {
         self.owner.is_current().then(|| self.objects.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(super) fn mappings(&self) -> Option<MutexGuard<'_, MappingCache>> {
+        self.owner.is_current().then(|| self.mappings.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns another reference to the object in the block at `at`, if it is held.
@@ -96,7 +101,7 @@ impl Drop for SharedPins {
     fn drop(&mut self) {
         if !self.owner.is_current() {
             // The fork may have copied the table in the middle of a change.
-            mem::forget(mem::take(&mut self.objects));
+            mem::forget((mem::take(&mut self.objects), mem::take(&mut self.mappings)));
         }
     }
 }

@@ -1,7 +1,10 @@
 //! Who gets room in the file, and when it is given back.
 
+use std::collections::BTreeMap;
+
 use star_core::{
     Key,
+    object::Trailer,
     store::{NoSpace, StoredEncoding},
 };
 
@@ -152,7 +155,15 @@ impl MappedStore {
     /// What readers hold of objects that were replaced or removed since. It is part of what is in use.
     pub fn pinned(&self) -> Pinned {
         let blocks = self.limbo.blocks();
-        let bytes = blocks.iter().map(|block| block.shape.total() as u64).sum();
-        Pinned { objects: blocks.len() as u64, bytes }
+        // A head's chunks count at once, although they stay in the index until the leader collects them.
+        let mut runs = BTreeMap::new();
+        let mut buffer = Vec::new();
+        for block in blocks {
+            let found = block.copy_trailer(&self.memory, &mut buffer).map(Trailer::runs);
+            runs.extend(found.into_iter().flatten().map(|run| (run.id, run.bytes)));
+        }
+        let is_in_runs = |block: &&Block| block.mapped_run(&self.memory).is_some_and(|run| runs.contains_key(&run));
+        let others = blocks.iter().filter(|block| !is_in_runs(block)).map(|block| block.shape.total() as u64);
+        Pinned { objects: blocks.len() as u64, bytes: others.chain(runs.values().copied()).sum() }
     }
 }
