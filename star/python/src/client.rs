@@ -18,6 +18,7 @@ use star_client::{BlockingClient, ClientError, Credentials, ObjectRef, Options, 
 use star_core::{Version, network::address, object::ByteRange};
 
 use crate::{
+    closed::{ClosedFlag, closed_error},
     completions::Completions,
     errors::{Raised, conflict, raise, written_version},
     info::ObjectInfo,
@@ -42,6 +43,7 @@ const PAGE_KEYS: u32 = 1000;
 pub(crate) struct Client {
     /// `None` once closed. It is locked only while the GIL is held, so a fork never finds it locked.
     client: Mutex<Option<Arc<BlockingClient>>>,
+    closed: ClosedFlag,
     /// With this, operations return a number at once, and deliver their results there.
     completions: Option<Py<Completions>>,
 }
@@ -64,7 +66,7 @@ async fn await_object(client: &StarClient, key: &str) -> Result<ObjectRef, Clien
 
 impl Client {
     pub(crate) fn open(&self) -> PyResult<Arc<BlockingClient>> {
-        lock(&self.client).clone().ok_or_else(|| PyValueError::new_err("this client is closed: connect again"))
+        lock(&self.client).clone().filter(|_| !self.closed.is_set()).ok_or_else(closed_error)
     }
 
     /// Returns the result of an operation, or for an event loop its number.
@@ -122,14 +124,16 @@ impl Client {
         let mut options = Options { give_up_after, transport, in_place_from_bytes, ..Options::default() };
         // The Python side applies `STAR_KEY_FILE`.
         options.network.credentials = key_file.map_or_else(Credentials::none, Credentials::key_file);
-        Ok(Self { client: Mutex::new(Some(Arc::new(connect(py, addresses, options)?))), completions: None })
+        let client = Mutex::new(Some(Arc::new(connect(py, addresses, options)?)));
+        Ok(Self { client, closed: ClosedFlag::default(), completions: None })
     }
 
     /// Returns a client with the same connections whose operations do not block, and the source of their results.
     fn _for_event_loop(&self, py: Python<'_>) -> PyResult<(Self, Py<Completions>)> {
         let client = self.open()?;
         let completions = Py::new(py, py.detach(|| Completions::new(Arc::clone(&client)))?)?;
-        Ok((Self { client: Mutex::new(Some(client)), completions: Some(completions.clone_ref(py)) }, completions))
+        let client = Mutex::new(Some(client));
+        Ok((Self { client, closed: self.closed.child(), completions: Some(completions.clone_ref(py)) }, completions))
     }
 
     /// Returns the addresses of the servers that the client knows by now.
@@ -138,8 +142,14 @@ impl Client {
         py.detach(|| client.client().map(StarClient::addresses).unwrap_or_default())
     }
 
-    /// Closes the connections, once no operation, watch, room or writer uses them. Objects stay valid.
+    /// Returns whether `close` was called.
+    fn _is_closed(&self) -> bool {
+        self.closed.is_set()
+    }
+
+    /// Refuses further calls, and ends waits and watches. Objects stay valid, and writes that have begun can finish.
     fn close(&self) {
+        self.closed.set();
         let client = lock(&self.client).take();
         drop(client);
     }
@@ -158,14 +168,17 @@ impl Client {
             |seconds: f64| if seconds == f64::INFINITY { Ok(Duration::MAX) } else { duration("wait", seconds) };
         let key = key.to_owned();
         let timeout = wait.map(timeout).transpose()?;
+        let closed = self.closed.clone();
         let found = self.run(py, async move |client| {
-            let found = match (client.get_ref(&key).await?, timeout) {
-                (None, Some(timeout)) => {
-                    tokio::time::timeout(timeout, await_object(&client, &key)).await.ok().transpose()?
+            let found = closed.interrupt(async {
+                match (client.get_ref(&key).await?, timeout) {
+                    (None, Some(timeout)) => {
+                        tokio::time::timeout(timeout, await_object(&client, &key)).await.ok().transpose()
+                    }
+                    (found, _) => Ok(found),
                 }
-                (found, _) => found,
-            };
-            Ok(found.map(Object::from))
+            });
+            Ok(found.await??.map(Object::from))
         })?;
         Ok(default.filter(|_| found.is_none(py)).unwrap_or(found))
     }
@@ -293,13 +306,20 @@ impl Client {
     #[pyo3(signature = (prefix=String::new()))]
     fn watch(&self, py: Python<'_>, prefix: String) -> PyResult<Py<PyAny>> {
         let blocking = self.open()?;
-        self.run(py, async move |client| Ok(Watch::new(blocking, client.subscribe(&prefix).await?)))
+        let closed = self.closed.clone();
+        self.run(py, async move |client| {
+            let subscription = closed.interrupt(client.subscribe(&prefix)).await??;
+            Ok(Watch::new(blocking, subscription, closed))
+        })
     }
 
     /// Returns the next event of a watch.
     fn _next_event(&self, py: Python<'_>, watch: &Watch) -> PyResult<Py<PyAny>> {
         let subscription = watch.subscription()?;
-        self.run(py, async move |_| Ok(Event::from(subscription.lock().await.next().await?)))
+        let closed = self.closed.clone();
+        self.run(py, async move |_| {
+            Ok(Event::from(closed.interrupt(async { subscription.lock().await.next().await }).await??))
+        })
     }
 
     /// Returns the size and usage of one server's store, preferably the one on this machine.

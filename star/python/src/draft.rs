@@ -3,7 +3,7 @@
 
 use std::ffi::c_int;
 
-use pyo3::{ffi, prelude::*};
+use pyo3::{exceptions::PyMemoryError, ffi, prelude::*};
 use star_client::ObjectRef;
 
 use crate::object::fill_buffer_view;
@@ -36,7 +36,9 @@ impl Draft {
             let mut draft = star_objstore::Draft::new(pin)?;
             (draft.as_mut_ptr(), Owner::Mapped(draft))
         } else {
-            let mut copy = object.to_vec();
+            let mut copy = Vec::new();
+            copy.try_reserve_exact(bytes).map_err(|_| PyMemoryError::new_err(format!("cannot copy {bytes} bytes")))?;
+            copy.extend_from_slice(object);
             (copy.as_mut_ptr(), Owner::Copied(copy))
         };
         Ok(Self { start, bytes, _owner: owner })

@@ -5,6 +5,7 @@
 use pyo3::prelude::*;
 
 mod client;
+mod closed;
 mod completions;
 mod draft;
 mod errors;

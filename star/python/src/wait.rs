@@ -13,7 +13,7 @@ use star_client::{BlockingClient, ClientError, Options, StarClient};
 use crate::errors::{Raised, raise};
 
 /// How often a blocking call checks for signals.
-const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs the handlers of pending signals. A daemon thread may get here while the interpreter shuts down.
 fn check_signals() -> PyResult<()> {

@@ -2,12 +2,17 @@
 
 use std::{mem, sync::Arc, time::Duration};
 
-use pyo3::prelude::*;
+use pyo3::{exceptions::PyValueError, prelude::*};
 use star_client::{BlockingClient, Subscription};
 use star_objstore::OwnerProcess;
 use tokio::sync::Mutex;
 
-use crate::{errors::used_after_fork, options::duration, wait::wait};
+use crate::{
+    closed::ClosedFlag,
+    errors::{Raised, used_after_fork},
+    options::duration,
+    wait::wait,
+};
 
 /// A write or delete of a key. If `missed` is true, some events may have been lost: read the keys again.
 #[pyclass(frozen, get_all, eq, module = "starstore")]
@@ -67,17 +72,18 @@ impl From<star_client::Event> for Event {
     }
 }
 
-/// A blocking iterator over the changes of the keys with a prefix.
+/// A blocking iterator over the changes of the keys with a prefix. It ends when its client is closed.
 #[pyclass(frozen, module = "starstore")]
 pub(crate) struct Watch {
     client: Arc<BlockingClient>,
     subscription: Arc<Mutex<Subscription>>,
+    closed: ClosedFlag,
     process: OwnerProcess,
 }
 
 impl Watch {
-    pub(crate) fn new(client: Arc<BlockingClient>, subscription: Subscription) -> Self {
-        Self { client, subscription: Arc::new(Mutex::new(subscription)), process: OwnerProcess::current() }
+    pub(crate) fn new(client: Arc<BlockingClient>, subscription: Subscription, closed: ClosedFlag) -> Self {
+        Self { client, subscription: Arc::new(Mutex::new(subscription)), closed, process: OwnerProcess::current() }
     }
 
     pub(crate) fn subscription(&self) -> PyResult<Arc<Mutex<Subscription>>> {
@@ -103,7 +109,8 @@ impl Watch {
         let timeout = timeout.map(|seconds| duration("timeout", seconds)).transpose()?;
         wait(py, &self.client, async |_| {
             let next = async { subscription.lock().await.next().await.map(Event::from) };
-            tokio::time::timeout(timeout.unwrap_or(Duration::MAX), next).await.ok().transpose()
+            let found = self.closed.interrupt(tokio::time::timeout(timeout.unwrap_or(Duration::MAX), next)).await?;
+            found.ok().transpose().map_err(Raised::from)
         })
     }
 
@@ -112,6 +119,9 @@ impl Watch {
     }
 
     fn __next__(&self, py: Python<'_>) -> PyResult<Option<Event>> {
-        self.next(py, None)
+        match self.next(py, None) {
+            Err(error) if self.closed.is_set() && error.is_instance_of::<PyValueError>(py) => Ok(None),
+            found => found,
+        }
     }
 }

@@ -44,7 +44,7 @@ class Client:
     def delete_prefix(self, prefix: str) -> int:
         """Deletes the objects whose keys start with `prefix`, one by one, and returns their number."""
     def close(self) -> None:
-        """Closes the connections, once no operation, watch, room or writer uses them. Objects stay valid."""
+        """Refuses further calls, and ends waits and watches. Objects stay valid, and begun writes can finish."""
     def delete(self, key: str, *, if_version: int | None = None) -> bool:
         """Deletes the object of `key`, and returns whether there was one.
 
@@ -70,6 +70,7 @@ class Client:
         rooms. The other keys are `objects`, `used_bytes`, `capacity_bytes` and `largest_free_bytes`.
         """
     def _addresses(self) -> list[str]: ...
+    def _is_closed(self) -> bool: ...
     def _for_event_loop(self) -> tuple[Client, Completions]: ...
     def _next_event(self, watch: Watch) -> Event: ...
     def _scan_page(self, prefix: str, delimiter: str, after: str | None) -> tuple[list[ObjectInfo], bool]: ...
@@ -198,7 +199,7 @@ class Event:
 
 @final
 class Watch:
-    """A blocking iterator over the changes of the keys with a prefix."""
+    """A blocking iterator over the changes of the keys with a prefix. It ends when its client is closed."""
 
     def next(self, timeout: float | None = None) -> Event | None:
         """Returns the next event, or `None` if none arrives within `timeout` seconds."""

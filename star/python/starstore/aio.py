@@ -21,7 +21,7 @@ from .event_loop import Operations
 from .options import WriteOptions
 
 if TYPE_CHECKING:
-    from numpy.typing import NDArray
+    from numpy.typing import DTypeLike, NDArray
     from typing_extensions import Buffer
 
     from ._native import Object, ObjectInfo
@@ -45,9 +45,12 @@ class AsyncClient:
         self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, LoopState] = WeakKeyDictionary()
         self._is_closed = False
 
-    def _loop_state(self) -> LoopState:
+    def _check_open(self) -> None:
         if self._is_closed:
             raise RuntimeError("this client is closed: connect again")
+
+    def _loop_state(self) -> LoopState:
+        self._check_open()
         loop = asyncio.get_running_loop()
         state = self._loops.get(loop)
         if state is None or state[0].process != os.getpid():
@@ -67,16 +70,23 @@ class AsyncClient:
         self.close()
 
     def close(self) -> None:
-        """Refuses further requests. Operations and watches in flight continue, and `client` stays open."""
+        """Refuses further requests, and ends waits and watches. Writes in flight continue, and `client` stays open."""
         self._is_closed = True
+        for operations, _ in list(self._loops.values()):
+            operations.close()
         self._loops.clear()
 
     async def get(self, key: str, *, wait: float | None = None) -> Object | None:
         """Returns the latest object of `key`, or `None`. With `wait`, it waits that many seconds for one."""
+        self._check_open()
         is_known, found = self.client.try_get(key)
         if is_known and (found is not None or wait is None):
             return found
-        return await self._start(lambda client: client.get(key, wait=wait))
+        try:
+            return await self._start(lambda client: client.get(key, wait=wait))
+        except ValueError:
+            self._check_open()
+            raise
 
     async def _get_existing(self, key: str) -> Object:
         found = await self.get(key)
@@ -141,9 +151,16 @@ class AsyncClient:
                 yield entry
             page, more = await page_after(page[-1].key) if more else ([], False)
 
-    async def get_array(self, key: str, *, writable: bool = False) -> NDArray[Any]:
+    async def get_array(
+        self,
+        key: str,
+        *,
+        writable: bool = False,
+        dtype: DTypeLike | None = None,
+        shape: tuple[int, ...] | None = None,
+    ) -> NDArray[Any]:
         """Returns the object of `key` as a numpy array. See `starstore.Client.get_array`."""
-        return arrays.read(await self._get_existing(key), key, writable=writable, dtype=None, shape=None)
+        return arrays.read(await self._get_existing(key), key, writable=writable, dtype=dtype, shape=shape)
 
     async def set_array(self, key: str, array: NDArray[Any], **options: Unpack[WriteOptions]) -> int:
         """Stores a numpy array with its dtype and shape, and returns the new version."""
@@ -159,7 +176,12 @@ class AsyncClient:
 
     def watch(self, prefix: str = "") -> AsyncWatch:
         """Returns the changes of the keys that start with `prefix`, for `async for`."""
-        return AsyncWatch(lambda prefix: subscribe(*self._loop_state(), prefix), prefix)
+        self._check_open()
+        return AsyncWatch(
+            lambda prefix: subscribe(*self._loop_state(), prefix),
+            prefix,
+            lambda: self._is_closed or self.client._is_closed(),
+        )
 
 
 async def connect(

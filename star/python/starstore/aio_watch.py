@@ -80,7 +80,7 @@ class Subscription:
     async def _run(self, operations: Operations) -> None:
         try:
             watch = await self.started
-        except StarError:
+        except (StarError, ValueError):
             return  # The watches raise it.
         while True:
             try:
@@ -89,6 +89,8 @@ class Subscription:
                 for mailbox in self._recipients(None):
                     mailbox.put(error)
                 await asyncio.sleep(RETRY_PAUSE)
+            except ValueError:
+                return  # The client was closed.
             else:
                 for mailbox in self._recipients(event.key):
                     mailbox.put(event)
@@ -107,14 +109,23 @@ def subscribe(operations: Operations, subscriptions: list[Subscription], prefix:
 class AsyncWatch:
     """An asynchronous iterator of `Event`s. Watching starts with `async with`, or else with the first iteration.
 
-    A wait that is cancelled or times out loses no event, and the watch continues.
+    A wait that is cancelled or times out loses no event, and the watch continues. It ends when its client is closed.
     """
 
-    def __init__(self, subscribe: Callable[[str], Subscription], prefix: str) -> None:
+    def __init__(
+        self,
+        subscribe: Callable[[str], Subscription],
+        prefix: str,
+        is_client_closed: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._is_client_closed = is_client_closed
         self._subscribe = subscribe
         self._mailbox = Mailbox(prefix)
         self._subscription: Subscription | None = None
         self._is_closed = False
+
+    def _has_ended(self) -> bool:
+        return self._is_closed or self._is_client_closed()
 
     async def _start(self) -> Subscription:
         if self._subscription is None:
@@ -124,7 +135,7 @@ class AsyncWatch:
         if not subscription.started.done():
             # Unlike a plain `await`, this does not cancel the shared future together with the caller.
             await asyncio.wait([subscription.started])
-        if not self._is_closed:
+        if not self._has_ended():
             subscription.started.result()
         return subscription
 
@@ -132,18 +143,19 @@ class AsyncWatch:
         return self
 
     async def __anext__(self) -> Event:
-        while not self._is_closed:
+        while not self._has_ended():
             subscription = await self._start()
+            if self._has_ended():
+                break
             if self._mailbox.items:
                 item = self._mailbox.items.popleft()
                 if isinstance(item, StarError):
                     raise item
                 return item
-            if subscription.task.done() and not self._is_closed:
+            if subscription.task.done():
                 raise RuntimeError("this watch ended with the tasks of its event loop: start a new one")
-            if not self._is_closed:
-                self._mailbox.changed.clear()
-                await self._mailbox.changed.wait()
+            self._mailbox.changed.clear()
+            await self._mailbox.changed.wait()
         raise StopAsyncIteration
 
     async def __aenter__(self) -> Self:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from . import npy
+from . import formats, npy
 from .buffers import aligned_view, array_bytes
 from .errors import FormatError
 from .npy import MAGIC as MAGIC
@@ -80,11 +80,17 @@ def read(
     """Returns an array that is backed by the object's memory."""
     import numpy as np
 
-    if dtype is not None:
-        return read_raw(aligned_view(found, writable=writable), key, dtype, shape)
-    view = memoryview(found.draft() if writable else found)
+    view = memoryview(found)
     if view[: len(MAGIC)] != MAGIC:
-        raise FormatError(f"{key!r} was not written by set_array: give dtype, and shape if it has several dimensions")
+        if other := formats.recognize(view, as_bytes=dtype is not None and np.dtype(dtype).itemsize == 1):
+            raise FormatError(f"{key!r} is {other.name}, and not one array: read it with {other.reader}")
+        if dtype is None:
+            raise FormatError(
+                f"{key!r} was not written by set_array: give dtype, and shape if it has several dimensions"
+            )
+        return read_raw(aligned_view(found, writable=writable), key, dtype, shape)
+    if writable:
+        view = memoryview(found.draft())
     try:
         header = npy.decode(view)
         # More bytes are valid: repeated calls of `numpy.save` append arrays to one file.
@@ -98,7 +104,22 @@ def read(
         raise FormatError(
             f"{key!r} cannot be read as an array, because {error}: write it again, or read its bytes with get()"
         ) from error
-    return array if header.class_name == "ndarray" else array.view(getattr(np, header.class_name))
+    if dtype is not None and np.dtype(dtype) != array.dtype:
+        raise FormatError(
+            f"{key!r} is an array of {array.dtype}, and not of {np.dtype(dtype)}: omit dtype, and convert the result "
+            "with astype(). For the bytes of its .npy file, use get()"
+        )
+    if shape is not None:
+        try:
+            array = array.reshape(shape)
+        except ValueError as error:
+            raise FormatError(
+                f"{key!r} is an array of shape {array.shape}, which does not fit {shape}: correct or omit shape"
+            ) from error
+        # numpy copies a Fortran-ordered array for most shapes.
+        array.flags.writeable = writable
+    is_plain = header.class_name == "ndarray" or (header.class_name == "matrix" and array.ndim != 2)
+    return array if is_plain else array.view(getattr(np, header.class_name))
 
 
 def read_raw(view: memoryview, key: str, dtype: DTypeLike, shape: tuple[int, ...] | None) -> NDArray[Any]:
@@ -113,6 +134,5 @@ def read_raw(view: memoryview, key: str, dtype: DTypeLike, shape: tuple[int, ...
         return array if shape is None else array.reshape(shape)
     except ValueError as error:
         raise FormatError(
-            f"the {len(view)} bytes of {key!r} do not fit the dtype and shape ({error}): "
-            "correct them, or omit both if set_array wrote the object"
+            f"the {len(view)} bytes of {key!r} do not fit the dtype and shape ({error}): correct them"
         ) from error

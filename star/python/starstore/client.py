@@ -118,7 +118,8 @@ class Client(_native.Client):
         """Returns the object as a numpy array, without a copy where possible. Later writes of the key do not change it.
 
         A `writable` array is copy-on-write: changes are private to this process, and do not change the object.
-        Pass `dtype` and `shape` for raw data without an `.npy` header, as `tofile()` writes it.
+        Raw data, as `tofile()` writes it, needs `dtype`. For an `.npy` file, `dtype` must be the stored one.
+        `shape` reshapes either. Raises `FormatError` if they do not fit, or if the object has another format.
         Raises `KeyError` if the key has no object.
         """
         return arrays.read(self[key], key, writable=writable, dtype=dtype, shape=shape)

@@ -33,6 +33,10 @@ class Operations:
         future.add_done_callback(partial(self._remove, number))
         return future
 
+    def close(self) -> None:
+        """Refuses further operations, and makes those that wait raise `ValueError`. Any thread may call it."""
+        self._client.close()
+
     def _deliver(self) -> None:
         for number, succeeded, value in self._completions.take():
             future = self._futures.get(number)

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -60,6 +61,22 @@ def running(servers: int, *settings: str) -> Iterator[Cluster]:
             yield cluster
         finally:
             cluster.stop()
+
+
+def wait_until_local(store: starstore.Client, key: str) -> None:
+    """Waits until the local server has applied the last write of a key, which may be after its acknowledgment."""
+    while not store.try_get(key)[0]:
+        time.sleep(0.001)
+
+
+def mapped_file(address: int) -> tuple[int, int] | None:
+    """Returns the inode and the offset that an address maps, or `None` for memory that this process allocated."""
+    for line in Path("/proc/self/maps").read_text().splitlines():
+        addresses, _, offset, _, inode = line.split()[:5]
+        start, end = (int(number, 16) for number in addresses.split("-"))
+        if start <= address < end and inode != "0":
+            return int(inode), int(offset, 16) + address - start
+    return None
 
 
 @pytest.fixture(scope="session")

@@ -9,7 +9,7 @@ import threading
 from typing import Any
 
 import pytest
-from conftest import Cluster, running
+from conftest import Cluster, running, wait_until_local
 
 import starstore
 
@@ -186,15 +186,13 @@ def test_objects_and_clients_are_pickled(store: starstore.Client) -> None:
 def test_dropping_the_last_view_unpins_an_object(store: starstore.Client) -> None:
     def pinned_bytes() -> int:
         gc.collect()
-        # The server checks for released pins only when it reclaims space.
-        for _ in range(200):
-            store["h/small"] = bytes(5000)
         return store.capacity()["pinned_bytes"]
 
     before = pinned_bytes()
     store["h/k"] = bytes(LARGE)
     views = [memoryview(store["h/k"])[100:200] for _ in range(500)]
     store["h/k"] = b""
+    wait_until_local(store, "h/k")
     assert pinned_bytes() >= before + LARGE
     del views
     assert pinned_bytes() <= before

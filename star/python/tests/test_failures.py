@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -147,3 +148,56 @@ def test_an_interrupted_write_releases_its_buffer() -> None:
             thread.join()
             os.kill(cluster.pids[0], signal.SIGCONT)
             signal.signal(signal.SIGUSR1, before)
+
+
+def test_a_load_after_a_restart_outlasts_a_lapse_of_the_lease(tmp_path: Path) -> None:
+    size = 256 << 20
+    settings, flags = ("control.lease_ttl_ms=1000",), ("--data", str(tmp_path / "data"))
+
+    def is_loaded_in_place(cluster: Cluster) -> bool:
+        store, observer = cluster.connect(), cluster.connect()
+        assert observer["small"] == b"v"
+        before = observer.capacity()["used_bytes"]
+        assert before < size // 2, "the object must be on disk"
+        with ThreadPoolExecutor(1) as thread:
+            read = thread.submit(store.__getitem__, "large")
+            while observer.capacity()["used_bytes"] < before + (4 << 20) and not read.done():
+                pass
+            os.kill(cluster.pids[0], signal.SIGSTOP)
+            try:
+                while observer.try_get("small")[0]:
+                    time.sleep(0.01)
+                time.sleep(0.15)
+            finally:
+                os.kill(cluster.pids[0], signal.SIGCONT)
+            assert read.result() == b"\7" * size
+            return read.result().in_place
+
+    cluster = Cluster(1, settings, tmp_path, *flags)
+    try:
+        cluster.connect().set_many({"large": b"\7" * size, "small": b"v"})
+        # The client waits 1.3 s for the lease, which a busy machine can exceed. Without that wait, every attempt fails.
+        for _ in range(5):
+            cluster.stop()
+            cluster = Cluster(1, settings, tmp_path, *flags)
+            if is_loaded_in_place(cluster):
+                return
+        pytest.fail("every read took a private copy")
+    finally:
+        cluster.stop()
+
+
+@pytest.mark.parametrize("call", ["bytes(found)", "pickle.dumps(found, 4)", "found.draft()"])
+def test_a_copy_that_does_not_fit_raises_memory_error(call: str) -> None:
+    program = f"""
+import pickle, resource, starstore
+found = starstore.Object(bytes(256 << 20), 1)
+used = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()
+resource.setrlimit(resource.RLIMIT_AS, (used + (32 << 20), -1))
+try:
+    {call}
+except MemoryError:
+    print("refused")
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=120)
+    assert (done.returncode, done.stdout, done.stderr) == (0, b"refused\n", b"")

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
-from conftest import Cluster
+from conftest import Cluster, wait_until_local
 
 import starstore
 
@@ -35,9 +35,6 @@ def forked(work: Callable[[], bool]) -> bool:
 
 def pinned_bytes(store: starstore.Client) -> int:
     """Returns the size of the replaced objects that some process still pins."""
-    # The server checks for released pins only when it reclaims space.
-    for _ in range(200):
-        store["held"] = bytes(5000)
     return store.capacity()["pinned_bytes"]
 
 
@@ -97,6 +94,7 @@ def test_a_killed_process_loses_its_pins(cluster: Cluster, store: starstore.Clie
     child = subprocess.Popen([sys.executable, "-c", program, *cluster.addresses], stdout=subprocess.PIPE)
     assert child.stdout is not None and child.stdout.readline() == b"holds\n"
     store["k/k"] = b""
+    wait_until_local(store, "k/k")
     assert pinned_bytes(store) >= before + SIZE
     child.kill()
     child.communicate()

@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 import warnings
 from collections.abc import Iterator
-from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import Cluster, running
+from conftest import Cluster, mapped_file, running
 
 import starstore
 from starstore import tensors
@@ -176,7 +175,7 @@ def test_a_state_dict_is_shared_and_copy_on_write(store: starstore.Client, pickl
     found = read(store, "state")
     assert found.keys() == state.keys() and found["0.weight"].data_ptr() == found["1.weight"].data_ptr()
     assert all(found[name].dtype == tensor.dtype and found[name].equal(tensor) for name, tensor in state.items())
-    assert is_file_mapping(found["0.weight"].data_ptr())
+    assert mapped_file(found["0.weight"].data_ptr())
     found["0.weight"] += 1
     assert read(store, "state")["0.weight"].equal(state["0.weight"])
     for refused in (torch.ones(2).to_sparse(), torch.ones(2, device="meta"), torch.ones(2, dtype=torch.complex128)):
@@ -184,11 +183,14 @@ def test_a_state_dict_is_shared_and_copy_on_write(store: starstore.Client, pickl
             tensors.set(store, "state", {"bad": refused})
 
 
-def is_file_mapping(address: int) -> bool:
-    """Returns whether an address lies in a mapped file, and not in memory that this process allocated."""
-    for line in Path("/proc/self/maps").read_text().splitlines():
-        addresses, _, _, _, inode = line.split()[:5]
-        start, end = (int(number, 16) for number in addresses.split("-"))
-        if start <= address < end:
-            return inode != "0"
-    return False
+@pytest.mark.soak
+def test_empty_tensors_of_every_type_come_back(store: starstore.Client) -> None:
+    torch = pytest.importorskip("torch")
+    types = [getattr(torch, name, None) for _, name in tensors.TYPES.values() if name]
+    empty = {str(dtype): torch.empty(0, 4, dtype=dtype) for dtype in types if dtype}
+    store.set_object("empty/pickled", empty)
+    tensors.set(store, "empty/file", empty)
+    for found in (store.get_object("empty/pickled"), tensors.get_torch(store, "empty/file")):
+        assert {name: (str(one.dtype), one.shape) for name, one in found.items()} == {
+            one: (one, (0, 4)) for one in empty
+        }
