@@ -129,9 +129,9 @@ case "${1:-}" in
         run_suites "${@:2}"
         ;;
     soak)
-        libraries+=(torch transformers zarr 'dask[dataframe]')
+        libraries+=(torch transformers zarr 'dask[dataframe]' s3torchconnector runai-model-streamer runai-model-streamer-s3)
         environment="$target/python-test/soak-environment"
-        suites=(star/python/tests)
+        suites=(star/python/tests star/s3/tests/test_pytorch_clients.py)
         selection=soak
         prepare "${2:-}"
         run_suites "${@:2}"

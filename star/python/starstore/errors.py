@@ -46,7 +46,7 @@ class DamagedError(StarError):
 
 
 class ModelError(StarError):
-    """A model or its input was refused, or Triton is not reachable."""
+    """A model or its input was refused, or Triton or the model hub is not reachable."""
 
 
 class NotInPlaceError(StarError):

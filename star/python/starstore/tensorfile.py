@@ -75,27 +75,38 @@ class Source(NamedTuple):
 
 def encode(tensors: dict[str, Source], tied: dict[str, str], metadata: dict[str, str]) -> list[memoryview]:
     """Returns the pieces of a file in which every tensor is aligned. `tied` maps further names to stored ones."""
+    entries = [Entry(name, tensor.kind, tensor.shape, 0, len(tensor.data)) for name, tensor in tensors.items()]
+    header, order = aligned_header(entries, tied, metadata)
+    return [memoryview(header), *(tensors[entry.name].data for entry in order)]
+
+
+def aligned_header(entries: list[Entry], tied: dict[str, str], metadata: dict[str, str]) -> tuple[bytes, list[Entry]]:
+    """Returns the header of a file in which every tensor is aligned, and the entries in the order of their data."""
     # Gaps are forbidden, so the order provides the alignment: lengths with the largest power of two come first.
-    order = sorted(tensors, key=lambda name: -math.gcd(len(tensors[name].data), ALIGN))
+    order = sorted(entries, key=lambda entry: -math.gcd(entry.length, ALIGN))
     offsets = {}
     end = 0
-    for name in order:
-        offsets[name] = [end, end + len(tensors[name].data)]
-        end = offsets[name][1]
+    for entry in order:
+        offsets[entry.name] = [end, end + entry.length]
+        end += entry.length
     if tied:
         metadata = {**metadata, TIED: json.dumps(tied)}
     header: dict[str, object] = {METADATA: metadata} if metadata else {}
-    for name, tensor in tensors.items():
-        header[name] = {"dtype": tensor.kind, "shape": tensor.shape, "data_offsets": offsets[name]}
+    for entry in entries:
+        header[entry.name] = {"dtype": entry.kind, "shape": entry.shape, "data_offsets": offsets[entry.name]}
     text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
     text += b" " * (-(8 + len(text)) % ALIGN)
     if len(text) > HEADER_BYTES_MAX:
         raise ValueError(f"the tensors need a header of over {HEADER_BYTES_MAX} bytes: store them under several keys")
-    return [memoryview(len(text).to_bytes(8, "little") + text), *(tensors[name].data for name in order)]
+    return len(text).to_bytes(8, "little") + text, order
 
 
-def decode(file: memoryview) -> tuple[list[Entry], dict[str, str]]:
-    """Returns a file's tensors, and the further names of tied ones. Raises `ValueError` with the reason."""
+def decode(file: memoryview, size: int | None = None) -> tuple[list[Entry], dict[str, str]]:
+    """Returns a file's tensors, and the further names of tied ones. Raises `ValueError` with the reason.
+
+    With the file's `size`, its header is enough.
+    """
+    size = len(file) if size is None else size
     end = 8 + int.from_bytes(file[:8], "little")
     if end > min(len(file), 8 + HEADER_BYTES_MAX):
         raise ValueError("it does not start with the length of a header")
@@ -110,9 +121,9 @@ def decode(file: memoryview) -> tuple[list[Entry], dict[str, str]]:
     for entry in sorted(entries, key=lambda entry: (entry.offset, entry.length)):
         is_dense &= entry.offset == end
         end = entry.offset + entry.length
-        if end > len(file):
-            raise ValueError(f"its header describes {end} bytes, and it has {len(file)}")
-    if not is_dense or end != len(file):
+        if end > size:
+            raise ValueError(f"its header describes {end} bytes, and it has {size}")
+    if not is_dense or end != size:
         # Not an error, because release 0.1.1 reads such files, and they may be stored already.
         warnings.warn(NOT_DENSE, RuntimeWarning, stacklevel=2)
     tied = json_object(metadata.get(TIED, "{}"), "its list of tied weights")

@@ -197,10 +197,17 @@ def get_torch(client: Client, key: str) -> dict[str, torch.Tensor]:
     They are copy-on-write: changes are private to this process, and do not change the object. Tensors that are not
     aligned in the file are copied, with a `RuntimeWarning`.
     """
-    import torch
-
     view = aligned_view(client[key], writable=True)
     entries, tied = describe(view, key)
+    tensors = torch_tensors(view, entries, tied, key)
+    warn_if_unaligned(entries, key)
+    return tensors
+
+
+def torch_tensors(view: memoryview, entries: list[Entry], tied: dict[str, str], key: str) -> dict[str, torch.Tensor]:
+    """Returns the tensors of a file in writable memory. Only those that are not aligned are copied."""
+    import torch
+
     tensors = {}
     for entry in entries:
         name, kind, shape, offset, length = entry
@@ -219,5 +226,4 @@ def get_torch(client: Client, key: str) -> dict[str, torch.Tensor]:
             continue
         data = torch.frombuffer(view, dtype=torch.uint8, count=length, offset=offset)
         tensors[name] = (data if is_aligned(entry) else data.clone()).view(dtype).reshape(shape)
-    warn_if_unaligned(entries, key)
     return tensors | {name: tensors[stored] for name, stored in tied.items()}

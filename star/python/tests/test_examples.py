@@ -18,6 +18,13 @@ EXAMPLES = [
     for page in sorted(PAGE.parent.glob("python*.md"))
     for number, program in enumerate(re.findall(r"^```python\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL))
 ]
+README = (PAGE.parents[2] / "README.md").read_text().partition("\n## Models\n")[2]
+MODEL_EXAMPLE = README.partition("```python\n")[2].partition("```")[0]
+EXAMPLES.append(("README", MODEL_EXAMPLE))
+
+
+def test_the_readme_loads_a_model_in_under_ten_lines() -> None:
+    assert "huggingface.push" in MODEL_EXAMPLE and len(MODEL_EXAMPLE.splitlines()) < 10
 
 
 def test_there_are_examples() -> None:
@@ -25,7 +32,8 @@ def test_there_are_examples() -> None:
 
 
 def imports(program: str) -> list[str]:
-    return re.findall(r"^(?:import|from) (\w+)", program, re.MULTILINE)
+    loads_models = ["transformers"] if "huggingface" in program else []
+    return re.findall(r"^(?:import|from) (\w+)", program, re.MULTILINE) + loads_models
 
 
 def case(title: str, program: str) -> object:
@@ -41,7 +49,9 @@ def test_example(cluster: Cluster, tmp_path: Path, program: str) -> None:
     file.write_text(program.replace("127.0.0.1:7000", cluster.addresses[0]))
     is_test = "def test_" in program
     command = [sys.executable, *(["-m", "pytest"] if is_test else []), file.name]
-    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, timeout=300)
+    # PyTorch's ranks would listen on the machine's public address.
+    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
+    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment, timeout=300)
     assert done.returncode == 0, done.stdout + done.stderr
     wanted = re.findall(r"  # prints (.+)$", program, re.MULTILINE)
     assert is_test or done.stdout.splitlines() == wanted, done.stderr

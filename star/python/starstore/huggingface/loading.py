@@ -1,0 +1,145 @@
+"""Builds the objects of transformers from a folder without weights, and from tensors that exist already."""
+
+from __future__ import annotations
+
+import importlib
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ..errors import ModelError
+from .selection import CONFIG
+
+if TYPE_CHECKING:
+    import torch
+    from transformers import PreTrainedConfig, PreTrainedModel
+
+#: Options that the configuration would take, but that the model's `from_pretrained` must see.
+MODEL_OPTIONS = ("dtype", "torch_dtype", "quantization_config")
+#: Options that choose files, which `push` has done already.
+SOURCE_OPTIONS = ("revision", "subfolder", "variant", "gguf_file", "state_dict")
+
+
+def require(*libraries: str) -> None:
+    """Raises `ImportError` with a hint unless the libraries are installed."""
+    for library in libraries:
+        try:
+            importlib.import_module(library)
+        except ModuleNotFoundError as error:
+            raise ImportError(f"loading a model needs {library}: pip install torch transformers") from error
+
+
+def build_auto(auto_class: str, folder: Path, name: str, trust_remote_code: bool, options: dict[str, Any]) -> Any:  # noqa: ANN401
+    """Calls `from_pretrained` of a class such as `AutoConfig`, and reports its errors with the model's name."""
+    require("transformers")
+    import transformers
+
+    try:
+        # `None` would make transformers ask on the terminal.
+        options = options | {"trust_remote_code": bool(trust_remote_code)}
+        return getattr(transformers, auto_class).from_pretrained(str(folder), **options)
+    except (OSError, ValueError) as error:
+        if not trust_remote_code and "trust_remote_code" in str(error):
+            raise untrusted_code(name) from None
+        raise ModelError(f"{auto_class} cannot load {name!r}: {str(error).replace(str(folder), name)}") from error
+
+
+def build_tokenizer(folder: Path, name: str, trust_remote_code: bool, options: dict[str, Any]) -> Any:  # noqa: ANN401
+    """Returns the model's tokenizer."""
+    tokenizer = build_auto("AutoTokenizer", folder, name, trust_remote_code, options)
+    files = [*tokenizer.vocab_files_names.values(), "tokenizer.json", "tokenizer_config.json", "tekken.json"]
+    # transformers would return one with an empty vocabulary.
+    if not any((folder / file).exists() for file in files):
+        raise ModelError(f"{name!r} has no tokenizer: save one into the model's folder, and push that again")
+    tokenizer.name_or_path = name
+    return tokenizer
+
+
+def untrusted_code(name: str) -> ModelError:
+    """Returns the exception for a model that needs its own code."""
+    return ModelError(
+        f"{name!r} needs its own Python code, which was not run. If you trust it, pass trust_remote_code=True"
+    )
+
+
+def build_model(
+    folder: Path,
+    name: str,
+    state: dict[str, torch.Tensor],
+    model_class: type[Any] | None,
+    trust_remote_code: bool,
+    options: dict[str, Any],
+) -> PreTrainedModel:
+    """Returns the model that `from_pretrained` would, but with the tensors of `state` as its parameters."""
+    if refused := [option for option in SOURCE_OPTIONS if option in options]:
+        raise TypeError(f"{refused[0]} has no effect on a stored model: push the files that you want to load")
+    if options.get("output_loading_info"):
+        raise TypeError("output_loading_info is not supported: transformers logs missing and unexpected weights")
+    model_options = {option: value for option, value in options.items() if option in MODEL_OPTIONS}
+    others = {option: value for option, value in options.items() if option not in MODEL_OPTIONS}
+    if (config := others.pop("config", None)) is None:
+        others["return_unused_kwargs"] = True
+        config, others = build_auto("AutoConfig", folder, name, trust_remote_code, others)
+        for option in ("name_or_path", "trust_remote_code"):
+            others.pop(option, None)
+    chosen = choose_class(folder, name, config, model_class, trust_remote_code)
+    if "text_config" in config.sub_configs and chosen.config_class is config.sub_configs["text_config"]:
+        # The class is the language model of a multimodal checkpoint.
+        quantization = getattr(config, "quantization_config", None)
+        config = config.get_text_config()
+        if quantization is not None:
+            config.quantization_config = quantization
+    # Unlike `load_state_dict` on the meta device, this also creates the buffers that no file holds.
+    model = chosen.from_pretrained(None, config=config, state_dict=dict(state), **model_options, **others)
+    model.name_or_path = model.config.name_or_path = name
+    if model.can_generate() and "generation_config" not in options:
+        configure_generation(model, folder, trust_remote_code)
+    return model
+
+
+def choose_class(
+    folder: Path, name: str, config: PreTrainedConfig, model_class: type[Any] | None, trust_remote_code: bool
+) -> Any:  # noqa: ANN401
+    """Returns the class that builds the model. A custom one is imported only with `trust_remote_code`."""
+    import transformers
+    from transformers.dynamic_module_utils import get_class_from_dynamic_module
+
+    architecture = next(iter(getattr(config, "architectures", None) or ()), "")
+    custom: dict[str, str] = getattr(config, "auto_map", None) or {}
+    if model_class is not None:
+        reference = custom.get(getattr(model_class, "__name__", ""))
+    else:
+        references = [reference for auto, reference in custom.items() if auto.startswith("AutoModel")]
+        reference = next((one for one in references if one.endswith(f".{architecture}")), custom.get("AutoModel"))
+    if reference and trust_remote_code:
+        return get_class_from_dynamic_module(reference, str(folder))
+    found = model_class or (getattr(transformers, architecture, None) if architecture else transformers.AutoModel)
+    if (mapping := getattr(found, "_model_mapping", None)) is not None:
+        # The `from_pretrained` of a class such as `AutoModel` needs a path.
+        classes = mapping.get(type(config), None)
+        classes = classes if isinstance(classes, tuple | list) else [classes]
+        found = next((one for one in classes if one and one.__name__ == architecture), classes[0])
+    if isinstance(found, type) and issubclass(found, transformers.PreTrainedModel):
+        return found
+    if reference:
+        raise untrusted_code(name)
+    wanted = getattr(model_class, "__name__", model_class) or architecture or "AutoModel"
+    raise ModelError(
+        f"transformers has no model class {wanted!r} for {name!r}, whose type is {config.model_type!r}: "
+        "pass another class, such as AutoModel, or upgrade transformers"
+    )
+
+
+def configure_generation(model: PreTrainedModel, folder: Path, trust_remote_code: bool) -> None:
+    """Applies the stored settings of `generate`, which `from_pretrained` reads only if it is given a path."""
+    from transformers import GenerationConfig
+
+    if (folder / "generation_config.json").exists():
+        model.generation_config = GenerationConfig.from_pretrained(str(folder))
+    else:
+        # Older models have them in their configuration.
+        model.generation_config = GenerationConfig.from_pretrained(
+            str(folder), config_file_name=CONFIG, _from_model_config=True
+        )
+    if trust_remote_code and (folder / "custom_generate" / "generate.py").exists():
+        model.generate = partial(model.load_custom_generate(str(folder), trust_remote_code=True), model=model)

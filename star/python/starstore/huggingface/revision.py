@@ -1,0 +1,134 @@
+"""One revision of a model: its files in the store, and the transformers objects that are made from them."""
+
+from __future__ import annotations
+
+import tempfile
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from .. import tensors
+from ..buffers import aligned_view
+from ..errors import ModelError
+from . import loading
+
+if TYPE_CHECKING:
+    import torch
+    from transformers import PreTrainedModel
+
+    from .._native import Object
+
+#: A model that shares less than this part of its weights gets a warning, unless the rest is small.
+SHARED_PART_MIN = 0.9
+PRIVATE_BYTES_IGNORED = 1 << 20
+
+
+class Revision:
+    """All files of one revision. They stay valid, and keep their space in the store, even after it is replaced."""
+
+    def __init__(
+        self,
+        name: str,
+        revision_id: str,
+        prefix: str,
+        files: dict[str, Object],
+        weights: list[str],
+        is_current: Callable[[], bool],
+    ) -> None:
+        self.name = name
+        #: The commit for a model from the hub, and otherwise a hash.
+        self.id = revision_id
+        #: What the keys of the files begin with.
+        self.prefix = prefix
+        #: The files by their paths, such as `config.json`.
+        self.files: Mapping[str, Object] = MappingProxyType(files)
+        self._weights = weights
+        self._is_current = is_current
+
+    def __repr__(self) -> str:
+        return f"<starstore.huggingface.Revision {self.id} of {self.name!r}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a pickled revision would be a copy of the weights: pass the store and the model's name")
+
+    def is_current(self) -> bool:
+        """Returns whether `get` would still return this revision."""
+        return self._is_current()
+
+    def model(
+        self,
+        model_class: type[Any] | None = None,
+        *,
+        trust_remote_code: bool = False,
+        **options: Any,  # noqa: ANN401
+    ) -> PreTrainedModel:
+        """Returns a transformers model whose weights are in shared memory. Changes to them stay in this process.
+
+        `model_class`, such as `AutoModel`, is by default the architecture that the configuration names. `options` are
+        those of `from_pretrained`. Code among the model's files runs only with `trust_remote_code`.
+        """
+        loading.require("torch", "transformers")
+        state, shared = self._state_dict()
+        with self._folder() as folder:
+            model = loading.build_model(folder, self.name, state, model_class, trust_remote_code, options)
+        self._warn_if_private(model, state, shared)
+        return model
+
+    def tokenizer(self, *, trust_remote_code: bool = False, **options: Any) -> Any:  # noqa: ANN401
+        """Returns the result of `AutoTokenizer.from_pretrained`."""
+        with self._folder() as folder:
+            return loading.build_tokenizer(folder, self.name, trust_remote_code, options)
+
+    def processor(self, *, trust_remote_code: bool = False, **options: Any) -> Any:  # noqa: ANN401
+        """Returns the result of `AutoProcessor.from_pretrained`, which prepares images or audio."""
+        with self._folder() as folder:
+            return loading.build_auto("AutoProcessor", folder, self.name, trust_remote_code, options)
+
+    @contextmanager
+    def _folder(self) -> Iterator[Path]:
+        """Writes all files but the weights into a temporary folder, because transformers reads them only by path."""
+        with tempfile.TemporaryDirectory(prefix="starstore-model-") as temporary:
+            # transformers names the module of custom code after the folder.
+            folder = Path(temporary, f"starstore_{self.id}" if self.id.isalnum() else "starstore")
+            for path, file in self.files.items():
+                if path not in self._weights:
+                    (folder / path).parent.mkdir(parents=True, exist_ok=True)
+                    (folder / path).write_bytes(memoryview(file))
+            yield folder
+
+    def _state_dict(self) -> tuple[dict[str, torch.Tensor], set[int]]:
+        """Returns all tensors, and the addresses of those that are in shared memory."""
+        state: dict[str, torch.Tensor] = {}
+        shared = set()
+        for path in self._weights:
+            key = self.prefix + path
+            view = aligned_view(self.files[path], writable=True)
+            entries, tied = tensors.describe(view, key)
+            found = tensors.torch_tensors(view, entries, tied, key)
+            if twice := found.keys() & state.keys():
+                raise ModelError(f"two files of {self.name!r} hold the tensor {min(twice)!r}: save the model again")
+            state |= found
+            if self.files[path].in_place:
+                shared |= {found[entry.name].data_ptr() for entry in entries if tensors.is_aligned(entry)}
+        return state, shared
+
+    def _warn_if_private(self, model: PreTrainedModel, state: dict[str, torch.Tensor], shared: set[int]) -> None:
+        parameters = [parameter for parameter in model.parameters() if parameter.device.type == "cpu"]
+        total = sum(parameter.nbytes for parameter in parameters)
+        private = sum(one.nbytes for one in parameters if one.untyped_storage().data_ptr() not in shared)
+        if private <= max(PRIVATE_BYTES_IGNORED, (1 - SHARED_PART_MIN) * total):
+            return
+        if not all(self.files[path].in_place for path in self._weights):
+            reason = "they are not in a local server's shared memory. Run on a server's machine, with a larger store"
+        elif any(tensor.nbytes and tensor.data_ptr() not in shared for tensor in state.values()):
+            reason = "the files are not aligned. To share them, call push(store, name, get(store, name))"
+        else:
+            reason = "transformers converted or initialized them. Save the model as it is used, and push that"
+        warnings.warn(
+            f"this process has its own copy of {private:,} of the {total:,} bytes of {self.name!r}, because {reason}",
+            RuntimeWarning,
+            stacklevel=3,
+        )

@@ -1,0 +1,218 @@
+"""Tests that stored models give the results of transformers, in workers that share one copy of the weights."""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import re
+import subprocess
+import sys
+import warnings
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from conftest import Cluster, mapped_file, running
+
+import starstore
+from starstore import huggingface
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+pytestmark = pytest.mark.soak
+
+LLAMA = "llama-in-several-files"
+#: The class of each model.
+MODELS = {
+    "distilbert/distilgpt2": "GPT2LMHeadModel",
+    "google-bert/bert-base-uncased": "BertForMaskedLM",
+    "google-t5/t5-small": "T5ForConditionalGeneration",
+    "google/vit-base-patch16-224": "ViTForImageClassification",
+    "openai/whisper-tiny": "WhisperForConditionalGeneration",
+    LLAMA: "LlamaForCausalLM",
+}
+SMALL = {"hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2}
+WORKERS = 4
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    pytest.importorskip("transformers")
+    with running(1) as cluster:
+        yield cluster
+
+
+def outputs(model: PreTrainedModel) -> tuple[bytes, list[int]]:
+    """Returns the logits for a fixed input, and the tokens that the model generates from it."""
+    import torch
+
+    torch.set_num_threads(1)
+    generator = torch.Generator().manual_seed(1)
+    tokens = torch.tensor([[1, 5, 7, 9, 11]])
+    shape = {"pixel_values": (1, 3, 224, 224), "input_features": (1, 80, 3000)}.get(model.main_input_name)
+    inputs = {model.main_input_name: tokens if shape is None else torch.randn(shape, generator=generator)}
+    with torch.no_grad():
+        logits = model(**inputs, **({"decoder_input_ids": tokens} if model.config.is_encoder_decoder else {})).logits
+        generated = model.generate(**inputs, max_new_tokens=4, do_sample=False) if model.can_generate() else tokens
+    return logits.float().numpy().tobytes(), generated[0].tolist()
+
+
+def assert_same(found: tuple[bytes, list[int]], wanted: tuple[bytes, list[int]]) -> None:
+    import numpy as np
+
+    np.testing.assert_allclose(np.frombuffer(found[0], "f4"), np.frombuffer(wanted[0], "f4"), rtol=1e-5, atol=1e-5)
+    assert found[1] == wanted[1]
+
+
+def private_bytes() -> int:
+    gc.collect()
+    return int(Path("/proc/self/status").read_text().split("RssAnon:")[1].split()[0]) << 10
+
+
+def work(store: starstore.Client, name: str) -> dict[str, Any]:
+    """Loads and runs a model. The growth of memory counts from after the imports until all weights were read."""
+    import transformers
+
+    getattr(transformers, MODELS[name])
+    warnings.filterwarnings("error", category=RuntimeWarning)
+    before = private_bytes()
+    model = huggingface.load(store, name)
+    for parameter in model.parameters():
+        parameter.detach().max()
+    return {
+        "growth": private_bytes() - before,
+        "class": type(model).__name__,
+        "places": [mapped_file(parameter.data_ptr()) for parameter in model.parameters()],
+        "outputs": outputs(model),
+        "generation": model.generation_config.to_diff_dict() if model.can_generate() else None,
+    }
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_four_workers_share_a_model(store: starstore.Client, name: str, tmp_path: Path) -> None:
+    import transformers
+
+    source = name
+    if name == LLAMA:
+        source = str(tmp_path)
+        config = transformers.LlamaConfig(
+            hidden_size=768, intermediate_size=2048, num_hidden_layers=6, num_attention_heads=12
+        )
+        transformers.LlamaForCausalLM(config).save_pretrained(source, max_shard_size="100MB")
+        assert len(list(tmp_path.glob("*.safetensors"))) > 2
+    huggingface.push(store, name, source)
+    original = getattr(transformers, MODELS[name]).from_pretrained(source)
+    with ProcessPoolExecutor(WORKERS, get_context("spawn"), max_tasks_per_child=1) as workers:
+        results = list(workers.map(work, [store] * WORKERS, [name] * WORKERS))
+    wanted = outputs(original)
+    weights = sum(parameter.nbytes for parameter in original.parameters())
+    print(f"\n{name}: {weights >> 20} MiB of weights; growth in MiB: {[one['growth'] >> 20 for one in results]}")
+    for found in results:
+        assert_same(found["outputs"], wanted)
+        assert found["class"] == MODELS[name]
+        assert all(found["places"]) and found["places"] == results[0]["places"]
+        assert found["growth"] < max(weights / 10, 40 << 20)
+        assert found["generation"] == (original.generation_config.to_diff_dict() if original.can_generate() else None)
+
+
+@pytest.mark.parametrize("family", ["Bert", "Llama"])
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_buffers_that_no_file_holds_are_right(store: starstore.Client, tmp_path: Path, family: str, dtype: str) -> None:
+    import transformers
+
+    config = getattr(transformers, f"{family}Config")(is_decoder=True, vocab_size=100, **SMALL)
+    transformers.AutoModelForCausalLM.from_config(config, dtype=dtype).save_pretrained(tmp_path)
+    huggingface.push(store, "small", tmp_path)
+    model = huggingface.load(store, "small", transformers.AutoModelForCausalLM)
+    assert list(model.buffers()) and not any(buffer.is_meta for buffer in model.buffers())
+    assert_same(outputs(model), outputs(transformers.AutoModelForCausalLM.from_pretrained(tmp_path)))
+    with pytest.raises(starstore.ModelError, match="tokenizer"):
+        huggingface.get(store, "small").tokenizer()
+
+
+def test_options_tokenizers_and_private_changes(store: starstore.Client) -> None:
+    import torch
+    import transformers
+
+    name = "google-bert/bert-base-uncased"
+    commit = huggingface.push(store, name)
+    assert re.fullmatch("[0-9a-f]{40}", commit) and huggingface.push(store, name, revision=commit) == commit
+    revision = huggingface.get(store, name)
+    assert revision.tokenizer()("Ein Stern ★") == transformers.AutoTokenizer.from_pretrained(name)("Ein Stern ★")
+    options = {"num_labels": 3, "attn_implementation": "eager"}
+    model = revision.model(transformers.AutoModelForSequenceClassification, **options)
+    assert (model.classifier.out_features, model.config._attn_implementation, model.name_or_path) == (3, "eager", name)
+    with torch.no_grad():
+        model.bert.pooler.dense.weight.zero_()
+    assert revision.model(transformers.AutoModel).pooler.dense.weight.any()
+    with pytest.warns(RuntimeWarning, match="own copy.*converted"):
+        assert revision.model(dtype=torch.bfloat16).dtype == torch.bfloat16
+
+    huggingface.push(store, "openai/whisper-tiny")
+    assert type(huggingface.get(store, "openai/whisper-tiny").processor()).__name__ == "WhisperProcessor"
+    with pytest.raises(starstore.ModelError, match="hub"):
+        huggingface.push(store, "bad name!")
+
+
+def test_the_cache_serves_a_push_without_the_hub(cluster: Cluster, store: starstore.Client) -> None:
+    commit = huggingface.push(store, "google-t5/t5-small")
+    program = f"""
+import starstore.huggingface
+print(starstore.huggingface.push(starstore.connect({cluster.addresses[0]!r}), "offline", "google-t5/t5-small"))
+"""
+    found = subprocess.check_output(
+        [sys.executable, "-c", program], env=os.environ | {"HF_HUB_OFFLINE": "1"}, text=True
+    )
+    assert found.strip() == commit
+    assert dict(huggingface.get(store, "offline").files) == dict(huggingface.get(store, "google-t5/t5-small").files)
+
+
+def test_copied_files_that_are_not_aligned_load_with_a_remedy(store: starstore.Client) -> None:
+    from huggingface_hub import hf_hub_download
+
+    for path in ("config.json", "model.safetensors"):
+        store[f"copied/{path}"] = Path(hf_hub_download("distilbert/distilgpt2", path)).read_bytes()
+    with pytest.warns(RuntimeWarning, match="not aligned"):
+        wanted = outputs(huggingface.load(store, "copied"))
+    huggingface.push(store, "copied", huggingface.get(store, "copied"))
+    with warnings.catch_warnings(action="error", category=RuntimeWarning):
+        assert_same(outputs(huggingface.load(store, "copied")), wanted)
+
+
+CUSTOM_CODE = """
+import pathlib
+from transformers import LlamaConfig, LlamaForCausalLM
+pathlib.Path({mark!r}).touch()
+class OwnConfig(LlamaConfig):
+    model_type = "own"
+class OwnModel(LlamaForCausalLM):
+    config_class = OwnConfig
+"""
+
+
+@pytest.mark.parametrize("model_type", ["own", "llama"])
+def test_custom_code_runs_only_on_request(store: starstore.Client, tmp_path: Path, model_type: str) -> None:
+    import transformers
+
+    folder, mark = tmp_path / "model", tmp_path / "has-run"
+    original = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=100, **SMALL)).eval()
+    original.save_pretrained(folder)
+    (folder / "own.py").write_text(CUSTOM_CODE.format(mark=str(mark)))
+    config = json.loads((folder / "config.json").read_text())
+    config["auto_map"] = {"AutoConfig": "own.OwnConfig", "AutoModelForCausalLM": "own.OwnModel"}
+    (folder / "config.json").write_text(json.dumps(config | {"model_type": model_type, "architectures": ["OwnModel"]}))
+    huggingface.push(store, "custom", folder)
+    with pytest.raises(starstore.ModelError, match="trust_remote_code"):
+        huggingface.load(store, "custom")
+    with pytest.raises(starstore.ModelError):
+        huggingface.get(store, "custom").tokenizer()
+    assert not mark.exists()
+    for model_class in (None, transformers.AutoModelForCausalLM):
+        model = huggingface.load(store, "custom", model_class, trust_remote_code=True)
+        assert mark.exists() and type(model).__name__ == "OwnModel"
+        assert_same(outputs(model), outputs(original))
