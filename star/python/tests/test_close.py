@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 from conftest import Cluster
@@ -19,7 +19,10 @@ def test_close_ends_the_waits_of_other_threads(cluster: Cluster) -> None:
     store["close/k"] = bytes(5000)
     first, second = store.watch("close/never"), store.watch("close/never")
     with ThreadPoolExecutor(3) as threads:
-        waits = [threads.submit(store.get, "close/never", wait=TIMEOUT), threads.submit(first.next, TIMEOUT)]
+        waits: list[Future[object]] = [
+            threads.submit(store.get, "close/never", wait=TIMEOUT),
+            threads.submit(first.next, TIMEOUT),
+        ]
         events = threads.submit(list, second)
         time.sleep(0.2)
         store.close()

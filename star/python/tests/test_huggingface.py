@@ -10,6 +10,7 @@ import sys
 import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -169,8 +170,8 @@ def test_simultaneous_pushes_upload_once(cluster: Cluster, name: str, tmp_path: 
     with ThreadPoolExecutor(4) as threads:
         assert len(set(threads.map(lambda _: huggingface.push(cluster.connect(), name, tmp_path), range(4)))) == 1
     store[f"{name}/end"] = b""
-    keys = []
-    while (key := next(changes).key) != f"{name}/end" or not keys:
+    keys: list[str] = []
+    while (key := next(changes).key) != f"{name}/end":
         keys.append(key or "")
     assert sum(key.endswith("config.json") for key in keys) == 1
 
@@ -302,7 +303,7 @@ def test_a_damaged_model_is_refused_and_a_push_repairs_it(store: starstore.Clien
     key = manifest.key_of(name, "manifest")
     for bad in (b"", b'{"format": 2}', bytes(store[key]).replace(b'"config.json', b'"../config.json')):
         store[key] = bad
-        for call in (huggingface.get, huggingface.delete, lambda *both: huggingface.push(*both, tmp_path)):
+        for call in (huggingface.get, huggingface.delete, partial(huggingface.push, source=tmp_path)):
             with pytest.raises(starstore.FormatError):
                 call(store, name)
         assert len(uploads(store, name)) == 1
@@ -323,8 +324,9 @@ def test_files_of_star_cp_are_a_model(cluster: Cluster, store: starstore.Client,
     assert not first.is_current() and huggingface.get(store, name).id != first.id
     huggingface.push(store, name, huggingface.get(store, name))
     copy(3)
-    with pytest.warns(RuntimeWarning, match="are ignored"):
+    with pytest.warns(RuntimeWarning, match="are ignored") as caught:
         assert number_of(huggingface.get(store, name)) == 2
+    assert caught[0].filename == __file__
     huggingface.delete(store, name)
     assert number_of(huggingface.get(store, name)) == 3
 

@@ -144,7 +144,7 @@ def test_options_tokenizers_and_private_changes(store: starstore.Client) -> None
     assert re.fullmatch("[0-9a-f]{40}", commit) and huggingface.push(store, name, revision=commit) == commit
     revision = huggingface.get(store, name)
     assert revision.tokenizer()("Ein Stern ★") == transformers.AutoTokenizer.from_pretrained(name)("Ein Stern ★")
-    options = {"num_labels": 3, "attn_implementation": "eager"}
+    options: dict[str, Any] = {"num_labels": 3, "attn_implementation": "eager"}
     model = revision.model(transformers.AutoModelForSequenceClassification, **options)
     assert (model.classifier.out_features, model.config._attn_implementation, model.name_or_path) == (3, "eager", name)
     with torch.no_grad():

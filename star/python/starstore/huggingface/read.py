@@ -6,14 +6,13 @@ import hashlib
 import logging
 import os
 import time
-import warnings
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from ..errors import ModelError, UnavailableError
 from . import manifest
 from .manifest import Published, checked_name, key_of
-from .revision import Revision
+from .revision import Revision, warn
 from .selection import WEIGHT_FILE, select
 
 if TYPE_CHECKING:
@@ -118,11 +117,9 @@ def _warn_of_newer_files(store: Client, name: str) -> None:
     copied = [entry.modified for entry in _weights_in_folder(store, name) if entry.modified]
     pushed = store.stat(key_of(name, "manifest")) if copied else None
     if pushed and pushed.modified and max(copied) > pushed.modified:
-        warnings.warn(
+        warn(
             f"weights were copied to {name + '/'!r} after its last push, and are ignored: "
-            "to load them, first call starstore.huggingface.delete()",
-            RuntimeWarning,
-            stacklevel=4,
+            "to load them, first call starstore.huggingface.delete()"
         )
 
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import tempfile
+import traceback
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import takewhile
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -24,6 +27,13 @@ if TYPE_CHECKING:
 #: A model that shares less than this part of its weights gets a warning, unless the rest is small.
 SHARED_PART_MIN = 0.9
 PRIVATE_BYTES_IGNORED = 1 << 20
+
+
+def warn(message: str) -> None:
+    """Gives a `RuntimeWarning` at the line that has called this package."""
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    own = takewhile(lambda frame: frame.f_globals.get("__package__") == __package__, frames)
+    warnings.warn(message, RuntimeWarning, stacklevel=len(list(own)) + 1)
 
 
 class Revision:
@@ -127,8 +137,4 @@ class Revision:
             reason = "the files are not aligned. To share them, call push(store, name, get(store, name))"
         else:
             reason = "transformers converted or initialized them. Save the model as it is used, and push that"
-        warnings.warn(
-            f"this process has its own copy of {private:,} of the {total:,} bytes of {self.name!r}, because {reason}",
-            RuntimeWarning,
-            stacklevel=3,
-        )
+        warn(f"this process has its own copy of {private:,} of the {total:,} bytes of {self.name!r}, because {reason}")
