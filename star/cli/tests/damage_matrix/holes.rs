@@ -40,6 +40,7 @@ pub(crate) fn inflict(template: &Template, cell: Cell, seed: u64, hole_bytes: us
     let mut damage = Damage::default();
     let mut lost = BTreeSet::new();
     let mut lost_with_batches = BTreeSet::new();
+    let mut lost_everywhere: Option<BTreeSet<u32>> = None;
     for server in 0..usize::from(cell.servers) {
         let targets = targets(template, cell.file, server);
         let starts: BTreeMap<_, _> = targets.iter().map(|target| (&target.path, batch_starts(target))).collect();
@@ -48,27 +49,39 @@ pub(crate) fn inflict(template: &Template, cell: Cell, seed: u64, hole_bytes: us
             let final_start = target.writes.last().map_or(0, |(at, _)| at.saturating_sub(hole_bytes));
             places.extend((2 * BLOCK..final_start).step_by(BLOCK.max(hole_bytes / 16)).map(|start| (target, start)));
         }
-        let first = (cell.random(seed) as usize >> 8) % places.len().max(1);
-        places.rotate_left(first);
-        if cell.extent == Extent::AllDifferent {
-            // The verdict expects every key to be served, so no write may be lost twice, even if the hole then hits only outdated ones.
-            places.retain(|(target, start)| {
-                let mut near = writes_between(target, start.saturating_sub(DISTANCE), start + hole_bytes + DISTANCE);
-                let mut in_batches = writes_in_batches(target, &starts[&target.path], *start, start + hole_bytes);
-                !near.any(|write| lost.contains(&write)) && !in_batches.any(|write| lost_with_batches.contains(&write))
-            });
+        let affected = |target: &Target, start: usize| -> BTreeSet<u32> {
+            let near = writes_between(target, start.saturating_sub(DISTANCE), start + hole_bytes + DISTANCE);
+            near.chain(writes_in_batches(target, &starts[&target.path], start, start + hole_bytes)).collect()
+        };
+        if cell.extent == Extent::AllDifferent
+            && server + 1 == usize::from(cell.servers)
+            && let Some(lost_everywhere) = &lost_everywhere
+        {
+            // The verdict expects every key to be served, so the last hole must spare the last copy of each write.
+            places.retain(|(target, start)| affected(target, *start).is_disjoint(lost_everywhere));
         }
         // A running server may just have freed its older logs.
         assert!(
             !places.is_empty() || (cell.file, cell.when) == (File::OlderLog, When::Running),
             "server {server} has no place for a hole"
         );
+        let first = (cell.random(seed) as usize >> 8) % places.len().max(1);
+        places.rotate_left(first);
         let best = places.iter().min_by_key(|(target, start)| {
             let inside = || writes_between(target, *start, start + hole_bytes);
-            let is_same = cell.extent == Extent::AllSame && server > 0;
-            let others = if is_same { inside().filter(|write| !lost.contains(write)).count() } else { 0 };
-            (!inside().any(|write| is_current(&write)), others)
+            let near = writes_between(target, start.saturating_sub(DISTANCE), start + hole_bytes + DISTANCE);
+            let in_batches = writes_in_batches(target, &starts[&target.path], *start, start + hole_bytes);
+            let misfits = match cell.extent {
+                Extent::AllSame if server > 0 => inside().filter(|write| !lost.contains(write)).count(),
+                _ => {
+                    near.filter(|write| lost.contains(write)).count()
+                        + in_batches.filter(|write| lost_with_batches.contains(write)).count()
+                }
+            };
+            (!inside().any(|write| is_current(&write)), misfits)
         });
+        let here = best.map(|(target, start)| affected(target, *start)).unwrap_or_default();
+        lost_everywhere = Some(lost_everywhere.map(|before| &before & &here).unwrap_or(here));
         let Some((target, start)) = best else { continue };
         if let Ok(file) = fs::File::options().write(true).open(&target.path) {
             file.write_all_at(&vec![0; hole_bytes], *start as u64).expect("a hole");
