@@ -174,6 +174,10 @@ class AsyncClient:
         """Stores any picklable value, and returns the new version."""
         return await self.set_parts(key, objects.parts(value), **options)
 
+    async def capacity(self) -> dict[str, int]:
+        """Returns the size and usage of one server's store. See `starstore.Client.capacity`."""
+        return await self._start(lambda client: client.capacity())
+
     def watch(self, prefix: str = "") -> AsyncWatch:
         """Returns the changes of the keys that start with `prefix`, for `async for`."""
         self._check_open()

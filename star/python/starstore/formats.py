@@ -40,10 +40,10 @@ def is_safetensors(view: memoryview) -> bool:
     """Returns whether an object has a valid safetensors header."""
     try:
         with warnings.catch_warnings(action="ignore"):
-            tensorfile.decode(view)
+            entries, _ = tensorfile.decode(view)
     except ValueError:
         return False
-    return True
+    return bool(entries) or 8 + int.from_bytes(view[:8], "little") == len(view)
 
 
 def is_arrow_stream(view: memoryview) -> bool:

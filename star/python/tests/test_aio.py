@@ -32,6 +32,7 @@ def test_operations_run_concurrently(cluster: Cluster) -> None:
             assert (await store.get_array("aio/array")).sum() == 10
             await store.set_object("aio/object", {"a": 1})
             assert await store.get_object("aio/object") == {"a": 1}
+            assert (await store.capacity())["objects"] > 0
             assert await store.delete("aio/000")
             with pytest.raises(starstore.ConflictError):
                 await store.set("aio/001", b"", if_absent=True)

@@ -63,7 +63,7 @@ def test_an_npy_file_has_only_its_own_dtype(store: starstore.Client, array: np.n
 
 @pytest.mark.parametrize(
     "raw",
-    [NUMBERS.tobytes(), np.array([-1, 16, 4, 0, 4, 1, -1, 0], "i4").tobytes(), b"\x08" + bytes(7) + b"{" * 8],
+    [NUMBERS.tobytes(), np.array([-1, 16, 4, 0, 4, 1, -1, 0], "i4").tobytes(), np.array([2, 32123, 5, 6]).tobytes()],
     ids=["numbers", "almost Arrow", "almost safetensors"],
 )
 def test_raw_data_needs_a_dtype(store: starstore.Client, raw: bytes) -> None:

@@ -19,7 +19,8 @@ import pytest
 from conftest import STAR, Cluster, running
 
 import starstore
-from starstore import huggingface, tensorfile
+import starstore.aio
+from starstore import huggingface, tensorfile, tensors
 from starstore.client import Transport
 from starstore.huggingface import Revision, lock, manifest, read, sources
 
@@ -103,6 +104,10 @@ def test_a_push_stores_only_the_model_and_aligns_it(store: starstore.Client, nam
         file = revision.files[shard]
         assert file.in_place and tensorfile.decode(memoryview(file))[0][0].offset % 64 == 0
         assert np.array_equal(library.load(bytes(file))[f"w{shard}"], library.load_file(folder / shard)[f"w{shard}"])
+    revision.save(tmp_path / "saved")
+    assert all((tmp_path / "saved" / path).read_bytes() == file for path, file in revision.files.items())
+    with pytest.raises(FileExistsError):
+        revision.save(folder)
     with pytest.raises(TypeError, match="name"):
         pickle.dumps(revision)
 
@@ -269,13 +274,17 @@ def test_a_full_store_keeps_the_old_revision(tmp_path: Path) -> None:
         (SHARDS[2], None, "incomplete"),
         (SHARDS[2], b"", "not a valid safetensors file"),
         (SHARDS[2], b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
+        ("tokenizer.json", b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
+        ("generation_config.json", b"{x", "not valid JSON"),
+        (SHARDS[2], b"".join(tensors.file_parts({f"w{SHARDS[0]}": np.ones(1)})), "both hold"),
     ],
+    ids=lambda value: "bytes" if isinstance(value, bytes) else None,
 )
 def test_a_bad_folder_is_refused(
     store: starstore.Client, name: str, tmp_path: Path, path: str, content: bytes | None, message: str
 ) -> None:
     file = save(tmp_path, 1) / path
-    file.unlink()
+    file.unlink(missing_ok=True)
     if content is not None:
         file.write_bytes(content)
     with pytest.raises(starstore.ModelError, match=message):
@@ -287,6 +296,8 @@ def test_bad_arguments_are_refused(store: starstore.Client, name: str, tmp_path:
     for source in (tmp_path / "none", "./none", save(tmp_path, 1) / "config.json"):
         with pytest.raises(starstore.ModelError, match="not a folder"):
             huggingface.push(store, name, source)
+    with pytest.raises(TypeError, match="store.client"):
+        huggingface.get(starstore.aio.AsyncClient(store), name)  # type: ignore[arg-type]
     for bad in ("", "s3://models/bert"):
         with pytest.raises(ValueError, match="key prefix"):
             huggingface.get(store, bad)

@@ -131,7 +131,7 @@ def test_buffers_that_no_file_holds_are_right(store: starstore.Client, tmp_path:
     model = huggingface.load(store, "small", transformers.AutoModelForCausalLM)
     assert list(model.buffers()) and not any(buffer.is_meta for buffer in model.buffers())
     assert_same(outputs(model), outputs(transformers.AutoModelForCausalLM.from_pretrained(tmp_path)))
-    with pytest.raises(starstore.ModelError, match="tokenizer"):
+    with pytest.raises(starstore.ModelError, match="has no tokenizer"):
         huggingface.get(store, "small").tokenizer()
 
 
@@ -154,7 +154,9 @@ def test_options_tokenizers_and_private_changes(store: starstore.Client) -> None
         assert revision.model(dtype=torch.bfloat16).dtype == torch.bfloat16
 
     huggingface.push(store, "openai/whisper-tiny")
-    assert type(huggingface.get(store, "openai/whisper-tiny").processor()).__name__ == "WhisperProcessor"
+    whisper = huggingface.get(store, "openai/whisper-tiny")
+    assert isinstance(whisper.processor(), transformers.WhisperProcessor)
+    assert isinstance(whisper.processor(transformers.AutoFeatureExtractor), transformers.WhisperFeatureExtractor)
     with pytest.raises(starstore.ModelError, match="hub"):
         huggingface.push(store, "bad name!")
 
@@ -179,9 +181,9 @@ def test_copied_files_that_are_not_aligned_load_with_a_remedy(store: starstore.C
         store[f"copied/{path}"] = Path(hf_hub_download("distilbert/distilgpt2", path)).read_bytes()
     with pytest.warns(RuntimeWarning, match="not aligned"):
         wanted = outputs(huggingface.load(store, "copied"))
-    huggingface.push(store, "copied", huggingface.get(store, "copied"))
+    huggingface.push(store, "aligned", huggingface.get(store, "copied"))
     with warnings.catch_warnings(action="error", category=RuntimeWarning):
-        assert_same(outputs(huggingface.load(store, "copied")), wanted)
+        assert_same(outputs(huggingface.load(store, "aligned")), wanted)
 
 
 CUSTOM_CODE = """
@@ -203,6 +205,8 @@ def test_custom_code_runs_only_on_request(store: starstore.Client, tmp_path: Pat
     original = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=100, **SMALL)).eval()
     original.save_pretrained(folder)
     (folder / "own.py").write_text(CUSTOM_CODE.format(mark=str(mark)))
+    tokenizer = {"auto_map": {"AutoTokenizer": ["own.OwnTokenizer", None]}, "tokenizer_class": "OwnTokenizer"}
+    (folder / "tokenizer_config.json").write_text(json.dumps(tokenizer))
     config = json.loads((folder / "config.json").read_text())
     config["auto_map"] = {"AutoConfig": "own.OwnConfig", "AutoModelForCausalLM": "own.OwnModel"}
     (folder / "config.json").write_text(json.dumps(config | {"model_type": model_type, "architectures": ["OwnModel"]}))

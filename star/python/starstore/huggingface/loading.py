@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
+import re
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ..errors import ModelError
-from .selection import CONFIG
+from .selection import CONFIG, read_json
 
 if TYPE_CHECKING:
     import torch
     from transformers import PreTrainedConfig, PreTrainedModel
 
+GENERATION_CONFIG = "generation_config.json"
 #: Options that the configuration would take, but that the model's `from_pretrained` must see.
 MODEL_OPTIONS = ("dtype", "torch_dtype", "quantization_config")
 #: Options that choose files, which `push` has done already.
 SOURCE_OPTIONS = ("revision", "subfolder", "variant", "gguf_file", "state_dict")
+TOKENIZER_FILE = re.compile(r"token|vocab|tekken|\.(model|spm)$")
 
 
 def require(*libraries: str) -> None:
@@ -29,28 +32,32 @@ def require(*libraries: str) -> None:
             raise ImportError(f"loading a model needs {library}: pip install torch transformers") from error
 
 
-def build_auto(auto_class: str, folder: Path, name: str, trust_remote_code: bool, options: dict[str, Any]) -> Any:  # noqa: ANN401
+def build(kind: str | type[Any], folder: Path, name: str, trust_remote_code: bool, options: dict[str, Any]) -> Any:  # noqa: ANN401
     """Calls `from_pretrained` of a class such as `AutoConfig`, and reports its errors with the model's name."""
     require("transformers")
     import transformers
 
+    chosen = getattr(transformers, kind) if isinstance(kind, str) else kind
     try:
         # `None` would make transformers ask on the terminal.
-        options = options | {"trust_remote_code": bool(trust_remote_code)}
-        return getattr(transformers, auto_class).from_pretrained(str(folder), **options)
+        return chosen.from_pretrained(str(folder), trust_remote_code=bool(trust_remote_code), **options)
     except (OSError, ValueError) as error:
         if not trust_remote_code and "trust_remote_code" in str(error):
             raise untrusted_code(name) from None
-        raise ModelError(f"{auto_class} cannot load {name!r}: {str(error).replace(str(folder), name)}") from error
+        lacks_pillow = "Processor" in chosen.__name__ and not importlib.util.find_spec("PIL")
+        hint = " Images need: pip install pillow" if lacks_pillow else ""
+        reason = str(error).replace(str(folder), name)
+        raise ModelError(f"{chosen.__name__} cannot load {name!r}: {reason}{hint}") from error
 
 
-def build_tokenizer(folder: Path, name: str, trust_remote_code: bool, options: dict[str, Any]) -> Any:  # noqa: ANN401
+def build_tokenizer(
+    kind: str | type[Any], folder: Path, name: str, trust_remote_code: bool, options: dict[str, Any]
+) -> Any:  # noqa: ANN401
     """Returns the model's tokenizer."""
-    tokenizer = build_auto("AutoTokenizer", folder, name, trust_remote_code, options)
-    files = [*tokenizer.vocab_files_names.values(), "tokenizer.json", "tokenizer_config.json", "tekken.json"]
-    # transformers would return one with an empty vocabulary.
-    if not any((folder / file).exists() for file in files):
+    # transformers would return one with an empty vocabulary, or blame a missing library.
+    if not any(TOKENIZER_FILE.search(file.name) for file in folder.iterdir()):
         raise ModelError(f"{name!r} has no tokenizer: save one into the model's folder, and push that again")
+    tokenizer = build(kind, folder, name, trust_remote_code, options)
     tokenizer.name_or_path = name
     return tokenizer
 
@@ -79,7 +86,7 @@ def build_model(
     others = {option: value for option, value in options.items() if option not in MODEL_OPTIONS}
     if (config := others.pop("config", None)) is None:
         others["return_unused_kwargs"] = True
-        config, others = build_auto("AutoConfig", folder, name, trust_remote_code, others)
+        config, others = build("AutoConfig", folder, name, trust_remote_code, others)
         for option in ("name_or_path", "trust_remote_code"):
             others.pop(option, None)
     chosen = choose_class(folder, name, config, model_class, trust_remote_code)
@@ -134,7 +141,8 @@ def configure_generation(model: PreTrainedModel, folder: Path, trust_remote_code
     """Applies the stored settings of `generate`, which `from_pretrained` reads only if it is given a path."""
     from transformers import GenerationConfig
 
-    if (folder / "generation_config.json").exists():
+    if (folder / GENERATION_CONFIG).exists():
+        read_json(repr(model.name_or_path), GENERATION_CONFIG, lambda path: (folder / path).read_bytes())
         model.generation_config = GenerationConfig.from_pretrained(str(folder))
     else:
         # Older models have them in their configuration.

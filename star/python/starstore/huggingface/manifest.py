@@ -12,13 +12,11 @@ from __future__ import annotations
 import json
 import os
 import re
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from ..client import Client
 from ..errors import FormatError
 from .selection import is_safe_path
-
-if TYPE_CHECKING:
-    from ..client import Client
 
 FORMAT = 1
 UPLOAD_ID = re.compile(r"[0-9a-f]{32}")
@@ -62,6 +60,8 @@ def key_of(name: str, *parts: str) -> str:
 def read(store: Client, name: str) -> Manifest:
     """Reads a model's manifest. Raises `FormatError` for one that this release does not understand."""
     key = key_of(name, "manifest")
+    if not isinstance(store, Client):
+        raise TypeError(f"models need a blocking client, not a {type(store).__name__}: with asyncio, pass store.client")
     found = store.get(key)
     if found is None:
         return Manifest()

@@ -104,23 +104,17 @@ def _read_published(store: Client, name: str, current: Published) -> Revision | 
                 return None
             raise ModelError(f"{prefix + path!r} was deleted or overwritten, so {name!r} is incomplete: push it again")
         files[path] = file
-    _warn_of_newer_files(store, name)
+    if copied := _weights_in_folder(store, name):
+        warn(
+            f"copied files such as {copied[0].key!r} are ignored, because {name!r} has a pushed revision: "
+            "delete them, or call starstore.huggingface.delete() to load them instead"
+        )
 
     def is_current() -> bool:
         latest = manifest.read(store, name).current
         return latest is not None and latest.id == current.id
 
     return Revision(name, current.id, prefix, files, current.weights, is_current)
-
-
-def _warn_of_newer_files(store: Client, name: str) -> None:
-    copied = [entry.modified for entry in _weights_in_folder(store, name) if entry.modified]
-    pushed = store.stat(key_of(name, "manifest")) if copied else None
-    if pushed and pushed.modified and max(copied) > pushed.modified:
-        warn(
-            f"weights were copied to {name + '/'!r} after its last push, and are ignored: "
-            "to load them, first call starstore.huggingface.delete()"
-        )
 
 
 def _list_folder(store: Client, name: str) -> dict[str, tuple[int, int]]:

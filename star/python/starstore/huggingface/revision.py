@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import inspect
+import os
 import tempfile
 import traceback
 import warnings
@@ -17,6 +19,7 @@ from .. import tensors
 from ..buffers import aligned_view
 from ..errors import ModelError
 from . import loading
+from .selection import CONFIG
 
 if TYPE_CHECKING:
     import torch
@@ -87,15 +90,28 @@ class Revision:
         self._warn_if_private(model, state, shared)
         return model
 
-    def tokenizer(self, *, trust_remote_code: bool = False, **options: Any) -> Any:  # noqa: ANN401
-        """Returns the result of `AutoTokenizer.from_pretrained`."""
+    def tokenizer(self, kind: type[Any] | None = None, *, trust_remote_code: bool = False, **options: Any) -> Any:  # noqa: ANN401
+        """Returns the result of `from_pretrained` of the class `kind`, by default `AutoTokenizer`."""
         with self._folder() as folder:
-            return loading.build_tokenizer(folder, self.name, trust_remote_code, options)
+            return loading.build_tokenizer(kind or "AutoTokenizer", folder, self.name, trust_remote_code, options)
 
-    def processor(self, *, trust_remote_code: bool = False, **options: Any) -> Any:  # noqa: ANN401
-        """Returns the result of `AutoProcessor.from_pretrained`, which prepares images or audio."""
+    def processor(self, kind: type[Any] | None = None, *, trust_remote_code: bool = False, **options: Any) -> Any:  # noqa: ANN401
+        """Returns the result of `from_pretrained` of the class `kind`, by default `AutoProcessor`."""
         with self._folder() as folder:
-            return loading.build_auto("AutoProcessor", folder, self.name, trust_remote_code, options)
+            return loading.build(kind or "AutoProcessor", folder, self.name, trust_remote_code, options)
+
+    def save(self, folder: str | os.PathLike[str]) -> None:
+        """Writes all files into a folder, for programs that need a path. Raises `FileExistsError` if it has any."""
+        target = Path(folder).expanduser()
+        if target.is_dir() and any(target.iterdir()):
+            raise FileExistsError(errno.EEXIST, "The folder is not empty: choose a new one", os.fspath(folder))
+        # Without its configuration, an interrupted copy is no model.
+        self._write(target, sorted(self.files, key=lambda path: path == CONFIG))
+
+    def _write(self, folder: Path, paths: list[str]) -> None:
+        for path in paths:
+            (folder / path).parent.mkdir(parents=True, exist_ok=True)
+            (folder / path).write_bytes(memoryview(self.files[path]))
 
     @contextmanager
     def _folder(self) -> Iterator[Path]:
@@ -103,10 +119,7 @@ class Revision:
         with tempfile.TemporaryDirectory(prefix="starstore-model-") as temporary:
             # transformers names the module of custom code after the folder.
             folder = Path(temporary, f"starstore_{self.id}" if self.id.isalnum() else "starstore")
-            for path, file in self.files.items():
-                if path not in self._weights:
-                    (folder / path).parent.mkdir(parents=True, exist_ok=True)
-                    (folder / path).write_bytes(memoryview(file))
+            self._write(folder, [path for path in self.files if path not in self._weights])
             yield folder
 
     def _state_dict(self) -> tuple[dict[str, torch.Tensor], set[int]]:
@@ -134,7 +147,7 @@ class Revision:
         if not all(self.files[path].in_place for path in self._weights):
             reason = "they are not in a local server's shared memory. Run on a server's machine, with a larger store"
         elif any(tensor.nbytes and tensor.data_ptr() not in shared for tensor in state.values()):
-            reason = "the files are not aligned. To share them, call push(store, name, get(store, name))"
+            reason = "the files are not aligned. To share them, call push(store, NEW_NAME, get(store, name))"
         else:
             reason = "transformers converted or initialized them. Save the model as it is used, and push that"
         warn(f"this process has its own copy of {private:,} of the {total:,} bytes of {self.name!r}, because {reason}")

@@ -34,8 +34,12 @@ class Source(ABC):
     def check_unchanged(self) -> None:  # noqa: B027
         """Raises `ModelError` if a file has changed since the source was opened."""
 
+    def read_whole(self, path: str) -> bytes:
+        """Returns all bytes of a file."""
+        return bytes(self.read(path, 0, self.size(path)))
+
     def _select(self) -> Selection:
-        return select(self.origin, self.sizes, lambda path: bytes(self.read(path, 0, self.size(path))))
+        return select(self.origin, self.sizes, self.read_whole)
 
 
 def read_file(path: Path, start: int, length: int) -> bytes:

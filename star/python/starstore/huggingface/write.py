@@ -7,13 +7,13 @@ import os
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
-from .. import tensorfile
 from ..errors import ConflictError, ModelError, StarError
 from . import manifest
 from .lock import locked
 from .manifest import Published, checked_name, key_of
+from .plan import Plan, plan_files
 from .sources import Source, open_source
 
 if TYPE_CHECKING:
@@ -23,18 +23,6 @@ if TYPE_CHECKING:
 BLOCK_BYTES = 4 << 20
 
 _log = logging.getLogger("starstore")
-
-
-class Plan(NamedTuple):
-    """How a file is stored: a new header, and then ranges of the source, each as a start and a length."""
-
-    header: bytes
-    ranges: list[tuple[int, int]]
-
-    @property
-    def size(self) -> int:
-        """The size of the stored file."""
-        return len(self.header) + sum(length for _, length in self.ranges)
 
 
 def push(
@@ -54,7 +42,7 @@ def push(
     files = open_source(name if source is None else source, revision, token)
     if not _is_stored(store, name, files.id):
         # This also downloads the weights, which may take long, and needs no lock.
-        plans = {path: _plan(files, path) for path in files.selection.paths}
+        plans = plan_files(files)
         with locked(store, key_of(name, "lock")):
             if not _is_stored(store, name, files.id):
                 _publish(store, name, files, plans)
@@ -79,23 +67,6 @@ def _is_stored(store: Client, name: str, revision_id: str) -> bool:
         return False
     prefix = key_of(name, current.upload, "")
     return current.sizes == {entry.key.removeprefix(prefix): entry.size for entry in store.scan(prefix)}
-
-
-def _plan(files: Source, path: str) -> Plan:
-    """Validates a file of weights, and reorders it so that every tensor is aligned. Other files stay as they are."""
-    size = files.size(path)
-    if path not in files.selection.weights:
-        return Plan(b"", [(0, size)])
-    header_bytes = int.from_bytes(files.read(path, 0, 8), "little")
-    head = files.read(path, 0, 8 + (header_bytes if header_bytes <= tensorfile.HEADER_BYTES_MAX else 0))
-    try:
-        entries, tied = tensorfile.decode(memoryview(head), size)
-    except ValueError as error:
-        is_pointer = bytes(head[:8]) == b"version "
-        hint = "it is a pointer of Git LFS, so run `git lfs pull`" if is_pointer else "save or download it again"
-        raise ModelError(f"{path} of {files.origin} is not a valid safetensors file, because {error}: {hint}") from None
-    header, order = tensorfile.aligned_header(entries, tied, {"format": "pt"})
-    return Plan(header, [(entry.offset, entry.length) for entry in order])
 
 
 def _publish(store: Client, name: str, files: Source, plans: dict[str, Plan]) -> None:
