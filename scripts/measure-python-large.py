@@ -20,18 +20,26 @@ PAUSE_SECONDS = 12
 
 
 def measure() -> dict[str, float]:
-    """Returns the times with a new private store."""
+    """Returns the times with new private stores."""
     import starstore
 
     value = bytearray(random.Random(0).randbytes(1 << 20)) * 1024
+
+    def write(store: starstore.Client) -> float:
+        began = time.perf_counter()
+        store["written"] = value
+        seconds = time.perf_counter() - began
+        del store["written"]
+        return seconds
+
     times = {}
+    # A store of automatic size gives free memory back, so a later write may be a first one again.
+    with starstore.serve(settings={"store.capacity_bytes": "2 GiB"}) as store:
+        write(store)
+        time.sleep(PAUSE_SECONDS)
+        times["write of 1 GiB into used memory, s"] = write(store)
     with starstore.serve() as store:
-        for title in ("first write of 1 GiB, s", "write of 1 GiB after a delete, s"):
-            began = time.perf_counter()
-            store["written"] = value
-            times[title] = time.perf_counter() - began
-            del store["written"]
-            time.sleep(PAUSE_SECONDS if len(times) == 1 else 0)
+        times["write of 1 GiB into new memory, s"] = write(store)
         store.set_parts("large", [value, value])
         store["plain"] = value[: 16 << 20]
         for title, key in (("`get` of 2 GiB, µs", "large"), ("`get` of 16 MiB, µs", "plain")):
