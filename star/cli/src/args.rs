@@ -1,9 +1,9 @@
 //! What several commands take.
 
-use std::{any::TypeId, path::PathBuf, time::Duration};
+use std::{any::TypeId, env, ffi::OsString, path::PathBuf, time::Duration};
 
 use clap::{
-    Arg, Args, Command, Parser, ValueEnum,
+    Arg, ArgMatches, Args, Command, Parser, ValueEnum,
     builder::{PathBufValueParser, TypedValueParser},
 };
 use star_core::config::expand_home;
@@ -88,7 +88,27 @@ pub fn parse<T: Parser>() -> T {
 /// Parses the command line like [`parse`], after `adjust` has changed its definition.
 pub(crate) fn parse_with<T: Parser>(adjust: impl FnOnce(Command) -> Command) -> T {
     let mut command = adjust(expanding_home(T::command()));
-    T::from_arg_matches(&command.get_matches_mut()).unwrap_or_else(|error| error.format(&mut command).exit())
+    let first = command.get_matches_mut();
+    let matches = with_all_overrides(&mut command, env::args_os().collect(), &first).unwrap_or(first);
+    T::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut command).exit())
+}
+
+/// clap drops each `--set` before a subcommand if another follows it. This moves those behind it, and parses again.
+fn with_all_overrides(command: &mut Command, mut words: Vec<OsString>, first: &ArgMatches) -> Option<ArgMatches> {
+    let count = |matches: &ArgMatches| Some(matches.try_get_raw("overrides").ok()??.len());
+    let options = words.iter().enumerate().take_while(|(_, word)| *word != "--");
+    let starts: Vec<usize> = options
+        .filter(|(_, word)| *word == "--set" || word.as_encoded_bytes().starts_with(b"--set="))
+        .map(|(index, _)| index)
+        .collect();
+    let dropped = starts.len().checked_sub(count(first)?).filter(|dropped| *dropped > 0)?;
+    let mut target = *starts.get(dropped)?;
+    for &start in starts[..dropped].iter().rev() {
+        let length = if words[start] == "--set" { 2 } else { 1 };
+        words.get_mut(start..target).filter(|range| range.len() >= length)?.rotate_left(length);
+        target -= length;
+    }
+    command.try_get_matches_from_mut(words).ok().filter(|matches| count(matches) == Some(starts.len()))
 }
 
 fn expanding_home(command: Command) -> Command {

@@ -137,3 +137,13 @@ fn star_config_names_an_unknown_unit_and_does_not_recommend_itself() {
     assert!(wrong.stderr.contains("unknown unit MX") && wrong.stderr.contains("MiB"), "{wrong:#?}");
     assert!(!wrong.stderr.contains("hint:"), "{wrong:#?}");
 }
+
+#[test]
+fn settings_on_both_sides_of_a_command_all_apply() {
+    let before = ["--set", "log.level=trace", "--set=cluster.name=first", "--set", "cluster.stars=7"];
+    let place = Place::new(1);
+    let shown = place.run(&[&before[..], &["config", "--set", "cluster.name=last"]].concat()).expect(0).stdout;
+    for line in ["level = \"trace\"", "name = \"last\"", "stars = 7"] {
+        assert!(shown.contains(line), "{line}: {shown}");
+    }
+}
