@@ -275,7 +275,9 @@ def test_a_full_store_keeps_the_old_revision(tmp_path: Path) -> None:
         (SHARDS[2], b"", "not a valid safetensors file"),
         (SHARDS[2], b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
         ("tokenizer.json", b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
+        ("chat_template.jinja", b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
         ("generation_config.json", b"{x", "not valid JSON"),
+        ("config.json", b"\xef\xbb\xbf{}", "without a BOM"),
         (SHARDS[2], b"".join(tensors.file_parts({f"w{SHARDS[0]}": np.ones(1)})), "both hold"),
     ],
     ids=lambda value: "bytes" if isinstance(value, bytes) else None,
@@ -292,12 +294,23 @@ def test_a_bad_folder_is_refused(
     assert not list(store.keys(name))
 
 
+def test_leftovers_in_a_folder_are_reported(store: starstore.Client, name: str, tmp_path: Path) -> None:
+    (save(tmp_path, 1) / "chat_template.jinja").symlink_to("gone")
+    with pytest.raises(starstore.ModelError, match="link to nothing"):
+        huggingface.push(store, name, tmp_path)
+    (tmp_path / "chat_template.jinja").unlink()
+    (tmp_path / "model.safetensors").write_bytes(b"".join(tensors.file_parts({})))
+    with pytest.warns(RuntimeWarning, match="are ignored"), pytest.raises(starstore.ModelError, match="no tensor"):
+        huggingface.push(store, name, tmp_path)
+
+
 def test_bad_arguments_are_refused(store: starstore.Client, name: str, tmp_path: Path) -> None:
     for source in (tmp_path / "none", "./none", save(tmp_path, 1) / "config.json"):
         with pytest.raises(starstore.ModelError, match="not a folder"):
             huggingface.push(store, name, source)
-    with pytest.raises(TypeError, match="store.client"):
-        huggingface.get(starstore.aio.AsyncClient(store), name)  # type: ignore[arg-type]
+    for call in (huggingface.get, huggingface.push, huggingface.follow):
+        with pytest.raises(TypeError, match="store.client"):
+            call(starstore.aio.AsyncClient(store), name)  # type: ignore[arg-type]
     for bad in ("", "s3://models/bert"):
         with pytest.raises(ValueError, match="key prefix"):
             huggingface.get(store, bad)

@@ -135,6 +135,16 @@ def test_buffers_that_no_file_holds_are_right(store: starstore.Client, tmp_path:
         huggingface.get(store, "small").tokenizer()
 
 
+def test_a_class_loads_its_part_of_a_composite_model(store: starstore.Client, tmp_path: Path) -> None:
+    import transformers
+
+    transformers.CLIPModel(transformers.CLIPConfig(text_config=SMALL, vision_config=SMALL)).save_pretrained(tmp_path)
+    huggingface.push(store, "clip", tmp_path)
+    for kind in (transformers.CLIPVisionModel, transformers.CLIPTextModel, transformers.CLIPModel):
+        found, wanted = huggingface.load(store, "clip", kind).state_dict(), kind.from_pretrained(tmp_path).state_dict()
+        assert found.keys() == wanted.keys() and all(found[name].equal(wanted[name]) for name in wanted)
+
+
 def test_options_tokenizers_and_private_changes(store: starstore.Client) -> None:
     import torch
     import transformers

@@ -41,7 +41,7 @@ def build(kind: str | type[Any], folder: Path, name: str, trust_remote_code: boo
     try:
         # `None` would make transformers ask on the terminal.
         return chosen.from_pretrained(str(folder), trust_remote_code=bool(trust_remote_code), **options)
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, KeyError) as error:
         if not trust_remote_code and "trust_remote_code" in str(error):
             raise untrusted_code(name) from None
         lacks_pillow = "Processor" in chosen.__name__ and not importlib.util.find_spec("PIL")
@@ -86,7 +86,9 @@ def build_model(
     others = {option: value for option, value in options.items() if option not in MODEL_OPTIONS}
     if (config := others.pop("config", None)) is None:
         others["return_unused_kwargs"] = True
-        config, others = build("AutoConfig", folder, name, trust_remote_code, others)
+        # A class such as `CLIPVisionModel` takes its own part of the configuration.
+        config_class = getattr(model_class, "config_class", None) or "AutoConfig"
+        config, others = build(config_class, folder, name, trust_remote_code, others)
         for option in ("name_or_path", "trust_remote_code"):
             others.pop(option, None)
     chosen = choose_class(folder, name, config, model_class, trust_remote_code)

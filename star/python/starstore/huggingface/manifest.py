@@ -42,8 +42,10 @@ class Manifest(NamedTuple):
     version: int = 0
 
 
-def checked_name(name: str | os.PathLike[str]) -> str:
-    """Returns a model's name without a trailing slash."""
+def checked_name(store: Client, name: str | os.PathLike[str]) -> str:
+    """Validates the first two arguments of a call, and returns the model's name without a trailing slash."""
+    if not isinstance(store, Client):
+        raise TypeError(f"store must be a Client, not {type(store).__name__}: with asyncio, pass store.client")
     text = os.fspath(name).rstrip("/")
     if not text or "://" in text:
         raise ValueError(
@@ -60,8 +62,6 @@ def key_of(name: str, *parts: str) -> str:
 def read(store: Client, name: str) -> Manifest:
     """Reads a model's manifest. Raises `FormatError` for one that this release does not understand."""
     key = key_of(name, "manifest")
-    if not isinstance(store, Client):
-        raise TypeError(f"models need a blocking client, not a {type(store).__name__}: with asyncio, pass store.client")
     found = store.get(key)
     if found is None:
         return Manifest()

@@ -7,13 +7,11 @@ from typing import NamedTuple
 
 from .. import tensorfile
 from ..errors import ModelError
-from .selection import read_json
+from .selection import LOADED_FILE, read_json
 from .sources import Source
 
 LFS_POINTER = b"version https://git-lfs"
-#: The files that transformers reads, unlike images and other documentation.
-LOADED_FILE = re.compile(r"\.(json|txt|model|spm|tiktoken|safetensors)$")
-#: Those that it parses as JSON objects.
+#: The files that transformers parses as JSON objects.
 JSON_FILE = re.compile(r"(\w+_config|tokenizer|special_tokens_map|added_tokens)\.json")
 
 
@@ -45,6 +43,8 @@ def plan_files(files: Source) -> dict[str, Plan]:
                 raise ModelError(f"{other} and {path} of {files.origin} both hold {entry.name!r}: save the model again")
         header, order = tensorfile.aligned_header(entries, tied, {"format": "pt"})
         plans[path] = Plan(header, [(entry.offset, entry.length) for entry in order])
+    if not file_of:
+        raise ModelError(f"the weights of {files.origin} hold no tensor: save the model again")
     return plans
 
 

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from ..errors import ModelError, UnavailableError
 from . import manifest
+from .caller import warn
 from .manifest import Published, checked_name, key_of
-from .revision import Revision, warn
+from .revision import Revision
 from .selection import WEIGHT_FILE, select
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ def get(store: Client, name: str | os.PathLike[str]) -> Revision:
 
     Raises `KeyError` if there is neither, and `ModelError` if files are missing.
     """
-    name = checked_name(name)
+    name = checked_name(store, name)
     while True:
         current = manifest.read(store, name).current
         revision = _read_folder(store, name) if current is None else _read_published(store, name, current)
@@ -57,7 +58,10 @@ def follow(store: Client, name: str | os.PathLike[str]) -> Iterator[Revision]:
 
     It also waits for the first push, and while the cluster is unavailable. A slow caller skips revisions.
     """
-    name = checked_name(name)
+    return _follow(store, checked_name(store, name))
+
+
+def _follow(store: Client, name: str) -> Iterator[Revision]:
     last = None
     while not store._is_closed():
         # The generator must not reference a revision while it waits, which would keep its space in use.

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import errno
-import inspect
 import os
 import tempfile
-import traceback
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from itertools import takewhile
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -19,6 +15,7 @@ from .. import tensors
 from ..buffers import aligned_view
 from ..errors import ModelError
 from . import loading
+from .caller import warn
 from .selection import CONFIG
 
 if TYPE_CHECKING:
@@ -30,13 +27,6 @@ if TYPE_CHECKING:
 #: A model that shares less than this part of its weights gets a warning, unless the rest is small.
 SHARED_PART_MIN = 0.9
 PRIVATE_BYTES_IGNORED = 1 << 20
-
-
-def warn(message: str) -> None:
-    """Gives a `RuntimeWarning` at the line that has called this package."""
-    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
-    own = takewhile(lambda frame: frame.f_globals.get("__package__") == __package__, frames)
-    warnings.warn(message, RuntimeWarning, stacklevel=len(list(own)) + 1)
 
 
 class Revision:
@@ -145,7 +135,10 @@ class Revision:
         if private <= max(PRIVATE_BYTES_IGNORED, (1 - SHARED_PART_MIN) * total):
             return
         if not all(self.files[path].in_place for path in self._weights):
-            reason = "they are not in a local server's shared memory. Run on a server's machine, with a larger store"
+            reason = (
+                "it could not read them in shared memory. That needs a server on this machine, access to its store, "
+                "space in it, a key that may read everything, and another transport than tcp"
+            )
         elif any(tensor.nbytes and tensor.data_ptr() not in shared for tensor in state.values()):
             reason = "the files are not aligned. To share them, call push(store, NEW_NAME, get(store, name))"
         else:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from ..errors import ModelError
+from .caller import warn
 
 CONFIG = "config.json"
 WEIGHTS = "model.safetensors"
@@ -18,6 +19,8 @@ WEIGHT_FILE = re.compile(
 )
 #: What processors and custom code keep in subfolders.
 SUBFOLDER_FILE = re.compile(r"\.(json|txt|model|jinja|py)$")
+#: The files that transformers reads, unlike images and other documentation.
+LOADED_FILE = re.compile(r"\.(json|txt|model|spm|tiktoken|jinja|py|safetensors)$")
 #: Larger files are no tokenizers or configurations.
 OTHER_FILE_BYTES_MAX = 128 << 20
 
@@ -52,6 +55,8 @@ def select(origin: str, sizes: Mapping[str, int], read: Callable[[str], bytes]) 
             f"{origin} has neither {WEIGHTS} nor {INDEX}. If it is still being copied, try again. If its weights "
             "have another format, load it with transformers once, and convert it with save_pretrained()"
         )
+    if first == WEIGHTS and INDEX in sizes:
+        warn(f"{origin} has {WEIGHTS}, so {INDEX} and its files are ignored: if those are newer, delete {WEIGHTS}")
     is_index = first.endswith(".index.json")
     weights = read_index(origin, first, read) if is_index else [first]
     if missing := [path for path in weights if path not in sizes]:
@@ -78,9 +83,11 @@ def read_index(origin: str, path: str, read: Callable[[str], bytes]) -> list[str
 def read_json(origin: str, path: str, read: Callable[[str], bytes]) -> dict[str, Any]:
     """Parses a file that holds a JSON object."""
     try:
-        value = json.loads(read(path))
+        value = json.loads(read(path).decode())
     except (json.JSONDecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ModelError(f"{path} of {origin} is not valid JSON ({error}): correct it, or copy it again") from error
+        raise ModelError(
+            f"{path} of {origin} is not valid JSON ({error}): correct it, and save it as UTF-8 without a BOM"
+        ) from error
     if not isinstance(value, dict):
         raise ModelError(f"{path} of {origin} is not a JSON object: correct it, or copy it again")
     return value

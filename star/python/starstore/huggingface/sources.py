@@ -10,7 +10,7 @@ from typing import IO
 
 from ..errors import ModelError
 from .revision import Revision
-from .selection import CONFIG, Selection, select
+from .selection import CONFIG, LOADED_FILE, Selection, select
 
 
 class Source(ABC):
@@ -63,6 +63,9 @@ class Folder(Source):
     def __init__(self, folder: Path, known_id: str | None = None) -> None:
         self.folder = folder
         self.origin = f"the folder {str(folder)!r}"
+        for path in folder.glob("[!.]*"):
+            if LOADED_FILE.search(path.name) and not path.exists():
+                raise ModelError(f"{path.name} in {self.origin} is a link to nothing: restore its target, or delete it")
         files = [path for pattern in ("[!.]*", "[!.]*/*") for path in folder.glob(pattern) if path.is_file()]
         self._states = {path.relative_to(folder).as_posix(): self._state(path) for path in files}
         self.sizes = {path: state[0] for path, state in self._states.items() if state}

@@ -38,7 +38,7 @@ def push(
     `source` is a name on the hub, a folder, or a `Revision`; by default it is `name`. `revision` and `token` are for
     the hub. If the store has these files already, nothing is written. After an exception, the old revision stays.
     """
-    name = checked_name(name)
+    name = checked_name(store, name)
     files = open_source(name if source is None else source, revision, token)
     if not _is_stored(store, name, files.id):
         # This also downloads the weights, which may take long, and needs no lock.
@@ -51,7 +51,7 @@ def push(
 
 def delete(store: Client, name: str | os.PathLike[str]) -> bool:
     """Deletes a model that `push` stored, and returns whether there was one. Loaded models stay valid."""
-    name = checked_name(name)
+    name = checked_name(store, name)
     while True:
         old = manifest.read(store, name)
         with suppress(ConflictError):
