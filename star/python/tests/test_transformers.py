@@ -87,7 +87,7 @@ def work(store: starstore.Client, name: str) -> dict[str, Any]:
     return {
         "growth": private_bytes() - before,
         "class": type(model).__name__,
-        "places": [mapped_file(parameter.data_ptr()) for parameter in model.parameters()],
+        "places": {one: mapped_file(parameter.data_ptr()) for one, parameter in model.named_parameters()},
         "outputs": outputs(model),
         "generation": model.generation_config.to_diff_dict() if model.can_generate() else None,
     }
@@ -115,7 +115,10 @@ def test_four_workers_share_a_model(store: starstore.Client, name: str, tmp_path
     for found in results:
         assert_same(found["outputs"], wanted)
         assert found["class"] == MODELS[name]
-        assert all(found["places"]) and found["places"] == results[0]["places"]
+        assert found["places"] == results[0]["places"]
+        # transformers copies the bias of a tied output layer, as BERT has.
+        copied = [one for one, place in found["places"].items() if place is None]
+        assert copied in ([], ["cls.predictions.bias"])
         assert found["growth"] < max(weights / 10, 40 << 20)
         assert found["generation"] == (original.generation_config.to_diff_dict() if original.can_generate() else None)
 
