@@ -42,7 +42,7 @@ const PAGE_KEYS: u32 = 1000;
 #[pyclass(frozen, subclass, module = "starstore._native")]
 pub(crate) struct Client {
     /// `None` once closed. It is locked only while the GIL is held, so a fork never finds it locked.
-    client: Mutex<Option<Arc<BlockingClient>>>,
+    inner: Mutex<Option<Arc<BlockingClient>>>,
     closed: ClosedFlag,
     /// With this, operations return a number at once, and deliver their results there.
     completions: Option<Py<Completions>>,
@@ -66,7 +66,7 @@ async fn await_object(client: &StarClient, key: &str) -> Result<ObjectRef, Clien
 
 impl Client {
     pub(crate) fn open(&self) -> PyResult<Arc<BlockingClient>> {
-        lock(&self.client).clone().filter(|_| !self.closed.is_set()).ok_or_else(closed_error)
+        lock(&self.inner).clone().filter(|_| !self.closed.is_set()).ok_or_else(closed_error)
     }
 
     /// Returns the result of an operation, or for an event loop its number.
@@ -84,7 +84,7 @@ impl Client {
     #[inline]
     #[allow(clippy::option_option, reason = "the client's own result")]
     fn try_read(&self, key: &str) -> Option<Option<Object>> {
-        let found = lock(&self.client).as_ref()?.try_get_ref(key)?;
+        let found = lock(&self.inner).as_ref()?.try_get_ref(key)?;
         Some(found.map(Object::from))
     }
 
@@ -124,16 +124,16 @@ impl Client {
         let mut options = Options { give_up_after, transport, in_place_from_bytes, ..Options::default() };
         // The Python side applies `STAR_KEY_FILE`.
         options.network.credentials = key_file.map_or_else(Credentials::none, Credentials::key_file);
-        let client = Mutex::new(Some(Arc::new(connect(py, addresses, options)?)));
-        Ok(Self { client, closed: ClosedFlag::default(), completions: None })
+        let inner = Mutex::new(Some(Arc::new(connect(py, addresses, options)?)));
+        Ok(Self { inner, closed: ClosedFlag::default(), completions: None })
     }
 
     /// Returns a client with the same connections whose operations do not block, and the source of their results.
     fn _for_event_loop(&self, py: Python<'_>) -> PyResult<(Self, Py<Completions>)> {
         let client = self.open()?;
         let completions = Py::new(py, py.detach(|| Completions::new(Arc::clone(&client)))?)?;
-        let client = Mutex::new(Some(client));
-        Ok((Self { client, closed: self.closed.child(), completions: Some(completions.clone_ref(py)) }, completions))
+        let inner = Mutex::new(Some(client));
+        Ok((Self { inner, closed: self.closed.child(), completions: Some(completions.clone_ref(py)) }, completions))
     }
 
     /// Returns the addresses of the servers that the client knows by now.
@@ -150,7 +150,7 @@ impl Client {
     /// Refuses further calls, and ends waits and watches. Objects stay valid, and writes that have begun can finish.
     fn close(&self) {
         self.closed.set();
-        let client = lock(&self.client).take();
+        let client = lock(&self.inner).take();
         drop(client);
     }
 
