@@ -82,6 +82,8 @@ lint: ## Check the format, lints, types, API docs and API compatibility
 	scripts/check-console.sh
 	scripts/need.sh cc
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
+	$(CARGO) fmt --manifest-path lab/index_engines/Cargo.toml --check
+	$(CARGO) clippy --manifest-path lab/index_engines/Cargo.toml --locked --target-dir "$${CARGO_TARGET_DIR:-target}" -- -D warnings
 	CARGO="$(CARGO)" scripts/check-api.sh
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --bins
 
