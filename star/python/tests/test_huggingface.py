@@ -390,3 +390,13 @@ for call in (lambda: huggingface.load(store, {name!r}), lambda: huggingface.push
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120)
     assert done.stdout.splitlines() == ["torch transformers", "huggingface_hub"], done.stderr
+
+
+def test_a_push_completes_a_commit_that_came_from_a_partial_cache(
+    store: starstore.Client, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sources.Folder, "_hash", lambda _: "commit")
+    (save(tmp_path, 1) / "tokenizer.json").unlink()
+    huggingface.push(store, name, tmp_path)
+    huggingface.push(store, name, save(tmp_path, 1))
+    assert "tokenizer.json" in huggingface.get(store, name).files

@@ -36,15 +36,15 @@ def push(
     """Stores a model as the current revision of `name`, in one atomic step. Returns the revision's id.
 
     `source` is a name on the hub, a folder, or a `Revision`; by default it is `name`. `revision` and `token` are for
-    the hub. If the store has these files already, nothing is written. After an exception, the old revision stays.
+    the hub. If the store has these files already, nothing is written. Readers never get a part of a revision.
     """
     name = checked_name(store, name)
     files = open_source(name if source is None else source, revision, token)
-    if not _is_stored(store, name, files.id):
+    if not _is_stored(store, name, files):
         # This also downloads the weights, which may take long, and needs no lock.
         plans = plan_files(files)
         with locked(store, key_of(name, "lock")):
-            if not _is_stored(store, name, files.id):
+            if not _is_stored(store, name, files):
                 _publish(store, name, files, plans)
     return files.id
 
@@ -61,9 +61,10 @@ def delete(store: Client, name: str | os.PathLike[str]) -> bool:
             return old.current is not None
 
 
-def _is_stored(store: Client, name: str, revision_id: str) -> bool:
+def _is_stored(store: Client, name: str, files: Source) -> bool:
     current = manifest.read(store, name).current
-    if current is None or current.id != revision_id:
+    # Without the hub, an earlier push may have found only some files of this commit in the cache.
+    if current is None or current.id != files.id or not current.sizes.keys() >= set(files.selection.paths):
         return False
     prefix = key_of(name, current.upload, "")
     return current.sizes == {entry.key.removeprefix(prefix): entry.size for entry in store.scan(prefix)}
