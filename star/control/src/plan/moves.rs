@@ -135,7 +135,8 @@ pub(super) fn spread_members(state: &mut ClusterState, goal: &Goal<'_>, alive: &
                 && !view.is_member(taker)
                 && view.members.iter().all(|id| alive.contains(id))
                 && reaches_all_that_stay(state, view, taker)
-                && goal.awaited(state, view, alive).is_empty()
+                // A move between the write threads of one machine replaces no absent server.
+                && (state.share_machine(*giver, taker) || goal.awaited(state, view, alive).is_empty())
         };
         let moves = state.stars.iter().filter_map(|view| Some((view, giver(view)?))).filter(fits);
         if let Some((view, _)) = moves.min_by_key(|(view, giver)| (Reverse(loads.of_giver(*giver)), view.star)) {

@@ -150,3 +150,14 @@ fn an_absence_does_not_hold_up_the_drain_of_another_member() {
     let drained = marked(&waiting, ServerId(0), Standing::Draining).expect("a change");
     assert_eq!(members(&settle(drained, 3, &alive, &expecting([2])).0), [ids([1, 3, 4])]);
 }
+
+#[test]
+fn the_write_threads_of_a_new_server_share_its_stars_while_another_server_is_awaited() {
+    let mut state = founded(5, 8, 4);
+    state.servers[4].machine = state.servers[3].name.clone();
+    // One thread registers first, and gets every star.
+    let (state, _) = settle(state, 4, &ids([1, 2, 3]), &expecting([0]));
+    assert_eq!(stars_of(&state, 3), 8);
+    let (state, _) = settle(state, 4, &ids([1, 2, 3, 4]), &expecting([0]));
+    assert_eq!((stars_of(&state, 3), stars_of(&state, 4)), (4, 4));
+}
